@@ -1,33 +1,48 @@
-"""Write times tables as prompts: `python -m quorum.data.prepare.tables [runs/tables]`.
+"""Write arithmetic as prompts: `python -m quorum.data.prepare.tables [runs/tables]`.
 
-`train.jsonl` has every pair of 2 to 12 that is not in `test.jsonl`, in either order; `other` is the same question in
-other words.
+Times tables in words go into the directory, equations to complete into `sums/` and `products/` below it. No pair of
+numbers of a `test.jsonl` is in the `train.jsonl` beside it, in either order; `other` is the question put otherwise.
 """
 
 from __future__ import annotations
 
 import json
+import operator
 import random
 import sys
-from itertools import combinations_with_replacement
+from collections.abc import Callable, Iterable
+from itertools import combinations, combinations_with_replacement
 from pathlib import Path
 
 HELD_OUT = 16
+"""Pairs of the times tables."""
+NUM_TEST, NUM_TRAIN = 64, 96
+"""Equations."""
 
 
 def write_tables(directory: Path) -> None:
-    """Write both files; the same at every call."""
+    """Write all files; the same at every call."""
     pairs = list(combinations_with_replacement(range(2, 13), 2))
     random.Random(0).shuffle(pairs)
-    directory.mkdir(parents=True, exist_ok=True)
     for name, some in (("test", pairs[:HELD_OUT]), ("train", pairs[HELD_OUT:])):
-        rows = [
-            {"prompt": f"What is {a} times {b}?", "other": f"Compute {b} * {a}.", "answer": str(a * b)}
-            for one, other in some
-            for a, b in dict.fromkeys(((one, other), (other, one)))
-        ]
-        text = "".join(json.dumps(row) + "\n" for row in rows)
-        (directory / f"{name}.jsonl").write_text(text, "utf-8")
+        both = (pair for a, b in some for pair in dict.fromkeys(((a, b), (b, a))))
+        _write(directory, name, ((f"What is {a} times {b}?", f"Compute {b} * {a}.", a * b) for a, b in both))
+    _write_equations(directory / "sums", range(10, 100), "+", operator.add)
+    _write_equations(directory / "products", range(2, 21), "*", operator.mul)
+
+
+def _write_equations(directory: Path, numbers: range, sign: str, result: Callable[[int, int], int]) -> None:
+    pairs, lots = list(combinations(numbers, 2)), random.Random(0)
+    lots.shuffle(pairs)
+    pairs = [(a, b) if lots.random() < 0.5 else (b, a) for a, b in pairs]
+    for name, some in (("test", pairs[:NUM_TEST]), ("train", pairs[NUM_TEST : NUM_TEST + NUM_TRAIN])):
+        _write(directory, name, ((f"{a} {sign} {b} =", f"{b} {sign} {a} =", result(a, b)) for a, b in some))
+
+
+def _write(directory: Path, name: str, rows: Iterable[tuple[str, str, int]]) -> None:
+    directory.mkdir(parents=True, exist_ok=True)
+    lines = (json.dumps({"prompt": prompt, "other": other, "answer": str(answer)}) for prompt, other, answer in rows)
+    (directory / f"{name}.jsonl").write_text("".join(f"{line}\n" for line in lines), "utf-8")
 
 
 if __name__ == "__main__":

@@ -1,0 +1,26 @@
+# Label-free methods side by side on a pretrained model: does self-training work, when does it collapse, does the guard
+# see it, what lasts? In every arm the policy draws 8 completions of 8 prompts a step; in `anchored` and `sustained` the
+# frozen base draws as many again. Prompts are written once by:
+#   python -m quorum.data.prepare.tables runs/tables
+title: Label-free methods on SmolLM2-135M-Instruct
+source: "arXiv 2505.21444, figures 2 and 3; arXiv 2609.36750, table 1"
+base: short/sums
+arms:
+  gold: ["voting.labels=ground_truth"]
+  srt: ["voting.rule=majority"]
+  remembered: ["voting.labels=remembered"]
+  anchored: ["voting.labels=anchored"]
+  sustained:
+    - "voting.labels=anchored"
+    - "guard.on_alarm=[lower_lr, rollback]"
+    - "checkpoint={keep_best: 2, best_metric: eval/health}"
+  kl: ["learner.kl={coefficient: 0.1, estimator: k1}"]
+  ttrl: ["voting.rule=ttrl_compat", "voting.train={num_completions: 4, choose: first}", "learner.algorithm=grpo"]
+  soft: ["voting.rule=soft"]
+  resampled: ["voting.rule=resampled"]
+  restrain: ["voting.rule=restrain"]
+  scrl: ["voting.rule=scrl"]
+  co-rewarding: ["voting.labels=cross_view", "data.train.0.columns.paraphrase=other"]
+  srt-products: {preset: short/products}
+seeds: 2
+evaluation: {completions: 4, every_steps: 5}
