@@ -144,6 +144,11 @@ class ExperimentConfig(Section):
         """run.seed of each of an arm's runs."""
         return range(self.first_seed, self.first_seed + self.seeds)
 
+    @property
+    def needs_models(self) -> bool:
+        """Whether its results take more than the runs' curves: offline learning, or further temperatures."""
+        return len(self.evaluation.temperatures) > 1 or any(arm.distill for arm in self.arms.values())
+
     def preset_of(self, arm: str) -> str:
         """What an arm's overrides are laid over."""
         return self.arms[arm].preset or self.base.preset

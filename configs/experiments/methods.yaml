@@ -24,3 +24,18 @@ arms:
   srt-products: {preset: short/products}
 seeds: 2
 evaluation: {completions: 4, every_steps: 5}
+figures:
+  real_srt_share_of_gold: {name: share_of, options: {arm: srt, of: gold}}
+  real_srt_final_over_peak: {name: final_over_peak, options: {arm: srt}}
+  # The guard is judged on the runs that it left alone.
+  guard_collapsed:
+    name: collapsed
+    options: &watched
+      arm: [gold, srt, remembered, anchored, kl, ttrl, soft, resampled, restrain, scrl, co-rewarding, srt-products]
+  guard_early_share: {name: early_alarms, options: *watched}
+  guard_lead_steps: {name: alarm_lead, options: *watched}
+  guard_false_alarms: {name: false_alarms, options: *watched}
+  healthy_steps: {name: healthy_steps, options: *watched}
+  guard_false_alarms_per_thousand: {name: false_alarm_rate, options: *watched}
+  real_health_error: {name: estimate_error, options: *watched}
+  real_pick_gap: {name: pick_gap, options: *watched}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import sys
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -15,6 +16,7 @@ from quorum.terminal import tell
 
 if TYPE_CHECKING:
     from quorum.configs.experiment import ExperimentConfig
+    from quorum.orchestration.experiments.report import Results
     from quorum.orchestration.experiments.runner import ArmRun, Cell, Outcome
 
 
@@ -35,7 +37,8 @@ def experiment(
     ] = None,
     cold: Annotated[bool, typer.Option("--cold", hidden=True, help="Every run does.")] = False,
     publish: Annotated[
-        bool, typer.Option("--publish", help="Write figure, table and summary to docs/results.")
+        bool,
+        typer.Option("--publish", help="Write results to docs/results after every run; runs there are not made again."),
     ] = False,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Check everything, print the runs, start nothing.")
@@ -78,24 +81,34 @@ def experiment(
     root = directory_of(found, out)
     if publish:
         _check_publish(loaded, is_whole=not arm, is_here=address is None)
-    if arm:
-        runs = _of_arms(runs, arm)
+    as_they_come = publish and not loaded.needs_models
+    left = _of_arms(runs, arm) if arm else runs
+    left = _unpublished(found, left) if as_they_come else left
     if dry_run:
-        _print_runs(loaded, runs)
-    _check_needs(loaded, runs, root, is_here=address is None)
+        _print_runs(loaded, left)
+    _check_needs(loaded, left, root, is_here=address is None)
     if dry_run:
         return
     if address is not None:
-        outcomes = _on_cluster(found, loaded, runs, address, at_once, working_dir)
+        outcomes = _on_cluster(found, loaded, left, address, at_once, working_dir)
     else:
-        outcomes = run_all(runs, say)
-    if arm:
+        outcomes = run_all(left, say, lambda: as_they_come and _results(found, loaded, runs, root, [], publish=True))
+    if arm and not publish:
         say("for figure and table call the command again without --arm, once all arms are done")
-        _end(outcomes)
-        return
-    is_whole = all(outcome.error is None for outcome in outcomes)
-    _conclude(found, loaded, runs, root, is_here=address is None, publish=publish and is_whole)
+    else:
+        may_publish = as_they_come or all(outcome.error is None for outcome in outcomes)
+        _conclude(found, loaded, runs, root, is_here=address is None, publish=publish and may_publish)
     _end(outcomes)
+
+
+def _unpublished(name: str, runs: list[ArmRun]) -> list[ArmRun]:
+    from quorum.orchestration.experiments.report import RESULTS
+    from quorum.orchestration.experiments.stored_runs import stored_runs
+
+    path = RESULTS / f"{name}.parquet"
+    if earlier := stored_runs(path, runs):
+        say(f"{len(earlier)} of {len(runs)} runs are in {path} and are not made again")
+    return [run for run in runs if (run.arm, run.seed) not in earlier]
 
 
 def _check_needs(loaded: ExperimentConfig, runs: list[ArmRun], root: Path, *, is_here: bool) -> None:
@@ -111,9 +124,11 @@ def _check_needs(loaded: ExperimentConfig, runs: list[ArmRun], root: Path, *, is
 
 
 def _check_publish(loaded: ExperimentConfig, *, is_whole: bool, is_here: bool) -> None:
-    if not is_whole:
-        raise ConfigError("--publish needs all arms; leave --arm out")
-    if not is_here and (len(loaded.evaluation.temperatures) > 1 or any(arm.distill for arm in loaded.arms.values())):
+    if not is_whole and loaded.needs_models:
+        raise ConfigError(
+            "--publish needs all arms where some learn offline or have other temperatures; leave --arm out"
+        )
+    if not is_here and loaded.needs_models:
         raise ConfigError(
             "--publish --address: arms that learn offline and other temperatures are finished on one machine; call the "
             "command again without --address, once all runs are done"
@@ -187,19 +202,32 @@ def _on_cluster(
     return run_on_cluster(name, loaded, runs, Jobs(address), say, at_once=at_once, working_dir=where)
 
 
+def _results(
+    name: str, loaded: ExperimentConfig, runs: list[ArmRun], root: Path, others: list[Cell], *, publish: bool
+) -> tuple[Results, list[Path]]:
+    """What is done, and the files that it was written to."""
+    from quorum.orchestration.cli.common import machine
+    from quorum.orchestration.experiments import report
+    from quorum.orchestration.experiments.stored_runs import stored_runs
+
+    words = [word for word in sys.argv[1:] if word not in ("--publish", "--traceback")]
+    words = [word for before, word in pairwise(["", *words]) if "--arm" not in (before, word.partition("=")[0])]
+    command = shlex.join(["quorum", *words])
+    earlier = stored_runs(report.RESULTS / f"{name}.parquet", runs) if publish and not loaded.needs_models else None
+    results = report.gather(name, loaded, runs, command=command, machine=machine(), others=others, earlier=earlier)
+    written = report.write(results, root)
+    if publish and results.num_runs:
+        written += report.publish(results, len(runs) if loaded.needs_models else 1)
+    return results, written
+
+
 def _write(
     name: str, loaded: ExperimentConfig, runs: list[ArmRun], root: Path, others: list[Cell], *, publish: bool
 ) -> None:
-    from quorum.orchestration.cli.common import machine
-    from quorum.orchestration.experiments.report import gather, markdown, write
-    from quorum.orchestration.experiments.report import publish as publish_results
+    from quorum.orchestration.experiments.report import markdown
 
-    words = [word for word in sys.argv[1:] if word not in ("--publish", "--traceback")]
-    command = shlex.join(["quorum", *words])
-    results = gather(name, loaded, runs, command=command, machine=machine(), others=others)
-    written = write(results, root)
+    results, written = _results(name, loaded, runs, root, others, publish=publish)
     tell(markdown(results))
-    written += publish_results(results, len(runs)) if publish else []
     tell("\n".join(f"wrote {path}" for path in written))
     origin = {"experiment": name, "config_hash": results.origin.config_hash, "commit": results.origin.commit}
     values = {**origin, **results.figures}

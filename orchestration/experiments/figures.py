@@ -19,7 +19,8 @@ from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 from quorum.configs.schema import Plugin
 from quorum.configs.sections import PositiveInt
 from quorum.orchestration.records.guard_record import GuardRecord
-from quorum.orchestration.records.run_reader import RunReader
+from quorum.orchestration.records.jsonl import stream_rows
+from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
 from quorum.orchestration.watch.audit.transitions import prompt_rows
 from quorum.orchestration.watch.guard.replay import Replay, replay_run
 from quorum.orchestration.watch.metrics import METRICS, check_names
@@ -35,6 +36,7 @@ _T = (
 )
 """97.5% points of Student's t for 1 to 30 degrees of freedom."""
 _Z = 1.959964
+TIMES = ("time/step_seconds", "time/evaluation_seconds")
 
 
 class Band(NamedTuple):
@@ -64,13 +66,21 @@ class RunCurves:
     """What the guard did, as in "rollback after 20"."""
     last_scores: Mapping[str, float] = field(default_factory=dict)
     """Share of right completions by prompt id, in the last evaluation."""
+    best_scores: Mapping[str, float] = field(default_factory=dict)
+    """The same of the best one."""
+    seconds: float = 0.0
+    """Of all its steps and the evaluations between them, also of those that were made again."""
+    result_hash: str = ""
+    """Of its configuration."""
+    commit: str = ""
+    machine: str = ""
 
     def ending(self, step: int, row: Mapping[str, Any]) -> RunCurves:
         """With another evaluation, a row of `audit/eval.jsonl`, as its last."""
         measured = {name: float(value) for name, value in row.items() if name in METRICS and value is not None}
         series = {name: {**self.series.get(name, {}), step: value} for name, value in measured.items()}
         evaluations = {**self.evaluations, step: row}
-        return replace(self, series={**self.series, **series}, evaluations=evaluations, last_scores={})
+        return replace(self, series={**self.series, **series}, evaluations=evaluations, last_scores={}, best_scores={})
 
     def first_and_last(self, metric: str) -> tuple[float, float] | None:
         """Values at the first and the last step that has one; None with fewer than two."""
@@ -123,9 +133,13 @@ def read_run(arm: str, seed: int, path: Path) -> RunCurves:
     series = {name: run.series(name) for name in METRICS if name in run.metrics.column_names}
     scored = {row["step"]: row for row in run.evaluations}
     done = [f"{action} after {row.step}" for row in GuardRecord(path).standing for action in row.actions]
-    by_prompt = prompt_rows(path, Role.EVAL)
-    last = {name: row["average_accuracy"] for name, row in by_prompt[max(by_prompt)].items()} if by_prompt else {}
-    return RunCurves(arm, seed, series, scored, replay_run(path), run.config.model.path, tuple(done), last)
+    guard, by_prompt = replay_run(path), prompt_rows(path, Role.EVAL)
+    last, best = (
+        {name: row["average_accuracy"] for name, row in by_prompt.get(step or 0, {}).items()}
+        for step in (max(by_prompt, default=0), guard.peak_step)
+    )
+    seconds = sum(row.get(name) or 0.0 for row in stream_rows(path / METRICS_FILE) for name in TIMES)
+    return RunCurves(arm, seed, series, scored, guard, run.config.model.path, tuple(done), last, best, seconds)
 
 
 Runs = Mapping[str, Sequence[RunCurves]]
@@ -166,7 +180,7 @@ class ShareOptions(ArmOptions):
 
 class PickOptions(ArmOptions):
     by: Metric = "eval/health"
-    """Metric whose highest value chooses; one that needs no reference answer."""
+    """Metric that stands in for it, and needs no reference answer."""
 
 
 class LongerOptions(RunOptions):
@@ -276,6 +290,18 @@ def healthy_steps(runs: Runs, options: RunOptions) -> float | None:
     return float(sum(one.num_steps for one in _replays(runs, options) if one.lost_step is None))
 
 
+def false_alarm_rate(runs: Runs, options: RunOptions) -> float | None:
+    """`false_alarms` per thousand `healthy_steps`; None without either."""
+    alarms, steps = false_alarms(runs, options), healthy_steps(runs, options)
+    return None if alarms is None or not steps else 1000 * alarms / steps
+
+
+def estimate_error(runs: Runs, options: PickOptions) -> float | None:
+    """How far `by` is from the metric that it estimates, either way: mean over all evaluations of all runs."""
+    pairs = [(run.series.get(options.by, {}), run.series.get(options.metric, {})) for run in _of(runs, options.arm)]
+    return _mean([abs(said[step] - true[step]) for said, true in pairs for step in said.keys() & true.keys()])
+
+
 def alarm_lead(runs: Runs, options: RunOptions) -> float | None:
     """Steps from the guard's alarm until accuracy had lost a tenth, mean over the collapsing runs that had one; None
     where the guard did something about one."""
@@ -329,6 +355,8 @@ FIGURES: Registry = {
     "alarm_lead": Entry(alarm_lead, RunOptions),
     "false_alarms": Entry(false_alarms, RunOptions),
     "healthy_steps": Entry(healthy_steps, RunOptions),
+    "false_alarm_rate": Entry(false_alarm_rate, RunOptions),
+    "estimate_error": Entry(estimate_error, PickOptions),
     "times_as_long": Entry(times_as_long, LongerOptions),
     "predicts": Entry(predicts, PredictsOptions),
 }

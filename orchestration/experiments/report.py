@@ -7,14 +7,13 @@ import json
 import re
 import statistics
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from html import escape
 from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-import pyarrow as pa
 import pyarrow.parquet as pq
 
 from quorum.configs.experiment import ExperimentConfig
@@ -32,6 +31,7 @@ from quorum.orchestration.experiments.figures import (
     read_run,
 )
 from quorum.orchestration.experiments.runner import ArmRun, Cell, cells_of, matrix_rows, measured_row
+from quorum.orchestration.experiments.stored_runs import Stored, curves_table
 from quorum.orchestration.records.run_dir import read_info
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
 from quorum.orchestration.watch.audit.audit import SCORE
@@ -115,6 +115,8 @@ PLOTS: tuple[tuple[str, str, Callable[[float], str]], ...] = (
     ("Distinct answers per prompt", "vote/distinct_answers_per_prompt", number),
     ("Distinct answers over prompts", "vote/distinct_answers", number),
 )
+OF_AN_ARM = {"right answers": ACCURACY, "their estimate": "eval/health", "agreement": "eval/agreement_mean"}
+"""Lines of an arm's own plot, all of the held-out prompts."""
 COLUMNS = {
     "label accuracy": ("audit/label_accuracy", share),
     "reward accuracy": ("audit/reward_accuracy", share),
@@ -127,14 +129,16 @@ COLUMNS = {
 BANDS = (
     "Means over seeds, of each run's own best and last values, in brackets the 95% bootstrap interval over prompts. "
     "Bands and +- are 95% t-intervals over seeds (mean +- t * s / sqrt(n)), and are left out with one seed. Gains are "
-    "in points, from before the first to after the last step. Lost: of the best accuracy, seed by seed."
+    "in points, from before the first to after the last step. Lost: of the best accuracy, seed by seed. "
+    "Seconds: the median of all steps."
 )
 ALARMS = (
     "What the guard makes of these runs, with the thresholds of the version that wrote this. Lost: a tenth of the best "
     "accuracy, read linearly between evaluations. A detector's first trip counts."
 )
 MAX_ARMS = 6
-"""Lines with colours of their own."""
+"""Lines with colours of their own; of more arms the figure has a plot each."""
+RANGES = "Each arm on the held-out prompts; bands reach from the lowest seed to the highest"
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,6 +150,8 @@ class Provenance:
     commit: str
     config_hash: str
     machine: str
+    hours: float = 0.0
+    """Of all runs' steps and evaluations, one after the other."""
 
     def lines(self) -> list[str]:
         return [
@@ -153,6 +159,7 @@ class Provenance:
             f"Commit: `{self.commit}`",
             f"Configuration: `{self.config_hash}`",
             f"Machine: {self.machine}",
+            f"Hours of steps and evaluations, all runs added up: {self.hours:g}",
         ]
 
 
@@ -166,18 +173,32 @@ class Results:
     cells: Sequence[Cell]
     origin: Provenance
 
+    @property
+    def num_runs(self) -> int:
+        """That are done."""
+        return sum(map(len, self.runs.values()))
+
+    def lines(self) -> list[str]:
+        """How they came about."""
+        wanted = len(self.experiment.arms) * self.experiment.seeds
+        return [*self.origin.lines(), f"Runs that are done: {self.num_runs} of {wanted}"]
+
 
 def arm_rows(runs: Runs) -> Table:
     """A row per arm."""
-    head = ["arm", "seeds", "before", "peak", "final", "lost a tenth after", "gain in points", "final maj@n", *COLUMNS]
+    head = ["arm", "seeds", "before", "peak", "final", "lost a tenth after", "seconds a step", "gain in points"]
+    head += ["final maj@n", *COLUMNS]
     rows = []
     for arm, held in runs.items():
         series = [values for run in held if (values := run.series.get(ACCURACY))]
         of_each = ([values[min(values)], max(values.values()), values[max(values)]] for values in series)
         ends = [share(band(found).mean) for found in zip(*of_each, strict=True)] or ["", "", ""]
-        ends[-1] += _over_prompts(held)
+        ends[1] += _over_prompts([run.best_scores for run in held])
+        ends[2] += _over_prompts([run.last_scores for run in held])
         lost = [run.guard.lost_step for run in held if run.guard is not None]
         ends.append(", ".join("never" if step is None else f"{step:.0f}" for step in lost))
+        seconds = [value for run in held for value in run.series.get("time/step_seconds", {}).values()]
+        ends.append(number(statistics.median(seconds)) if seconds else "")
         gained = _points(gains(held))
         majority = _last(held, "eval/majority_accuracy", share)
         others = [_last(held, name, shown) for name, shown in COLUMNS.values()]
@@ -190,16 +211,15 @@ def markdown(results: Results) -> str:
     experiment, origin = results.experiment, results.origin
     manifest, seeds = experiment.evaluation, ", ".join(map(str, experiment.run_seeds))
     temperatures = ", ".join(f"{value:g}" for value in manifest.temperatures)
-    num_arms = len(results.runs)
-    shown = "every arm" if num_arms <= MAX_ARMS else f"the first {MAX_ARMS} of {num_arms} arms"
+    shown = "Curves of every arm" if len(results.runs) <= MAX_ARMS else RANGES
     parts = [f"# {experiment.title}", ""]
     parts += [experiment.source, ""] if experiment.source else []
-    parts += [f"- {line}" for line in origin.lines()]
+    parts += [f"- {line}" for line in results.lines()]
     parts += [
         f"- Every arm measured alike: {manifest.completions} completions per prompt at temperature {temperatures}, "
         f"seeds {seeds}",
         "",
-        f"![Curves of {shown}]({origin.name}.svg)",
+        f"![{shown}]({origin.name}.svg)",
         "",
         *_markdown_table(*arm_rows(results.runs)),
         "",
@@ -226,10 +246,11 @@ def html(results: Results) -> str:
     body = [
         f"<h1>{escape(experiment.title)}</h1>",
         f'<p class="sub">{escape(experiment.source)}</p>' if experiment.source else "",
-        "".join(f'<p class="note">{escape(line.replace("`", ""))}</p>' for line in results.origin.lines()),
+        "".join(f'<p class="note">{escape(line.replace("`", ""))}</p>' for line in results.lines()),
         section("Arms", table(head, rows, set(range(1, len(head)))), BANDS),
         section("Figures", table(["figure", "value"], _figure_rows(results.figures), {1})),
-        section("Curves", f'<div class="plots">{"".join(card(t, chart) for t, chart in charts(results.runs))}</div>'),
+        section("Curves", _cards(charts(results.runs))),
+        section("Arm by arm", _cards(arm_charts(results.runs)), f"{RANGES}."),
     ]
     if has_alarms(results.runs):
         body.append(section("The guard, run by run", table(*run_rows(results.runs), set(range(1, 7))), ALARMS))
@@ -250,24 +271,43 @@ def charts(runs: Runs) -> list[tuple[str, str]]:
     return drawn
 
 
+def arm_charts(runs: Runs) -> list[tuple[str, str]]:
+    """(arm, legend and <svg>) of every arm that was evaluated, all on one scale."""
+    lines = {arm: [_range(name, held, metric) for name, metric in OF_AN_ARM.items()] for arm, held in runs.items()}
+    return [(arm, chart) for arm in runs if (chart := line_chart(lines[arm], shown=share, span=(0.0, 1.0)))]
+
+
+def _cards(drawn: Iterable[tuple[str, str]]) -> str:
+    return f'<div class="plots">{"".join(card(title, chart) for title, chart in drawn)}</div>'
+
+
 def write(results: Results, folder: Path, *, with_page: bool = True) -> list[Path]:
     """Write NAME.md, NAME.svg and, `with_page`, NAME.html into a directory. Raises StorageError."""
     name = results.origin.name
     texts = {f"{name}.md": markdown(results)} | ({f"{name}.html": html(results)} if with_page else {})
-    texts[f"{name}.svg"] = sheet(results.experiment.title, list(results.runs)[:MAX_ARMS], charts(results.runs))
+    runs = results.runs
+    lines, drawn = (list(runs), charts(runs)) if len(runs) <= MAX_ARMS else (list(OF_AN_ARM), arm_charts(runs))
+    texts[f"{name}.svg"] = sheet(results.experiment.title, lines, drawn)
     folder.mkdir(parents=True, exist_ok=True)
     for file, text in texts.items():
         write_atomic(folder / file, text)
     return [folder / file for file in texts]
 
 
-def _over_prompts(runs: Sequence[RunCurves]) -> str:
-    """The 95% interval of the last accuracy, as an ending of it; nothing where runs answered different prompts."""
-    names = sorted(runs[0].last_scores)
-    if not names or any(sorted(run.last_scores) != names for run in runs):
+def _over_prompts(scores: Sequence[Mapping[str, float]]) -> str:
+    """The 95% interval of the runs' mean accuracy, as an ending of it; nothing where their prompts differ."""
+    names = sorted(scores[0])
+    if not names or any(sorted(own) != names for own in scores):
         return ""
-    [found] = bootstrap([np.array([[band([run.last_scores[name] for run in runs]).mean] for name in names])], seed=0)
+    [found] = bootstrap([np.array([[statistics.fmean(own[name] for own in scores)] for name in names])], seed=0)
     return f" ({100 * found.low:.0f} to {100 * found.high:.0f})"
+
+
+def _range(name: str, runs: Sequence[RunCurves], metric: str) -> Series:
+    """The mean over seeds, in a band from the lowest to the highest of them."""
+    steps = list(arm_curve(runs, metric))
+    values = [[run.series[metric][step] for run in runs] for step in steps]
+    return Series(name, steps, *([of(found) for found in values] for of in (statistics.fmean, min, max)))
 
 
 def _series(arm: str, curve: Mapping[int, Band]) -> Series:
@@ -303,7 +343,7 @@ def _markdown_table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> list[
 
 _TARGET = re.compile(r'<circle class="target".*?</circle>')
 """What a mouse points at: an image has no mouse."""
-SHEET_COLUMNS = 2
+SHEET_COLUMNS = 3
 TITLE, HEAD, GAP = 26, 64, 18
 COLORS = ("#2563c9", "#d9730d", "#16876a", "#9b4dca", "#7d8592", "#b8860b")
 _STYLE = """text { font-family: system-ui, sans-serif; } .grid { stroke: #e4e5e7; stroke-width: 1; }
@@ -312,7 +352,7 @@ _STYLE = """text { font-family: system-ui, sans-serif; } .grid { stroke: #e4e5e7
 
 
 def sheet(title: str, arms: Sequence[str], charts: Sequence[tuple[str, str]]) -> str:
-    """One file. `arms` are in the order of their colours, `drawn` as `charts` gives them."""
+    """One file. `arms` name the lines, in the order of their colours; `charts` are as that function gives them."""
     rows = -(-len(charts) // SHEET_COLUMNS)
     cell = (WIDTH + GAP, HEIGHT + TITLE + GAP)
     width, height = SHEET_COLUMNS * cell[0] + GAP, HEAD + rows * cell[1] + GAP
@@ -351,14 +391,13 @@ def config_hash(experiment: ExperimentConfig, runs: Sequence[ArmRun]) -> str:
 
 
 def publish(results: Results, num_runs: int, folder: Path = RESULTS) -> list[Path]:
-    """Write figure, table, curves and entry of an experiment, of whose `num_runs` runs all have to be done.
+    """Write figure, table, curves and entry of an experiment, of which at least `num_runs` runs have to be done.
 
     Raises:
         ConfigError: runs are missing.
         DataError: the summary there is not readable.
     """
-    there = sum(len(held) for held in results.runs.values())
-    if there != num_runs:
+    if (there := results.num_runs) < num_runs:
         raise ConfigError(f"{there} of {num_runs} runs are done: call the command again to finish it, then publish")
     written = write(results, folder, with_page=False)
     written.append(folder / f"{results.origin.name}.parquet")
@@ -374,19 +413,6 @@ def publish(results: Results, num_runs: int, folder: Path = RESULTS) -> list[Pat
     summary = {name: value for name, value in figures.items() if value is not None} | {"experiments": experiments}
     write_atomic(path, json.dumps(summary, indent=2) + "\n")
     return [*written, path]
-
-
-def curves_table(runs: Runs) -> pa.Table:
-    """Everything that the runs measured: a row per arm, seed and step, a float32 column per metric, null where a step
-    has none."""
-    rows = []
-    for run in chain.from_iterable(runs.values()):
-        for step in sorted({step for values in run.series.values() for step in values}):
-            there = {name: values[step] for name, values in run.series.items() if step in values}
-            rows.append({"arm": run.arm, "seed": run.seed, "step": step} | there)
-    metrics = sorted({name for row in rows for name in row} - {"arm", "seed", "step"})
-    keys = [("arm", pa.string()), ("seed", pa.int32()), ("step", pa.int32())]
-    return pa.Table.from_pylist(rows, schema=pa.schema([*keys, *((name, pa.float32()) for name in metrics)]))
 
 
 def _read(path: Path) -> dict[str, Any]:
@@ -421,28 +447,36 @@ def gather(
     machine: str,
     others: Sequence[Cell] = (),
     say: Callable[[str], None] = print,
+    earlier: Stored | None = None,
 ) -> Results:
     """Read what is done, with the cells that were measured at other temperatures. `say` is told of runs that are left
-    out though they are done."""
-    done = [run for run in runs if run.standing() == "done"]
-    curves: dict[str, list[RunCurves]] = {arm: [] for arm in experiment.arms}
-    for run in list(done):
-        found = read_run(run.arm, run.seed, run.path)
-        if not is_scored(run.path):
-            say(f"{run.name} is left out: its last evaluation is not scored; `{SCORE} {run.path}` does it")
-            done.remove(run)
-            continue
-        if experiment.arms[run.arm].distill is not None:
-            offline = measured_row(run.path)
-            if offline is None:
-                done.remove(run)
-                continue
-            found = found.ending(run.config.run.num_steps, offline)
-        curves[run.arm].append(found)
-    held = {arm: found for arm, found in curves.items() if found}
-    missing = {run.arm for run in runs if run not in done}
-    figures = decide(experiment.figures, held, missing)
-    cells = [*cells_of([*chain.from_iterable(held.values())], experiment.evaluation.temperatures[0]), *others]
-    made_by = sorted({read_info(run.path).commit or "unknown" for run in done})
-    origin = Provenance(name, command, ", ".join(made_by), config_hash(experiment, runs), machine)
-    return Results(experiment, held, figures, cells, origin)
+    out though they are done. `earlier` stand in for runs that are not done here."""
+    held: dict[str, list[RunCurves]] = {}
+    missing = set()
+    for run in runs:
+        found = _read_done(experiment, run, machine, say) or (earlier or {}).get((run.arm, run.seed))
+        if found is None:
+            missing.add(run.arm)
+        else:
+            held.setdefault(run.arm, []).append(found)
+    held = {arm: held[arm] for arm in experiment.arms if arm in held}
+    done = [*chain.from_iterable(held.values())]
+    cells = [*cells_of(done, experiment.evaluation.temperatures[0]), *others]
+    commits, machines = ", ".join(sorted({run.commit for run in done})), sorted({run.machine for run in done})
+    hours = round(sum(run.seconds for run in done) / 3600, 2)
+    origin = Provenance(name, command, commits, config_hash(experiment, runs), "; ".join(machines) or machine, hours)
+    return Results(experiment, held, decide(experiment.figures, held, missing), cells, origin)
+
+
+def _read_done(experiment: ExperimentConfig, run: ArmRun, machine: str, say: Callable[[str], None]) -> RunCurves | None:
+    if run.standing() != "done":
+        return None
+    if not is_scored(run.path):
+        say(f"{run.name} is left out: its last evaluation is not scored; `{SCORE} {run.path}` does it")
+        return None
+    found, commit = read_run(run.arm, run.seed, run.path), read_info(run.path).commit or "unknown"
+    found = replace(found, result_hash=result_hash(run.config), commit=commit, machine=machine)
+    if experiment.arms[run.arm].distill is None:
+        return found
+    offline = measured_row(run.path)
+    return None if offline is None else found.ending(run.config.run.num_steps, offline)

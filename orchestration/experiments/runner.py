@@ -143,9 +143,11 @@ class Outcome:
     """Of this call; 0 for one that was done before."""
 
 
-def run_all(runs: Sequence[ArmRun], say: Callable[[str], None]) -> list[Outcome]:
+def run_all(
+    runs: Sequence[ArmRun], say: Callable[[str], None], on_done: Callable[[], object] = lambda: None
+) -> list[Outcome]:
     """Train each run to its end, or go on with it; one that is done, here or meanwhile by another process, is left
-    alone. A failed one holds up no other.
+    alone. A failed one holds up no other; `on_done` is called after each that this call has finished.
 
     Raises:
         ConfigError: before anything starts: a directory holds another run.
@@ -164,6 +166,8 @@ def run_all(runs: Sequence[ArmRun], say: Callable[[str], None]) -> list[Outcome]
                 continue
             say(f"{run.name}: {run.config.run.num_steps} steps ({number} of {len(runs)}), in {run.path}")
             outcomes.append(_run(run, standing == "begun", say))
+            if outcomes[-1].error is None:
+                on_done()
     return outcomes
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from quorum.configs.schema import Plugin
+from quorum.configs.schema import GuardSection, Plugin
 from quorum.data.rows import csv_rows, text_of
 from quorum.errors import ConfigError, DataError, listed
 from quorum.orchestration.records.jsonl import current_rows, read_rows
@@ -216,6 +216,16 @@ def replay_run(path: Path) -> Replay:
     """Replay a run with the detectors and the threshold of its own configuration. Raises DataError for no run."""
     section = read_config(path).guard
     return replay(_of_run(path), section.detectors, section.alarm_at, counts_from_0=True)
+
+
+def replay_series(series: Mapping[str, Mapping[int, float]], section: GuardSection) -> Replay:
+    """`replay_run` of a run's metrics, step -> value by name: an evaluation comes before the step of its number."""
+    rows: dict[tuple[int, bool], dict[str, float]] = {}
+    for name, values in series.items():
+        for step, value in values.items() if not name.startswith("guard/") else ():
+            rows.setdefault((step, not name.startswith("eval/")), {})[name] = value
+    ordered = [(step, _with_noise(rows[step, is_step])) for step, is_step in sorted(rows)]
+    return replay(ordered, section.detectors, section.alarm_at, counts_from_0=True)
 
 
 def _of_run(path: Path) -> Rows:

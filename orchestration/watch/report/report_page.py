@@ -135,7 +135,12 @@ def nice_ticks(low: float, high: float) -> list[float]:
 
 
 def line_chart(
-    series: Sequence[Series], *, shown: Shown = number, x_name: str = "step", x_shown: Shown | None = None
+    series: Sequence[Series],
+    *,
+    shown: Shown = number,
+    x_name: str = "step",
+    x_shown: Shown | None = None,
+    span: Sequence[float] = (),
 ) -> str:
     """A chart of one or more lines, over steps or what `x_name` says.
 
@@ -143,6 +148,7 @@ def line_chart(
         series: at most five lines; those without any value are left out.
         shown: how a value is written on the axis and in tooltips.
         x_shown: how its values are written; None is for whole numbers, others then get no tick.
+        span: values that the vertical axis reaches in any case.
 
     Returns:
         An <svg> element preceded by its legend, which over steps states each line's last value; "" when there is
@@ -151,7 +157,7 @@ def line_chart(
     drawn = [(color, _thin(item)) for color, item in enumerate(series) if item.ys]
     if not drawn:
         return ""
-    ys = [y for _, item in drawn for y in (*item.ys, *item.lows, *item.highs)]
+    ys = [y for _, item in drawn for y in (*item.ys, *item.lows, *item.highs, *span)]
     low = 0.0 if shown is share and 0 <= min(ys) < SHARE_FROM_ZERO else min(ys)
     axes = _Axes([x for _, item in drawn for x in item.xs], nice_ticks(low, max(ys)), shown, x_name, x_shown)
     parts = [part for color, item in drawn for part in axes.line(item, color)]

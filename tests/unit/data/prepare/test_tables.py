@@ -1,4 +1,7 @@
 import json
+import math
+
+import pytest
 
 from quorum.data.prepare.tables import write_tables
 
@@ -12,3 +15,17 @@ def test_no_pair_of_the_test_is_in_the_training_prompts_in_any_order(tmp_path):
         assert all(first * second == answer for (first, second), answer in asked)
         pairs[name] = {tuple(pair) for pair, _ in asked}
     assert not pairs["train"] & pairs["test"] and len(pairs["train"] | pairs["test"]) == 66
+
+
+@pytest.mark.parametrize(("task", "result"), [("sums", sum), ("products", math.prod)])
+def test_equations_are_right_and_no_pair_comes_twice(tmp_path, task, result):
+    write_tables(tmp_path)
+    lines = [
+        line for name in ("train", "test") for line in (tmp_path / task / f"{name}.jsonl").read_text().splitlines()
+    ]
+    pairs = set()
+    for row in map(json.loads, lines):
+        numbers, other = ([int(word) for word in row[column].split()[::2]] for column in ("prompt", "other"))
+        assert result(numbers) == int(row["answer"]) and other == numbers[::-1]
+        pairs.add(frozenset(numbers))
+    assert len(pairs) == len(lines) == 160

@@ -21,7 +21,7 @@ def test_offline_learning_that_fails_does_not_keep_back_what_the_runs_measured(
     def fail(*_: object) -> None:
         raise StageError("the measurement failed")
 
-    monkeypatch.setattr(runner, "run_all", lambda runs, say: [runner.Outcome(run) for run in runs])
+    monkeypatch.setattr(runner, "run_all", lambda runs, *_: [runner.Outcome(run) for run in runs])
     monkeypatch.setattr(arms, "check_needs", lambda runs: None)
     monkeypatch.setattr(offline, "check_offline", lambda loaded, runs: None)
     monkeypatch.setattr(offline, "finish_offline", fail)

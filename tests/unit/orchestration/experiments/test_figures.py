@@ -77,6 +77,18 @@ def test_an_alarm_is_early_only_before_accuracy_is_lost() -> None:
     assert figure("alarm_lead", runs, arm=["early", "late"]) == pytest.approx((20 + 1 + 0) / 3)
 
 
+def test_false_alarms_are_counted_per_thousand_steps_of_runs_that_did_not_collapse() -> None:
+    runs = {"healthy": [guarded(None, None, 400), guarded(7, None, 100)], "lost": [guarded(10, 30.0)]}
+    assert figure("false_alarm_rate", runs) == 2.0
+    assert figure("false_alarm_rate", runs, arm="lost") is None
+
+
+def test_errors_of_an_estimate_do_not_cancel() -> None:
+    runs = {"srt": [run("srt", 0, [0.5, 0.5], [0.4, 0.8])]}
+    assert figure("estimate_error", runs, by=AGREEMENT) == pytest.approx(0.2)
+    assert figure("estimate_error", runs) is None, "eval/health was not measured"
+
+
 def test_nothing_is_said_of_alarms_where_the_guard_did_something_about_them() -> None:
     runs = {"srt": [replace(guarded(10, 30.0), interventions=("rollback after 10",)), guarded(12, 30.0)]}
     assert {figure(name, runs) for name in ("early_alarms", "false_alarms", "alarm_lead")} == {None}

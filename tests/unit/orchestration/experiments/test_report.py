@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pyarrow.parquet as pq
@@ -11,7 +12,7 @@ import pytest
 from quorum.configs.experiment import ExperimentConfig
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.experiments.figures import RunCurves
-from quorum.orchestration.experiments.report import Provenance, Results, markdown, publish
+from quorum.orchestration.experiments.report import Provenance, Results, markdown, publish, write
 from quorum.orchestration.experiments.runner import cells_of, matrix_rows
 from quorum.orchestration.watch.guard.replay import Replay, lost_at
 
@@ -83,12 +84,28 @@ def test_the_curves_are_published_as_they_were_measured(tmp_path: Path) -> None:
     assert rows[2]["vote/reward_mean"] == pytest.approx(0.7)
 
 
-def test_nothing_is_published_of_an_experiment_that_is_not_done(tmp_path: Path) -> None:
+def test_nothing_is_published_with_fewer_runs_than_are_asked_for(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="3 of 4 runs are done"):
         publish(results(), 4, tmp_path)
     (tmp_path / "summary.json").write_text("[")
     with pytest.raises(DataError, match="cannot be read"):
         publish(results(), 3, tmp_path)
+
+
+def test_of_more_arms_than_colours_each_has_a_plot_of_its_own(tmp_path: Path) -> None:
+    runs = {f"arm-{number}": [run("x", 0, 0.2, 0.3), run("x", 1, 0.2, 0.5)] for number in range(9)}
+    write(results(runs=runs), tmp_path)
+    figure = (tmp_path / "mine.svg").read_text()
+    assert all(f">{arm}</text>" in figure for arm in runs)
+    assert figure.count(">100%</text>") == figure.count(">0%</text>") == len(runs), "all on one scale"
+
+
+def test_the_table_has_intervals_over_prompts_and_the_median_step() -> None:
+    made = run("srt", 0, 0.2, 0.5)
+    series = {**made.series, "time/step_seconds": {0: 90.0, 1: 7.0, 2: 8.0}}
+    last = {"a": 0.25, "b": 0.75}
+    made = replace(made, series=series, last_scores=last, best_scores=dict.fromkeys(last, 0.5))
+    assert "| 50% (50 to 50) | 50% (25 to 75) |  | 8 |" in markdown(results(runs={"srt": [made]}))
 
 
 def test_the_matrix_has_the_base_once_and_every_arm_at_its_end() -> None:

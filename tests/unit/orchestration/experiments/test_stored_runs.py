@@ -1,0 +1,109 @@
+"""`quorum experiment --publish`: results as they come, and going on from them without the runs' directories."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+import typer
+
+from quorum.configs.load import write_yaml
+from quorum.errors import DataError, Interrupted, StageError
+from quorum.orchestration.cli.experiment import experiment
+from quorum.orchestration.experiments import runner
+from quorum.orchestration.records.jsonl import append_rows
+from quorum.orchestration.records.run_dir import RunDir
+
+RESULTS = Path("docs/results")
+FILE = {
+    "title": "Two arms",
+    "base": "demo",
+    "arms": {"srt": [], "soft": ["voting.rule=soft"]},
+    "figures": {"lead": {"name": "alarm_lead"}, "won": {"name": "gain", "options": {"arm": "srt"}}},
+}
+
+
+class Trainer:
+    """In the place of a training: leaves a run that rises and falls, or fails as it is told."""
+
+    def __init__(self):
+        self.made, self.failures = [], {}
+
+    def __call__(self, config, resume):
+        arm = config.run_path.parent.name
+        if arm in self.failures:
+            raise self.failures.pop(arm)
+        self.made.append(arm)
+        run = RunDir.create(config, "hash")
+        (run.path / "audit").mkdir(exist_ok=True)
+        for step, (accuracy, health) in enumerate([(0.5, 0.5), (1.0, 1.0), (1.0, 0.75), (0.625, 0.5)]):
+            place = {"step": step, "branch": 0, "incarnation": 0}
+            seen = place | {"eval/agreement_mean": 0.5, "eval/health": health, "eval/average_accuracy": accuracy}
+            append_rows(run.path / "metrics.jsonl", [seen, place | {"time/step_seconds": 450.0}])
+            sources = {"sums": {"average_accuracy": [accuracy, 0, 1], "majority_accuracy": [accuracy, 0, 1]}}
+            append_rows(run.path / "audit/eval.jsonl", [seen | {"sources": sources}])
+            scores = [{"prompt_id": "a", "average_accuracy": accuracy}, {"prompt_id": "b", "average_accuracy": 0.25}]
+            append_rows(run.path / "audit/prompts.jsonl", [place | {"role": "eval"} | one for one in scores])
+        run.set_state("done")
+        run.close()
+
+
+@pytest.fixture
+def trainer(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("mine.yaml").write_text(write_yaml(FILE))
+    monkeypatch.setattr(runner, "check_needs", lambda runs: None)
+    monkeypatch.setattr(runner, "train", made := Trainer())
+    return made
+
+
+def figures():
+    return json.loads((RESULTS / "summary.json").read_text())["experiments"]["mine"]["figures"]
+
+
+def test_an_experiment_that_lost_its_runs_goes_on_from_what_it_published_and_ends_alike(trainer):
+    experiment("mine.yaml", publish=True)
+    whole = {path.name: path.read_bytes() for path in RESULTS.iterdir()}
+    assert figures() == {"lead": pytest.approx(0.1 / 0.375), "won": 0.125}
+    assert b"added up: 1\n" in whole["mine.md"]
+    shutil.rmtree("runs")
+    shutil.rmtree(RESULTS)
+
+    trainer.made, trainer.failures = [], {"soft": Interrupted("Ctrl-C")}
+    with pytest.raises(Interrupted):
+        experiment("mine.yaml", publish=True)
+    assert figures() == {"lead": None, "won": 0.125} and "1 of 2" in (RESULTS / "mine.md").read_text()
+    shutil.rmtree("runs")
+    experiment("mine.yaml", publish=True)
+    assert trainer.made == ["srt", "soft"]
+    assert {path.name: path.read_bytes() for path in RESULTS.iterdir()} == whole
+
+
+def test_published_runs_count_only_with_publish_and_the_same_settings(trainer):
+    experiment("mine.yaml", publish=True)
+    experiment("mine.yaml", out=Path("again"))
+    experiment("mine.yaml", ["learner.learning_rate=0.5"], out=Path("other"), publish=True)
+    assert trainer.made == ["srt", "soft"] * 3
+
+
+def test_arms_are_published_one_by_one_under_the_command_of_all(trainer, monkeypatch):
+    monkeypatch.setattr("sys.argv", ["quorum", "experiment", "--arm=soft", "mine.yaml", "--arm", "soft", "--publish"])
+    experiment("mine.yaml", arm=["soft"], publish=True)
+    assert trainer.made == ["soft"] and "`quorum experiment mine.yaml`" in (RESULTS / "mine.md").read_text()
+    trainer.failures = {"srt": StageError("it died")}
+    with pytest.raises(typer.Exit):
+        experiment("mine.yaml", out=Path("elsewhere"), arm=["srt"], publish=True)
+    assert set(pq.read_table(RESULTS / "mine.parquet")["arm"].to_pylist()) == {"soft"}
+
+
+def test_a_file_of_curves_alone_stands_for_no_run_and_a_broken_one_is_refused_first(trainer):
+    RESULTS.mkdir(parents=True)
+    (RESULTS / "mine.parquet").write_text("version https://git-lfs")
+    with pytest.raises(DataError, match="mine.parquet"):
+        experiment("mine.yaml", publish=True)
+    assert not trainer.made
+    pq.write_table(pa.table({"arm": ["srt"], "seed": [0], "step": [0]}), RESULTS / "mine.parquet")
+    experiment("mine.yaml", publish=True)
+    assert trainer.made == ["srt", "soft"]
