@@ -89,8 +89,8 @@ class PeakLossOptions(LossOptions):
 class PeakLoss:
     """Trips when a metric has lost a share of its own best: what sees a slow decline.
 
-    The best is one that was held for `persist` readings, so that a lucky one is no peak. The first reading counts at
-    once: it compares the anchor with itself.
+    The best is one that was held for `persist` readings, so that a lucky one is no peak. Nor is the anchor's
+    comparison with itself: where it has few completions, any other draw of the same policy is far below that.
     """
 
     options: PeakLossOptions
@@ -116,7 +116,7 @@ class PeakLoss:
         if len(self._recent) < options.smooth:
             return None
         self._last.append(statistics.median(self._recent))
-        held = min(self._last)
+        held = _held(self._last)
         if held >= self._peak:
             self._peak, self._peak_step = held, step
         drop = self._peak - max(self._last) if len(self._last) == options.persist and not is_excused else 0.0

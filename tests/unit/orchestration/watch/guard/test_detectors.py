@@ -137,6 +137,14 @@ def test_a_strong_detector_raises_the_alarm_alone_and_says_why() -> None:
     assert verdict.reason == "eval/health is 60.0%, 80.0% after 0 steps (health)"
 
 
+def test_the_anchor_compared_with_itself_is_no_peak_of_support() -> None:
+    """Shares of SmolLM2-135M-Instruct with 4 completions a prompt: of a run that lasted, and of one that fell."""
+    for shares, alarms in (([1.0, 0.83, 0.86, 0.84, 0.77, 0.77], False), ([1.0, 0.84, 0.59, 0.48], True)):
+        guard = Guard([Plugin(name="support")])
+        rows = [{SUPPORT: share, "eval/supported_noise": 0.055} for share in shares]
+        assert any(guard.update(row, step).is_alarmed for step, row in enumerate(rows)) is alarms
+
+
 def test_a_weak_one_needs_a_witness_that_watches_something_else() -> None:
     twin = Plugin(name="consistency", options={"metric": SUPPORT, "loss": 0.1})
     for second, score in ((OTHER, 1.0), (twin, 0.5)):
