@@ -461,7 +461,9 @@ def gather(
             held.setdefault(run.arm, []).append(found)
     held = {arm: held[arm] for arm in experiment.arms if arm in held}
     done = [*chain.from_iterable(held.values())]
-    cells = [*cells_of(done, experiment.evaluation.temperatures[0]), *others]
+    manifest = experiment.evaluation
+    presets = {arm: own.preset for arm, own in experiment.arms.items() if own.preset and not manifest.data}
+    cells = [*cells_of(done, manifest.temperatures[0], presets), *others]
     commits, machines = ", ".join(sorted({run.commit for run in done})), sorted({run.machine for run in done})
     hours = round(sum(run.seconds for run in done) / 3600, 2)
     origin = Provenance(name, command, commits, config_hash(experiment, runs), "; ".join(machines) or machine, hours)

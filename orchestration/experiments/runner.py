@@ -296,17 +296,18 @@ class Cell(NamedTuple):
     majority: float
 
 
-def cells_of(curves: Sequence[RunCurves], temperature: float) -> list[Cell]:
-    """Cells at the temperature that was used while training: each run's first and last evaluation."""
+def cells_of(curves: Sequence[RunCurves], temperature: float, presets: Mapping[str, str] | None = None) -> list[Cell]:
+    """Cells at the temperature that was used while training: each run's first and last evaluation.
+
+    `presets` are those of arms with evaluation sets of their own, which may be called like the others'."""
     cells, bases = [], {run.model for run in curves}
     for run in curves:
         if len(run.evaluations) < 2:
             continue
-        first, last = min(run.evaluations), max(run.evaluations)
-        cells += _cells(
-            BASE if len(bases) == 1 else f"{BASE}: {run.model}", run.seed, temperature, run.evaluations[first]
-        )
-        cells += _cells(run.arm, run.seed, temperature, run.evaluations[last])
+        base, preset = (BASE, (presets or {}).get(run.arm)) if len(bases) == 1 else (f"{BASE}: {run.model}", None)
+        for arm, step in ((base, min(run.evaluations)), (run.arm, max(run.evaluations))):
+            found = _cells(arm, run.seed, temperature, run.evaluations[step])
+            cells += [cell._replace(source=f"{cell.source} of {preset}") for cell in found] if preset else found
     return list(dict.fromkeys(cells))  # every arm of a seed drew the same base
 
 

@@ -113,3 +113,9 @@ def test_the_matrix_has_the_base_once_and_every_arm_at_its_end() -> None:
     assert head == ["trained as", "sums, t=1"]
     assert rows == [["base", "20.0 / 30.0"], ["gold", "60.0 / 70.0"], ["srt", "40.0 / 50.0"]]
     assert matrix_rows([]) == (["trained as"], [])
+
+
+def test_sets_of_one_name_in_two_tasks_are_not_averaged() -> None:
+    head, rows = matrix_rows(cells_of([run("srt", 0, 0.2, 0.3), run("other", 0, 0.6, 0.7)], 1.0, {"other": "mine"}))
+    assert head[1:] == ["sums, t=1", "sums of mine, t=1"]
+    assert rows[0] == ["base", "20.0 / 30.0", "60.0 / 70.0"]
