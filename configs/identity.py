@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Mapping
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -105,15 +106,23 @@ def result_hash(config: RunConfig) -> str:
     Equal for runs that may stand for one another in a comparison. Paths count by their last two parts: in an experiment
     `reverse/base` and `sort/base` are two models.
     """
-    return _hash(_result_fields(config))
+    return _hash(result_fields(config))
 
 
 def result_differences(old: RunConfig, new: RunConfig) -> list[str]:
     """Dotted names of fields that differ, sorted: empty exactly when the result hashes are equal."""
-    return _differing(_result_fields(old), _result_fields(new))
+    return _differing(result_fields(old), result_fields(new))
 
 
-def _result_fields(config: RunConfig) -> dict[str, Any]:
+def has_result_fields(config: RunConfig, stored: Mapping[str, Any]) -> bool:
+    """Whether `stored` are its `result_fields`, perhaps of an earlier version: what that lacked has its default."""
+    fields = result_fields(config)
+    given = dict(flattened(config.model_dump(mode="json", exclude_defaults=True)))
+    return all(fields.get(name) == stored.get(name) for name in stored.keys() | (fields.keys() & given.keys()))
+
+
+def result_fields(config: RunConfig) -> dict[str, Any]:
+    """What `result_hash` is made of, by dotted name, with plain JSON values."""
     fields = dict(flattened(config.model_dump(mode="json")))
     measured = {name: value for name, value in fields.items() if _is_under(name, _MEASURED)}
     paths = {name: _last_part(value, 2) for name, value in fields.items() if value and _is_path(name)}

@@ -70,8 +70,8 @@ class RunCurves:
     """The same of the best one."""
     seconds: float = 0.0
     """Of all its steps and the evaluations between them, also of those that were made again."""
-    result_hash: str = ""
-    """Of its configuration."""
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    """That its results follow from, by dotted name."""
     commit: str = ""
     machine: str = ""
 

@@ -17,7 +17,7 @@ import numpy as np
 import pyarrow.parquet as pq
 
 from quorum.configs.experiment import ExperimentConfig
-from quorum.configs.identity import result_hash
+from quorum.configs.identity import result_fields, result_hash
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.experiments.figures import (
     ACCURACY,
@@ -409,8 +409,8 @@ def publish(results: Results, num_runs: int, folder: Path = RESULTS) -> list[Pat
     entry = {"figures": dict(results.figures)} | known | seeds
     others = {name: held for name, held in _read(path).items() if name != origin.name}
     experiments = {**others, origin.name: entry}
-    figures = {name: value for held in experiments.values() for name, value in held.get("figures", {}).items()}
-    summary = {name: value for name, value in figures.items() if value is not None} | {"experiments": experiments}
+    figures = (pair for held in experiments.values() for pair in held.get("figures", {}).items())
+    summary = {name: value for name, value in figures if value is not None} | {"experiments": experiments}
     write_atomic(path, json.dumps(summary, indent=2) + "\n")
     return [*written, path]
 
@@ -477,7 +477,7 @@ def _read_done(experiment: ExperimentConfig, run: ArmRun, machine: str, say: Cal
         say(f"{run.name} is left out: its last evaluation is not scored; `{SCORE} {run.path}` does it")
         return None
     found, commit = read_run(run.arm, run.seed, run.path), read_info(run.path).commit or "unknown"
-    found = replace(found, result_hash=result_hash(run.config), commit=commit, machine=machine)
+    found = replace(found, settings=result_fields(run.config), commit=commit, machine=machine)
     if experiment.arms[run.arm].distill is None:
         return found
     offline = measured_row(run.path)

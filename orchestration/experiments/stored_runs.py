@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from quorum.configs.identity import result_hash
+from quorum.configs.identity import has_result_fields
 from quorum.errors import DataError, first_line
 from quorum.orchestration.experiments.figures import RunCurves, Runs
 from quorum.orchestration.experiments.runner import ArmRun
@@ -22,7 +22,7 @@ from quorum.orchestration.watch.guard.replay import replay_series
 KEYS = {"arm": pa.string(), "seed": pa.int32(), "step": pa.int32()}
 NOTE = b"quorum.runs"
 """Key of the file's metadata: a JSON list with what is known of each run besides its curves."""
-_AS_THEY_ARE = ("arm", "seed", "model", "last_scores", "best_scores", "seconds", "result_hash", "commit", "machine")
+_AS_THEY_ARE = ("arm", "seed", "model", "last_scores", "best_scores", "seconds", "settings", "commit", "machine")
 Stored = dict[tuple[str, int], RunCurves]
 """By arm and seed."""
 
@@ -51,13 +51,13 @@ def stored_runs(path: Path, runs: Sequence[ArmRun]) -> Stored:
     """
     if not path.is_file():
         return {}
-    wanted = {(run.arm, run.seed, result_hash(run.config)): run for run in runs}
+    wanted = {(run.arm, run.seed): run for run in runs}
     try:
         table = pq.read_table(path)
         return {
             (run.arm, run.seed): _curves(table, note, run)
             for note in json.loads((table.schema.metadata or {}).get(NOTE, "[]"))
-            if (run := wanted.get((note["arm"], note["seed"], note["result_hash"])))
+            if (run := wanted.get((note["arm"], note["seed"]))) and has_result_fields(run.config, note["settings"])
         }
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise DataError(

@@ -65,15 +65,15 @@ def test_the_guard_is_told_run_by_run_and_detector_by_detector() -> None:
 
 
 def test_the_summary_keeps_the_figures_of_other_experiments(tmp_path: Path) -> None:
-    held = {"old": {"figures": {"other": 1.0}}, "mine": {"figures": {"share": 9.0, "renamed": 2.0}}}
+    held = {"old": {"figures": {"other": 1.0, "open": 3.0}}, "mine": {"figures": {"share": 9.0, "renamed": 2.0}}}
     (tmp_path / "summary.json").write_text(json.dumps({"share": 9.0, "renamed": 2.0, "experiments": held}))
-    publish(results(), 3, tmp_path)
+    publish(results(figures=FIGURES | {"open": None}), 3, tmp_path)
     summary = json.loads((tmp_path / "summary.json").read_text())
-    assert (summary["other"], summary["srt_gain"]) == (1.0, 0.2)
+    assert (summary["other"], summary["open"], summary["srt_gain"]) == (1.0, 3.0, 0.2)
     assert not {"share", "renamed"} & set(summary), "what is not decided any more does not stay"
     assert list(summary["experiments"]) == ["old", "mine"]
     entry = summary["experiments"]["mine"]
-    assert entry["commit"] == "abc" and entry["config_hash"] == "f00" and entry["figures"] == FIGURES
+    assert entry["commit"] == "abc" and entry["config_hash"] == "f00" and entry["figures"] == FIGURES | {"open": None}
 
 
 def test_the_curves_are_published_as_they_were_measured(tmp_path: Path) -> None:

@@ -9,7 +9,8 @@ import pyarrow.parquet as pq
 import pytest
 import typer
 
-from quorum.configs.load import write_yaml
+from quorum.configs.identity import has_result_fields, result_fields
+from quorum.configs.load import load_config, write_yaml
 from quorum.errors import DataError, Interrupted, StageError
 from quorum.orchestration.cli.experiment import experiment
 from quorum.orchestration.experiments import runner
@@ -86,6 +87,13 @@ def test_published_runs_count_only_with_publish_and_the_same_settings(trainer):
     experiment("mine.yaml", out=Path("again"))
     experiment("mine.yaml", ["learner.learning_rate=0.5"], out=Path("other"), publish=True)
     assert trainer.made == ["srt", "soft"] * 3
+
+
+def test_a_setting_that_a_later_version_adds_voids_no_run_unless_it_is_used():
+    stored = result_fields(load_config("demo"))
+    del stored["voting.elect.min_margin"]
+    assert has_result_fields(load_config("demo"), stored)
+    assert not has_result_fields(load_config("demo", ["voting.elect.min_margin=0.5"]), stored)
 
 
 def test_arms_are_published_one_by_one_under_the_command_of_all(trainer, monkeypatch):

@@ -285,7 +285,7 @@ def test_steps_without_an_update_do_not_count_and_a_resume_goes_on() -> None:
     assert limit.see(0.5) == GapLimit(limit.first, has_usual=True).see(0.5) == pytest.approx(0.01)
 
 
-def test_all_miniature_runs_behind_the_published_results_are_silent() -> None:
+def test_all_runs_behind_the_published_results_are_silent() -> None:
     runs: dict[tuple[str, str, int], list[float]] = {}
     for path in (ROOT / "docs/results").glob("*.parquet"):
         for row in pq.read_table(path, columns=["arm", "seed", "step", GAP]).sort_by("step").to_pylist():
