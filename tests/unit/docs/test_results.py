@@ -1,0 +1,23 @@
+"""docs/results: the guard's figures are what today's guard makes of the published runs of a pretrained model."""
+
+import json
+
+import pytest
+
+from quorum.configs.experiment import load_experiment
+from quorum.orchestration.experiments.figures import FIGURES
+from quorum.orchestration.experiments.report import RESULTS, SUMMARY, gather
+from quorum.orchestration.experiments.runner import arm_runs
+from quorum.orchestration.experiments.stored_runs import stored_runs
+from tests.unit.docs.pages import ROOT
+
+
+def test_the_summary_follows_from_the_published_runs(tmp_path):
+    """Where the guard was changed on purpose, `quorum experiment methods --publish` writes it anew in seconds."""
+    name, experiment = load_experiment("methods", FIGURES)
+    runs = arm_runs(name, experiment, tmp_path)
+    earlier = stored_runs(ROOT / RESULTS / f"{name}.parquet", runs)
+    assert len(earlier) == len(runs)
+    figures = gather(name, experiment, runs, command="", machine="", earlier=earlier).figures
+    summary = json.loads((ROOT / RESULTS / SUMMARY).read_text())
+    assert {key: summary[key] for key in figures} == pytest.approx(figures, abs=1e-6)
