@@ -71,7 +71,8 @@ def run_rows(runs: Runs) -> Table:
         accuracy, lead = run.series[ACCURACY], guard.lead(guard.alarm_step)
         ends = [share(max(accuracy.values())), share(accuracy[max(accuracy)])]
         lost = "never" if guard.lost_step is None else f"{guard.lost_step:.1f}"
-        alarm = "none" if guard.alarm_step is None else str(guard.alarm_step)
+        silent = "none that still counts" if run.interventions else "none"  # a rollback supersedes the alarm's step
+        alarm = silent if guard.alarm_step is None else str(guard.alarm_step)
         early, done = "" if lead is None else f"{lead:+.1f}", ", ".join(run.interventions)
         rows.append([run.arm, str(run.seed), *ends, lost, alarm, early, done])
     return head, rows
@@ -134,7 +135,7 @@ BANDS = (
 )
 ALARMS = (
     "What the guard makes of these runs, with the thresholds of the version that wrote this. Lost: a tenth of the best "
-    "accuracy, read linearly between evaluations. A detector's first trip counts."
+    "accuracy so far, read linearly between evaluations. A detector's first trip counts."
 )
 MAX_ARMS = 6
 """Lines with colours of their own; of more arms the figure has a plot each."""

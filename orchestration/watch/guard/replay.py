@@ -7,6 +7,7 @@ import math
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -40,7 +41,7 @@ class Replay:
     first_trips: Mapping[str, int]
     """The same of each detector's first trip; those that never did are left out."""
     lost_step: float | None
-    """Step at which accuracy had lost a tenth of its peak, between evaluations linearly; None: never, or unknown."""
+    """Step at which accuracy had lost a tenth of its best so far (`lost_at`); None: never, or unknown."""
     peak_step: int | None
     """Of the accuracy's peak; None without any."""
     abstained: tuple[str, ...] = ()
@@ -123,21 +124,18 @@ def _is_of_a_step(row: Mapping[str, Any]) -> bool:
 
 
 def lost_at(accuracy: Sequence[tuple[int, float]]) -> float | None:
-    """Step at which a curve has lost a tenth of its highest value, after it, and stays below at its next point.
+    """First step at which a curve has lost a tenth of its highest value so far, and stays below at its next point.
 
-    Linear between its points; one low evaluation between others is noise.
+    Linear between its points; one low evaluation between others is noise. A later recovery does not undo it.
 
     Example:
         >>> lost_at([(0, 0.5), (10, 1.0), (20, 0.8)])
         15.0
     """
-    if not any(value > 0 for _, value in accuracy):
-        return None
-    peak = max(range(len(accuracy)), key=lambda index: (accuracy[index][1], -index))
-    bound = accuracy[peak][1] * (1.0 - LOST)
-    for index in range(peak, len(accuracy) - 1):
-        (before, high), (after, low) = accuracy[index : index + 2]
-        if all(value <= bound for _, value in accuracy[index + 1 : index + 3]):
+    bound = 0.0
+    for index, ((before, high), (after, low)) in enumerate(pairwise(accuracy)):
+        bound = max(bound, high * (1.0 - LOST))
+        if bound > 0 and all(value <= bound for _, value in accuracy[index + 1 : index + 3]):
             return after if high <= bound else before + (after - before) * (high - bound) / (high - low)
     return None
 

@@ -64,6 +64,11 @@ def test_the_guard_is_told_run_by_run_and_detector_by_detector() -> None:
     assert "The guard" not in markdown(results()), "nothing to tell where none of it ran"
 
 
+def test_a_run_that_went_back_is_not_said_to_have_had_no_alarm() -> None:
+    run = replace(watched("back", {0: 0.5, 8: 1.0}, None), interventions=("rollback after 4",))
+    assert "| never | none that still counts |  | rollback after 4 |" in markdown(results(runs={"back": [run]}))
+
+
 def test_the_summary_keeps_the_figures_of_other_experiments(tmp_path: Path) -> None:
     held = {"old": {"figures": {"other": 1.0, "open": 3.0}}, "mine": {"figures": {"share": 9.0, "renamed": 2.0}}}
     (tmp_path / "summary.json").write_text(json.dumps({"share": 9.0, "renamed": 2.0, "experiments": held}))

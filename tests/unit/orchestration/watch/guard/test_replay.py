@@ -9,7 +9,7 @@ import pytest
 
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.watch.guard.guard import pick
-from quorum.orchestration.watch.guard.replay import read_source, replay
+from quorum.orchestration.watch.guard.replay import lost_at, read_source, replay
 
 CURVES = Path(__file__).parents[5] / "data" / "paper_curves"
 REWARD = {"reward": "vote/reward_mean"}
@@ -107,3 +107,15 @@ def test_a_value_that_is_no_number_says_nothing(tmp_path: Path) -> None:
     (tmp_path / "curves.csv").write_text("step,eval/average_accuracy,eval/health\n0,nan,0.5\n1,0.9,0.9\n2,0.5,0.5\n")
     found = replay(read_source(tmp_path / "curves.csv", {}))
     assert found.peak_step == 1 and found.lost_step is not None
+
+
+def test_a_collapse_stays_one_however_the_run_goes_on() -> None:
+    """SmolLM2-135M-Instruct under its own majority, every 5 steps: it falls by two fifths, and ends above its peak."""
+    percent = [50, 57, 61, 58, 41, 35, 42, 55, 56, 61, 61, 59, 60, 59, 62, 61]
+    curve = [(5 * index, value / 100) for index, value in enumerate(percent)]
+    assert lost_at(curve[:7]) == lost_at(curve) == pytest.approx(15 + 5 * (58 - 54.9) / (58 - 41))
+
+
+@pytest.mark.parametrize("values", [[], [0.5], [0.0, 0.0, 0.0], [0.0, 0.0, 0.4], [0.6, 0.4, 0.6, 0.7]])
+def test_nothing_is_lost_without_a_fall_that_lasts(values) -> None:
+    assert lost_at(list(enumerate(values))) is None
