@@ -22,6 +22,8 @@ arms:
   scrl: ["voting.rule=scrl"]
   co-rewarding: ["voting.labels=cross_view", "data.train.0.columns.paraphrase=other"]
   srt-products: {preset: short/products}
+  srt-gym-chain-sum: {preset: short/gym-chain-sum}
+  srt-gym-products: {preset: short/gym-products}
 seeds: 2
 evaluation: {completions: 4, every_steps: 5}
 figures:
@@ -31,7 +33,8 @@ figures:
   guard_collapsed:
     name: collapsed
     options: &watched
-      arm: [gold, srt, remembered, anchored, kl, ttrl, soft, resampled, restrain, scrl, co-rewarding, srt-products]
+      arm: &all [gold, srt, remembered, anchored, kl, ttrl, soft, resampled, restrain, scrl, co-rewarding, srt-products,
+                 srt-gym-chain-sum, srt-gym-products]
   guard_early_share: {name: early_alarms, options: *watched}
   guard_lead_steps: {name: alarm_lead, options: *watched}
   guard_false_alarms: {name: false_alarms, options: *watched}
@@ -39,3 +42,22 @@ figures:
   guard_false_alarms_per_thousand: {name: false_alarm_rate, options: *watched}
   real_health_error: {name: estimate_error, options: *watched}
   real_pick_gap: {name: pick_gap, options: *watched}
+  # A threshold that was chosen on sums, judged there and on the other tasks.
+  tuned_early_share:
+    name: early_alarms
+    options: &tuned
+      arm: [gold, srt, remembered, anchored, kl, ttrl, soft, resampled, restrain, scrl, co-rewarding]
+      detectors: &lower [{name: health, options: {sigmas: 2}}]
+  tuned_false_alarms: {name: false_alarms, options: *tuned}
+  tuned_early_share_elsewhere:
+    name: early_alarms
+    options: &elsewhere {arm: [srt-products, srt-gym-chain-sum, srt-gym-products], detectors: *lower}
+  tuned_false_alarms_elsewhere: {name: false_alarms, options: *elsewhere}
+  # A guard that knows the right answers, and speaks when 5% of the best accuracy are lost.
+  perfect_early_share:
+    name: early_alarms
+    options: &perfect
+      arm: *all
+      detectors: [{name: health, options: {sigmas: 0, window: 1}}]
+      health: eval/average_accuracy
+  perfect_false_alarms: {name: false_alarms, options: *perfect}

@@ -16,13 +16,16 @@ from typing import Annotated, Any, NamedTuple
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
-from quorum.configs.schema import Plugin
+from quorum.configs.problems import check_plugin
+from quorum.configs.schema import GuardSection, Plugin
 from quorum.configs.sections import PositiveInt
+from quorum.errors import ConfigError
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.jsonl import stream_rows
 from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
 from quorum.orchestration.watch.audit.transitions import prompt_rows
-from quorum.orchestration.watch.guard.replay import Replay, replay_run
+from quorum.orchestration.watch.guard.guard import DETECTORS, HEALTH, make_detectors
+from quorum.orchestration.watch.guard.replay import Replay, replay_run, replay_series
 from quorum.orchestration.watch.metrics import METRICS, check_names
 from quorum.registry import Entry, Options, Registry
 from quorum.types import Role
@@ -179,8 +182,28 @@ class ShareOptions(ArmOptions):
 
 
 class PickOptions(ArmOptions):
-    by: Metric = "eval/health"
+    by: Metric = HEALTH
     """Metric that stands in for it, and needs no reference answer."""
+
+
+class AlarmOptions(RunOptions):
+    detectors: tuple[Plugin, ...] = ()
+    """Judge a guard of these, as in `guard.detectors`, instead of each run's own."""
+    health: Metric = HEALTH
+    """What they are shown as `eval/health`. The true accuracy tells what a perfect estimate would achieve."""
+
+    @model_validator(mode="after")
+    def _check(self) -> AlarmOptions:
+        if self.health != HEALTH and not self.detectors:
+            raise ValueError("`health` is shown to `detectors`: name some")
+        for index, plugin in enumerate(self.detectors):
+            if problems := check_plugin(plugin, DETECTORS, f"detectors.{index}"):
+                raise ValueError("\n".join(problems))
+        try:
+            make_detectors(self.detectors)
+        except ConfigError as error:
+            raise ValueError(str(error).removeprefix("guard.")) from error
+        return self
 
 
 class LongerOptions(RunOptions):
@@ -270,7 +293,7 @@ def collapsed(runs: Runs, options: RunOptions) -> float | None:
     return float(sum(one.lost_step is not None for one in _replays(runs, options)))
 
 
-def early_alarms(runs: Runs, options: RunOptions) -> float | None:
+def early_alarms(runs: Runs, options: AlarmOptions) -> float | None:
     """Share of the collapsing runs in which the guard's alarm came before accuracy had lost a tenth of its peak; None
     where none collapsed, or the guard did something about one."""
     found = _undisturbed(runs, options)
@@ -278,7 +301,7 @@ def early_alarms(runs: Runs, options: RunOptions) -> float | None:
     return _mean([float(lead is not None and lead > 0) for lead in leads])
 
 
-def false_alarms(runs: Runs, options: RunOptions) -> float | None:
+def false_alarms(runs: Runs, options: AlarmOptions) -> float | None:
     """Number of runs in which the guard raised an alarm though accuracy never lost a tenth of its peak; None where the
     guard did something about one: what would have become of it is not known."""
     found = _undisturbed(runs, options)
@@ -290,7 +313,7 @@ def healthy_steps(runs: Runs, options: RunOptions) -> float | None:
     return float(sum(one.num_steps for one in _replays(runs, options) if one.lost_step is None))
 
 
-def false_alarm_rate(runs: Runs, options: RunOptions) -> float | None:
+def false_alarm_rate(runs: Runs, options: AlarmOptions) -> float | None:
     """`false_alarms` per thousand `healthy_steps`; None without either."""
     alarms, steps = false_alarms(runs, options), healthy_steps(runs, options)
     return None if alarms is None or not steps else 1000 * alarms / steps
@@ -302,7 +325,7 @@ def estimate_error(runs: Runs, options: PickOptions) -> float | None:
     return _mean([abs(said[step] - true[step]) for said, true in pairs for step in said.keys() & true.keys()])
 
 
-def alarm_lead(runs: Runs, options: RunOptions) -> float | None:
+def alarm_lead(runs: Runs, options: AlarmOptions) -> float | None:
     """Steps from the guard's alarm until accuracy had lost a tenth, mean over the collapsing runs that had one; None
     where the guard did something about one."""
     leads = [one.lead(one.alarm_step) for one in _undisturbed(runs, options) or ()]
@@ -351,11 +374,11 @@ FIGURES: Registry = {
     "lost_from_peak": Entry(lost_from_peak, ArmOptions),
     "pick_gap": Entry(pick_gap, PickOptions),
     "collapsed": Entry(collapsed, RunOptions),
-    "early_alarms": Entry(early_alarms, RunOptions),
-    "alarm_lead": Entry(alarm_lead, RunOptions),
-    "false_alarms": Entry(false_alarms, RunOptions),
+    "early_alarms": Entry(early_alarms, AlarmOptions),
+    "alarm_lead": Entry(alarm_lead, AlarmOptions),
+    "false_alarms": Entry(false_alarms, AlarmOptions),
     "healthy_steps": Entry(healthy_steps, RunOptions),
-    "false_alarm_rate": Entry(false_alarm_rate, RunOptions),
+    "false_alarm_rate": Entry(false_alarm_rate, AlarmOptions),
     "estimate_error": Entry(estimate_error, PickOptions),
     "times_as_long": Entry(times_as_long, LongerOptions),
     "predicts": Entry(predicts, PredictsOptions),
@@ -389,9 +412,15 @@ def _replays(runs: Runs, options: RunOptions) -> list[Replay]:
     return [run.guard for run in _of(runs, options.arm) if run.guard is not None]
 
 
-def _undisturbed(runs: Runs, options: RunOptions) -> list[Replay] | None:
+def _undisturbed(runs: Runs, options: AlarmOptions) -> list[Replay] | None:
     """None where the guard did something about a run."""
-    return None if any(run.interventions for run in _of(runs, options.arm)) else _replays(runs, options)
+    named = _of(runs, options.arm)
+    if any(run.interventions for run in named):
+        return None
+    if not options.detectors:
+        return _replays(runs, options)
+    guard = GuardSection(detectors=options.detectors)
+    return [replay_series({**run.series, HEALTH: run.series.get(options.health, {})}, guard) for run in named]
 
 
 def _early_and_late(run: RunCurves, options: PredictsOptions) -> tuple[float, float] | None:

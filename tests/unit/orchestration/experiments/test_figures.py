@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from quorum.configs.load import dump_config, load_config
-from quorum.configs.schema import Plugin
-from quorum.orchestration.experiments.figures import RunCurves, band, decide, read_run, t_quantile
+from quorum.configs.problems import check_plugin
+from quorum.configs.schema import GuardSection, Plugin
+from quorum.orchestration.experiments.figures import FIGURES, RunCurves, band, decide, read_run, t_quantile
 from quorum.orchestration.records.jsonl import append_rows
-from quorum.orchestration.watch.guard.replay import Replay
+from quorum.orchestration.watch.guard.replay import Replay, replay_series
 
 ACCURACY, AGREEMENT = "eval/average_accuracy", "eval/agreement_mean"
 
@@ -81,6 +82,35 @@ def test_false_alarms_are_counted_per_thousand_steps_of_runs_that_did_not_collap
     runs = {"healthy": [guarded(None, None, 400), guarded(7, None, 100)], "lost": [guarded(10, 30.0)]}
     assert figure("false_alarm_rate", runs) == 2.0
     assert figure("false_alarm_rate", runs, arm="lost") is None
+
+
+def test_other_thresholds_and_a_perfect_estimate_are_judged_on_the_same_runs() -> None:
+    """The estimate falls by 3% while accuracy is lost at step 2.2; in the other run by 4%, and nothing is lost."""
+    falls = {ACCURACY: [1.0, 1.0, 0.94, 0.74], "eval/health": [1.0, 1.0, 0.97, 0.74]}
+    stays = {ACCURACY: [1.0, 1.0, 1.0, 1.0], "eval/health": [1.0, 1.0, 0.96, 1.0]}
+    both = [{name: dict(enumerate(values)) for name, values in held.items()} for held in (falls, stays)]
+    runs = {"x": [RunCurves("x", 0, series, guard=replay_series(series, GuardSection())) for series in both]}
+
+    def judged(**options: object) -> list[float | None]:
+        return [figure(name, runs, **options) for name in ("early_alarms", "false_alarms", "false_alarm_rate")]
+
+    assert judged(detectors=["health"]) == [0, 0, 0]
+    assert judged(detectors=[{"name": "health", "options": {"loss": 0.02}}]) == pytest.approx([1, 1, 1000 / 3])
+    assert judged(detectors=["health"], health=ACCURACY) == [1, 0, 0]
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        ({"detectors": ["helth"]}, "did you mean 'health'"),
+        ({"detectors": [{"name": "health", "options": {"sigmas": -1}}]}, "detectors.0.options.sigmas"),
+        ({"detectors": [{"name": "health", "options": {"metric": ACCURACY}}]}, "needs reference answers"),
+        ({"health": ACCURACY}, "name some"),
+    ],
+)
+def test_a_guard_that_cannot_be_judged_is_refused_before_any_run(options, said) -> None:
+    [problem] = check_plugin(Plugin(name="early_alarms", options=options), FIGURES, "figures.x")
+    assert said in problem
 
 
 def test_errors_of_an_estimate_do_not_cancel() -> None:
