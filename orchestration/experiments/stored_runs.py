@@ -28,8 +28,8 @@ Stored = dict[tuple[str, int], RunCurves]
 
 
 def curves_table(runs: Runs) -> pa.Table:
-    """Everything that the runs measured: a row per arm, seed and step, a float32 column per metric, null where a step
-    has none."""
+    """Everything that the runs measured: a row per arm, seed and step, a column per metric, null where a step has
+    none. Values are not rounded: shares of few prompts lie right on a detector's threshold."""
     rows, notes = [], []
     for run in chain.from_iterable(runs.values()):
         for step in sorted({step for values in run.series.values() for step in values}):
@@ -39,7 +39,7 @@ def curves_table(runs: Runs) -> pa.Table:
         sources = {step: run.evaluations[step].get("sources", {}) for step in ends[:1] + ends[-1:]}
         note = {name: getattr(run, name) for name in _AS_THEY_ARE}
         notes.append(note | {"interventions": run.interventions, "sources": sources})
-    metrics = dict.fromkeys(sorted({name for row in rows for name in row} - KEYS.keys()), pa.float32())
+    metrics = dict.fromkeys(sorted({name for row in rows for name in row} - KEYS.keys()), pa.float64())
     return pa.Table.from_pylist(rows, schema=pa.schema(KEYS | metrics, {NOTE: json.dumps(notes)}))
 
 
