@@ -289,12 +289,12 @@ def pick_gap(runs: Runs, options: PickOptions) -> float | None:
 
 
 def collapsed(runs: Runs, options: RunOptions) -> float | None:
-    """Number of runs whose accuracy lost a tenth of its peak."""
+    """Number of runs whose accuracy lost a tenth."""
     return float(sum(one.lost_step is not None for one in _replays(runs, options)))
 
 
 def early_alarms(runs: Runs, options: AlarmOptions) -> float | None:
-    """Share of the collapsing runs in which the guard's alarm came before accuracy had lost a tenth of its peak; None
+    """Share of the collapsing runs in which the guard's alarm came before accuracy had lost a tenth; None
     where none collapsed, or the guard did something about one."""
     found = _undisturbed(runs, options)
     leads = [one.lead(one.alarm_step) for one in found or () if one.lost_step is not None]
@@ -302,7 +302,7 @@ def early_alarms(runs: Runs, options: AlarmOptions) -> float | None:
 
 
 def false_alarms(runs: Runs, options: AlarmOptions) -> float | None:
-    """Number of runs in which the guard raised an alarm though accuracy never lost a tenth of its peak; None where the
+    """Number of runs in which the guard raised an alarm though accuracy never lost a tenth; None where the
     guard did something about one: what would have become of it is not known."""
     found = _undisturbed(runs, options)
     return None if found is None else float(sum(one.is_false_alarm is True for one in found))

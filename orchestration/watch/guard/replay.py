@@ -27,7 +27,7 @@ ACCURACY = "eval/average_accuracy"
 FILES = (".csv", ".tsv", ".json", ".jsonl")
 """What files of curves end in."""
 LOST = 0.1
-"""Share of its peak that accuracy must lose to count as lost."""
+"""Share of its best so far that accuracy must lose to count as lost."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class Replay:
 
     @property
     def is_false_alarm(self) -> bool | None:
-        """An alarm though accuracy never lost a tenth of its peak; None where accuracy is not known."""
+        """An alarm though accuracy never lost a tenth; None where accuracy is not known."""
         if self.peak_step is None:
             return None
         return self.alarm_step is not None and self.lost_step is None
