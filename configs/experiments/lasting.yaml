@@ -14,6 +14,8 @@ arms:
   kl: ["learner.kl={coefficient: 0.1, estimator: k1}"]
   co-rewarding: ["voting.labels=cross_view", "data.train.0.columns.paraphrase=other"]
   resampled: ["voting.rule=resampled"]
+  anchored: ["voting.labels=anchored"]
+  ttrl: ["voting.rule=ttrl_compat", "voting.train={num_completions: 4, choose: first}", "learner.algorithm=grpo"]
 seeds: 2
 evaluation: {completions: 4, every_steps: 5}
 figures:
