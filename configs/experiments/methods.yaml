@@ -4,11 +4,11 @@
 #   python -m quorum.data.prepare.tables runs/tables
 title: Label-free methods on SmolLM2-135M-Instruct
 source: "arXiv 2505.21444, figures 2 and 3; arXiv 2609.36750, table 1"
-base: short/sums
+base: {preset: short/sums, overrides: ["run.num_steps=75"]}  # five times the steps to SRT's first peak
 arms:
   gold: ["voting.labels=ground_truth"]
   srt: ["voting.rule=majority"]
-  remembered: ["voting.labels=remembered"]
+  remembered: ["voting.labels=remembered", "run.num_steps=30"]
   anchored: ["voting.labels=anchored"]
   sustained:
     - "voting.labels=anchored"
@@ -21,14 +21,15 @@ arms:
   restrain: ["voting.rule=restrain"]
   scrl: ["voting.rule=scrl"]
   co-rewarding: ["voting.labels=cross_view", "data.train.0.columns.paraphrase=other"]
-  srt-products: {preset: short/products}
-  srt-gym-chain-sum: {preset: short/gym-chain-sum}
-  srt-gym-products: {preset: short/gym-products}
+  srt-products: {preset: short/products, overrides: &brief ["run.num_steps=30"]}
+  srt-gym-chain-sum: {preset: short/gym-chain-sum, overrides: *brief}
+  srt-gym-products: {preset: short/gym-products, overrides: *brief}
 seeds: 2
 evaluation: {completions: 4, every_steps: 5}
 figures:
   real_srt_share_of_gold: {name: share_of, options: {arm: srt, of: gold}}
   real_srt_final_over_peak: {name: final_over_peak, options: {arm: srt}}
+  real_sustained_ahead_of_srt: {name: ahead_of, options: {arm: sustained, of: srt}}
   # The guard is judged on the runs that it left alone.
   guard_collapsed:
     name: collapsed

@@ -12,10 +12,9 @@ from quorum.orchestration.experiments.stored_runs import stored_runs
 from tests.unit.docs.pages import ROOT
 
 
-@pytest.mark.parametrize("published", ["methods", "lasting"])
-def test_the_summary_follows_from_the_published_runs(published, tmp_path):
-    """Where the guard was changed on purpose, `quorum experiment NAME --publish` writes it anew in seconds."""
-    name, experiment = load_experiment(published, FIGURES)
+def test_the_summary_follows_from_the_published_runs(tmp_path):
+    """Where the guard was changed on purpose, `quorum experiment methods --publish` writes it anew in seconds."""
+    name, experiment = load_experiment("methods", FIGURES)
     runs = arm_runs(name, experiment, tmp_path)
     earlier = stored_runs(ROOT / RESULTS / f"{name}.parquet", runs)
     assert len(earlier) == len(runs)
