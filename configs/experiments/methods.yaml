@@ -8,7 +8,7 @@ base: {preset: short/sums, overrides: ["run.num_steps=75"]}  # five times the st
 arms:
   gold: ["voting.labels=ground_truth"]
   srt: ["voting.rule=majority"]
-  remembered: ["voting.labels=remembered", "run.num_steps=30"]
+  remembered: ["voting.labels=remembered"]
   anchored: ["voting.labels=anchored"]
   sustained:
     - "voting.labels=anchored"

@@ -1,6 +1,7 @@
-# Self-training that is meant to last: SRT's setting (arXiv:2505.21444) with what lasted and ended highest on a small
+# Self-training that is meant to last: SRT's setting (arXiv:2505.21444) with the most accurate of what lasted on a small
 # pretrained model (docs/self-training.md). Only answers that the frozen base gives too may win a vote, and a guard goes
-# back to the healthiest checkpoint, at half the learning rate, when the accuracy that it estimates without labels falls.
+# back to the healthiest checkpoint, at half the learning rate, when the accuracy that it estimates without labels
+# falls.
 # Not yet run at this scale. It takes the GPUs that are there, from 2 up to 8: one draws with the frozen base, on each
 # other one a sampler and a ZeRO-3 rank take turns.
 #   quorum train sustained data.train.0.path=prompts.parquet evaluation.data.0.path=prompts.parquet
