@@ -29,7 +29,6 @@ evaluation: {completions: 4, every_steps: 5}
 figures:
   real_srt_share_of_gold: {name: share_of, options: {arm: srt, of: gold}}
   real_srt_final_over_peak: {name: final_over_peak, options: {arm: srt}}
-  real_sustained_ahead_of_srt: {name: ahead_of, options: {arm: sustained, of: srt}}
   # The guard is judged on the runs that it left alone.
   guard_collapsed:
     name: collapsed
