@@ -30,6 +30,8 @@ _IS_FORMULA = re.compile(
 _RELATION = re.compile(r"<|>|\\(?:le|ge|leq|geq|ne|neq|in|cup|lt|gt)(?![A-Za-z])|[\u2264\u2265\u2260\u2208\u222a]")
 _EQUALS = re.compile(r"=|\\approx(?![A-Za-z])|\u2248|\\implies|\\Rightarrow|\\to(?![A-Za-z])")
 _OPENING, _CLOSING = "([{", ")]}"
+_PADDING = ".,;&" + "".join(filter(str.isspace, map(chr, range(0x3001))))
+"""What may stand around a formula and is no part of it; U+3000 is the last blank of Unicode."""
 _STOPS = frozenset("*`|\"'$<>\n\u3002\uff0c\uff1a")
 _LIST = re.compile(rf"(?:[-+\u2212]?(?:{NUMBER.pattern}),?\s+)+(?:and|or)\s+[-\u2212]?\Z")
 """What stands before the last number of "2, 3 and 7"."""
@@ -202,7 +204,7 @@ def _side(formula: str) -> str | None:
     if "\\boxed" in formula or "\\fbox" in formula:
         return extract_boxed(formula)
     value = formula if _RELATION.search(formula) else _EQUALS.split(formula)[-1]
-    value = value.lstrip(" .,;&").rstrip(" .,;&\\")
+    value = value.lstrip(_PADDING).rstrip(_PADDING + "\\")
     if number := _WITH_UNIT.fullmatch(value):
         return ("-" if number[1] and number[1] in _MINUS else "") + _plain(number[2])
     is_closed = value.count("{") == value.count("}") and any(char.isalnum() for char in value)

@@ -151,3 +151,10 @@ def test_a_worker_reads_by_name_and_json_options_and_keeps_what_it_bound() -> No
 def test_the_examples_in_docstrings_are_true(module: str) -> None:
     failed, attempted = doctest.testmod(importlib.import_module(module))
     assert (failed, attempted > 0) == (0, True)
+
+
+@pytest.mark.parametrize("blank", [" ", "\r", "\t", "\r\n", "\u00a0", "\u3000"])
+def test_no_blank_around_a_formula_is_part_of_the_answer(blank) -> None:
+    extract = make_extractor(Plugin(name="last_number"))
+    assert extract(f"0(\\A{blank}") == "0(\\A"
+    assert extract(f"So $x ={blank}2^{{10}}{blank}.$") == "2^{10}"
