@@ -25,6 +25,7 @@ from quorum.learner.plan import StepOrders, StepSums, micro_batch_tokens
 from quorum.learner.transfer import Connection, Delivery, PolicyWeights, Sending, serve_store
 from quorum.machine import FRESH_MEMORY, interface_of, stay_awake, trim_heap, without_collecting
 from quorum.types import GroupScores, RolloutGroup, WeightManifest
+from quorum.wire import select_nccl_interface
 
 if TYPE_CHECKING:
     from quorum.learner.memory import Recomputation
@@ -101,7 +102,7 @@ class Rank:
             os.environ["GLOO_SOCKET_IFNAME"] = "lo"
         elif interface := interface_of(self.host()):  # Gloo itself would look the machine's name up
             os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
-            os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
+            select_nccl_interface(self.host(), os.environ)
 
     def host(self) -> str:
         """Address that this rank binds to: loopback on the local machine, else the node's."""

@@ -7,14 +7,14 @@ A bucket is its tensors' raw little-endian bytes in C order, concatenated in man
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, MutableMapping, Sequence
 from datetime import timedelta
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from quorum.machine import own_address
+from quorum.machine import interface_of, own_address
 from quorum.types import TensorMeta
 
 _ROW, _PART_ROWS = 4096, 2048
@@ -65,6 +65,17 @@ def join_gloo(host: str, port: int, epoch: int, rank: int, world_size: int, seco
     options._timeout = timeout
     options._devices = [ProcessGroupGloo.create_device(hostname=own_address(host))]
     return ProcessGroupGloo(PrefixStore(f"quorum-{epoch}", store), rank, world_size, options)
+
+
+def select_nccl_interface(address: str, environ: MutableMapping[str, str]) -> None:
+    """Make NCCL use the network interface that has `address`, the node's address in the Ray cluster.
+
+    Learner ranks and samplers both call this, because they share a communicator. By default NCCL takes the first
+    interface that it finds, which other nodes may not reach. A value that the user has set is kept. A loopback address
+    means that the cluster has one node, where every interface works.
+    """
+    if (interface := interface_of(address)) not in (None, "lo"):
+        environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
 
 
 def raw_bytes(tensor: Any) -> Any:

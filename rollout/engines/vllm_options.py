@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import importlib.util
+import sys
 from collections.abc import Mapping, MutableMapping
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
@@ -19,6 +20,7 @@ from quorum.registry import Options
 from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.transfer import ENGINE_NAMES
 from quorum.types import Device
+from quorum.wire import select_nccl_interface
 
 
 class VllmOptions(Options):
@@ -104,6 +106,9 @@ def set_environment(settings: SamplerSettings, environ: MutableMapping[str, str]
         environ.setdefault("VLLM_ALLREDUCE_USE_FLASHINFER", "0")
     if "TMPDIR" in environ:
         environ["VLLM_RPC_BASE_PATH"] = environ["TMPDIR"]  # vLLM removes none of its sockets
+    ray = sys.modules.get("ray")
+    if settings.weight_backend == "nccl" and ray is not None and ray.is_initialized():
+        select_nccl_interface(ray.util.get_node_ip_address(), environ)
     if settings.device == "cpu":
         environ.update(CPU_ENVIRONMENT)
         # For the engine's own process: packed matrices are read once for every token, faster in huge pages.

@@ -1,4 +1,6 @@
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -25,6 +27,23 @@ def test_on_a_gpu_vllms_own_environment_stays() -> None:
     environ: dict[str, str] = {}
     set_environment(settings(device="cuda"), environ)
     assert set(environ) == {"VLLM_LOGGING_LEVEL", "VLLM_NO_USAGE_STATS"}
+
+
+@pytest.mark.parametrize(
+    ("address", "given", "expected"),
+    [("192.0.2.5", None, "=eth1"), ("192.0.2.5", "ib0", "ib0"), ("127.0.0.1", None, None), ("192.0.2.9", None, None)],
+)
+def test_nccl_sampler_uses_the_interface_of_its_ray_node(
+    monkeypatch: pytest.MonkeyPatch, address: str, given: str | None, expected: str | None
+) -> None:
+    addresses = {"lo": "127.0.0.1", "eth0": "198.51.100.5", "eth1": "192.0.2.5"}
+    interfaces = {name: [SimpleNamespace(address=one)] for name, one in addresses.items()}
+    monkeypatch.setattr("psutil.net_if_addrs", lambda: interfaces)
+    ray = SimpleNamespace(is_initialized=lambda: True, util=SimpleNamespace(get_node_ip_address=lambda: address))
+    monkeypatch.setitem(sys.modules, "ray", ray)
+    environ = {"NCCL_SOCKET_IFNAME": given} if given else {}
+    set_environment(settings(device="cuda", weight_backend="nccl"), environ)
+    assert environ.get("NCCL_SOCKET_IFNAME") == expected
 
 
 def test_a_gpu_runs_as_many_completions_at_once_as_the_plan_counts_on() -> None:
