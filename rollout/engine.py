@@ -63,8 +63,10 @@ class SamplerSettings:
     gpu_bundles: tuple[int, ...] = ()
     """Bundles of the actor's placement group whose GPUs its workers share with learner ranks; the actor is in the
     first."""
-    gpu_share: float = 0.5
-    """Of such a device, what the engine may take."""
+    gpu_share: float | None = None
+    """Largest fraction of each GPU's memory that the engine may use. None keeps the engine's default."""
+    kv_cache_bytes: int | None = None
+    """Size of the KV cache on each GPU. None gives the cache all memory that is left within `gpu_share`."""
     initial_version: int = 0
     """Policy version of the weights at `model`; NO_VERSION when a transfer has to come first."""
     stop_seconds: float = 30.0
