@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -22,6 +22,20 @@ Retries = Annotated[
 NoWait = Annotated[bool, typer.Option("--no-wait", help="Return once the job is submitted.")]
 DriverCpus = Annotated[
     float, typer.Option("--driver-cpus", min=0, help="For the driver: with any it may be on every node.")
+]
+Env = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--env", metavar="NAME=VALUE", help="Set an environment variable for the driver and all actors. Repeatable."
+    ),
+]
+RuntimeEnvOption = Annotated[
+    str | None,
+    typer.Option(
+        "--runtime-env",
+        metavar="FILE",
+        help="Ray runtime environment (env_vars, pip, py_modules and so on), as a YAML file or inline JSON.",
+    ),
 ]
 LOOK_SECONDS = 0.5
 NO_UPLOAD = "none"
@@ -43,6 +57,8 @@ def submit(
     resume: Annotated[
         bool, typer.Option("--resume", help="Go on with the run in run.dir if there is one; CONFIG is not read then.")
     ] = False,
+    env: Env = None,
+    runtime_env: RuntimeEnvOption = None,
 ) -> None:
     """Submit a run to a Ray cluster, show its log and end with its exit code. Ctrl-C leaves it running.
 
@@ -51,15 +67,18 @@ def submit(
     and all secrets come from the environment.
     """
     from quorum.orchestration.jobs.client import Jobs, of_config
+    from quorum.orchestration.jobs.runtime_env import user_runtime_env
 
+    environment = user_runtime_env(runtime_env, env or [])
     wanted = of_config(
         config,
         overrides or [],
         name=name,
         retries=retries,
-        working_dir=uploaded(working_dir),
+        working_dir=uploaded(_pop_working_dir(environment, None if working_dir == "." else working_dir) or "."),
         driver_cpus=driver_cpus,
         resume=resume,
+        runtime_env=environment,
     )
     _submit(Jobs(address), wanted, "run directory", no_wait=no_wait)
 
@@ -72,6 +91,14 @@ def _submit(jobs: Jobs, wanted: Submission, what: str, *, no_wait: bool) -> None
         tell(next_steps(job))
         return
     raise typer.Exit(followed(jobs, job, wanted))
+
+
+def _pop_working_dir(runtime_env: dict[str, Any], option: str | None) -> str | None:
+    """Remove `working_dir` from a runtime environment and return it, or else the value of --working-dir."""
+    in_file = runtime_env.pop("working_dir", None)
+    if in_file is not None and option is not None and Path(in_file).resolve() != Path(option).resolve():
+        raise ConfigError(f"--working-dir is {option}, but --runtime-env sets working_dir to {in_file}. Remove one.")
+    return option or in_file
 
 
 def uploaded(working_dir: str) -> Path | None:
@@ -233,6 +260,8 @@ def resume(
         str | None, typer.Option("--working-dir", help="Uploaded for all nodes; `none` where they have everything.")
     ] = None,
     driver_cpus: DriverCpus = 0.0,
+    env: Env = None,
+    runtime_env: RuntimeEnvOption = None,
 ) -> None:
     """Submit a run again, from its last checkpoint; the groups finished since then are taken from its log.
 
@@ -242,11 +271,16 @@ def resume(
     A cluster that was started anew knows no names: `quorum submit CONFIG run.dir=... --resume` goes on there.
     """
     from quorum.orchestration.jobs.client import Jobs, directory_to_upload, of_job
+    from quorum.orchestration.jobs.runtime_env import user_runtime_env
 
+    environment = user_runtime_env(runtime_env, env or [])
+    working_dir = _pop_working_dir(environment, working_dir)
     jobs = Jobs(address)
     before = jobs.of_name(name)[-1]
     jobs.require_over(before)
     chosen = uploaded(working_dir) if working_dir is not None else directory_to_upload(before)
-    wanted = of_job(before, overrides or [], retries=retries, working_dir=chosen, driver_cpus=driver_cpus)
+    wanted = of_job(
+        before, overrides or [], retries=retries, working_dir=chosen, driver_cpus=driver_cpus, runtime_env=environment
+    )
     tell(f"uploads {chosen.resolve()}" if chosen is not None else "uploads nothing", flush=True)
     _submit(jobs, wanted, "goes on with", no_wait=no_wait)

@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from quorum.orchestration.cli.common import say, tell_result
+from quorum.ray_job import is_ray_job, refuse_run_dir_in_upload
 from quorum.signals import nothing_begun
 from quorum.terminal import tell
 
@@ -46,6 +47,9 @@ def train(
     if config is not None and "=" in config and not Path(config).is_file():
         # Behind --resume RUN, and where settings say all, there is no CONFIG argument.
         words, config = [config, *words], None
+    if resume is not None:
+        with nothing_begun():
+            words = [*_job_overrides(resume, has_config=config is not None), *words]
     if dry_run:
         with nothing_begun():
             _print_plan(config, words, resume)
@@ -60,6 +64,29 @@ def train(
     result = run_training(config, words, resume=resume, times=StartTimes.of_process())
     tell(story(result.path))
     tell_result("train", result.figures(), seed=result.seed)
+
+
+def _job_overrides(resume: str, *, has_config: bool) -> list[str]:
+    """Return the overrides that move a resumed run onto the cluster of the Ray job that resumes it.
+
+    A stored configuration lists every setting, so its `cluster.address: local` may be just the default. The address
+    is kept if it names a cluster or if an earlier command line set it. With a CONFIG argument, that file decides.
+
+    Raises:
+        ConfigError: The run directory is inside the job's temporary upload.
+    """
+    if not is_ray_job():
+        return []
+    from quorum.orchestration.records.mirror import is_url
+    from quorum.orchestration.records.run_dir import read_config, read_info, resolve_run
+
+    if not is_url(resume):
+        path = resolve_run(resume)
+        refuse_run_dir_in_upload(path)
+        was_set = any(word.partition("=")[0].strip() == "cluster.address" for word in read_info(path).overrides)
+        if was_set or read_config(path).cluster.address != "local":
+            return []
+    return [] if has_config else ["cluster.address=auto"]
 
 
 def _print_plan(config: str | None, overrides: list[str], resume: str | None) -> None:

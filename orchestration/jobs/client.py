@@ -12,7 +12,6 @@ import os
 import re
 import shlex
 import time
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -21,55 +20,16 @@ from typing import Any, TypeVar
 
 from quorum.configs.consent import EVERYTHING, TRUSTED, consents
 from quorum.configs.load import apply_override, check_overrides, preset_names
-from quorum.configs.schema import DeadlineSection
+from quorum.configs.schema import DeadlineSection, RunConfig
 from quorum.configs.secrets import refuse_secrets
 from quorum.deadline import run_within
 from quorum.errors import ConfigError, DataError, QuorumError, ResourceError, first_line
 from quorum.orchestration.elastic.control import use_token
+from quorum.orchestration.jobs.runtime_env import merge_runtime_envs
 from quorum.orchestration.jobs.supervisor import overrides_of
+from quorum.orchestration.jobs.upload_checks import HOW_TO_EXCLUDE, NOT_UPLOADED, check_needed_files, check_upload
 from quorum.orchestration.planning.registries import load_run_config
 from quorum.orchestration.records.run_dir import COMMIT, commit, resolve_run
-
-# ---- The working directory of a submitted run
-
-NOT_UPLOADED = ("/runs/", "*.env", ".env.*", ".netrc", ".aws/", "*.pem", "*.key")
-"""Of a working directory: runs, and where secrets are kept; what .gitignore names is left out as well."""
-NUM_LARGEST = 3
-"""Entries of the directory that a refusal names."""
-HOW_TO_EXCLUDE = (
-    "Leave files out with a line for each in .rayignore there, put data and models on storage that the nodes share, or "
-    "upload nothing (--working-dir none) where the nodes have everything"
-)
-
-
-def check_upload(working_dir: Path) -> None:
-    """Raise ConfigError, with the largest entries, for a directory that Ray's job server would not take: before it is
-    packed, which takes its time."""
-    from ray._private import ray_constants
-    from ray._private.runtime_env import packaging  # Ray has no public names for what it packs, and its limit
-
-    top, sizes, limit = working_dir.absolute(), Counter[str](), ray_constants.DASHBOARD_CLIENT_MAX_SIZE
-    patterns = [*ray_constants.get_runtime_env_default_excludes(), *NOT_UPLOADED]
-    reads_gitignore = os.environ.get(ray_constants.RAY_RUNTIME_ENV_IGNORE_GITIGNORE, "0") != "1"
-
-    def add(path: Path) -> None:
-        if path.is_file():
-            sizes[path.relative_to(top).parts[0]] += path.stat().st_size
-
-    excluded = [packaging._get_excludes(top, patterns)]
-    packaging._dir_travel(top, excluded, add, reads_gitignore, logging.getLogger(__name__))
-    if sizes.total() <= limit:
-        return
-    largest = ", ".join(f"{name} ({_mib(size)})" for name, size in sizes.most_common(NUM_LARGEST))
-    raise ConfigError(
-        f"the working directory {top} has {_mib(sizes.total())} to upload, and Ray's job server takes at most "
-        f"{_mib(limit)}; the largest there: {largest}. {HOW_TO_EXCLUDE}"
-    )
-
-
-def _mib(size: float) -> str:
-    return f"{size / (1 << 20):.1f} MiB"
-
 
 # ---- Names of submitted runs: what they may look like, and the ids of their submissions.
 
@@ -101,6 +61,8 @@ NAME, RUN, WORDS, NUMBER = "quorum_name", "quorum_run", "quorum_words", "quorum_
 DEADLINES, CHANGES = "quorum_deadlines", "quorum_changes"
 """Keys of a job's metadata: name, run directory, `train`'s words as JSON, number of the submission, and as JSON the
 deadlines in seconds that a driver told to stop may use up, and `Submission.changes`."""
+RUNTIME_ENV = "quorum_runtime_env"
+"""Metadata key for `Submission.runtime_env`, stored as JSON so that `quorum resume` can send it again."""
 ENDED = ("succeeded", "failed", "stopped")
 SUPERVISOR = ("python", "-m", "quorum.orchestration.jobs.supervisor")
 _LOST = ("JOB_SUPERVISOR_ACTOR_DIED", "JOB_SUPERVISOR_ACTOR_UNKNOWN_FAILURE")
@@ -135,6 +97,8 @@ class Submission:
     """That the time to stop was made of, in seconds; for `Job.deadlines`."""
     driver_cpus: float = 0.0
     """That the supervisor takes of a node: with any it may be placed on every node, with none it is on the head."""
+    runtime_env: Mapping[str, Any] = field(default_factory=dict)
+    """The user's Ray runtime environment. Its variables take precedence over `env`."""
 
     @property
     def changes(self) -> tuple[str, ...]:
@@ -171,12 +135,19 @@ class Job:
     ended: float | None
     node: str
     """Id of the node that the driver is on; empty before it starts."""
-    working_dir: str | None
-    """URI of what was uploaded."""
+    sent_env: Mapping[str, Any]
+    """The runtime environment as Ray holds it, with URIs in place of the uploaded directories."""
     deadlines: Mapping[str, float]
     """Of the run, in seconds, those that `quorum stop` waits for; empty where they were not sent."""
     changes: tuple[str, ...] = ()
     """See `Submission.changes`."""
+    runtime_env: Mapping[str, Any] = field(default_factory=dict)
+    """See `Submission.runtime_env`."""
+
+    @property
+    def working_dir(self) -> str | None:
+        """The URI of the uploaded working directory, or None if nothing was uploaded."""
+        return self.sent_env.get("working_dir")
 
     @property
     def is_live(self) -> bool:
@@ -222,12 +193,13 @@ class Jobs:
         number = 1 + max((job.number for job in before if job.name == wanted.name), default=0)
         metadata = {NAME: wanted.name, RUN: wanted.run, WORDS: json.dumps(wanted.words), NUMBER: str(number)}
         metadata |= {DEADLINES: json.dumps(dict(wanted.deadlines)), CHANGES: json.dumps(wanted.changes)}
+        metadata[RUNTIME_ENV] = json.dumps(dict(wanted.runtime_env))
         return self._send(
             f"quorum-{wanted.name}-{number}",  # Ray takes each id once: of two clients that submit it at once one fails
             wanted.entrypoint,
             metadata,
             working_dir=wanted.working_dir,
-            env=wanted.env,
+            runtime_env=merge_runtime_envs({"env_vars": wanted.env} if wanted.env else {}, wanted.runtime_env),
             cpus=wanted.driver_cpus,
         )
 
@@ -246,8 +218,22 @@ class Jobs:
         It is in no list; what is returned has the run's name all the same.
         """
         new_id = f"{job.id}-{label}-{os.urandom(4).hex()}"
-        sent = self._send(new_id, entrypoint, {}, working_dir=job.working_dir, env={}, cpus=0)
+        sent = self._send(new_id, entrypoint, {}, working_dir=job.working_dir, runtime_env=job.sent_env, cpus=0)
         return replace(sent, name=job.name, run=job.run)
+
+    def submit_command(
+        self, words: Sequence[str], label: str, working_dir: Path | None, runtime_env: Mapping[str, Any]
+    ) -> Job:
+        """Start `quorum WORDS` as a job with `label` in its ID. It is not retried or listed by `quorum status`."""
+        refuse_secrets({"command line": list(words)})
+        return self._send(
+            f"quorum-{label}-{os.urandom(4).hex()}",
+            shlex.join(["python", "-m", "quorum", *words]),
+            {},
+            working_dir=None if working_dir is None else str(working_dir),
+            runtime_env=merge_runtime_envs({"env_vars": _environment({}, working_dir)}, runtime_env),
+            cpus=0,
+        )
 
     def _send(
         self,
@@ -256,15 +242,16 @@ class Jobs:
         metadata: dict[str, str],
         *,
         working_dir: str | None,
-        env: Mapping[str, str],
+        runtime_env: Mapping[str, Any],
         cpus: float,
     ) -> Job:
-        environment: dict[str, Any] = {"env_vars": dict(env)} if env else {}
+        environment = {name: value for name, value in runtime_env.items() if name != "working_dir"}
         if working_dir is not None:
             environment["working_dir"] = working_dir
             if "://" not in working_dir:
-                environment["excludes"] = list(NOT_UPLOADED)
-                run_within(SUBMIT_SECONDS, lambda: check_upload(Path(working_dir)), f"reading {working_dir}")
+                excludes = runtime_env.get("excludes", [])
+                environment["excludes"] = [*NOT_UPLOADED, *excludes]
+                run_within(SUBMIT_SECONDS, lambda: check_upload(Path(working_dir), excludes), f"reading {working_dir}")
         self._ask(
             lambda: self._client.submit_job(
                 entrypoint=entrypoint,
@@ -387,9 +374,10 @@ def _job(details: Any) -> Job:
         started=(details.start_time or 0) / 1000,
         ended=details.end_time / 1000 if details.end_time else None,
         node=details.driver_node_id or "",
-        working_dir=(details.runtime_env or {}).get("working_dir"),
+        sent_env=details.runtime_env or {},
         deadlines=json.loads(metadata.get(DEADLINES, "{}")),
         changes=tuple(json.loads(metadata.get(CHANGES, "[]"))),
+        runtime_env=json.loads(metadata.get(RUNTIME_ENV, "{}")),
     )
 
 
@@ -412,6 +400,7 @@ def of_config(
     working_dir: Path | None,
     driver_cpus: float,
     resume: bool = False,
+    runtime_env: Mapping[str, Any] | None = None,
 ) -> Submission:
     """The submission of a new run.
 
@@ -427,7 +416,7 @@ def of_config(
     """
     resolved = load_run_config(config, overrides)
     check_run_dir(resolved.run.dir)
-    words = [_config_on_the_cluster(config, working_dir), *overrides]
+    words = [_checked_config_name(resolved, config, working_dir, runtime_env or {}), *overrides]
     if resolved.cluster.address == "local":
         words.append("cluster.address=auto")  # a job's driver belongs to the cluster that it was submitted to
     refuse_secrets({"configuration": resolved.model_dump(mode="json"), "command line": words, "--name": name or ""})
@@ -440,13 +429,20 @@ def of_config(
         resume=resume,
         working_dir=None if working_dir is None else str(working_dir),
         env=_environment(deadlines, working_dir) | {TRUSTED: consents() if resume else EVERYTHING},
+        runtime_env=runtime_env or {},
         deadlines=deadlines,
         driver_cpus=driver_cpus,
     )
 
 
 def of_job(
-    job: Job, overrides: Sequence[str], *, retries: int, working_dir: Path | None, driver_cpus: float
+    job: Job,
+    overrides: Sequence[str],
+    *,
+    retries: int,
+    working_dir: Path | None,
+    driver_cpus: float,
+    runtime_env: Mapping[str, Any] | None = None,
 ) -> Submission:
     """The submission that goes on with the run of an earlier one; see `of_config`.
 
@@ -466,6 +462,7 @@ def of_job(
         overrides=tuple(overrides),
         working_dir=None if working_dir is None else str(working_dir),
         env=_environment(deadlines, working_dir) | {TRUSTED: EVERYTHING},  # a job of that name began the run
+        runtime_env=merge_runtime_envs(job.runtime_env, runtime_env or {}),
         deadlines=deadlines,
         driver_cpus=driver_cpus,
     )
@@ -519,6 +516,29 @@ def _environment(deadlines: Mapping[str, float], working_dir: Path | None) -> di
     was uploaded."""
     wait = {"RAY_JOB_STOP_WAIT_TIME_S": str(int(sum(deadlines.values()) + STOP_SPARE_SECONDS))}
     return wait if working_dir is None else wait | {COMMIT: commit()}
+
+
+def config_on_cluster(
+    config: str, overrides: Sequence[str], working_dir: Path | None, runtime_env: Mapping[str, Any] | None = None
+) -> str:
+    """Return the CONFIG argument for a job, after checking that the nodes will have the files that it needs.
+
+    Raises:
+        ConfigError: The configuration is invalid, or the upload leaves out a file that it needs.
+    """
+    return _checked_config_name(load_run_config(config, overrides), config, working_dir, runtime_env or {})
+
+
+def _checked_config_name(
+    loaded: RunConfig, config: str, working_dir: Path | None, runtime_env: Mapping[str, Any]
+) -> str:
+    """Do the work of `config_on_cluster` for a configuration that is already loaded."""
+    name, excludes = _config_on_the_cluster(config, working_dir), runtime_env.get("excludes", [])
+    if working_dir is not None:
+        run_within(
+            SUBMIT_SECONDS, lambda: check_needed_files(loaded, name, working_dir, excludes), f"reading {working_dir}"
+        )
+    return name
 
 
 def _config_on_the_cluster(config: str, working_dir: Path | None) -> str:
@@ -596,6 +616,27 @@ def follow(jobs: Jobs, job: Job, write: Write, *, resubmit: Submission | None = 
         )
 
 
+def run_command_as_job(
+    jobs: Jobs,
+    words: Sequence[str],
+    write: Write,
+    *,
+    label: str,
+    working_dir: Path | None,
+    runtime_env: Mapping[str, Any] | None = None,
+) -> Job:
+    """Run `quorum WORDS` as a Ray job, pass its log to `write` as it grows, and return the finished job.
+
+    Ctrl-C stops the job, because it has no run name by which the user could stop it later.
+    """
+    job = jobs.submit_command(words, label, working_dir, runtime_env or {})
+    try:
+        return follow(jobs, job, write)
+    except KeyboardInterrupt:
+        jobs.stop(job.id)
+        raise
+
+
 def _submit_again(jobs: Jobs, lost: Job, wanted: Submission) -> Job:
     """A submission after `lost`: made now, or found where the answer to it, or somebody else's, got lost. Raises
     ResourceError."""
@@ -612,7 +653,8 @@ def _submit_again(jobs: Jobs, lost: Job, wanted: Submission) -> Job:
 
 def _to_the_end(jobs: Jobs, job: Job, write: Write) -> Job:
     """Write what its log gets longer by, until it is over; returns how it ended."""
-    line = Line(f"job {job.id} may go on: `quorum logs {job.name} --follow`")
+    command = f"quorum logs {job.name}" if job.name else f"ray job logs {job.id}"
+    line = Line(f"job {job.id} may go on: `{command} --follow`")
     num_seen, next_look = 0, 0.0
     while True:
         now = line.ask(lambda: jobs.job(job.id))

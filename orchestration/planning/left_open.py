@@ -16,6 +16,7 @@ from quorum.errors import ConfigError, ResourceError
 from quorum.orchestration.cluster.machine import has_bfloat16_units, usable_cores
 from quorum.orchestration.cluster.plan import resolve_device, started_teacher
 from quorum.orchestration.cluster.running_cluster import in_all, nodes_at, processors_of
+from quorum.ray_job import is_ray_job, refuse_run_dir_in_upload
 
 _TYPES = ("rollout.dtype", "learner.precision")
 _CORES = ("cluster.cpus_per_sampler", "cluster.cpus_per_rank")
@@ -49,6 +50,8 @@ def settled(config: RunConfig, *, with_learner: bool = True) -> RunConfig:
     Raises:
         ConfigError: the numbers that follow contradict other settings.
     """
+    refuse_run_dir_in_upload(config.run_path)
+    config = _on_job_cluster(config)
     return settled_as(config, _decided(config, with_learner=with_learner))
 
 
@@ -58,10 +61,18 @@ def settled_as(config: RunConfig, run: RunConfig) -> RunConfig:
     Raises:
         ConfigError: the numbers of samplers and ranks contradict other settings.
     """
+    config = _on_job_cluster(config)
     found = changed(config, {name: _get(run, name) for name in _left_open(config, (*_NAMES, *_LAYOUT))})
     if problems := found.problems():
         raise ConfigError(problems)
     return found
+
+
+def _on_job_cluster(config: RunConfig) -> RunConfig:
+    """Inside a Ray job, point an unset `cluster.address` at the job's cluster."""
+    if is_ray_job() and _left_open(config, ("cluster.address",)):
+        return changed(config, {"cluster.address": "auto"})
+    return config
 
 
 def laid_out(config: RunConfig, num_gpus: int) -> RunConfig:

@@ -18,6 +18,7 @@ from quorum.configs.secrets import refuse_secrets
 from quorum.errors import ConfigError, DataError, QuorumError, ResourceError, one_line
 from quorum.learner.checkpoint import MANIFEST
 from quorum.orchestration.records.run_dir import SUBDIRECTORIES, is_taken, read_info
+from quorum.ray_job import refuse_run_dir_in_upload
 from quorum.storage import storage_errors
 
 # ---- A folder outside of the cluster, by its URL: an object store, or whatever else fsspec reaches.
@@ -331,6 +332,7 @@ def fetched(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
     words = [f"run.copy_to={store.url}", *overrides]
     named = [word.partition("=")[2] for word in overrides if word.partition("=")[0].strip() == "run.dir"]
     path = Path(named[-1] if named else f"runs/{PurePosixPath(store.url).name}").expanduser().absolute()
+    refuse_run_dir_in_upload(path)
     with _reached(store):
         held = _info_in(store)
     if held is None:

@@ -28,10 +28,9 @@ def test_a_plain_ray_job_and_a_stopped_and_resumed_run_have_one_history(cluster:
     plain, stopped = tmp_path / "plain", tmp_path / "stopped"
     words = [word for word in submit(plain)[1:] if not word.startswith("--")]
     command = [RAY, "job", "submit", "--working-dir", str(ROOT), "--", "python", "-m", "quorum", "train"]
-    done = subprocess.run(
-        [*command, *words, "cluster.address=auto"], env=cluster.env, capture_output=True, text=True, timeout=280
-    )
+    done = subprocess.run([*command, *words], env=cluster.env, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-2000:]
+    assert read_info(plain).address.endswith(f":{cluster.port}"), "the actors ran on the job's cluster"
     following = cluster.start(*submit(stopped, "run.num_steps=400"))
     wait_for_ledger(stopped, 3 * PROMPTS, limit=400)
     assert cluster.quorum("stop", "stopped").code == 0

@@ -15,9 +15,9 @@ from quorum.orchestration.jobs.client import (
     Jobs,
     Submission,
     check_name,
-    check_upload,
     name_of_dir,
 )
+from quorum.orchestration.jobs.upload_checks import check_upload
 from tests.unit.orchestration.jobs.fake_ray import FakeRay
 
 WANTED = Submission("a", "/shared/a", ("my.yaml", "x.y=[1, 2]"), retries=2, working_dir=None)

@@ -1,0 +1,85 @@
+"""Build and validate the Ray runtime environment that a user adds to a job with --runtime-env and --env."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from quorum.configs.load import YamlError, read_yaml
+from quorum.configs.secrets import refuse_secrets
+from quorum.errors import ConfigError, nearest, one_line
+from quorum.text_files import read_text
+
+_VARIABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+
+
+def user_runtime_env(source: str | None, variables: Sequence[str] = ()) -> dict[str, Any]:
+    """Combine the two options into one runtime environment. The result is empty if neither was given.
+
+    Args:
+        source: A YAML or JSON file in Ray's runtime environment format, or an inline JSON object.
+        variables: NAME=VALUE entries. They take precedence over the `env_vars` of `source`.
+
+    Raises:
+        ConfigError: An option is malformed, Ray would reject the result, or a value looks like a secret.
+    """
+    runtime_env = {} if source is None else _read(source)
+    from_file = runtime_env.get("env_vars", {})
+    if not isinstance(from_file, dict) or not all(isinstance(value, str) for value in from_file.values()):
+        raise ConfigError('--runtime-env: env_vars must map names to strings. Quote numbers, as in NAME: "1".')
+    if env_vars := from_file | dict(_parse_variable(entry) for entry in variables):
+        runtime_env["env_vars"] = env_vars
+    # Everybody who can list the cluster's jobs can read their runtime environments.
+    for environment in (os.environ, env_vars):
+        refuse_secrets({"runtime_env": runtime_env}, environment)
+    if runtime_env:
+        _validate(runtime_env)
+    return runtime_env
+
+
+def merge_runtime_envs(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `base` updated with `changes`. Variables are merged by name, and every other field is replaced."""
+    env_vars = {**base.get("env_vars", {}), **changes.get("env_vars", {})}
+    return {**base, **changes, **({"env_vars": env_vars} if env_vars else {})}
+
+
+def _parse_variable(entry: str) -> tuple[str, str]:
+    name, equals, value = entry.partition("=")
+    if not equals or not _VARIABLE_NAME.fullmatch(name):
+        refuse_secrets({"--env": entry})  # The message below would repeat it.
+        raise ConfigError(f"--env expects NAME=VALUE, got {name!r}. An example is --env NCCL_DEBUG=INFO.")
+    return name, value
+
+
+def _read(source: str) -> dict[str, Any]:
+    is_inline = source.lstrip().startswith("{")
+    option = "--runtime-env" if is_inline else f"--runtime-env {source}"
+    try:
+        fields = read_yaml(source if is_inline else read_text(Path(source)))
+    except OSError as error:
+        raise ConfigError(f"{option} cannot be read ({error.strerror}). Give a YAML file or a JSON object.") from error
+    except YamlError as error:
+        raise ConfigError([f"{option}: {problem}" for problem in error.problems]) from error
+    except ValueError as error:
+        raise ConfigError(f"{option} cannot be read: {error}") from error
+    if not isinstance(fields, dict):
+        raise ConfigError(f"{option} must be a mapping with fields such as env_vars and pip.")
+    return fields
+
+
+def _validate(runtime_env: Mapping[str, Any]) -> None:
+    """Reject what Ray would reject after the upload, and unknown fields, which Ray would silently ignore."""
+    from ray.runtime_env import RuntimeEnv
+
+    known = sorted(name for name in RuntimeEnv.known_fields if not name.startswith("_"))
+    for name in runtime_env.keys() - set(known):
+        guess = nearest(str(name), known)
+        hint = f"Did you mean {guess}?" if guess else f"The fields are {', '.join(known)}."
+        raise ConfigError(f"--runtime-env has the unknown field {name!r}. {hint}")
+    try:
+        RuntimeEnv(**runtime_env)
+    except (ValueError, TypeError, OSError) as error:
+        raise ConfigError(f"Ray rejects the --runtime-env: {one_line(error)}") from error

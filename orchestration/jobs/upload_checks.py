@@ -1,0 +1,148 @@
+"""Check a job's working directory before Ray uploads it: its size, and whether it has every file that the run reads."""
+
+from __future__ import annotations
+
+import glob
+import logging
+import os
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from quorum.configs.identity import _is_path
+from quorum.configs.load import find_file, preset_names, read_tree
+from quorum.configs.schema import RunConfig
+from quorum.configs.sections import flattened
+from quorum.errors import ConfigError, listed
+
+NOT_UPLOADED = ("/runs/", "*.env", ".env.*", ".netrc", ".aws/", "*.pem", "*.key")
+"""Patterns that are never uploaded: run directories and files that usually hold secrets. Ray also leaves out whatever
+.gitignore and .rayignore list."""
+NUM_LARGEST = 3
+"""Number of top-level entries that the error about an oversized directory lists."""
+HOW_TO_EXCLUDE = (
+    "List large files in .rayignore, keep data and models on storage that the nodes share, or pass --working-dir none "
+    "if the nodes already have everything."
+)
+_SHIPPED_DATA = "data/demo/"
+"""Every installation has these files, so the nodes find them without an upload."""
+_READ_SUFFIXES = frozenset(
+    ".safetensors .bin .json .jsonl .parquet .arrow .csv .tsv .gz .model .tiktoken .txt .jinja .py .yaml".split()
+)
+"""File types that a run may read from a model or data directory. Other files there, such as logs, may be left out."""
+
+
+def uploaded_files(working_dir: Path, excludes: Sequence[str] = ()) -> set[Path]:
+    """Return the files that Ray would upload, relative to `working_dir`. `excludes` adds to `NOT_UPLOADED`."""
+    from ray._private import ray_constants
+    from ray._private.runtime_env import packaging  # Ray has no public API for its exclusion rules.
+
+    top, files = working_dir.absolute(), set[Path]()
+    patterns = [*ray_constants.get_runtime_env_default_excludes(), *NOT_UPLOADED, *excludes]
+    reads_gitignore = os.environ.get(ray_constants.RAY_RUNTIME_ENV_IGNORE_GITIGNORE, "0") != "1"
+
+    def add(path: Path) -> None:
+        if path.is_file():
+            files.add(path.relative_to(top))
+
+    packaging._dir_travel(
+        top, [packaging._get_excludes(top, patterns)], add, reads_gitignore, logging.getLogger(__name__)
+    )
+    return files
+
+
+def check_upload(working_dir: Path, excludes: Sequence[str] = ()) -> None:
+    """Raise ConfigError if the directory exceeds the job server's size limit, without spending time on packing it."""
+    from ray._private.ray_constants import DASHBOARD_CLIENT_MAX_SIZE
+
+    sizes = Counter[str]()
+    for file in uploaded_files(working_dir, excludes):
+        sizes[file.parts[0]] += (working_dir / file).stat().st_size
+    if sizes.total() <= DASHBOARD_CLIENT_MAX_SIZE:
+        return
+    largest = ", ".join(f"{name} ({_format_mib(size)})" for name, size in sizes.most_common(NUM_LARGEST))
+    raise ConfigError(
+        f"The working directory {working_dir.absolute()} has {_format_mib(sizes.total())} to upload, but Ray's job "
+        f"server accepts at most {_format_mib(DASHBOARD_CLIENT_MAX_SIZE)}. Its largest entries are {largest}. "
+        f"{HOW_TO_EXCLUDE}"
+    )
+
+
+def _format_mib(size: float) -> str:
+    return f"{size / (1 << 20):.1f} MiB"
+
+
+def check_needed_files(config: RunConfig, source: str, working_dir: Path, excludes: Sequence[str] = ()) -> None:
+    """Raise ConfigError if the run reads a local file by a relative path and the upload leaves that file out.
+
+    Absolute paths and names that match no local file are not checked: they may exist on the nodes or on the hub.
+
+    Args:
+        config: The loaded configuration.
+        source: The preset name, or the configuration file's path relative to `working_dir`.
+        working_dir: The directory to upload. It becomes the current directory of the job.
+        excludes: Patterns that the user's runtime environment leaves out.
+    """
+    uploaded, problems = uploaded_files(working_dir, excludes), []
+    for setting, path in [*_config_files(source, working_dir), *_input_paths(config, working_dir)]:
+        if os.path.isabs(path) or os.path.normpath(path).startswith(_SHIPPED_DATA):
+            continue
+        files = _matching_files(working_dir, path)
+        if os.path.normpath(path).startswith(f"..{os.sep}") or not files:
+            if files or _matching_files(Path(), path):
+                problems.append(
+                    f"{setting} needs {path}, which is outside the uploaded directory {working_dir.resolve()}. Move "
+                    "it there, or give its absolute path on storage that the nodes share."
+                )
+        elif missing := sorted(str(file) for file in files - uploaded):
+            problems.append(
+                f"{setting} needs {listed(missing, most=3)}, which the upload leaves out. The upload skips runs/, "
+                "files that usually hold secrets, and whatever .gitignore, .rayignore or the runtime environment's "
+                "excludes list. Move the file or remove that rule, or give an absolute path on shared storage."
+            )
+    if problems:
+        raise ConfigError(problems)
+
+
+def _config_files(source: str, working_dir: Path) -> Iterator[tuple[str, str]]:
+    """Yield a label and a path for the configuration file and for each file that it extends."""
+    label = "The job"
+    while source not in preset_names():
+        yield label, source
+        parent = read_tree(find_file(working_dir / source))[0].get("extends", "")
+        if Path(parent).suffix not in (".yaml", ".yml"):
+            return
+        label, source = f"`extends` in {source}", str(Path(source).parent / parent)
+
+
+def _input_paths(config: RunConfig, working_dir: Path) -> Iterator[tuple[str, str]]:
+    """Yield the setting's name and the path of every model, data file, template and plug-in that may be local."""
+    for setting, value in flattened(config.model_dump(mode="json")):
+        if isinstance(value, str) and value and _is_path(setting) and not _is_keyword(setting, value):
+            yield setting, value
+    template = config.data.chat_template
+    if any(os.path.isfile(folder / template) for folder in (working_dir, Path())):
+        yield "data.chat_template", template
+    if (run := config.data.groups) and not (working_dir / run).exists():
+        yield "data.groups", os.path.join("runs", run)
+    for module in config.run.plugins:
+        stem = module.replace(".", os.sep)
+        yield from (("run.plugins", path) for path in (f"{stem}.py", f"{stem}/**/*.py"))
+
+
+def _is_keyword(setting: str, value: str) -> bool:
+    """Return whether a path setting holds one of its reserved words, even if a local folder has the same name."""
+    return setting == "learner.kl.reference" and value in ("base", "average")
+
+
+def _matching_files(folder: Path, pattern: str) -> set[Path]:
+    """Return the files that a file name, directory name or glob refers to, relative to `folder`."""
+    names = [pattern] if os.path.exists(folder / pattern) else glob.glob(pattern, root_dir=folder, recursive=True)
+    files = set()
+    for name in names:
+        if (folder / name).is_dir():
+            inside = glob.glob("**", root_dir=folder / name, recursive=True)  # Skips hidden files and folders.
+            files |= {Path(name, file) for file in inside if Path(file).suffix in _READ_SUFFIXES}
+        else:
+            files.add(Path(name))
+    return {Path(os.path.normpath(file)) for file in files if (folder / file).is_file()}
