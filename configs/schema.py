@@ -14,6 +14,7 @@ from pydantic import Field, field_validator, model_validator
 
 from quorum.configs import learner_sections, rollout_sections, sections, voting_sections
 from quorum.configs.learner_sections import LearnerSection
+from quorum.configs.node_labels import LabelSelector
 from quorum.configs.rollout_sections import RolloutSection
 from quorum.configs.sections import (
     EvalTemperature,
@@ -275,6 +276,14 @@ class ClusterSection(Section):
     can_grow: bool = False
     """Whether an existing cluster adds nodes when they are asked for: what it lacks is then waited for, up to
     `deadlines.start_seconds`, and not refused. `device` must be named."""
+    sampler_labels: LabelSelector = {}
+    """Ray node labels that a node needs to host samplers or teachers, for example `{quorum-role: sampler}`. A condition
+    is `VALUE`, `"!VALUE"`, `"in(A,B)"` or `"!in(A,B)"`. Empty allows every node. Ignored when `address` is local."""
+    learner_labels: LabelSelector = {}
+    """Ray node labels that a node needs to host learner ranks, written like `sampler_labels`. With `colocate`, samplers
+    run on the ranks' GPUs, so these labels apply to them too."""
+    voter_labels: LabelSelector = {}
+    """Ray node labels that a node needs to host voting workers, written like `sampler_labels`."""
     kv_cache_gib: PositiveFloat = 1.0
     """KV cache per CPU sampler in GiB."""
 

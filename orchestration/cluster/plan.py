@@ -6,10 +6,11 @@ import math
 import os
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
+from quorum.configs.node_labels import describe_selector, matches
 from quorum.configs.rollout_sections import FleetSection
 from quorum.configs.schema import Plugin, RunConfig
 from quorum.errors import ResourceError
@@ -21,11 +22,27 @@ FEWER = (
     "learner.num_ranks"
 )
 TAKE_TURNS = ", or let samplers and learner take turns on each GPU (cluster.colocate=true)"
+_CAN_GROW = "If the cluster has an autoscaler, set cluster.can_grow=true and cluster.device to wait for more nodes."
+_LABEL_SETTINGS = {
+    "sampler": "cluster.sampler_labels",
+    "teacher": "cluster.sampler_labels",
+    "rank": "cluster.learner_labels",
+    "pair": "cluster.learner_labels",
+    "voter": "cluster.voter_labels",
+}
+"""The setting that selects nodes for each kind of actor. A "pair" is a rank and a sampler worker on one GPU."""
 
 
 def bundle_of(cpus: float, gpus: float) -> dict[str, float]:
     """Resources of one bundle by Ray's names."""
     return {"CPU": cpus} | ({"GPU": gpus} if gpus else {})
+
+
+class Demand(NamedTuple):
+    """Resources that must fit on one node, and the labels that this node needs."""
+
+    bundle: dict[str, float]
+    labels: Mapping[str, str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +86,21 @@ class ResourcePlan:
     """Of a GPU that a sampler shares with a rank."""
     ranks_together: int = 1
     """So many ranks, one after the other, share sequences (learner.sequence_parallel_size) and stay on one node."""
+    selectors: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    """Node label selectors by the name of their setting. Empty for a local Ray instance."""
+    can_grow: bool = False
+    """Whether the cluster has an autoscaler that adds and removes nodes."""
+    available_gpus: int = 0
+    """Number of GPUs in the machine or cluster when the plan was made."""
+
+    def labels_for(self, kind: str) -> Mapping[str, str]:
+        """Return the node label selector for a "sampler", "teacher", "rank", "pair" (colocated) or "voter"."""
+        return self.selectors.get(_LABEL_SETTINGS[kind], {})
+
+    @property
+    def rank_kind(self) -> str:
+        """The kind of placement group that holds the learner ranks: "pair" when colocated, otherwise "rank"."""
+        return "pair" if self.colocate else "rank"
 
     @property
     def num_samplers(self) -> int:
@@ -97,16 +129,26 @@ class ResourcePlan:
         """GPUs on which so many samplers and the ranks take turns."""
         return max(num_samplers * self.samplers[0].tensor_parallel_size, self.num_ranks)
 
-    def bundles(self, num_samplers: int | None = None) -> list[dict[str, float]]:
-        """What has to be whole on one node, as if the run had so many samplers (None: as it starts): each actor, or
-        all GPUs of `together`."""
+    def demands(self, num_samplers: int | None = None) -> list[Demand]:
+        """List everything that must fit on a single node: each sampler, teacher and voter, and each block of ranks.
+
+        Args:
+            num_samplers: the number of samplers to plan for. None means the initial number.
+        """
         wanted, count = self.num_samplers if num_samplers is None else num_samplers, self.together
-        others = [one.bundle for one in self.teachers] + [bundle_of(1, 0)] * self.num_replicas
         if self.colocate:
             shared = bundle_of(count * self.cpus_per_shared_gpu, count)
-            return [shared] * (self.num_shared_gpus(wanted) // count) + others
-        ranks = [bundle_of(count * self.cpus_per_rank, count * self.gpus_per_rank)] * (self.num_ranks // count)
-        return [self.sampler(index).bundle for index in range(wanted)] + ranks + others
+            needs = [("pair", shared)] * (self.num_shared_gpus(wanted) // count)
+        else:
+            ranks = bundle_of(count * self.cpus_per_rank, count * self.gpus_per_rank)
+            needs = [("sampler", self.sampler(index).bundle) for index in range(wanted)]
+            needs += [("rank", ranks)] * (self.num_ranks // count)
+        needs += [("teacher", one.bundle) for one in self.teachers] + [("voter", bundle_of(1, 0))] * self.num_replicas
+        return [Demand(bundle, self.labels_for(kind)) for kind, bundle in needs]
+
+    def bundles(self, num_samplers: int | None = None) -> list[dict[str, float]]:
+        """List the resources of `demands` without their labels."""
+        return [demand.bundle for demand in self.demands(num_samplers)]
 
     @property
     def total_cpus(self) -> int:
@@ -121,7 +163,7 @@ class ResourcePlan:
             return self.num_shared_gpus(self.num_samplers) + round(teachers)
         return round(sum(sampler.gpus for sampler in self.samplers) + self.num_ranks * self.gpus_per_rank + teachers)
 
-    def check_total(self, there: Mapping[str, float], where: str) -> None:
+    def check_total(self, there: Mapping[str, float], where: str, advice: str = "") -> None:
         """Raise ResourceError when a cluster or machine is too small in sum; gives the arithmetic."""
         actors = [("samplers", one.bundle) for one in self.samplers] + [("ranks", self.rank_bundle)] * self.num_ranks
         actors += [("teachers", one.bundle) for one in self.teachers]
@@ -134,7 +176,8 @@ class ResourcePlan:
             if (have := there.get(kind, 0)) < total:
                 counts = Counter((name, bundle.get(kind, 0)) for name, bundle in actors)
                 terms = [f"{n} {name} of {size:g} {kind}s" for (name, size), n in counts.items() if size]
-                raise ResourceError(f"{' + '.join(terms)} need {total} {kind}s, {where} has {have:g}; {fix}")
+                problem = f"{' + '.join(terms)} need {total} {kind}s, {where} has {have:g}"
+                raise ResourceError(f"{problem}; {fix}. {advice}".rstrip())
 
     def check_nodes(self, nodes: Sequence[Mapping[str, float]]) -> None:
         """Raise ResourceError when a cluster large enough in sum has nodes too small for what must be whole on one.
@@ -152,8 +195,23 @@ class ResourcePlan:
             )
             raise ResourceError(
                 f"the run needs {wanted} {kind}s, each of them whole on one node, and the nodes of the cluster have "
-                f"{have}: lower rollout.tensor_parallel_size, rollout.num_samplers or learner.num_ranks"
+                f"{have}: lower rollout.tensor_parallel_size, rollout.num_samplers or learner.num_ranks. {_CAN_GROW}"
             )
+
+    def check_labels(self, nodes: Sequence[NodeRoom]) -> None:
+        """Raise ResourceError if the nodes that match a label selector are too small for the actors pinned to them."""
+        for setting, selector in self.selectors.items():
+            matching = [node for node in nodes if matches(selector, node.labels)]
+            bundles = [demand.bundle for demand in self.demands() if demand.labels == selector]
+            for kind in reversed(KINDS):
+                pieces, sizes = [one.get(kind, 0) for one in bundles], [node.total.get(kind, 0) for node in matching]
+                if never_fits([piece for piece in pieces if piece], sizes):
+                    raise ResourceError(
+                        f"The actors pinned by {setting} ({describe_selector(selector)}) need {sum(pieces):g} {kind}s, "
+                        f"up to {max(pieces):g} on one node. {len(matching)} of {len(nodes)} nodes match, with "
+                        f"{sum(sizes):g} {kind}s. Label more nodes (ray start --labels), change the setting, or set "
+                        f"rollout.num_samplers and learner.num_ranks to fit. {_CAN_GROW}"
+                    )
 
     def describe(self) -> list[str]:
         """Lines for --dry-run and the log."""
@@ -167,12 +225,25 @@ class ResourcePlan:
         lines.append(f"voting replicas  {self.num_replicas} x (1 CPU)")
         lines.append(f"placement        {self._placement()}")
         lines.append(f"in all           {self.total_cpus} logical CPUs, {self.total_gpus} GPUs")
+        for setting, selector in self.selectors.items():
+            lines.append(f"node labels      {describe_selector(selector)} ({setting})")
+        if note := self.unused_gpus_note():
+            lines.append(f"note             {note}")
         if self.total_cpus > cores:
             lines.append(
                 f"note             {self.total_cpus} logical CPUs share {cores} cores: in the strict schedule "
                 "samplers and learner take turns"
             )
         return lines
+
+    def unused_gpus_note(self) -> str:
+        """Return a note about GPUs that a GPU run leaves idle, or an empty string if there are none."""
+        if self.device != "cuda" or self.total_gpus >= self.available_gpus:
+            return ""
+        return (
+            f"The run uses {self.total_gpus} of the {self.available_gpus} available GPUs. "
+            "To use more, raise rollout.num_samplers or learner.num_ranks."
+        )
 
     def _placement(self) -> str:
         if self.colocate:
@@ -252,14 +323,28 @@ def make_plan(
         colocate=colocate,
         local_gpus=local_gpus,
         ranks_together=config.learner.sequence_parallel_size if with_learner else 1,
+        selectors=_selectors(config),
+        can_grow=config.cluster.can_grow,
+        available_gpus=local_gpus if cluster is None else int(cluster.get("GPU", 0)),
     )
     if colocate:
         _check_shared(config, plan)
     if cluster is None:
         plan.check_total({"GPU": local_gpus, "CPU": math.inf}, "this machine")
     elif not config.cluster.can_grow:
-        plan.check_total(cluster, "the cluster")
+        plan.check_total(cluster, "the cluster", _CAN_GROW)
     return plan
+
+
+def _selectors(config: RunConfig) -> dict[str, Mapping[str, str]]:
+    """Return the non-empty label selectors by setting. A local Ray instance has one node, so it ignores them."""
+    cluster = config.cluster
+    selectors = {
+        "cluster.sampler_labels": cluster.sampler_labels,
+        "cluster.learner_labels": cluster.learner_labels,
+        "cluster.voter_labels": cluster.voter_labels,
+    }
+    return {setting: selector for setting, selector in selectors.items() if selector and cluster.address != "local"}
 
 
 def _sampler(
@@ -312,6 +397,7 @@ class NodeRoom:
     address: str
     total: Mapping[str, float]
     free: Mapping[str, float]
+    labels: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def name(self) -> str:
@@ -352,6 +438,17 @@ def least_used(bundle: Mapping[str, float], nodes: Sequence[NodeRoom], used: Map
         return -used.get(node.node_id, 0), _times(node.free, bundle), _size(node.free)
 
     return max((node for node in nodes if node.fits(bundle)), key=rank, default=None)
+
+
+def most_used(bundle: Mapping[str, float], nodes: Sequence[NodeRoom], used: Mapping[str, int]) -> NodeRoom | None:
+    """Return the node with room for `bundle` that already holds the most such bundles, or None if no node has room.
+
+    `used` counts bundles by node ID. It also limits the room, because Ray reports free resources with a delay.
+    """
+    roomy = [
+        node for node in nodes if node.fits(bundle) and _times(node.total, bundle) >= used.get(node.node_id, 0) + 1
+    ]
+    return max(roomy, key=lambda node: (used.get(node.node_id, 0), _times(node.free, bundle)), default=None)
 
 
 def whole(wide: Mapping[str, Mapping[str, float]], nodes: Sequence[NodeRoom]) -> tuple[dict[str, str], list[NodeRoom]]:
@@ -398,7 +495,7 @@ def never_fits(pieces: Sequence[float], nodes: Sequence[float]) -> bool:
     return False
 
 
-def shortfall(bundle: Mapping[str, float], nodes: Sequence[NodeRoom]) -> str:
+def shortfall(bundle: Mapping[str, float], nodes: Sequence[NodeRoom], labels: Mapping[str, str] | None = None) -> str:
     """What the bundle needs, the largest free bundle, by what it lacks most, and whether any node could hold it at all;
     a clause."""
 
@@ -406,6 +503,11 @@ def shortfall(bundle: Mapping[str, float], nodes: Sequence[NodeRoom]) -> str:
         return ", ".join(f"{resources.get(kind, 0):g} {kind}" for kind in KINDS)
 
     needs = f"it needs {amounts(bundle)} on one node"
+    if labels:
+        needs += f" with the labels {describe_selector(labels)}"
+        nodes = [node for node in nodes if matches(labels, node.labels)]
+        if not nodes:
+            return f"{needs}, and no live node has these labels"
     if not nodes:
         return f"{needs}, and the cluster has no living node"
     best = max(nodes, key=lambda node: (_times(node.free, bundle), _size(node.free)))
