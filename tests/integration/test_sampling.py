@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from quorum.errors import RolloutError
@@ -14,6 +15,19 @@ from tests.integration.warm_engine import WarmEngine, request
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(600), pytest.mark.xdist_group("engine")]
 
 BLOCK = 32
+BFLOAT16_STEP = 2.0**-7
+"""Distance between neighboring bfloat16 values from 1 to 2. That is the size of the tiny model's largest logits."""
+
+
+def has_separate_kernel_for_one_row() -> bool:
+    """Return whether this processor has AVX-512 without bfloat16 instructions.
+
+    There, oneDNN multiplies a single bfloat16 row with a matrix-vector kernel, which sums in another order than the
+    kernel for batches. See "The same run twice" in docs/rollout.md.
+    """
+    import torch
+
+    return torch.cpu._is_avx512_supported() and not torch.cpu._is_avx512_bf16_supported()
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +55,10 @@ def test_completions_that_share_a_prompt_are_those_that_each_would_be_alone(warm
     for mine in together.completions:
         [alone] = draw(warm, replace(one, indices=(mine.index,))).completions
         assert mine.token_ids.tobytes() == alone.token_ids.tobytes()
-        assert mine.rollout_logprobs.tobytes() == alone.rollout_logprobs.tobytes()
+        if has_separate_kernel_for_one_row():
+            np.testing.assert_allclose(mine.rollout_logprobs, alone.rollout_logprobs, rtol=0, atol=2 * BFLOAT16_STEP)
+        else:
+            assert mine.rollout_logprobs.tobytes() == alone.rollout_logprobs.tobytes()
 
 
 def test_a_group_shows_its_tokens_while_it_runs_and_leaves_nothing_when_it_is_abandoned(warm: WarmEngine) -> None:
