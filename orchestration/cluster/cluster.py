@@ -17,6 +17,7 @@ from quorum.deadline import run_within
 from quorum.errors import Interrupted, ResourceError, first_line
 from quorum.machine import KEPT_MEMORY, sleep_where_busy
 from quorum.orchestration.cluster.plan import NodeRoom, ResourcePlan, least_used, shortfall
+from quorum.ray_job import without_job_config
 from quorum.rollout import watchdog
 from quorum.signals import HANDLED, deaf_children, held_back
 
@@ -283,7 +284,7 @@ def start_ray(mark: str, **options: Any) -> None:
     for attempt in range(1, START_ATTEMPTS + 1):
         try:
             environment = watchdog.marking(mark, defaults=OF_A_LOCAL_RAY)
-            with environment, deaf_children(), _private_token():
+            with environment, deaf_children(), _private_token(), without_job_config():
                 ray.init(address="local", _node_ip_address="127.0.0.1", include_dashboard=False, **options)
             _end_by_force(mark)
             return
