@@ -176,7 +176,7 @@ def sampler_fleet(
         made = _sampler_settings(config, plan.sampler(slot), slot, initial_version)
         if plan.colocate and (place := places.samplers.get(made.sampler_id)) is not None:
             bundles = tuple(range(place.index, place.index + made.tensor_parallel_size))
-            return replace(made, shares_device=True, gpu_share=plan.engine_share, gpu_bundles=bundles)
+            return replace(made, shares_device=True, gpu_bundles=bundles)
         return replace(made, speculates=is_drafting and made.device == "cpu")
 
     return Fleet(cluster, places, settings, plan.sampler, is_shared=plan.colocate)
@@ -216,6 +216,8 @@ def _sampler_settings(config: RunConfig, size: SamplerPlan, slot: int, initial_v
         num_threads=config.cluster.cpus_per_sampler,
         cpu_binding=_cpu_binding(config, slot, size.tensor_parallel_size) if is_bound else None,
         kv_cache_gib=config.cluster.kv_cache_gib,
+        gpu_share=size.gpu_share,
+        kv_cache_bytes=size.kv_cache_bytes,
         weight_backend=resolve_backend(config, size.device),
         initial_version=initial_version,
         stop_seconds=config.deadlines.stop_seconds,

@@ -54,6 +54,10 @@ class SamplerPlan:
     cpus: int
     """Of all its workers together."""
     gpus: float
+    gpu_share: float | None = None
+    """Largest fraction of each GPU that the engine may use. None if the size of the GPU or the model is unknown."""
+    kv_cache_bytes: int | None = None
+    """Size of the KV cache on each GPU. None gives the cache all memory that is left within `gpu_share`."""
 
     @property
     def bundle(self) -> dict[str, float]:
@@ -82,8 +86,8 @@ class ResourcePlan:
     """Whether samplers and ranks take turns on the same GPUs."""
     local_gpus: int
     """GPUs a locally started Ray is given."""
-    engine_share: float = 0.5
-    """Of a GPU that a sampler shares with a rank."""
+    offloads_learner: bool = True
+    """Whether colocated ranks move their optimizer state to host memory while the samplers generate."""
     ranks_together: int = 1
     """So many ranks, one after the other, share sequences (learner.sequence_parallel_size) and stay on one node."""
     selectors: Mapping[str, Mapping[str, str]] = field(default_factory=dict)

@@ -159,7 +159,10 @@ def shared_by_engines(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]
     """With the share of each GPU that the learner's ranks leave to engines, where it is known how large GPUs and model
     are."""
     known = _largest(config, plan, gpus) if plan.colocate else None
-    return plan if known is None else replace(plan, engine_share=engine_share(config, known[0], known[1].gpu_bytes))
+    if known is None:
+        return plan
+    share = engine_share(config, known[0], known[1].gpu_bytes)
+    return replace(plan, samplers=tuple(replace(one, gpu_share=share) for one in plan.samplers))
 
 
 # ---- Memory of a run on the CPUs of one machine: all its processes, and which settings would make it fit.
