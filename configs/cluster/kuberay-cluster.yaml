@@ -13,6 +13,7 @@ spec:
     mode: token
   enableInTreeAutoscaling: true
   autoscalerOptions:
+    version: v2 # Version 1 ignores the groups' labels.
     upscalingMode: Default
     # A run gives nodes back when it needs fewer samplers; a minute would be shorter than many a step.
     idleTimeoutSeconds: 300
@@ -31,7 +32,7 @@ spec:
         terminationGracePeriodSeconds: &grace 2550
         containers:
           - name: ray-head
-            image: &image registry.example.com/quorum:latest
+            image: &image registry.example.com/quorum:VERSION
             # Secrets come from here and from nowhere else: WANDB_API_KEY, HF_TOKEN, MLFLOW_TRACKING_TOKEN.
             envFrom: &secrets
               - secretRef:
@@ -63,6 +64,7 @@ spec:
   workerGroupSpecs:
     # Ranks stay for the whole run; a rank that is lost is started again from the last checkpoint.
     - groupName: learners
+      labels: {quorum-role: learner}
       replicas: 1
       minReplicas: 1
       maxReplicas: 2
@@ -85,6 +87,7 @@ spec:
           volumes: *volumes
     # Samplers come and go: `quorum scale`, or rollout.autoscale; their pods may be preemptible.
     - groupName: samplers
+      labels: {quorum-role: sampler}
       replicas: 2
       minReplicas: 1
       maxReplicas: 16
@@ -92,10 +95,14 @@ spec:
         num-gpus: "2"
       template:
         spec:
+          terminationGracePeriodSeconds: 120
           containers:
             - name: ray-worker
               image: *image
               envFrom: *secrets
+              # A sampler keeps working this long while its replacement starts on another pod.
+              env:
+                - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "110"}
               resources:
                 limits: {cpu: "8", memory: 64Gi, nvidia.com/gpu: 2}
                 requests: {cpu: "8", memory: 64Gi, nvidia.com/gpu: 2}
@@ -103,6 +110,7 @@ spec:
           volumes: *volumes
     # Voters need no GPU and no model.
     - groupName: voters
+      labels: {quorum-role: voter}
       replicas: 1
       minReplicas: 1
       maxReplicas: 8

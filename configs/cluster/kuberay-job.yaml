@@ -13,6 +13,10 @@ spec:
   entrypoint: >-
     python -m quorum.orchestration.jobs.supervisor --run /shared/runs/my-run --retries 3 --resume --
     /shared/configs/my-run.yaml run.dir=/shared/runs/my-run cluster.address=auto
+    cluster.can_grow=true cluster.device=cuda
+    rollout.num_samplers=2 rollout.tensor_parallel_size=2 learner.num_ranks=4
+    cluster.sampler_labels.quorum-role=sampler cluster.learner_labels.quorum-role=learner
+    cluster.voter_labels.quorum-role=voter
   # What `quorum status`, `logs` and `stop` know the run by.
   metadata:
     quorum_name: my-run
@@ -32,6 +36,7 @@ spec:
       mode: token
     enableInTreeAutoscaling: true
     autoscalerOptions:
+      version: v2 # Version 1 ignores the groups' labels.
       upscalingMode: Default
       idleTimeoutSeconds: 300
     headGroupSpec:
@@ -48,7 +53,7 @@ spec:
           terminationGracePeriodSeconds: &grace 2550
           containers:
             - name: ray-head
-              image: &image registry.example.com/quorum:latest
+              image: &image registry.example.com/quorum:VERSION
               envFrom: &secrets
                 - secretRef:
                     name: quorum-secrets
@@ -77,6 +82,7 @@ spec:
               emptyDir: {medium: Memory, sizeLimit: 16Gi}
     workerGroupSpecs:
       - groupName: learners
+        labels: {quorum-role: learner}
         replicas: 1
         minReplicas: 1
         maxReplicas: 1
@@ -98,6 +104,7 @@ spec:
                 volumeMounts: *mounts
             volumes: *volumes
       - groupName: samplers
+        labels: {quorum-role: sampler}
         replicas: 2
         minReplicas: 1
         maxReplicas: 8
@@ -105,16 +112,21 @@ spec:
           num-gpus: "2"
         template:
           spec:
+            terminationGracePeriodSeconds: 120
             containers:
               - name: ray-worker
                 image: *image
                 envFrom: *secrets
+                # A sampler keeps working this long while its replacement starts on another pod.
+                env:
+                  - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "110"}
                 resources:
                   limits: {cpu: "8", memory: 64Gi, nvidia.com/gpu: 2}
                   requests: {cpu: "8", memory: 64Gi, nvidia.com/gpu: 2}
                 volumeMounts: *mounts
             volumes: *volumes
       - groupName: voters
+        labels: {quorum-role: voter}
         replicas: 1
         minReplicas: 1
         maxReplicas: 4
