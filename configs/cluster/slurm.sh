@@ -1,7 +1,7 @@
 #!/bin/bash
 # A run on Slurm: Ray's head and workers by srun, one per node, then `quorum submit`, whose exit code is the job's.
 #
-#   sbatch --nodes=4 --export=ALL configs/cluster/slurm.sh my.yaml run.dir=$HOME/runs/a
+#   sbatch --nodes=4 configs/cluster/slurm.sh my.yaml run.dir=/shared/runs/a rollout.num_samplers=8 learner.num_ranks=8
 #
 # The run directory, the model and this directory are on storage that all nodes share. A job that is requeued or
 # submitted again with the same arguments goes on from the last checkpoint. To end it with a checkpoint:
@@ -47,11 +47,14 @@ head=${nodes[0]}
 head_ip=$(srun --nodes=1 --ntasks=1 -w "$head" hostname --ip-address | awk '{print $1}')
 
 # Ray's token of this job alone, in a file that only this user reads; nothing secret is on a command line.
-umask 077
 token_dir=${QUORUM_TOKEN_DIR:-$HOME/.quorum}
-mkdir -p "$token_dir"
 export RAY_AUTH_MODE=token RAY_AUTH_TOKEN_PATH="$token_dir/token-$SLURM_JOB_ID"
-head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n' > "$RAY_AUTH_TOKEN_PATH"
+# The subshell confines the strict umask, so that the run's files get the user's usual permissions.
+(
+  umask 077
+  mkdir -p "$token_dir"
+  head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n' > "$RAY_AUTH_TOKEN_PATH"
+)
 
 steps=()
 # shellcheck disable=SC2317  # called by the trap

@@ -60,6 +60,7 @@ WORKERS = closed(
     "groupName",
     "replicas minReplicas maxReplicas",
     "groupName minReplicas maxReplicas rayStartParams template",
+    labels=TEXTS,
     **GROUP,
 )
 CLUSTER = closed(
@@ -68,7 +69,9 @@ CLUSTER = closed(
     authOptions=closed(mode={"enum": ["token", "disabled"]}),
     enableInTreeAutoscaling={"type": "boolean"},
     autoscalerOptions=closed(
-        counts="idleTimeoutSeconds", upscalingMode={"enum": ["Default", "Aggressive", "Conservative"]}
+        counts="idleTimeoutSeconds",
+        version={"enum": ["v1", "v2"]},
+        upscalingMode={"enum": ["Default", "Aggressive", "Conservative"]},
     ),
     headGroupSpec=closed(required="rayStartParams template", **GROUP),
     workerGroupSpecs=many(WORKERS),
@@ -207,9 +210,11 @@ def stand_ins(tmp_path):
         f"most=$(< {tmp_path}/nodes)\n"
         "echo $((started < most ? started : most))\n",
         "srun": record
-        + f'echo "${{SRUN_CPUS_PER_TASK:-none}}" >> {tmp_path}/cpus\n'
+        + f'echo "${{SRUN_CPUS_PER_TASK:-none}}" >> {tmp_path}/cpus; umask >> {tmp_path}/masks\n'
         + 'case "$*" in *hostname*) echo 10.0.0.1;; *) exec sleep 30;; esac\n',
-        "quorum": record + f'[[ $1 == submit ]] && {{ cp "$RAY_AUTH_TOKEN_PATH" {tmp_path}/token; exit 7; }}\nexit 0\n',
+        "quorum": record
+        + f'umask >> {tmp_path}/masks; stat -c %a "$RAY_AUTH_TOKEN_PATH" > {tmp_path}/token_mode\n'
+        + f'[[ $1 == submit ]] && {{ cp "$RAY_AUTH_TOKEN_PATH" {tmp_path}/token; exit 7; }}\nexit 0\n',
     }
     for name, text in scripts.items():
         (tools / name).write_text(text)
@@ -227,8 +232,14 @@ def stand_ins(tmp_path):
 
 def slurm(env, *words):
     return subprocess.run(
-        ["bash", str(SLURM), *words], env=env, capture_output=True, text=True, timeout=SECONDS, check=False
+        ["bash", str(SLURM), *words], env=env, capture_output=True, text=True, timeout=SECONDS, check=False, umask=0o027
     )
+
+
+def test_slurm_script_keeps_the_token_private_and_leaves_the_umask_unchanged(stand_ins, tmp_path):
+    slurm(stand_ins, "my.yaml", "run.dir=/shared/a")
+    assert (tmp_path / "token_mode").read_text() == "600\n"
+    assert set((tmp_path / "masks").read_text().split()) == {"0027"}
 
 
 def test_the_slurm_script_starts_head_and_workers_submits_and_returns_the_exit_code(stand_ins, tmp_path):
