@@ -30,7 +30,11 @@ def install(
     if device not in LOCKS:
         raise ConfigError(f"no stack {device!r}; there are: {', '.join(LOCKS)}")
     if platform.machine() != "x86_64" or sys.platform != "linux" or not (3, 11) <= sys.version_info[:2] <= (3, 12):
-        raise ResourceError("the stack is for x86-64 Linux with Python 3.11 or 3.12; this is another one")
+        raise ResourceError(
+            f"Training needs x86-64 Linux with Python 3.11 or 3.12, but this is {platform.machine()} {sys.platform} "
+            f"with Python {platform.python_version()}. To submit jobs to a cluster from here, run "
+            "`pip install '.[client]'` in Quorum's source tree instead."
+        )
     found = changes(device)
     tell("\n".join([*described(device, found), *stopping(device)]))
     if not found:

@@ -66,9 +66,10 @@ def submit(
     --retries times; a job that is lost with its node is submitted again while this command waits, as often. Ray's token
     and all secrets come from the environment.
     """
-    from quorum.orchestration.jobs.client import Jobs, of_config
+    from quorum.orchestration.jobs.client import Jobs, of_config, require_ray
     from quorum.orchestration.jobs.runtime_env import user_runtime_env
 
+    require_ray()
     environment = user_runtime_env(runtime_env, env or [])
     wanted = of_config(
         config,
@@ -273,9 +274,9 @@ def resume(
     from quorum.orchestration.jobs.client import Jobs, directory_to_upload, of_job
     from quorum.orchestration.jobs.runtime_env import user_runtime_env
 
+    jobs = Jobs(address)
     environment = user_runtime_env(runtime_env, env or [])
     working_dir = _pop_working_dir(environment, working_dir)
-    jobs = Jobs(address)
     before = jobs.of_name(name)[-1]
     jobs.require_over(before)
     chosen = uploaded(working_dir) if working_dir is not None else directory_to_upload(before)

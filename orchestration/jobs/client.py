@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -180,6 +181,7 @@ class Jobs:
         """Connect to a dashboard, http://HOST:8265; None takes RAY_API_SERVER_ADDRESS or RAY_ADDRESS. Raises
         ConfigError without any address, ResourceError where nobody answers or Ray's token is missing or wrong."""
         self.address = _address(address)
+        require_ray()
         use_token()
         with _without_variables(address is not None):
             self._client = self._ask(lambda: _client(self.address))
@@ -313,6 +315,15 @@ class Jobs:
             ) from exc
         except (RuntimeError, ValueError) as exc:
             raise _refused(self.address, exc) from exc
+
+
+def require_ray() -> None:
+    """Raise ResourceError if Ray, the only package that a job client needs beyond the base install, is missing."""
+    if find_spec("ray") is None:
+        raise ResourceError(
+            "Ray is not installed. To submit and watch jobs from this machine, install Quorum's client extra: run "
+            "`pip install '.[client]'` in its source tree. To train on this machine too, run `quorum install`."
+        )
 
 
 def _refused(address: str, exc: Exception) -> Exception:
@@ -535,6 +546,7 @@ def _checked_config_name(
     """Do the work of `config_on_cluster` for a configuration that is already loaded."""
     name, excludes = _config_on_the_cluster(config, working_dir), runtime_env.get("excludes", [])
     if working_dir is not None:
+        require_ray()
         run_within(
             SUBMIT_SECONDS, lambda: check_needed_files(loaded, name, working_dir, excludes), f"reading {working_dir}"
         )
