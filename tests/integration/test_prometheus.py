@@ -36,12 +36,15 @@ while time.monotonic() < deadline and not ("staleness_versions_count" in found a
         found = urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=5).read().decode()
     except OSError:
         continue
+time.sleep(5)  # Ray drops gauges after 2 s at this report interval.
+found = urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=30).read().decode()
+sink.close(False)
 print(*[line for line in found.splitlines() if line.startswith("ray_quorum_")], sep="\\n")
 ray.shutdown()
 """
 
 
-def test_ray_exposes_every_series_under_the_name_the_dashboard_uses() -> None:
+def test_series_have_the_dashboard_names_and_stay_visible_between_steps() -> None:
     root = Path(__file__).resolve().parents[2]
     done = subprocess.run(
         [sys.executable, "-c", SCRIPT], cwd=root, capture_output=True, text=True, timeout=110, check=False

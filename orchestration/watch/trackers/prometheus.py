@@ -1,10 +1,12 @@
 """Prometheus, through Ray's own metrics: every node of the cluster exposes what its processes record.
 
-Ray puts `ray_` before each name. A gauge keeps its last value until the driver ends.
+Ray puts `ray_` before each name. Ray drops a gauge that was not set for two report intervals (20 s by default). Most
+steps take longer, so a background thread keeps setting the last values.
 """
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote
@@ -23,6 +25,8 @@ QUEUE_DEPTH = PREFIX + "queue_depth_groups"
 STALENESS = PREFIX + "staleness_versions"
 TRANSFER = PREFIX + "transfer_seconds"
 STEP = PREFIX + "step"
+MAX_REFRESH_SECONDS = 5.0
+"""Gauges are set again at this interval, or twice per Ray's metrics report interval if that is more often."""
 _PLAIN = "".join(map(chr, range(ord(" "), 127)))
 
 
@@ -60,6 +64,12 @@ class PrometheusSink:
         self._histograms: dict[str, Any] = {}
         self._seen: dict[str, dict[str, str]] = {}
         """Tags of the samplers that had a value."""
+        self._values: dict[tuple[str, str], tuple[float, dict[str, str]]] = {}
+        """The last value and the tags of each series, by gauge name and sampler."""
+        self._lock = threading.Lock()
+        """Keeps a refresh from overwriting a newer value."""
+        self._is_closed = threading.Event()
+        self._refresher: threading.Thread | None = None
 
     def open(self) -> Kept:
         from ray.util.metrics import Histogram
@@ -69,6 +79,10 @@ class PrometheusSink:
             (TRANSFER, TRANSFER_BUCKETS, "Publishing a version until every sampler holds it"),
         ):
             self._histograms[name] = Histogram(name, text, boundaries=list(buckets), tag_keys=("run",))
+        if self._refresher is None:
+            self._is_closed.clear()
+            self._refresher = threading.Thread(target=self._refresh_gauges, name="prometheus", daemon=True)
+            self._refresher.start()
         return {}
 
     def write(self, step: int, values: Mapping[str, float]) -> None:
@@ -90,7 +104,21 @@ class PrometheusSink:
             self._histograms[TRANSFER].observe(facts.transfer_seconds, tags=self._tags)
 
     def close(self, is_failed: bool) -> None:
-        """Nothing: Ray forgets a process's metrics when it ends."""
+        """Stop refreshing the gauges, after which Ray drops them."""
+        self._is_closed.set()
+        if self._refresher is not None:
+            self._refresher.join(timeout=MAX_REFRESH_SECONDS)
+            self._refresher = None
+
+    def _refresh_gauges(self) -> None:
+        """Set every gauge to its last value again and again, until the sink is closed."""
+        import ray
+
+        seconds = min(MAX_REFRESH_SECONDS, max(ray._config.metrics_report_interval_ms(), 1000) / 2000)
+        while not self._is_closed.wait(timeout=seconds):
+            with self._lock:
+                for (name, _), (value, tags) in self._values.items():
+                    self._gauges[name].set(value, tags=tags)
 
     def _set(self, name: str, value: float, text: str, tags: Mapping[str, str] | None = None) -> None:
         from ray.util.metrics import Gauge
@@ -98,4 +126,6 @@ class PrometheusSink:
         more = dict(tags or {})
         if name not in self._gauges:
             self._gauges[name] = Gauge(name, text, tag_keys=("run", *more))
-        self._gauges[name].set(float(value), tags={**self._tags, **more})
+        with self._lock:
+            self._gauges[name].set(float(value), tags=self._tags | more)
+            self._values[name, more.get("sampler", "")] = float(value), self._tags | more
