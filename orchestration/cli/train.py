@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sys
+import time
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -12,6 +13,9 @@ from quorum.orchestration.cli.common import say, tell_result
 from quorum.ray_job import is_ray_job, refuse_run_dir_in_upload
 from quorum.signals import nothing_begun
 from quorum.terminal import tell
+
+if TYPE_CHECKING:
+    from quorum.orchestration.driver.training import RunResult
 
 
 def train(
@@ -61,9 +65,39 @@ def train(
         from quorum.orchestration.records.start_times import StartTimes
         from quorum.orchestration.watch.report.report import story
 
-    result = run_training(config, words, resume=resume, times=StartTimes.of_process())
+    uploaded = None if resume is None else _finish_upload(config, words, resume)
+    result = uploaded or run_training(config, words, resume=resume, times=StartTimes.of_process())
     tell(story(result.path))
     tell_result("train", result.figures(), seed=result.seed)
+
+
+def _finish_upload(config: str | None, overrides: list[str], resume: str) -> RunResult | None:
+    """Complete the final upload of a run that has finished training. Return None if the run is in any other state.
+
+    Raises:
+        ResourceError: The store cannot be reached.
+        StorageError: The upload is still incomplete.
+    """
+    from quorum.orchestration.driver.copying import PENDING_FILE, copying
+    from quorum.orchestration.driver.resume import config_of_run
+    from quorum.orchestration.driver.training import RunResult
+    from quorum.orchestration.records.mirror import check_copy_to, is_url
+    from quorum.orchestration.records.run_dir import read_config, read_info, resolve_run
+    from quorum.orchestration.watch.report.report import write_report
+
+    began = time.monotonic()
+    if is_url(resume):
+        return None
+    path = resolve_run(resume)
+    if not (path / PENDING_FILE).exists() or read_info(path).state != "done":
+        return None
+    resolved, _ = config_of_run(config, overrides, resume)
+    if not resolved.run.copy_to or resolved.run.num_steps != read_config(path).run.num_steps:
+        return None
+    check_copy_to(resolved, new_run=False)
+    with copying(resolved, path, lambda name, detail: say(f"Training has already finished; {detail}.")):
+        report = write_report(path)
+    return RunResult(path, resolved.run.num_steps, path / "model", report, time.monotonic() - began, resolved.run.seed)
 
 
 def _job_overrides(resume: str, *, has_config: bool) -> list[str]:

@@ -25,6 +25,7 @@ from quorum.errors import StorageError, first_line
 from quorum.orchestration.records.mirror import Mirror, Store
 from quorum.signals import deaf_children
 from quorum.storage import storage_errors
+from quorum.terminal import as_word
 
 _LOG = logging.getLogger(__name__)
 
@@ -34,6 +35,16 @@ ROUND_SECONDS = 20.0
 """Between two looks for something new."""
 RETRY_SECONDS = 2.0
 """After a failure; doubled each time up to ROUND_SECONDS."""
+PROGRESS = "progress "
+"""Prefix of the lines by which the process tells the driver how many more bytes it has sent."""
+PROGRESS_SECONDS = 0.1
+"""Minimum time between two such lines."""
+REPORT_SECONDS, REPORT_BYTES = 60.0, 100_000_000
+"""During the final upload, the driver logs a line when this much time has passed and this many more bytes were sent."""
+MAX_FINAL_RESTARTS = 3
+"""Number of times that the process is restarted if it dies during the final upload."""
+PENDING_FILE = ".upload-pending"
+"""This file exists in the run directory from the start of copying until the final upload is complete."""
 LOG_FILE = "copying.log"
 """In the run directory: what the process said besides, normally nothing."""
 
@@ -44,7 +55,11 @@ class CopyProcess:
     def __init__(self, run: Path, url: str) -> None:
         """Start it; does not wait for it. Raises StorageError where its log cannot be written."""
         self._run, self._words = run, [str(run), url]
-        self._is_over = threading.Event()
+        self._is_finishing, self._is_over = threading.Event(), threading.Event()
+        self._is_complete = False
+        self._bytes_sent, self._progressed_at = 0, time.monotonic()
+        self._lock = threading.Lock()
+        """Keeps a restart from overlapping with the requests to finish and to end the process."""
         self._process = self._start()
         self._listener = threading.Thread(target=self._listen, name="copying", daemon=True)
         self._listener.start()
@@ -64,59 +79,118 @@ class CopyProcess:
             )
 
     def _listen(self) -> None:
-        """Tell what the process tells, and start it again where it ends before it should."""
+        """Relay the process's output, and restart the process if it ends before the upload is complete."""
+        restarts_left = MAX_FINAL_RESTARTS
         while True:
-            assert self._process.stdout is not None
-            for line in self._process.stdout:
-                _LOG.info(line.decode(errors="replace").rstrip())
-            if self._is_over.wait(timeout=RETRY_SECONDS):
+            self._relay_output()
+            with suppress(subprocess.TimeoutExpired):
+                self._is_complete = self._process.wait(timeout=10) == 0
+            restarts_left -= self._is_finishing.is_set()
+            if self._is_complete or restarts_left < 0 or self._is_over.wait(timeout=RETRY_SECONDS):
                 return
-            _LOG.info(f"the process that copies to {self._words[1]} has ended and starts again (see {LOG_FILE})")
-            try:
-                self._process = self._start()
-            except (OSError, StorageError) as error:
-                _LOG.warning(f"nothing is copied to {self._words[1]} any more: {first_line(error)}")
-                return
+            _LOG.info(f"The process that copies the run to {self._words[1]} ended and is restarted. See {LOG_FILE}.")
+            with self._lock:
+                if self._is_over.is_set():
+                    return
+                self._kill()
+                try:
+                    self._process = self._start()
+                except (OSError, StorageError) as error:
+                    _LOG.warning(f"The run is no longer copied to {self._words[1]}: {first_line(error)}")
+                    return
+                if self._is_finishing.is_set():
+                    self._request_finish()
 
-    def stop(self, timeout: float) -> bool:
-        """Have everything copied that is there now, for at most `timeout` seconds. Returns whether it was."""
-        self._is_over.set()
-        process = self._process
-        assert process.stdin is not None
-        with suppress(BrokenPipeError):  # it has ended
-            process.stdin.write(FINISH)
-            process.stdin.flush()
+    def _relay_output(self) -> None:
+        """Record the process's progress and log its other lines, until its output closes."""
+        assert self._process.stdout is not None
+        for raw in self._process.stdout:
+            line = raw.decode(errors="replace").rstrip()
+            if line.startswith(PROGRESS) and (count := line.removeprefix(PROGRESS)).isdigit():
+                self._bytes_sent += int(count)
+                self._progressed_at = time.monotonic()
+            else:
+                _LOG.info(line)
+
+    def _request_finish(self) -> None:
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError, ValueError):  # The process has ended, or its pipe was closed.
+            self._process.stdin.write(FINISH)
+            self._process.stdin.flush()
+
+    def _kill(self) -> None:
+        if self._process.poll() is None:
+            with suppress(ProcessLookupError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+            self._process.wait(timeout=10)
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError):
+            self._process.stdin.close()
+
+    def stop(self, stall_seconds: float) -> bool:
+        """Upload whatever is left, end the process, and return whether the copy is complete.
+
+        The wait has no overall limit. It ends when the upload has made no progress for `stall_seconds`.
+        """
         try:
-            is_done = process.wait(timeout=timeout) == 0
-        except subprocess.TimeoutExpired:
-            is_done = False
-        finally:  # also when the wait is interrupted
-            if process.poll() is None:
-                os.killpg(process.pid, signal.SIGKILL)
-                process.wait(timeout=10)
-            with suppress(BrokenPipeError):
-                process.stdin.close()
+            with self._lock:
+                self._is_finishing.set()
+                self._request_finish()
+            self._wait_while_progressing(stall_seconds)
+        finally:  # A signal may interrupt the wait.
+            with self._lock:
+                self._is_over.set()
+                self._kill()
         self._listener.join(timeout=10)
-        if not is_done:
-            _LOG.warning(
-                f"not all of the run is in {self._words[1]}: `{COMMAND} {' '.join(self._words)}` copies the rest"
-            )
-        return is_done
+        return self._is_complete
+
+    def _wait_while_progressing(self, stall_seconds: float) -> None:
+        self._progressed_at = reported_at = time.monotonic()
+        initial = reported = self._bytes_sent
+        while self._listener.is_alive() and time.monotonic() - self._progressed_at < stall_seconds:
+            self._listener.join(timeout=PROGRESS_SECONDS)
+            if time.monotonic() - reported_at > REPORT_SECONDS and self._bytes_sent - reported > REPORT_BYTES:
+                reported_at, reported = time.monotonic(), self._bytes_sent
+                _LOG.info(f"The final upload has sent {(reported - initial) / 1e9:.1f} GB to {self._words[1]} so far.")
 
 
 @contextmanager
 def copying(config: RunConfig, run: Path, phase: Callable[[str, str], None]) -> Iterator[None]:
-    """Copy a run to `run.copy_to` while the body takes, and what it leaves within `deadlines.save_seconds` after it."""
-    if not config.run.copy_to:
+    """Copy a run to `run.copy_to` in the background while the body runs, and upload the rest afterwards.
+
+    The final upload is abandoned after `deadlines.save_seconds` without progress. `phase` is called with a name and a
+    description when it starts.
+
+    Raises:
+        StorageError: The body succeeded, but the final upload is incomplete. If the body failed, its own error is
+            raised and the incomplete upload is logged.
+    """
+    url, seconds = config.run.copy_to, config.deadlines.save_seconds
+    if not url:
         yield
         return
-    process = CopyProcess(run, config.run.copy_to)
+    with storage_errors(run / PENDING_FILE):
+        (run / PENDING_FILE).touch()
+    process = CopyProcess(run, url)
+
+    def finish() -> bool:
+        phase("copy", f"uploading the remaining files to {url}")
+        if is_complete := process.stop(seconds):
+            (run / PENDING_FILE).unlink(missing_ok=True)
+        return is_complete
+
+    problem = (
+        f"The copy at {url} is incomplete: the upload kept failing or made no progress for {seconds:g} s "
+        f"(deadlines.save_seconds). Keep {run}, check the store, and upload the rest with"
+    )
     try:
         yield
-    finally:
-        seconds = config.deadlines.save_seconds
-        phase("copy", f"what is left, to {config.run.copy_to} (at most {seconds:g} s)")
-        process.stop(seconds)
+    except BaseException:
+        if not finish():
+            _LOG.warning(f"{problem} `{COMMAND} {as_word(run)} {url}`.")
+        raise
+    if not finish():
+        raise StorageError(f"{problem} `quorum train --resume {as_word(run)}`.")
 
 
 def follow(mirror: Mirror, url: str, finish: threading.Event) -> None:
@@ -147,9 +221,23 @@ def _tell(text: str) -> None:
     sys.stdout.flush()
 
 
-def _await_order(finish: threading.Event) -> None:
+class _ProgressReporter:
+    """Sends byte counts to the driver, at most once every `PROGRESS_SECONDS`."""
+
+    def __init__(self) -> None:
+        self._unreported, self._due = 0, 0.0
+
+    def add(self, num_bytes: int) -> None:
+        self._unreported += num_bytes
+        if time.monotonic() >= self._due:
+            _tell(f"{PROGRESS}{self._unreported}")
+            self._unreported, self._due = 0, time.monotonic() + PROGRESS_SECONDS
+
+
+def _await_order(finish: threading.Event, mirror: Mirror) -> None:
     """Set `finish` when the driver says so; end at once when it is gone, for its successor copies too."""
     while os.read(sys.stdin.fileno(), len(FINISH)):  # no buffer: its lock would be held when the process ends
+        mirror.forget_failures()
         finish.set()
     os._exit(1)
 
@@ -160,12 +248,13 @@ def main(arguments: list[str]) -> int:
     if len(words) != 2 or set(flags) - {"--follow"}:
         sys.stderr.write(f"usage: {COMMAND} RUN_DIR URL [--follow]\n")
         return 2
-    mirror = Mirror(Path(words[0]).absolute(), Store(words[1]))
+    run, store = Path(words[0]).absolute(), Store(words[1])
     if not flags:
-        mirror.copy()
+        Mirror(run, store).copy()
+        (run / PENDING_FILE).unlink(missing_ok=True)
         return 0
-    finish = threading.Event()
-    threading.Thread(target=_await_order, args=[finish], name="orders", daemon=True).start()
+    mirror, finish = Mirror(run, store, _ProgressReporter().add), threading.Event()
+    threading.Thread(target=_await_order, args=[finish, mirror], name="orders", daemon=True).start()
     follow(mirror, words[1], finish)
     return 0
 

@@ -61,14 +61,22 @@ class Supervisor:
     """Makes attempts at one run until one ends for good."""
 
     def __init__(
-        self, run: Path, retries: int, command: Sequence[str], overrides: Sequence[str] = (), name: str = ""
+        self,
+        run: Path,
+        retries: int,
+        command: Sequence[str],
+        overrides: Sequence[str] = (),
+        name: str = "",
+        fetch_command: Sequence[str] = (),
     ) -> None:
         """`command` starts a driver, given the words of `train`; `overrides` are for resumed runs.
 
         `name` is what the run was submitted as; empty where nobody can resume it by a name.
+        `fetch_command` restores a missing run directory from its remote copy, given the directory and those words.
         """
         self._run, self._retries, self._command = run, retries, tuple(command)
         self._overrides, self._name = tuple(overrides), name
+        self._fetch_command = tuple(fetch_command)
         self._stopped = False
         # Now: the shell between Ray and this process may end by the same signal before it is asked who sent it.
         self._above = frozenset(ancestors(os.getpid()))
@@ -82,13 +90,15 @@ class Supervisor:
             again: likewise, where it was submitted with `arguments` before: they are in the run's own configuration,
                 maybe changed since, and count only where the run was never started.
         """
+        if (resume or again) and (code := self._fetch_copy(arguments)):
+            return code
         was_started = (resume or again) and self._is_started()
         kept = overrides_of(arguments) if resume else []
         if was_started and resume and arguments:
             _say(f"run {self._run} goes on with its configuration and the overrides: {arguments[0]} is not read again")
         attempt, is_first, reached, missing_since = 0, True, self._reached(), None
         while True:
-            code = self._attempt(self._words(arguments, kept, resume or again or not is_first))
+            code = self._run_child([*self._command, *self._words(arguments, kept, resume or again or not is_first)])
             had_resources = was_started or not is_first or self._has_worked()
             if code == 0 or self._stopped or not should_retry(code, had_resources):
                 return exit_code(code)
@@ -107,6 +117,25 @@ class Supervisor:
             if self._wait(seconds):
                 return 128 + signal.SIGTERM
             attempt, is_first = attempt + (not is_patient), False
+
+    def _fetch_copy(self, arguments: Sequence[str]) -> int:
+        """Restore the run from `run.copy_to` if its directory is missing. Return 0 if the driver may start.
+
+        An unreachable store is retried. Starting a new run instead would discard the progress in the copy.
+        """
+        if not self._fetch_command or self._is_started():
+            return 0
+        attempt = 0
+        while True:
+            code = self._run_child([*self._fetch_command, str(self._run), *arguments, *self._overrides])
+            if self._stopped:
+                return 128 + signal.SIGTERM
+            if not should_retry(code, had_resources=True) or attempt == self._retries:
+                return KEPT_FAILING if code == -signal.SIGKILL else exit_code(code)
+            attempt += 1
+            _say(f"Fetching the run's copy failed; retry {attempt} of {self._retries} in {LONGEST_WAIT_SECONDS:g} s.")
+            if self._wait(LONGEST_WAIT_SECONDS):
+                return 128 + signal.SIGTERM
 
     def _way_on(self) -> str:
         return f"`quorum resume {self._name}`" if self._name else f"`quorum train --resume {as_word(self._run)}`"
@@ -131,9 +160,9 @@ class Supervisor:
         # What was overridden at the run's start is in its own configuration.
         return ["--resume", str(self._run), *kept, *self._overrides]
 
-    def _attempt(self, words: Sequence[str]) -> int:
+    def _run_child(self, command: Sequence[str]) -> int:
         env = os.environ | ({SUBMITTED_AS: self._name} if self._name else {})
-        child = subprocess.Popen([*self._command, *words], stdin=subprocess.DEVNULL, env=env, preexec_fn=_fate_shared())
+        child = subprocess.Popen(command, stdin=subprocess.DEVNULL, env=env, preexec_fn=_fate_shared())
         while child.poll() is None:
             self._wait(LOOK_SECONDS, child)
         return int(child.returncode)
@@ -196,7 +225,8 @@ def main(arguments: Sequence[str] | None = None, command: Sequence[str] | None =
     chosen = parser.parse_args(arguments)
     signal.pthread_sigmask(signal.SIG_BLOCK, _STOPPING)
     driver = command or (sys.executable, "-m", "quorum", "train")
-    supervisor = Supervisor(chosen.run, chosen.retries, driver, chosen.set, chosen.name)
+    fetch = (sys.executable, "-m", "quorum.orchestration.jobs.fetch_copy")
+    supervisor = Supervisor(chosen.run, chosen.retries, driver, chosen.set, chosen.name, fetch)
     return supervisor.drive(chosen.words, resume=chosen.resume, again=chosen.again)
 
 

@@ -8,7 +8,8 @@ import os
 import shutil
 import stat
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -25,6 +26,12 @@ from quorum.storage import storage_errors
 
 _PACKAGES = {"s3": "s3fs", "s3a": "s3fs", "gs": "gcsfs", "gcs": "gcsfs", "abfs": "adlfs", "az": "adlfs"}
 """What fsspec needs besides, by protocol."""
+
+
+_CHUNK_BYTES = 8 << 20
+"""A file:// store is written in chunks of this size, so that progress is visible within a file."""
+OnProgress = Callable[[int], None]
+"""Called when an upload advances, with the number of bytes sent since the previous call."""
 
 
 def is_url(text: str) -> bool:
@@ -71,15 +78,20 @@ class Store:
         except FileNotFoundError:
             return None
 
-    def put(self, source: Path | bytes, name: str) -> None:
+    def put(self, source: Path | bytes, name: str, on_progress: OnProgress = lambda num_bytes: None) -> None:
         """Copy a file here, or write a small one, whole or not at all."""
         path = PurePosixPath(self._root, name)
         # An object is there once it is whole, a file of a file system is not.
         beside = str(path.with_name(f".{path.name}.tmp") if self._is_local else path)
         if isinstance(source, bytes):
             self._files.pipe_file(beside, source)
+        elif self._is_local:  # fsspec's local file system ignores callbacks.
+            with open(source, "rb") as reader, self._files.open(beside, "wb") as writer:
+                while chunk := reader.read(_CHUNK_BYTES):
+                    writer.write(chunk)
+                    on_progress(len(chunk))
         else:
-            self._files.put_file(str(source), beside)
+            self._files.put_file(str(source), beside, callback=_progress_callback(on_progress))
         if self._is_local:
             os.replace(beside, path)
 
@@ -99,6 +111,21 @@ class Store:
                 os.removedirs(PurePosixPath(self._root, name).parent)
 
 
+def _progress_callback(on_progress: OnProgress) -> Any:
+    """Adapt `on_progress` to fsspec's callback class, which reports running totals."""
+    from fsspec.callbacks import Callback
+
+    reported = 0
+
+    def report(size: int | None, total: int, **_: Any) -> None:
+        nonlocal reported
+        if total > reported:
+            on_progress(total - reported)
+            reported = total
+
+    return Callback(hooks={"progress": report})
+
+
 # ---- The copy of a run that goes on
 
 Signature = tuple[int, int]
@@ -108,6 +135,9 @@ TABLE = "copied.json"
 LATEST = "checkpoints/latest"
 LOOK_SECONDS = 5.0
 """Between two looks for new groups while a checkpoint is copied: a long run has many files, and so may a checkpoint."""
+MAX_FAILED_UPLOADS = 3
+"""After this many uploads of one file broke off midway, further attempts no longer count as progress. Otherwise a file
+that always fails near its end would keep the final upload alive forever."""
 _LAST = {"checkpoints": MANIFEST, "model": "config.json"}
 """Folders that are copied whole or not at all, with the file that goes last: without it nobody takes them for whole."""
 _FOLDERS = ("groups/", "audit/", "checkpoints/", "model/", "tensorboard/", "trace/")
@@ -140,8 +170,10 @@ class Mirror:
     left, then the checkpoint's files, then `latest`, which names it; then what the run has removed goes there too.
     """
 
-    def __init__(self, run: Path, store: Store) -> None:
-        self._run, self._store = run, store
+    def __init__(self, run: Path, store: Store, on_progress: OnProgress = lambda num_bytes: None) -> None:
+        self._run, self._store, self._on_progress = run, store, on_progress
+        self._failures = Counter[str]()
+        """Number of uploads of each file that sent some bytes and then failed."""
         self._there: dict[str, Signature | None] = {}
         """Files in the store; None: of an unknown state."""
         self._marked = ""
@@ -159,15 +191,16 @@ class Mirror:
         gone = [name for name in self._there if not (self._run / name).exists()]
         pointer = self._run / LATEST
         latest = pointer.read_text(encoding="utf-8").strip() if pointer.exists() else ""
-        self._copy_files()
-        whole = sorted((path.parent.name for path in self._run.glob(f"checkpoints/step-*/{MANIFEST}")), reverse=True)
         try:
+            self._copy_files()
+            whole = sorted(
+                (path.parent.name for path in self._run.glob(f"checkpoints/step-*/{MANIFEST}")), reverse=True
+            )
             for name in sorted(whole, key=lambda name: name != latest):
                 if self._copy_whole(f"checkpoints/{name}") and name == latest:
                     self._mark(name)
             if not latest:
                 self._mark("")
-            self._copy_whole("model")
         finally:
             shutil.rmtree(self._links, ignore_errors=True)
         for name in sorted(gone, key=lambda name: not name.endswith(MANIFEST)):
@@ -177,6 +210,10 @@ class Mirror:
         if table != self._table:
             self._store.put(json.dumps(table).encode(), TABLE)
             self._table = table
+
+    def forget_failures(self) -> None:
+        """Let every file count as progress again, however often its upload has failed so far."""
+        self._failures.clear()
 
     def _look(self) -> None:
         """What an earlier driver has copied."""
@@ -189,8 +226,16 @@ class Mirror:
         self._table = table
 
     def _copy_files(self) -> None:
-        """Everything outside of the folders that are copied whole."""
-        for name, signature in _files(self._run).items():
+        """Upload everything except checkpoints, starting with the exported model.
+
+        The first version of run.json precedes the model, because it marks the URL as this run's. Later versions follow
+        the model, so that a copy never reports a finished run without having its model.
+        """
+        files = _files(self._run)
+        if "run.json" in files and "run.json" not in self._there:
+            self._put(self._run / "run.json", "run.json", files["run.json"])
+        self._copy_whole("model")
+        for name, signature in sorted(files.items(), key=lambda item: item[0] != "run.json"):
             if name == "checkpoints/best" or (name != "lock" and name.partition("/")[0] not in _LAST):
                 self._put(self._run / name, name, signature)
 
@@ -215,19 +260,20 @@ class Mirror:
         for name in sorted(wanted, key=lambda name: name == last):
             if not self._put(kept / name, f"{folder}/{name}", wanted[name]):
                 return False
-            if time.monotonic() - looked > LOOK_SECONDS:  # a large checkpoint takes long
+            if folder != "model" and time.monotonic() - looked > LOOK_SECONDS:  # a large checkpoint takes long
                 self._copy_files()
                 looked = time.monotonic()
         return True
 
     def _kept(self, folder: str) -> Path:
         """Links to the files of a folder; itself where the file system has none, or it was removed meanwhile."""
-        shutil.rmtree(self._links, ignore_errors=True)
+        links = self._links / folder.partition("/")[0]  # The model may be uploaded in the middle of a checkpoint.
+        shutil.rmtree(links, ignore_errors=True)
         try:
-            shutil.copytree(self._run / folder, self._links, copy_function=os.link)
+            shutil.copytree(self._run / folder, links, copy_function=os.link)
         except (OSError, shutil.Error):
             return self._run / folder
-        return self._links
+        return links
 
     def _mark(self, checkpoint: str) -> None:
         """Have `latest` name a checkpoint that is there; none with an empty name."""
@@ -241,19 +287,30 @@ class Mirror:
         """Copy a file unless it is there as it is. Returns False where the run has removed it."""
         if self._there.get(name) == signature:
             return True
-        self._there[name] = None
+        self._there[name], has_begun = None, False
+
+        def report(num_bytes: int) -> None:
+            nonlocal has_begun
+            self._failures[name] += not has_begun  # Undone below if the upload succeeds.
+            has_begun = True
+            if self._failures[name] <= MAX_FAILED_UPLOADS:
+                self._on_progress(num_bytes)
+
         try:
-            self._store.put(file, name)
+            self._store.put(file, name, report)
         except FileNotFoundError:
             if file.exists():
                 raise
             return False
         self._there[name] = signature
+        self._failures.pop(name, None)
+        self._on_progress(0)  # Some stores report nothing within a file.
         return True
 
     def _remove(self, name: str) -> None:
         self._store.remove(name)
         self._there.pop(name, None)
+        self._on_progress(0)
 
 
 def _files(folder: Path) -> dict[str, Signature]:
@@ -310,6 +367,13 @@ def check_copy_to(config: RunConfig, *, new_run: bool) -> None:
             f"run.copy_to: the run went on elsewhere: {store.url} is ahead of {path}; remove that directory and "
             f"continue with `quorum train --resume {store.url}`, or choose another URL"
         )
+
+
+def holds_run(url: str) -> bool:
+    """Return whether the store holds a copy of a run. Raises ResourceError if the store cannot be reached."""
+    store = Store(url)
+    with _reached(store):
+        return _info_in(store) is not None
 
 
 def fetched(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:

@@ -13,7 +13,7 @@ import pytest
 
 from quorum.orchestration.records.checkpoint import latest_checkpoint
 from quorum.orchestration.records.run_dir import read_info
-from tests.integration.job_cluster import JobCluster, job_cluster, repository
+from tests.integration.job_cluster import RAY, JobCluster, job_cluster, repository
 from tests.integration.run_helpers import ROOT, SIMULATED, history, wait_for_ledger
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(900)]
@@ -82,6 +82,20 @@ def test_a_killed_driver_is_resumed_while_another_run_is_scaled_and_stopped(
     assert ours.ledger == [row for row in theirs.ledger if row.step < STEPS]
     assert ours.groups == theirs.groups[: len(ours.groups)]
     assert_planted_nowhere(cluster, tmp_path, "quorum-killed-1")
+
+
+@pytest.mark.all
+def test_plain_ray_job_runs_on_the_cluster_and_refuses_a_relative_run_dir(cluster: JobCluster, tmp_path: Path) -> None:
+    def train(run: Path) -> subprocess.CompletedProcess[str]:
+        words = [word for word in submit(run, *SIMULATED)[1:] if not word.startswith("--")]
+        command = [RAY, "job", "submit", "--working-dir", repository(), "--", "python", "-m", "quorum", "train", *words]
+        return subprocess.run(command, env=cluster.env, capture_output=True, text=True, timeout=280)
+
+    done = train(tmp_path / "plain")
+    assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-2000:]
+    assert read_info(tmp_path / "plain").address.endswith(f":{cluster.port}")
+    refused = train(Path("runs/plain"))
+    assert refused.returncode != 0 and "Ray's temporary copy" in refused.stdout, refused.stdout[-2000:]
 
 
 def begin(cluster: JobCluster, run: Path, *words: str) -> None:

@@ -12,8 +12,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
-from quorum.orchestration.driver.copying import COMMAND, CopyProcess, copying
+from quorum.configs.consent import EVERYTHING, TRUSTED
+from quorum.errors import Interrupted, StorageError
+from quorum.orchestration.cli.main import app
+from quorum.orchestration.driver.copying import COMMAND, PENDING_FILE, CopyProcess, copying
+from quorum.orchestration.records.run_dir import RunDir
 from tests.builders import run_config
 from tests.source_rules import ROOT
 
@@ -49,19 +54,71 @@ def test_a_store_that_is_gone_is_told_once_and_gets_the_rest(tmp_path: Path, cap
     assert [record.getMessage().split()[3] for record in caplog.records] == ["fails", "works"]
 
 
-def test_a_store_that_stays_away_ends_with_the_deadline(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_interrupted_run_keeps_its_error_and_warns_of_an_incomplete_upload(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     run, store, url = make_run(tmp_path)
     store.write_text("no folder")
     began = time.monotonic()
     config = run_config(run, run={"copy_to": url}, deadlines={"save_seconds": 1})
-    with copying(config, run, lambda name, detail: None):
-        pass
+    with pytest.raises(Interrupted), copying(config, run, lambda name, detail: None):
+        raise Interrupted(signal.SIGTERM)
     assert time.monotonic() - began < SECONDS
     command = f"{COMMAND} {run} {url}"
-    assert f"`{command}` copies the rest" in caplog.text
+    assert f"upload the rest with `{command}`" in caplog.text
     store.unlink()
     subprocess.run([sys.executable, *command.split()[1:]], check=True, timeout=SECONDS, cwd=ROOT)
     assert (store / "a" / "ledger.jsonl").exists()
+
+
+def test_incomplete_upload_fails_the_run_and_a_resume_completes_it(tmp_path: Path) -> None:
+    run, store = tmp_path / "run", tmp_path / "store"
+    store.write_text("a file in place of the store's folder")
+    config = run_config(run, run={"copy_to": f"file://{store}/a"}, deadlines={"save_seconds": 1})
+    run_dir = RunDir.create(config, "hash")
+    with pytest.raises(StorageError, match=f"is incomplete.*quorum train --resume {run}") as caught:
+        with copying(config, run, lambda name, detail: None), run_dir.recording_end():
+            (run / "model").mkdir()
+            (run / "model" / "config.json").write_text("{}")
+    assert caught.value.exit_code == 5
+    store.unlink()
+    done = CliRunner(env={TRUSTED: EVERYTHING}).invoke(
+        app, ["train", "--resume", str(run), f"deadlines.save_seconds={SECONDS}"]
+    )
+    assert done.exit_code == 0 and "RESULT" in done.output, done.output
+    assert (store / "a" / "model" / "config.json").exists() and not (run / PENDING_FILE).exists()
+
+
+SLOW_STORE = """
+import time
+from fsspec import register_implementation
+from fsspec.implementations.memory import MemoryFileSystem
+
+class Slow(MemoryFileSystem):
+    def put_file(self, lpath, rpath, callback, **options):
+        open(lpath + ".begun", "w").close()
+        for _ in range(40 if lpath.endswith("ledger.jsonl") else 0):
+            time.sleep(0.1)
+            callback.relative_update(1)
+
+register_implementation("slow", Slow)
+"""
+
+
+def test_final_upload_outlasts_the_timeout_while_bytes_move(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run, _, _ = make_run(tmp_path)
+    (tmp_path / "sitecustomize.py").write_text(SLOW_STORE)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    process = CopyProcess(run, "slow://bucket/a")
+    wait_until((run / "ledger.jsonl.begun").exists)
+    assert process.stop(2.0), "the one file takes 4 s"
+
+
+def test_process_killed_just_before_the_final_upload_is_restarted(tmp_path: Path) -> None:
+    run, store, url = make_run(tmp_path)
+    process = CopyProcess(run, url)
+    os.kill(process._process.pid, signal.SIGKILL)
+    assert process.stop(SECONDS) and (store / "a" / "ledger.jsonl").exists()
 
 
 def test_a_killed_one_is_started_again(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -73,7 +130,7 @@ def test_a_killed_one_is_started_again(tmp_path: Path, caplog: pytest.LogCapture
         (run / "metrics.jsonl").write_text("later")
         wait_until((store / "a" / "metrics.jsonl").exists)
         assert process.stop(SECONDS)
-    assert "has ended and starts again" in caplog.text
+    assert "ended and is restarted" in caplog.text
 
 
 def test_it_ends_with_a_killed_driver_and_not_by_what_stops_a_run(tmp_path: Path) -> None:

@@ -11,8 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from quorum.configs.load import load_config
 from quorum.orchestration.jobs import farewell, supervisor
 from quorum.orchestration.jobs.supervisor import ancestors
+from quorum.orchestration.records.mirror import Mirror, Store
+from quorum.orchestration.records.run_dir import RunDir, read_info
 from tests.worker_processes import left_after
 
 ROOT = Path(__file__).parents[4]
@@ -122,6 +125,37 @@ def test_a_run_that_lost_its_node_waits_for_its_resources(tmp_path: Path, driver
     process = supervise(tmp_path, driver, "--retries", "3", how, "--", "my.yaml")
     process.communicate(timeout=SECONDS)
     assert (process.returncode, len(attempts(tmp_path))) == (0, 3)
+
+
+@pytest.mark.parametrize(
+    ("how", "has_copy"), [("--resume", True), ("--resume", False), pytest.param("--again", True, marks=pytest.mark.all)]
+)
+def test_retried_job_on_an_empty_disk_resumes_from_the_remote_copy(
+    tmp_path: Path, driver: list[str], how: str, has_copy: bool
+) -> None:
+    run, url = tmp_path / "scratch" / "a", f"file://{tmp_path}/store"
+    words = ["demo", f"run.dir={run}", f"run.copy_to={url}"]
+    if has_copy:
+        first = RunDir.create(load_config("demo", [f"run.dir={tmp_path}/lost", words[2]]), "hash")
+        Mirror(first.path, Store(url)).copy()
+        first.close()
+    (tmp_path / "codes").write_text("0")
+    process = supervise(run, driver, how, "--", *words)
+    _, log = process.communicate(timeout=SECONDS)
+    assert process.returncode == 0, log
+    if has_copy:
+        assert attempts(tmp_path)[0].startswith(f"--resume {run}") and read_info(run).run_id == first.info.run_id
+    else:
+        assert attempts(tmp_path) == [" ".join(words)]
+
+
+@pytest.mark.all
+def test_unreachable_store_is_retried_and_no_new_run_starts(tmp_path: Path, driver: list[str]) -> None:
+    (tmp_path / "store").write_text("a file in place of the store's folder")
+    words = ["demo", f"run.dir={tmp_path}/a", f"run.copy_to=file://{tmp_path}/store/a"]
+    process = supervise(tmp_path / "a", driver, "--resume", "--retries=1", "--", *words)
+    _, log = process.communicate(timeout=SECONDS)
+    assert process.returncode == 4 and log.count("cannot be used") == 2 and not (tmp_path / "attempts").exists()
 
 
 def tell(pid: int) -> None:

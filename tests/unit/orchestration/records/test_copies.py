@@ -15,8 +15,9 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError, DataError, ResourceError
+from quorum.orchestration.records import mirror as mirror_module
 from quorum.orchestration.records.checkpoint import checkpoint_steps
-from quorum.orchestration.records.mirror import Mirror, Store, check_copy_to, fetched
+from quorum.orchestration.records.mirror import MAX_FAILED_UPLOADS, Mirror, Store, check_copy_to, fetched
 from quorum.orchestration.records.run_dir import RunDir, read_info
 
 URL = "goes://bucket/runs/a"
@@ -156,6 +157,77 @@ def test_a_checkpoint_that_is_made_again_after_a_rollback_is_never_mixed_with_th
     assert newest_in(fetched(URL, [f"run.dir={tmp_path / 'back'}"])[0]) in ("1.0", "2.0", "2.1")
     mirror.copy()
     assert newest_in(fetched(URL, [f"run.dir={tmp_path / 'later'}"])[0]) == "2.1"
+
+
+def export_model(run: Path) -> None:
+    (run / "model").mkdir()
+    for name in ("config.json", "model.safetensors"):
+        (run / "model" / name).write_text("model")
+
+
+@pytest.mark.parametrize("is_exported_midway", [False, True])
+def test_model_is_uploaded_before_the_rest_of_the_checkpoints(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_exported_midway: bool
+) -> None:
+    run, sent, put_file = make_run(tmp_path / "run"), [], Goes.put_file
+    do_step(run, 1)
+    if not is_exported_midway:
+        export_model(run)
+
+    def record(self: Goes, source: str, target: str, **options: Any) -> None:
+        sent.append(target.partition("/runs/a/")[2].partition("/")[0])
+        put_file(self, source, target, **options)
+        if sent[-1] == "checkpoints" and not (run / "model").exists():
+            export_model(run)
+
+    monkeypatch.setattr(Goes, "put_file", record)
+    monkeypatch.setattr(mirror_module, "LOOK_SECONDS", -1.0)
+    Mirror(run, Store(URL)).copy()
+    if is_exported_midway:
+        assert sent[-6:] == ["checkpoints", "model", "model", *["checkpoints"] * 3]
+    else:
+        assert sent[:3] == ["run.json", "model", "model"]
+    assert newest_in(fetched(URL, [f"run.dir={tmp_path / 'back'}"])[0]) == "1.0"
+
+
+@pytest.mark.parametrize("changes", range(5))
+def test_copy_reports_a_finished_run_only_once_it_has_the_model(tmp_path: Path, changes: int) -> None:
+    run_dir = RunDir.create(config(tmp_path / "run"), "hash")
+    mirror = Mirror(run_dir.path, Store(URL))
+    mirror.copy()
+    with run_dir.recording_end():
+        export_model(run_dir.path)
+    copy_until_it_goes(mirror, changes)
+    back, _ = fetched(URL, [f"run.dir={tmp_path / 'back'}"])
+    assert read_info(back).state == "running" or (back / "model" / "config.json").exists()
+
+
+def test_file_that_keeps_failing_midway_stops_counting_as_progress(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def break_off(self: Goes, source: str, target: str, callback: Any) -> None:
+        callback.relative_update(7)
+        raise ConnectionError("reset")
+
+    monkeypatch.setattr(Goes, "put_file", break_off)
+    progress: list[int] = []
+    mirror = Mirror(make_run(tmp_path / "run"), Store(URL), progress.append)
+    for _ in range(MAX_FAILED_UPLOADS + 2):
+        with pytest.raises(ConnectionError):
+            mirror.copy()
+    assert progress == [7] * MAX_FAILED_UPLOADS
+    mirror.forget_failures()
+    with pytest.raises(ConnectionError):
+        mirror.copy()
+    assert len(progress) == MAX_FAILED_UPLOADS + 1
+
+
+def test_file_store_reports_progress_within_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mirror_module, "_CHUNK_BYTES", 4)
+    (tmp_path / "big").write_bytes(b"0123456789")
+    progress: list[int] = []
+    Store(f"file://{tmp_path}/store").put(tmp_path / "big", "deep/big", progress.append)
+    assert progress == [4, 4, 2] and (tmp_path / "store/deep/big").read_bytes() == b"0123456789"
 
 
 def test_a_copy_in_a_folder_names_no_checkpoint_that_is_gone(tmp_path: Path) -> None:
