@@ -1,6 +1,6 @@
-"""Every metric of a run: what it means, its values, those of a step's votes, and when one is an alarm.
+"""The metric registry, the computation of per-step voting metrics, and threshold alarms.
 
-Nothing is logged under a name that is not registered here.
+A run logs only metrics whose names are registered here.
 """
 
 from __future__ import annotations
@@ -22,152 +22,158 @@ from quorum.types import Outcome, Resolution, ScoreReceipt, Tally
 from quorum.voting.resolve import largest_cluster
 
 TIME_PARTS = ("rollout", "vote", "learn", "sync", "wait")
-"""time/PART_seconds of a step sum to time/step_seconds."""
+"""The phases of a step. Their `time/<phase>_seconds` metrics sum to `time/step_seconds`."""
 
 
 class MetricSpec(NamedTuple):
-    """What one metric means."""
+    """The unit and the description of one metric."""
 
     unit: str
-    """share (in [0, 1]), count, tokens, tokens/s, seconds, nats, bytes, ratio or value"""
+    """One of: share (a fraction in [0, 1]), count, tokens, tokens/s, seconds, nats, bytes, ratio, value."""
     help: str
+    """The description that users read. An alarm quotes the part before the first semicolon."""
 
 
 _SPECS = """
-rollout/completion_tokens_mean | tokens | Mean length of a completion, end-of-text token included
-rollout/truncated_share | share | Completions cut at the length limit
-rollout/tokens_per_second | tokens/s | Completion tokens per second of rollout, or of the step where it overlaps
-rollout/prefilled_ratio | ratio | Prompt tokens computed, over those of the groups; near 1: each prompt once
-rollout/num_groups | count | Groups of the step
-rollout/num_recovered | count | Groups taken from the durable log instead of being generated
-rollout/num_samplers | count | Samplers at work at the end of the step
-rollout/num_lost | count | Samplers that died or hung in the step
-rollout/num_requeued | count | Groups handed out again because their sampler was lost, left or refused them
-rollout/num_quarantined | count | Groups of the step given up because samplers died of them or refused them
-rollout/idle_share | share | Part of the samplers' time without work
-rollout/accepted_draft_share | share | Tokens guessed from earlier answers that were drawn
-rollout/staleness_mean | count | Versions that the oldest token of a group is behind the policy it trains, mean
-rollout/staleness_max | count | The same of the step's oldest group; never above rollout.max_off_policy_steps
-rollout/split_versions_share | share | Groups whose tokens are of more than one version
-rollout/length_bias_ratio | ratio | Mean completion length of the step over that of all steps so far
-vote/reward_mean | value | Mean reward of the completions of rewarded groups
-vote/agreement_mean | share | Winner's share of the vote; 0 on an unbroken tie and without answers
-vote/margin_mean | share | Winner's share minus the runner-up's; 0 on an unbroken tie and without answers
-vote/majority_ratio_mean | share | Size of the largest cluster over all completions, elected or not
-vote/abstain_share | share | Completions that ended without an answer in the vote
-vote/answered_share | share | Completions whose answer was counted; the six outcomes sum to 1
-vote/unparsed_share | share | Completions in which no answer was found
-vote/truncated_share | share | Completions cut at the length limit that therefore did not vote
-vote/timed_out_share | share | Completions whose answer could not be read or compared in time
-vote/error_share | share | Completions whose answer could not be read or compared for an error
-vote/doubtful_share | share | Prompts whose most common answer cannot be one, or was cut out of a longer expression
-vote/stopped_share | share | Completions stopped when the vote was decided; agreement is then a lower bound
-vote/unanimous_share | share | Groups whose completions all gave one answer, those stopped left out: no learning signal
-vote/no_label_share | share | Groups that elected nobody
-vote/kept_share | share | Groups that stay in the batch after the vote
-vote/label_flip_share | share | Prompts whose label is another one than at their last visit with a label
-vote/supported_share | share | Majorities of prompts that came back which somebody gave at the first visit
-vote/supported_noise | share | Standard deviation of vote/supported_share from one draw of prompts to the next
-vote/distinct_answers_per_prompt | count | Mean number of different answers in a group
-vote/answer_entropy_mean | nats | Mean entropy of a group's answers, abstentions left out
-vote/distinct_answers | count | Different most common answers over the step's prompts
-vote/modal_answer_share | share | Prompts whose most common answer is the one most common over prompts; 1.0: collapse
-vote/modal_answer_entropy | nats | Entropy of the most common answers over prompts; 0: collapse
-vote/teacher_agreement | share | Prompts whose own majority is the teacher's; only where a teacher answers them too
-vote/view_agreement | share | Prompts whose majority is that of their other view; only with cross_view labels
-vote/num_intransitive_merges | count | Pairs of answers put together though not equivalent directly
-vote/num_undecided_pairs | count | Comparisons that failed, did not end or were too many (1,024 answers); unequal
-vote/num_revealed_labels | count | Groups whose label was revealed, not elected
-vote/unjudged_share | share | Completions paid 0 because the rule's own comparison did not end in time
-vote/weight_mean | ratio | Mean weight of the groups that stay in the batch; 1 unless their prompts are weighed
-vote/penalised_share | share | Groups that stay in the batch with a penalty on every advantage
-vote/num_rounds | count | Rounds in which the step's prompts were drawn
-vote/num_alarms | count | Alarms that the step set off
-vote/num_replicas | count | Voting replicas at work
-guard/score | share | How sure the guard is that the policy collapses; from 1 on it raises its alarm
-learn/loss | value | What is minimised, mean over the step's updates
-learn/grad_norm | value | Norm of the gradient before clipping
+rollout/completion_tokens_mean | tokens | Mean completion length, including the end-of-text token
+rollout/truncated_share | share | Fraction of completions truncated at the length limit
+rollout/tokens_per_second | tokens/s | Completion tokens per second of rollout, or per second of the whole step in \
+asynchronous training
+rollout/prefilled_ratio | ratio | Prefilled tokens divided by prompt tokens; near 1 when each prompt is prefilled \
+only once
+rollout/num_groups | count | Number of groups in the step
+rollout/num_recovered | count | Number of groups recovered from the write-ahead log instead of being generated
+rollout/num_samplers | count | Number of active samplers at the end of the step
+rollout/num_lost | count | Number of samplers that died or hung during the step
+rollout/num_requeued | count | Number of groups rescheduled because their sampler failed, left or rejected them
+rollout/num_quarantined | count | Number of groups dropped because they repeatedly crashed samplers or were rejected
+rollout/idle_share | share | Fraction of time that the samplers were idle
+rollout/accepted_draft_share | share | Fraction of draft tokens accepted in speculative decoding
+rollout/staleness_mean | count | Mean number of policy versions by which a group's oldest token lags the learner
+rollout/staleness_max | count | Largest staleness of a group in the step; at most rollout.max_off_policy_steps
+rollout/split_versions_share | share | Fraction of groups with tokens from more than one policy version
+rollout/length_bias_ratio | ratio | Mean completion length in this step divided by the mean over all steps so far
+vote/reward_mean | value | Mean reward per completion, over the groups that were rewarded
+vote/agreement_mean | share | Mean vote share of the winning answer; 0 for an unresolved tie or a group without answers
+vote/margin_mean | share | Mean vote share of the winning answer minus that of the runner-up
+vote/majority_ratio_mean | share | Mean fraction of a group's completions that give its most common answer
+vote/abstain_share | share | Fraction of completions that finished but cast no vote
+vote/answered_share | share | Fraction of completions whose answer was counted in the vote
+vote/unparsed_share | share | Fraction of completions in which no answer was found
+vote/truncated_share | share | Fraction of completions that did not vote because they hit the length limit
+vote/timed_out_share | share | Fraction of completions whose answer timed out during extraction or comparison
+vote/error_share | share | Fraction of completions whose answer raised an error during extraction or comparison
+vote/doubtful_share | share | Fraction of groups whose most common answer was probably extracted incorrectly
+vote/stopped_share | share | Fraction of completions stopped early because the vote was already decided
+vote/unanimous_share | share | Fraction of groups whose completions all gave the same answer
+vote/no_label_share | share | Fraction of groups for which the vote selected no pseudo-label
+vote/kept_share | share | Fraction of groups that remain in the batch after the vote
+vote/label_flip_share | share | Fraction of repeated prompts whose label differs from their previous label
+vote/supported_share | share | Fraction of repeated prompts whose majority answer was also generated at their first \
+occurrence
+vote/supported_noise | share | Standard error of vote/supported_share due to the sample of prompts
+vote/distinct_answers_per_prompt | count | Mean number of distinct answers in a group
+vote/answer_entropy_mean | nats | Mean entropy of the answers in a group, excluding abstentions
+vote/distinct_answers | count | Number of distinct top answers across the step's prompts
+vote/modal_answer_share | share | Fraction of prompts that share the most frequent top answer; near 1 in a collapse
+vote/modal_answer_entropy | nats | Entropy of the top answers across prompts; near 0 in a collapse
+vote/teacher_agreement | share | Fraction of groups whose majority answer matches the teacher's
+vote/view_agreement | share | Fraction of groups whose majority answer matches that of the paraphrased prompt
+vote/num_intransitive_merges | count | Number of answer pairs that share a cluster but are not directly equivalent
+vote/num_undecided_pairs | count | Number of answer comparisons that failed, timed out or were skipped
+vote/num_revealed_labels | count | Number of groups labeled from ground truth or a label table instead of by the vote
+vote/unjudged_share | share | Fraction of completions given reward 0 because the vote rule's comparison timed out
+vote/weight_mean | ratio | Mean weight of the groups in the batch; 1 unless prompts are weighted
+vote/penalised_share | share | Fraction of groups in the batch that have a penalty on all their advantages
+vote/num_rounds | count | Number of sampling rounds used to fill the step's batch
+vote/num_alarms | count | Number of alarms raised in this step
+vote/num_replicas | count | Number of active voting workers
+guard/score | share | Score of the collapse guard; the guard raises an alarm when it reaches guard.alarm_at
+learn/loss | value | Training loss, averaged over the step's updates
+learn/grad_norm | value | Gradient norm before clipping
 learn/entropy_mean | nats | Mean token entropy of the policy
-learn/clip_share | share | Trained tokens whose ratio left its range and lost its gradient
-learn/kl_mean | nats | Mean token KL to the reference model; not there unless learner.kl asks for it
-learn/kl_coefficient | value | Weight of the KL penalty in this step; there where it adapts
-learn/importance_mean | value | Mean importance weight learner / sampler; there where learner.importance is on
-learn/masked_share | share | Trained tokens that importance masks or weighs 0
-learn/held_share | share | Trained tokens that learner.covariance held back
-learn/value_loss | value | Critic's loss per trained token; there where the algorithm has one
-learn/value_clipped_share | share | Trained tokens whose value moved beyond its clip range
-learn/num_tokens | tokens | Completion tokens trained on
-learn/num_updates | count | Optimizer calls of the step; 0 when the batch was empty
-learn/num_skipped_updates | count | Updates left out because a loss or gradient was not finite
-learn/num_micro_batches | count | Forward and backward passes per rank
+learn/clip_share | share | Fraction of trained tokens that got no gradient because their policy ratio was clipped
+learn/kl_mean | nats | Mean per-token KL divergence from the reference model; logged only if learner.kl enables it
+learn/kl_coefficient | value | Weight of the KL penalty in this step; logged only if the weight is adaptive
+learn/importance_mean | value | Mean importance weight, learner over sampler; logged only with learner.importance
+learn/masked_share | share | Fraction of trained tokens that the importance correction masked or gave weight 0
+learn/held_share | share | Fraction of trained tokens selected by Clip-Cov or KL-Cov (learner.covariance)
+learn/value_loss | value | Value loss per trained token; logged only if the algorithm has a critic
+learn/value_clipped_share | share | Fraction of trained tokens whose value prediction left its clip range
+learn/num_tokens | tokens | Number of completion tokens trained on
+learn/num_updates | count | Number of optimizer updates in the step; 0 if the batch was empty
+learn/num_skipped_updates | count | Number of updates skipped because the loss or the gradient was not finite
+learn/num_micro_batches | count | Number of forward and backward passes per rank
 learn/learning_rate | value | Learning rate of the step's last update
-learn/tokens_per_second | tokens/s | Trained completion tokens per second of learning
-learn/mfu_share | share | Model FLOP/s of learning over the peak of the ranks' GPUs; not there on CPU or an unknown GPU
-learn/idle_share | share | Part of the step in which the learner neither learned nor sent weights
-sync/logprob_gap_mean | nats | Mean absolute sampler - learner log-probability gap of trained tokens, before the update
-sync/seconds | seconds | Publishing a version until every sampler holds it
-sync/bytes | bytes | Bytes sent to each sampler
-sync/num_checked_tensors | count | Tensors whose checksum was compared
-time/step_seconds | seconds | The whole step; the five parts sum to it
-time/rollout_seconds | seconds | Generating, with the tallies that run meanwhile
-time/vote_seconds | seconds | Resolving the vote and rewarding
-time/learn_seconds | seconds | Advantages and optimizer step, and scores where a vote needs them
-time/sync_seconds | seconds | Snapshot and weight transfer
-time/wait_seconds | seconds | The rest of the step: bookkeeping between phases
-time/evaluation_seconds | seconds | Evaluating since the step before, which is no part of a step
-time/save_seconds | seconds | Waiting for a checkpoint to be written since the step before, which is no part of a step
-time/bubble_share | share | Part of the samplers' and ranks' time without work; not there where they share GPUs
-audit/label_accuracy | share | Pseudo-labels that equal the reference, of the prompts with both
-audit/reward_accuracy | share | Completions of rewarded groups whose reward favours them exactly when they are right
-audit/lucky_hit_share | share | The same, of groups whose label is wrong: wrong labels that still pay rightly
-audit/average_accuracy | share | Right completions of the step's groups (avg@k)
-audit/majority_accuracy | share | Groups whose most common answer is right; a tie is wrong (maj@k)
-audit/generation_verification_gap | share | Majority accuracy minus average accuracy: what the vote can still teach
-audit/pass_rate_share_zero | share | Groups in which no completion is right
-audit/pass_rate_share_first_quarter | share | Groups with a pass rate in (0, 0.25]
-audit/pass_rate_share_second_quarter | share | Groups with a pass rate in (0.25, 0.5]
-audit/pass_rate_share_third_quarter | share | Groups with a pass rate in (0.5, 0.75]
-audit/pass_rate_share_last_quarter | share | Groups with a pass rate in (0.75, 1)
-audit/pass_rate_share_one | share | Groups in which every completion is right
-audit/num_references | count | Groups of the step with a reference answer
-eval/agreement_mean | share | Size of the largest cluster of answers over all completions; needs no reference
-eval/margin_mean | share | Lead of the most common answer over the next one, over all completions; needs no reference
-eval/health | share | Completions that give a majority answer which the anchor gave too; needs no reference
-eval/health_noise | share | Standard deviation of eval/health from one draw of the same policy to the next
-eval/supported_share | share | Majority answers that the anchor gave at least twice; needs no reference
-eval/supported_noise | share | Standard deviation of eval/supported_share from one draw of prompts to the next
-eval/anchor_agreement | share | Prompts whose majority is that of the anchor; needs no reference
-eval/modal_answer_share | share | Prompts whose most common answer is the one most common over prompts
-eval/distinct_answers | count | Different most common answers over the evaluation's prompts
-eval/label_flip_share | share | Prompts whose majority is not that of the evaluation before
-eval/consistency_share | share | Prompts with one majority at both temperatures; there with second_temperature
-eval/average_accuracy | share | avg@n on held-out prompts, macro average over data sources
-eval/majority_accuracy | share | maj@n on held-out prompts, macro average; a tie is wrong
-eval/pass_accuracy | share | pass@n on held-out prompts, macro average
-eval/generation_verification_gap | share | maj@n minus avg@n
-eval/abstain_share | share | Completions without an answer
-eval/completion_tokens_mean | tokens | Mean length of a completion
-eval/num_prompts | count | Prompts with a reference answer
+learn/tokens_per_second | tokens/s | Completion tokens trained on per second of the learning phase
+learn/mfu_share | share | Model FLOPs utilization (MFU) of the learning phase; not logged on CPUs or unknown GPUs
+learn/idle_share | share | Fraction of the step in which the learner was neither training nor sending weights
+sync/logprob_gap_mean | nats | Mean absolute difference between the sampler's and the learner's log-probabilities; \
+measured on trained tokens before the update
+sync/seconds | seconds | Time until every sampler has received the new weights
+sync/bytes | bytes | Number of bytes sent to each sampler
+sync/num_checked_tensors | count | Number of tensors whose checksum was verified after the transfer
+time/step_seconds | seconds | Duration of the step; the sum of the rollout, vote, learn, sync and wait times
+time/rollout_seconds | seconds | Time spent generating, including the answer clustering that runs concurrently
+time/vote_seconds | seconds | Time spent selecting pseudo-labels and computing rewards
+time/learn_seconds | seconds | Time spent on advantages and updates, and on scoring completions if the vote needs it
+time/sync_seconds | seconds | Time spent sending the learner's weights to the samplers
+time/wait_seconds | seconds | Remaining time of the step, spent on bookkeeping between phases
+time/evaluation_seconds | seconds | Time spent evaluating since the previous step; not part of the step time
+time/save_seconds | seconds | Time spent waiting for checkpoints since the previous step; not part of the step time
+time/bubble_share | share | Fraction of time that samplers and learner ranks were idle; not logged if they share GPUs
+audit/label_accuracy | share | Fraction of pseudo-labels that match the ground truth
+audit/reward_accuracy | share | Fraction of completions that the reward favors if correct and disfavors if wrong
+audit/lucky_hit_share | share | Reward accuracy within the groups whose pseudo-label is wrong
+audit/average_accuracy | share | Fraction of the step's completions that are correct (avg@k)
+audit/majority_accuracy | share | Fraction of groups whose majority answer is correct (maj@k); a tie counts as wrong
+audit/generation_verification_gap | share | Majority accuracy minus average accuracy
+audit/pass_rate_share_zero | share | Fraction of groups in which no completion is correct
+audit/pass_rate_share_first_quarter | share | Fraction of groups with a pass rate in (0, 0.25]
+audit/pass_rate_share_second_quarter | share | Fraction of groups with a pass rate in (0.25, 0.5]
+audit/pass_rate_share_third_quarter | share | Fraction of groups with a pass rate in (0.5, 0.75]
+audit/pass_rate_share_last_quarter | share | Fraction of groups with a pass rate in (0.75, 1)
+audit/pass_rate_share_one | share | Fraction of groups in which every completion is correct
+audit/num_references | count | Number of groups in the step that have a ground-truth answer
+eval/agreement_mean | share | Mean fraction of a prompt's completions that give its most common answer
+eval/margin_mean | share | Mean lead of the most common answer over the runner-up, as a fraction of the completions
+eval/health | share | Accuracy estimated without labels, by trusting majority answers that the baseline evaluation \
+also produced; too high if the base model is systematically wrong
+eval/health_noise | share | Standard deviation of eval/health across repeated evaluations of the same policy
+eval/supported_share | share | Fraction of majority answers that the baseline evaluation also produced
+eval/supported_noise | share | Standard error of eval/supported_share due to the sample of prompts
+eval/anchor_agreement | share | Fraction of prompts with the same majority answer as in the baseline evaluation
+eval/modal_answer_share | share | Fraction of evaluation prompts that share the most frequent top answer
+eval/distinct_answers | count | Number of distinct top answers across the evaluation prompts
+eval/label_flip_share | share | Fraction of prompts whose majority answer changed since the previous evaluation
+eval/consistency_share | share | Fraction of prompts with the same majority answer at both evaluation temperatures
+eval/average_accuracy | share | Accuracy of one sampled answer on held-out prompts (avg@n), averaged over data sources
+eval/majority_accuracy | share | Accuracy of the majority answer on held-out prompts (maj@n); a tie counts as wrong
+eval/pass_accuracy | share | Fraction of held-out prompts with at least one correct completion (pass@n)
+eval/generation_verification_gap | share | Majority accuracy minus average accuracy on held-out prompts
+eval/abstain_share | share | Fraction of evaluation completions without an answer
+eval/completion_tokens_mean | tokens | Mean length of an evaluation completion
+eval/num_prompts | count | Number of evaluation prompts that have a ground-truth answer
 """
 
 
 METRICS: dict[str, MetricSpec] = {
     name: MetricSpec(unit, text) for name, unit, text in (line.split(" | ", 2) for line in _SPECS.strip().splitlines())
 }
-"""Every metric by name, in the order of the table."""
+"""Maps each metric name to its unit and description, in the order of the table above."""
 
 
 def check_names(names: Iterable[str]) -> None:
-    """Raise ValueError for a name that is not registered, naming the nearest one that is."""
+    """Raise ValueError if a metric name is not registered. The message suggests the closest registered name."""
     for name in names:
         if name not in METRICS:
             near = nearest(name, METRICS)
-            hint = f"; did you mean {near}?" if near else ""
-            raise ValueError(f"metric {name!r} is not registered in orchestration.watch.metrics{hint}")
+            hint = f"; did you mean {near}?" if near else ". See docs/metrics.md for the valid names."
+            raise ValueError(f"Metric {name!r} is not registered{hint}")
 
 
 def format_value(name: str, value: float) -> str:
-    """A metric as people read it: shares in percent, counts whole, the rest with three digits.
+    """Format a metric for display: fractions as percentages, counts as integers, others with three digits.
 
     Example:
         >>> format_value("vote/agreement_mean", 0.7312), format_value("learn/grad_norm", 0.01234)
@@ -182,34 +188,37 @@ def format_value(name: str, value: float) -> str:
 
 
 def read_metrics(run_dir: str | Path) -> pa.Table:
-    """The table of a run's metrics, see `RunReader.metrics`: columns step, branch, incarnation, then the metrics that
-    this version knows in the registry's order, then what else the run logged."""
+    """Return a run's metrics as a table with one row per step, without rows superseded by a restart or rollback.
+
+    The columns are `step`, `branch` (rollback number) and `incarnation` (attempt number), then the registered metrics
+    in registry order, then any other metrics that the run logged.
+    """
     table = RunReader(run_dir).metrics
     known = [name for name in (*PLACE, *METRICS) if name in table.column_names]
     return table.select([*known, *(name for name in table.column_names if name not in known)])
 
 
-# ---- What a step's votes look like. Every value is defined in docs/metrics.md.
+# ---- Voting metrics of a step. docs/metrics.md defines each value.
 
 REVEALED = ("ground_truth", "table")
-"""Provenances of labels that a dispenser issued (`data.references`)."""
+"""The label origins that count as supplied labels rather than voted ones (see `data.references`)."""
 OUTCOME_METRICS = {outcome: f"vote/{outcome.value}_share" for outcome in Outcome}
-"""Shares of all completions of a step; they sum to 1."""
+"""Maps each completion outcome to the metric for its fraction of the step's completions. The fractions sum to 1."""
 JURY_METRICS = {
     "vote/teacher_agreement": ("teacher", "pooled_teacher", "ema_teacher", "momentum", "anchored"),
     "vote/view_agreement": ("cross_view",),
 }
-"""By metric the label sources whose juries it compares with (`voting.sources`)."""
+"""Maps each agreement metric to the label sources (see `voting.sources`) whose external votes it is computed from."""
 
 
 def majority_of(sizes: Sequence[int], representatives: Sequence[str]) -> str | None:
-    """The most common answer of one prompt; None without answers, and on a tie, which elects nobody."""
+    """Return the most common answer to a prompt, or None if there is a tie or no answer."""
     winner = largest_cluster(sizes)
     return None if winner is None else representatives[winner]
 
 
 def by_cluster(cluster: Iterable[int]) -> dict[int, list[int]]:
-    """Places of each answer's completions, the largest cluster first and -1, those without an answer, last.
+    """Group completion indices by answer cluster, largest cluster first. Cluster -1 (no answer) comes last.
 
     Example:
         >>> by_cluster([1, -1, 0, 0])
@@ -222,7 +231,7 @@ def by_cluster(cluster: Iterable[int]) -> dict[int, list[int]]:
 
 
 def entropy(counts: Iterable[int]) -> float:
-    """Shannon entropy in nats of a distribution given as counts.
+    """Return the Shannon entropy, in nats, of a distribution given as counts.
 
     Example:
         >>> entropy([4, 0]), round(entropy([1, 1]), 4)
@@ -234,8 +243,10 @@ def entropy(counts: Iterable[int]) -> float:
 
 
 def share_noise(count: int, of: int) -> float:
-    """Standard deviation of the share `count` / `of` from one draw of prompts to the next. Where all of a few prompts
-    count, not every next one will: so one that does and one that does not are added (Laplace).
+    """Return the standard error of the fraction `count / of`.
+
+    One success and one failure are added (Laplace smoothing), so that a small sample with a fraction of 0 or 1 does not
+    get a standard error of 0.
 
     Example:
         >>> round(share_noise(8, 8), 2)
@@ -254,15 +265,16 @@ def vote_metrics(
     label_flips: Sequence[bool | None] = (),
     supported: Sequence[bool | None] = (),
 ) -> dict[str, float]:
-    """vote/* metrics of one step; what cannot be measured is left out.
+    """Compute the vote/* metrics of one step. Metrics that cannot be measured are omitted.
 
     Args:
-        tallies: [P] of all groups of the step, dropped ones too.
-        receipts: of the groups that stay in the batch.
-        prompt_ids: [P] whose groups they are: a prompt that is repeated in the step then counts once among the answers
-            over prompts. None takes every group as a prompt of its own.
-        label_flips: whether each prompt's label changed; None where that cannot be told.
-        supported: whether its majority was among the first answers to it; likewise.
+        tallies: [P] the clustered answers of every group in the step, including dropped groups.
+        resolutions: [P] the vote result of each group.
+        receipts: the reward summaries of the groups that remain in the batch.
+        prompt_ids: [P] the prompt of each group. A prompt that is repeated within the step counts once in the metrics
+            that compare answers across prompts. None treats every group as a different prompt.
+        label_flips: whether each prompt's label changed since its previous occurrence, or None if unknown.
+        supported: whether each prompt's majority answer was also generated at its first occurrence, or None if unknown.
     """
     if not tallies:
         return {}
@@ -278,7 +290,8 @@ def vote_metrics(
         "vote/unanimous_share": sum(max(t.sizes, default=0) == len(t.cluster) - t.num_stopped for t in tallies),
         "vote/no_label_share": sum(r.pseudo_label is None for r in resolutions),
         "vote/kept_share": sum(r.end_state is None for r in resolutions),
-        "vote/distinct_answers_per_prompt": sum(size > 0 for t in tallies for size in t.sizes),  # not only a jury's
+        # Clusters that hold only external votes have size 0 and are not counted.
+        "vote/distinct_answers_per_prompt": sum(size > 0 for t in tallies for size in t.sizes),
     }
     values = {
         **{name: total / len(tallies) for name, total in over_groups.items()},
@@ -321,17 +334,20 @@ def vote_metrics(
 
 
 def _agrees_with_jury(tally: Tally) -> bool:
-    """Whether the largest own cluster is the jury's largest; a tie on either side agrees with nobody."""
+    """Return whether the policy's majority answer matches that of the external votes. A tie never matches."""
     own = largest_cluster(tally.sizes)
     return own is not None and own == largest_cluster([tally.jury.count(n) for n in range(len(tally.sizes))])
 
 
 def modal_answers(tallies: Sequence[Tally], prompts: Sequence[object]) -> Counter[str]:
-    """How many different prompts have each answer as their most common one, ties by the smaller string. The groups of a
-    prompt are put together first; prompts that nobody answered are left out.
+    """Count, for each answer, the prompts on which it is the most common answer.
+
+    Groups with the same prompt are merged first. A tie goes to the lexicographically smaller answer. Prompts without
+    any answer are skipped.
 
     Args:
-        prompts: [P] whose groups they are.
+        tallies: [P] the clustered answers of each group.
+        prompts: [P] an identifier of each group's prompt.
     """
     votes: dict[object, Counter[str]] = {}
     for prompt, tally in zip(prompts, tallies, strict=True):
@@ -340,46 +356,61 @@ def modal_answers(tallies: Sequence[Tally], prompts: Sequence[object]) -> Counte
     return Counter(min(sizes, key=lambda answer: (-sizes[answer], answer)) for sizes in answered)
 
 
-# ---- Alarms: one sentence per value above its limit, with what to look at. They know no reference answer.
+# ---- Alarms: one message, with advice, for each metric above its limit. They do not use ground truth.
 
 GAP = "sync/logprob_gap_mean"
 MOST_GAP = 0.1
-"""In nats: above it the update does not fit what was drawn, whatever the reason."""
+"""The highest limit, in nats, on the mismatch between sampler and learner log-probabilities.
+
+A larger mismatch always raises an alarm, because the update no longer fits the sampled data.
+"""
 LEAST_GAP = 1e-4
-"""A gap below it changes no update; in float32 it is rounding, which grows with the texts."""
+"""The lowest limit, in nats, on the log-probability mismatch.
+
+A smaller mismatch does not affect updates. In float32 it is rounding error, which grows with the sequence length.
+"""
 GAP_FACTOR = 5.0
 NUM_FIRST = 10
 REARMED_AT = 0.5
-"""An alarm can be raised again once its value has been at or below this part of its limit."""
+"""An alarm can be raised again after its metric has fallen to this fraction of the limit or below."""
 
 _LONGER = (
-    "raise rollout.max_completion_tokens, or name in rollout.stop what ends an answer; groups/ has the completions"
+    "Increase rollout.max_completion_tokens, or set rollout.stop to the text that ends an answer. "
+    "The completions are stored in groups/"
 )
 ADVICE = {
     "vote/unparsed_share": (
-        "voting.extractor=auto reads answers in any form, and data.prompt_suffix can ask for one; groups/ has the "
-        "completions"
+        "Set voting.extractor=auto to recognize the common answer formats, or request a format with "
+        "data.prompt_suffix. The completions are stored in groups/"
     ),
     "vote/truncated_share": _LONGER,
-    "vote/timed_out_share": "look in groups/ at answers that timed_out, or raise voting.service.cpu_seconds",
-    "vote/error_share": "look at the answers in groups/ with outcome error, and at voting.equivalence",
-    "vote/doubtful_share": "the extractor reads a piece of the answer: see how answers are read in report.html",
-    "vote/abstain_share": "see which of vote/unparsed_share, truncated_share, timed_out_share and error_share is high",
-    "vote/no_label_share": "look at vote/majority_ratio_mean and at the options of voting.rule",
-    "vote/unanimous_share": "these groups teach nothing: the prompts are too easy, or the policy has collapsed",
-    "vote/label_flip_share": "labels do not settle: look at vote/margin_mean and at learner.learning_rate",
-    "vote/modal_answer_share": "one answer wins on many prompts: look at the samples in report.html for a collapse",
+    "vote/timed_out_share": (
+        "Check the answers with the outcome timed_out in groups/, or increase voting.service.cpu_seconds"
+    ),
+    "vote/error_share": "Check the answers with the outcome error in groups/, and the setting voting.equivalence",
+    "vote/doubtful_share": (
+        'The extractor may be returning only part of the answer. See "Answer extraction" in report.html'
+    ),
+    "vote/abstain_share": "See which of vote/unparsed_share, truncated_share, timed_out_share and error_share is high",
+    "vote/no_label_share": "Check vote/majority_ratio_mean and the options of voting.rule",
+    "vote/unanimous_share": (
+        "These groups give no learning signal. Either the prompts are too easy or the policy has collapsed"
+    ),
+    "vote/label_flip_share": "The pseudo-labels are unstable. Check vote/margin_mean and learner.learning_rate",
+    "vote/modal_answer_share": (
+        "The same answer wins on many prompts. Check the samples in report.html for signs of collapse"
+    ),
     "rollout/truncated_share": _LONGER,
     GAP: (
-        "samplers and learner compute differently: look at rollout.dtype, learner.precision and "
-        "rollout.engine.options, and have sync.verify_every=1 check that all weights arrive"
+        "Check rollout.dtype, learner.precision and rollout.engine.options. Set sync.verify_every=1 to verify that "
+        "the samplers receive the correct weights"
     ),
 }
-"""What to look at, by metric."""
+"""Maps a metric to the advice in its alarm message, without the final period."""
 
 
 class Alarms:
-    """Looks at step after step, and says the same thing only when its limit is crossed, not at every step above it.
+    """Checks each step's metrics against limits, and reports a metric only when it crosses its limit.
 
     Example:
         alarms = Alarms({"vote/truncated_share": 0.3})
@@ -388,35 +419,35 @@ class Alarms:
     """
 
     def __init__(self, limits: Mapping[str, float], raised: Sequence[str] = ()) -> None:
-        """Begin, or go on.
+        """Create the checker, optionally restoring its state from before a resume.
 
         Args:
-            limits: by registered name.
-            raised: what `raised` was where this goes on from.
+            limits: the upper limit of each metric, by registered name.
+            raised: the `raised` property of the checker whose state is restored.
 
         Raises:
-            ValueError: of another name, or a limit that is not a number.
+            ValueError: a metric is not registered, or a limit is NaN.
         """
         check_names(limits)
         if wrong := [name for name, limit in limits.items() if math.isnan(limit)]:
-            raise ValueError(f"limit of {wrong[0]} is not a number")
+            raise ValueError(f"The alarm limit for {wrong[0]} must be a number, got NaN.")
         self._limits = dict(limits)
         self._raised = set(raised) & limits.keys()
 
     @property
     def raised(self) -> tuple[str, ...]:
-        """Metrics whose alarm has been raised and not yet rearmed, sorted."""
+        """The sorted names of the metrics that have raised an alarm and have not recovered since."""
         return tuple(sorted(self._raised))
 
     def move_limit(self, name: str, limit: float) -> None:
-        """Give a metric another limit from the next check on."""
+        """Change a metric's limit for all later checks."""
         self._limits[name] = limit
 
     def check(self, values: Mapping[str, float | None]) -> list[str]:
-        """Sentences about what crossed its limit in this step: what, its value, its limit, what to look at.
+        """Return a message for each metric that crossed its limit in this step.
 
-        A value that stays above, or goes below its limit and comes back, is not said again, unless it has been at or
-        below half its limit in between: one that swings about its limit is one alarm.
+        A message gives the metric, its value, its limit and advice. A metric is reported again only after it has fallen
+        to half its limit or below, so a value that oscillates around the limit raises one alarm.
         """
         said = []
         for name, limit in self._limits.items():
@@ -432,37 +463,41 @@ class Alarms:
 
 
 def alarms(values: Mapping[str, float | None], limits: Mapping[str, float]) -> list[str]:
-    """What `Alarms` says of a single step."""
+    """Return an alarm message for each metric above its limit, without regard to earlier steps."""
     return Alarms(limits).check(values)
 
 
 def _sentence(name: str, value: float, limit: float) -> str:
     shown, bound = format_value(name, value), format_value(name, limit)
     what = METRICS[name].help.partition(";")[0]
-    advice = ADVICE.get(name, "look at its curve in report.html")
-    return f"{name} is {shown}, above its limit of {bound} ({what[0].lower()}{what[1:]}): {advice}."
+    advice = ADVICE.get(name, "Check its curve in report.html")
+    return f"{name} is {shown}, above its limit of {bound} ({what[0].lower()}{what[1:]}). {advice}."
 
 
 def alarm_limits(section: AlarmSection) -> dict[str, float]:
-    """Limits of a step's metrics by name."""
+    """Return the configured alarm limits, keyed by metric name."""
     return {f"vote/{name}_share": limit for name, limit in section.model_dump().items()}
 
 
 class GapLimit:
-    """Learns from a run's first steps what is usual in it: precision and kernels make a gap, and it stays as it is."""
+    """Derives the alarm limit for the sampler-learner log-probability mismatch from a run's first steps.
+
+    Precision and kernel differences cause a steady mismatch that differs between setups. After NUM_FIRST measurements,
+    the limit is GAP_FACTOR times their median, clamped to [LEAST_GAP, MOST_GAP].
+    """
 
     def __init__(self, first: Sequence[float], *, has_usual: bool) -> None:
-        """Begin, or go on.
+        """Create the limit, optionally restoring its state from before a resume.
 
         Args:
-            first: `first` of where this goes on from.
-            has_usual: whether a step's policy is the one that drew. Otherwise the gap is mostly what it has learnt
-                since, and grows with the learning rate.
+            first: the mismatches measured in the run's first steps. Empty for a new run.
+            has_usual: whether training is on-policy. If not, the limit stays at MOST_GAP, because the mismatch then
+                mostly reflects updates made since sampling and grows with the learning rate.
         """
         self.first, self._has_usual = tuple(first), has_usual
 
     def see(self, gap: float | None) -> float:
-        """The limit of a step with this gap; None in a step without an update."""
+        """Record a step's mismatch and return the limit for that step. `gap` is None if the step made no update."""
         if self._has_usual and len(self.first) == NUM_FIRST:
             return min(MOST_GAP, max(LEAST_GAP, GAP_FACTOR * median(self.first)))
         if gap is not None:

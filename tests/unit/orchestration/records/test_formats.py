@@ -26,14 +26,12 @@ def test_every_column_of_a_group_file_is_documented_in_order() -> None:
     assert fields[: len(list(COMPLETION))] == [field.name for field in COMPLETION]
 
 
-def test_the_table_of_metrics_is_the_registry() -> None:
-    table = DEFINITIONS.split("| metric | unit | meaning |\n|---|---|---|\n")[1].split("\n\n")[0]
-    assert rows_of(table) == [[name, spec.unit, spec.help] for name, spec in METRICS.items()]
+def test_metric_tables_match_the_registry() -> None:
+    tables = DEFINITIONS.split("| Metric | Unit | Meaning | Details |\n|---|---|---|---|\n")[1:]
+    rows = [cells[:3] for table in tables for cells in rows_of(table.split("\n\n")[0])]
+    assert rows == [[name, spec.unit, spec.help] for name, spec in METRICS.items()]
 
 
-def test_every_metric_of_the_vote_and_the_audit_is_defined_below_the_table() -> None:
-    defined = DEFINITIONS[DEFINITIONS.index("\n## Vote") :]
-    outcomes = {f"vote/{name}_share" for name in ("unparsed", "truncated", "timed_out", "error", "stopped")}
-    assert "`vote/answered_share` and the five others" in defined
-    wanted = {name for name in METRICS if name.startswith(("vote/", "audit/", "eval/"))} - outcomes
-    assert {name for name in wanted if f"`{name}`" not in defined} == set()
+def test_every_vote_audit_and_evaluation_metric_has_a_detailed_definition() -> None:
+    defined = {cells[0] for cells in rows_of(DEFINITIONS) if len(cells) == 4 and cells[3]}
+    assert {name for name in METRICS if name.startswith(("vote/", "audit/", "eval/"))} - defined == set()
