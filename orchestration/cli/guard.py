@@ -1,4 +1,4 @@
-"""`quorum guard`: what the collapse guard makes of stored metrics, and which checkpoint it would pick."""
+"""`quorum guard`: runs the collapse detectors on saved metrics, or picks a checkpoint without labels."""
 
 from __future__ import annotations
 
@@ -15,27 +15,29 @@ if TYPE_CHECKING:
     from quorum.configs.schema import GuardSection, RunConfig
 
 NEAR_BEST = 0.95
-"""Share of the best eval/health from which a checkpoint is worth taking."""
+"""A checkpoint is recommended only if its eval/health is at least this fraction of the run's best value."""
 _Source = Annotated[
     str | None,
     typer.Option(
         "--replay",
         metavar="METRICS",
-        help="A run (directory, or name under runs/), its metrics.jsonl, or a CSV or JSONL file of curves with a "
-        "column step.",
+        help="Run the detectors on these metrics: a run directory, a run name under runs/, a metrics.jsonl file, or a "
+        "CSV or JSONL file with a `step` column.",
     ),
 ]
 _Columns = Annotated[
     list[str] | None,
-    typer.Option("--column", metavar="METRIC=COLUMN", help="What the file calls a metric; repeat for several."),
+    typer.Option(
+        "--column", metavar="METRIC=COLUMN", help="Read a metric from a column with another name. Can be repeated."
+    ),
 ]
 _Config = Annotated[
     str | None,
     typer.Option(
         "--preset",
         "--config",
-        help="Preset or YAML file whose guard section says which detectors and thresholds.  [default: the "
-        "run's own, or those that ship]",
+        help="Preset or YAML file whose guard section sets the detectors and thresholds.  [default: the run's "
+        "settings, or the built-in defaults for a file]",
     ),
 ]
 
@@ -43,19 +45,20 @@ _Config = Annotated[
 def guard(
     replay: _Source = None,
     pick: Annotated[
-        str | None, typer.Option(metavar="RUN", help="Rank a run's evaluated steps by eval/health, without labels.")
+        str | None,
+        typer.Option(metavar="RUN", help="Rank a run's evaluated steps by estimated accuracy (eval/health)."),
     ] = None,
     column: _Columns = None,
     config: _Config = None,
 ) -> None:
-    """Give stored metrics to the collapse guard, or pick a run's checkpoint without labels.
+    """Run the collapse detectors on saved metrics, or pick a run's checkpoint without labels.
 
-    Prints the step at which each detector trips first. Where the metrics hold eval/average_accuracy, which the guard
-    itself never sees, also how many steps before the accuracy had lost a tenth of its peak. The last line is RESULT
-    with a JSON object.
+    With --replay, prints the step at which each detector first trips. If the metrics include eval/average_accuracy, it
+    also prints how many steps that was before the accuracy fell 10% below its peak. The detectors never see the
+    accuracy. The last line is RESULT followed by a JSON object.
     """
     if (replay is None) == (pick is None):
-        raise ConfigError("say what to do: --replay METRICS, or --pick RUN")
+        raise ConfigError("Pass exactly one of --replay METRICS and --pick RUN.")
     if replay is not None:
         _replay(replay, column or [], config)
     elif pick is not None:
@@ -84,7 +87,10 @@ def _replay(source: str, columns: list[str], config: str | None) -> None:
 
 
 def _guard_of(run: RunConfig) -> GuardSection:
-    """A run's guard; its plug-ins are imported only where a detector of theirs is named."""
+    """Return a run's guard settings.
+
+    The run's plug-ins are imported only if it uses a detector that is not built in.
+    """
     from quorum.configs.load import import_plugins
     from quorum.orchestration.watch.guard.guard import DETECTORS
 
@@ -96,7 +102,7 @@ def _guard_of(run: RunConfig) -> GuardSection:
 def _pair(text: str) -> tuple[str, str]:
     metric, found, name = text.partition("=")
     if not (metric and found and name):
-        raise ConfigError(f"--column {text}: expected METRIC=COLUMN, for example vote/reward_mean=reward")
+        raise ConfigError(f"--column must be METRIC=COLUMN, such as vote/reward_mean=reward, got {text!r}.")
     return name, metric
 
 
@@ -113,7 +119,8 @@ def _pick(run: str) -> None:
         tell(f"{step:10,}  {health:11.4f}  {'kept' if step in kept else ''}")
     best = next((step for step, health in ranked if step in kept and health >= NEAR_BEST * ranked[0][1]), None)
     tell(
-        "no good one was kept; the next run keeps them with checkpoint.keep_best=2 checkpoint.best_metric=eval/health"
+        f"No saved checkpoint reaches {NEAR_BEST:.0%} of the best eval/health. To keep the best checkpoints in the "
+        "next run, set checkpoint.keep_best=2 checkpoint.best_metric=eval/health"
         if best is None
         else f"quorum export {as_word(path)} OUT --step {best}"
     )

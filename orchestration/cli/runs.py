@@ -1,4 +1,4 @@
-"""`quorum report`, `inspect`, `export` and `trust`: what is done with a run that is there."""
+"""Commands that work on an existing run: `quorum report`, `inspect`, `export` and `trust`."""
 
 from __future__ import annotations
 
@@ -17,33 +17,34 @@ def report(
         tuple[int, int] | None,
         typer.Option(
             metavar="STEP STEP",
-            help="Compare the prompts of these two evaluations, named by the steps done before each.  "
+            help="Compare the evaluations that ran after these two numbers of steps.  "
             "[default: the first and the last]",
         ),
     ] = None,
 ) -> None:
-    """Write report.html of a run (finished, killed or still going) and print its summary.
+    """Write a run's report.html and print its summary. The run may be finished, killed or still running.
 
-    The report is one self-contained file: plots, configuration, sample groups before and after, and prompts
-    that went from correct to wrong and back. Needs no Ray, torch or vLLM.
+    The report is one self-contained file with plots, the configuration, sample completions before and after training,
+    and the prompts whose majority answer turned right or wrong. This command does not need Ray, torch or vLLM.
     """
     from quorum.orchestration.jobs.client import run_directory
     from quorum.orchestration.watch.report.report import story, write_report
 
     path = run_directory(run)
-    tell(story(path, between))  # also where the page cannot be written
+    tell(story(path, between))  # Print the summary first, in case the page cannot be written.
     tell(f"report: {write_report(path, between)}")
 
 
 def inspect(
     run: AnyRun,
     against: Annotated[str | None, typer.Option(metavar="RUN", help="Another run to compare with.")] = None,
-    port: Annotated[int, typer.Option(min=0, max=65535, help="Port on 127.0.0.1; 0 takes a free one.")] = 0,
+    port: Annotated[int, typer.Option(min=0, max=65535, help="Port on 127.0.0.1. Use 0 for any free port.")] = 0,
     browser: Annotated[bool, typer.Option("--browser/--no-browser", help="Open the page in a browser.")] = True,
 ) -> None:
-    """Serve a run's prompts, completions and votes on 127.0.0.1 until Ctrl-C. Nothing leaves this machine.
+    """Browse a run's prompts, completions and votes in a local web page.
 
-    Works while the run is going on: new steps appear on reload. Needs no Ray, torch or vLLM.
+    The server listens only on 127.0.0.1 and runs until you press Ctrl-C. If the run is still training, reload the page
+    to see new steps. This command does not need Ray, torch or vLLM.
     """
     import webbrowser
 
@@ -54,14 +55,14 @@ def inspect(
     try:
         server = InspectServer(*paths, port=port)
     except OSError as error:
-        raise ResourceError(f"port {port} of 127.0.0.1 cannot be had ({error}); take another with --port") from error
-    tell(f"{server.url} (Ctrl-C ends it)", flush=True)
+        raise ResourceError(f"Cannot listen on 127.0.0.1:{port} ({error}). Choose another port with --port.") from error
+    tell(f"{server.url} (press Ctrl-C to stop)", flush=True)
     if browser:
         webbrowser.open(server.url)
     try:
         server.serve_forever()
     except KeyboardInterrupt:
-        tell("ended")
+        tell("Server stopped.")
     finally:
         server.server_close()
 
@@ -69,35 +70,37 @@ def inspect(
 def export(
     run: Run,
     out: Annotated[
-        str | None, typer.Argument(metavar="OUT", help="Directory to make: weights, configuration, tokenizer.")
+        str | None,
+        typer.Argument(metavar="OUT", help="Directory to create for the weights, configuration and tokenizer."),
     ] = None,
     overrides: Annotated[
-        list[str] | None, typer.Argument(help="section.field=value of where the ranks run, e.g. cluster.device=cpu")
+        list[str] | None, typer.Argument(help="Overrides for where the learner runs, such as cluster.device=cpu.")
     ] = None,
-    out_option: Annotated[str | None, typer.Option("--out", help="OUT, as other commands take it.")] = None,
+    out_option: Annotated[str | None, typer.Option("--out", help="Alternative to the OUT argument.")] = None,
     step: Annotated[
-        int | None, typer.Option("--step", min=1, help="Steps done when it was saved.  [default: the newest]")
+        int | None,
+        typer.Option("--step", min=1, help="Export the checkpoint saved after this many steps.  [default: the newest]"),
     ] = None,
 ) -> None:
-    """Write any checkpoint that a run keeps (checkpoints/) as a Hugging Face directory.
+    """Export one of a run's checkpoints as a Hugging Face model directory.
 
-    Starts the run's learner ranks, which load it with its hashes compared, and no samplers.
+    This starts the run's learner ranks, which load the checkpoint and verify its checksums. It starts no samplers.
     """
     words = [*([out] if out_option is not None and out is not None else []), *(overrides or [])]
     target = out_option or out
     if not target:
-        raise ConfigError("say where to write the model: quorum export RUN OUT")
+        raise ConfigError("The output directory is missing. Use: quorum export RUN OUT")
     from quorum.orchestration.driver.export_model import export as run_export
 
     state = run_export(run, target, step=step, overrides=words)
-    tell(f"the policy after {state.step} step{'s' * (state.step != 1)}: {target}")
+    tell(f"Exported the policy after {state.step} step{'s' * (state.step != 1)}: {target}")
 
 
 def trust(run: Run) -> None:
-    """Allow what a run from elsewhere would execute, fetch from the hub or write to through links.
+    """Allow a run from another source to execute code, download from the Hub or write through symbolic links.
 
-    Without it no command does any of that on the word of the run. Prints each thing first; what is changed later needs
-    another consent. Runs that were begun here need none.
+    Without this approval, no command performs those actions for the run. Each approved action is printed. If the run
+    changes later, it needs a new approval. Runs that you started on this machine need none.
     """
     from quorum.configs import consent
     from quorum.orchestration.records.run_dir import read_config, resolve_run
@@ -105,13 +108,13 @@ def trust(run: Run) -> None:
     path = resolve_run(run)
     wanted = consent.missing(consent.needs(read_config(path), path))
     if not wanted:
-        tell(f"{path}: nothing in it needs a consent")
+        tell(f"{path}: this run needs no approval.")
         return
     for need in wanted:
-        tell(f"allowed: it {need.text}")
+        tell(f"Approved: the run {need.text}")
     if not consent.agree(wanted):
         raise StorageError(
-            f"{consent.consent_file()} cannot be written, so nothing is kept: set {consent.TRUSTED}="
-            f'"{consent.consents()}" in the environment'
+            f"Cannot save the approval because {consent.consent_file()} is not writable. Instead, set "
+            f'{consent.TRUSTED}="{consent.consents()}" in the environment.'
         )
-    tell(f"kept in {consent.consent_file()}")
+    tell(f"Saved the approval in {consent.consent_file()}")

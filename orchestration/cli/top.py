@@ -1,4 +1,4 @@
-"""`quorum top`: who works and who waits in a run, live."""
+"""`quorum top`: a live view of a run's samplers, learner and metrics."""
 
 from __future__ import annotations
 
@@ -26,14 +26,17 @@ RETRY_SECONDS = 5.0
 
 
 def top(
-    run: Annotated[str, typer.Argument(help="A run: path, name under runs/, or name of a submitted run.")],
-    once: Annotated[bool, typer.Option("--once", help="Show how it stands now and end.")] = False,
+    run: Annotated[
+        str, typer.Argument(help="A run directory, a run name under runs/, or the name of a submitted run.")
+    ],
+    once: Annotated[bool, typer.Option("--once", help="Print the current status once and exit.")] = False,
     address: Address = None,
 ) -> None:
-    """Watch a run live: samplers, voters, learner, the last step's metrics and alarms. Ctrl-C ends it, not the run.
+    """Show a live view of a run's samplers, voting workers, learner, latest metrics and alarms.
 
-    A run that is not running is shown as it ended. The directory of a submitted run must be seen from here; what is
-    live is shown on a node of its cluster.
+    Ctrl-C closes the view and does not stop the run. A run that has ended is shown in its final state. For a submitted
+    run, the run directory must be readable from this machine, and the live status is available only on a node of its
+    cluster.
     """
     from rich.console import Console
     from rich.live import Live
@@ -43,7 +46,7 @@ def top(
 
     found = submitted_run(run, address)
     path, console = resolve_run(run if found is None else found[1].run), Console()
-    if once or not console.is_terminal:  # a pipe or file gets no moving picture
+    if once or not console.is_terminal:  # A pipe or a file gets a single snapshot.
         _watch(path, console.print, once=True)
         return
     try:
@@ -55,7 +58,7 @@ def top(
 
 
 def _watch(path: Path, show: Callable[[RenderableType], None], *, once: bool = False) -> bool:
-    """Show frames while the run answers. Returns whether it is worth asking again."""
+    """Keep redrawing the view while the run responds. Return False if the run had ended, so retrying is pointless."""
     from quorum.orchestration.elastic.control import connected
 
     if not is_live(path):
@@ -73,36 +76,37 @@ def _watch(path: Path, show: Callable[[RenderableType], None], *, once: bool = F
     return True
 
 
-# ---- The picture that `quorum top` shows of a run: what its control actor says, and the last rows of its metrics.
+# ---- The view, built from the status that the run's control actor reports and the last rows of its metrics
 
 TAIL_BYTES = 1_048_576
-"""Of metrics.jsonl, read for each frame: the last steps, however long the run."""
+"""The number of bytes read from the end of metrics.jsonl per refresh, so that long runs refresh just as quickly."""
 MORE = {
     "rollout/idle_share": "samplers idle",
     "learn/idle_share": "learner idle",
-    "time/bubble_share": "bubbles",
+    "time/bubble_share": "overall idle",
     "learn/mfu_share": "MFU",
     "sync/seconds": "sync seconds",
-    "vote/num_replicas": "voting replicas",
-    "guard/score": "guard's score",
-    "eval/health": "accuracy, estimated",
+    "vote/num_replicas": "voting workers",
+    "guard/score": "guard score",
+    "eval/health": "estimated accuracy",
 }
-"""Shown besides those of the run's own display."""
+"""Labels of the metrics that `quorum top` shows in addition to those of the run's progress display."""
 EVENTS_SHOWN = 5
 
 
 def is_live(path: Path) -> bool:
-    """Whether the run has a driver now."""
+    """Return whether the run is marked as running and its driver process is alive."""
     return read_info(path).state == "running" and is_driven(path)
 
 
 def last_values(path: Path) -> tuple[int | None, dict[str, float]]:
-    """The last step with metrics, and its values with the last evaluation's eval/health; (None, {}) without a step."""
+    """Return the latest step and its metrics, with the latest eval/health. Return (None, {}) before the first step."""
     read = read_last_rows(path / METRICS_FILE, TAIL_BYTES)
     rows = [row for row in read if isinstance(row.get("time/step_seconds"), float)]
     if not rows:
         return None, {}
-    newest = max(map(supersession, rows))  # a resume goes back to steps before those of the driver that was killed
+    # Use the latest attempt, because a resumed run can be at an earlier step than the attempt that was killed.
+    newest = max(map(supersession, rows))
     steps = current_rows(row for row in rows if supersession(row) == newest)
     step = max(steps)
     values = {name: value for row in steps[step] for name, value in row.items() if name in METRICS}
@@ -112,7 +116,13 @@ def last_values(path: Path) -> tuple[int | None, dict[str, float]]:
 
 
 def frame(path: Path, status: Mapping[str, Any], note: str) -> RenderableType:
-    """One picture: `status` is what its control actor says, and where that is empty `note` may say why."""
+    """Render one frame of the view.
+
+    Args:
+        path: the run directory.
+        status: the status that the run's control actor reported. Empty if it is unavailable.
+        note: an optional warning, such as the reason why the status is unavailable.
+    """
     from rich.console import Group
     from rich.panel import Panel
     from rich.text import Text
@@ -121,10 +131,10 @@ def frame(path: Path, status: Mapping[str, Any], note: str) -> RenderableType:
     step, values = last_values(path)
     state = "running" if is_live(path) else ("killed" if info.state == "running" else info.state)
     done = 0 if step is None else step + 1
-    head = f"{state}  step {done}/{config.run.num_steps}  incarnation {info.incarnation}  {info.message}"
+    head = f"{state}  step {done}/{config.run.num_steps}  restarts {info.incarnation}  {info.message}"
     parts: list[RenderableType] = [Text(inert(head.rstrip()), style="bold")]
     if status.get("phase"):
-        parts.append(Text(f"learner and driver: {status['phase']}"))
+        parts.append(Text(f"current phase: {status['phase']}"))
     if note:
         parts.append(Text(inert(note), style="yellow"))
     if status.get("samplers"):

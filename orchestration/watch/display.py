@@ -1,4 +1,4 @@
-"""What a run shows while it goes: a live display in a terminal, plain lines everywhere else."""
+"""Progress output of a run: a live panel in a terminal, and plain lines otherwise."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
 
 LOG_FILE = "run.log"
-"""In the run's directory."""
+"""The name of the log file in the run directory."""
 SHOWN = {
     "vote/reward_mean": "reward",
     "vote/agreement_mean": "agreement",
     "vote/no_label_share": "no label",
     "vote/unanimous_share": "unanimous",
-    "vote/modal_answer_share": "modal answer",
+    "vote/modal_answer_share": "same top answer",
     "vote/label_flip_share": "label flips",
     "audit/label_accuracy": "last audited label accuracy",
     "learn/entropy_mean": "entropy",
-    "learn/kl_mean": "KL to base",
+    "learn/kl_mean": "KL to reference",
     "learn/grad_norm": "grad norm",
     "sync/logprob_gap_mean": "logprob gap",
     "rollout/completion_tokens_mean": "length",
@@ -41,18 +41,20 @@ SHOWN = {
     "rollout/tokens_per_second": "tokens/s",
     "time/step_seconds": "step seconds",
 }
-"""Metrics in the live table."""
+"""Maps each metric in the live table to its label."""
 PLAIN = (
     *("vote/reward_mean", "vote/agreement_mean", "audit/label_accuracy", "learn/entropy_mean", "learn/kl_mean"),
     *("rollout/completion_tokens_mean", "rollout/tokens_per_second", "time/step_seconds"),
 )
-"""Metrics of a plain line."""
+"""The metrics that a plain progress line shows."""
 EVENTS_SHOWN = 6
 REFRESHES_PER_SECOND = 4
 
 
 class Display:
-    """Shows phases, steps and events. Live when standard error is a terminal and the configuration lets it.
+    """Shows a run's phases, step metrics and events, and copies log messages to `run.log`.
+
+    The output is a live panel if standard error is a terminal and `report.live` allows it, and plain lines otherwise.
 
     Example:
         with Display(config, run_path) as display:
@@ -64,12 +66,13 @@ class Display:
     def __init__(
         self, config: RunConfig, run_path: Path, *, live: bool | None = None, stream: IO[str] | None = None
     ) -> None:
-        """
+        """Create the display. Enter it as a context manager to start showing output.
+
         Args:
-            config: of the run: its number of steps, and whether a live display is wanted.
-            run_path: the run directory, named at the top.
-            live: True or False decides; None lets report.live and the terminal decide.
-            stream: where to show; standard error by default, so that standard output stays the command's result.
+            config: the run's configuration, which supplies the number of steps and `report.live`.
+            run_path: the run directory, which is shown in the title.
+            live: True forces the live panel and False forces plain lines. None chooses automatically.
+            stream: the output stream. The default is standard error, which leaves standard output for the result.
         """
         self._num_steps, self._run_path = config.run.num_steps, run_path
         self._stream = stream or sys.stderr
@@ -79,9 +82,9 @@ class Display:
         self._phase = ("", "")
         self._phase_began = self._began
         self.steps_done = 0
-        """The loop tells where an attempt goes on."""
+        """The number of completed steps. The training loop sets it when a run resumes or restarts."""
         self._values: tuple[Mapping[str, float], Mapping[str, float]] = {}, {}
-        """Of the last two steps."""
+        """The metrics of the previous step and of the latest step."""
         self._events: deque[str] = deque(maxlen=EVENTS_SHOWN)
         self._live: Any = None
         self._log = _log_of(run_path)
@@ -111,22 +114,26 @@ class Display:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if error is not None:  # for the log alone: the command shows it, and where it arose only when asked to
+        # Write the error to the log file only. The command prints it, with a traceback only on request.
+        if error is not None:
             is_asked_for = isinstance(error, (Interrupted, KeyboardInterrupt, StoppedByGuard))
-            text = f"ended by {type(error).__name__}: {first_line(error)}"
+            text = f"The run was ended by {type(error).__name__}: {first_line(error)}"
             where = None if is_asked_for else (type(error), error, trace)
             level = logging.INFO if is_asked_for else logging.ERROR
             self._log.handle(logging.LogRecord("quorum", level, "", 0, text, None, where))
         for handler in self._handlers:
             logging.getLogger("quorum").removeHandler(handler)
             handler.close()
-        if self._live is not None:  # the last state stays on the screen
+        if self._live is not None:  # The final state of the panel stays on the screen.
             with self._unfailing():
                 self._live.stop()
             self._live = None
 
     def phase(self, name: str, detail: str = "") -> None:
-        """The run entered a phase, or went on in it. Plain output shows each phase's name once, when it changes."""
+        """Set the current phase and its progress text.
+
+        Plain output prints a line when the phase changes, except for the phases that every step repeats.
+        """
         if name != self._phase[0]:
             self._phase_began = time.monotonic()
             if not self._is_live and name not in TIME_PARTS:
@@ -134,11 +141,11 @@ class Display:
         self._phase = (name, inert(detail))
 
     def describe_phase(self) -> str:
-        """The phase that the run is in, in words."""
+        """Return the name of the current phase, followed by its progress text."""
         return " ".join(filter(None, self._phase))
 
     def step(self, step: int, values: Mapping[str, float | None]) -> None:
-        """A step is over. `values` are its metrics by registered name."""
+        """Show a completed step. `step` counts from 0, and `values` holds its metrics by name."""
         self.steps_done = step + 1
         measured = {name: value for name, value in values.items() if value is not None}
         self._values = self._values[1], measured
@@ -147,7 +154,7 @@ class Display:
             self._line(f"step {step + 1}/{self._num_steps}: " + ", ".join(shown))
 
     def event(self, text: str) -> None:
-        """Something worth knowing happened once."""
+        """Show a one-time message, such as an alarm or a saved checkpoint."""
         text = inert(text)
         self._events.append(f"{_clock(time.monotonic() - self._began)}  {text}")
         if not self._is_live:
@@ -160,8 +167,10 @@ class Display:
 
     @contextmanager
     def _unfailing(self) -> Iterator[None]:
-        """A closed terminal, a `tee` that Ctrl-C ended too, or a full disk under the log, must not cost the checkpoint,
-        or the result."""
+        """Redirect the output to /dev/null if writing fails, so that the run can still save its checkpoint and result.
+
+        Writing fails when the terminal is closed, when Ctrl-C also ends a `tee`, or when the output's disk is full.
+        """
         try:
             yield
         except OSError:
@@ -202,7 +211,7 @@ class Display:
 
 
 def two_columns(cells: Sequence[tuple[str, str]]) -> RenderableType:
-    """Titles with their values, one half beside the other."""
+    """Lay out (label, value) pairs in two columns, filling the left column first."""
     from rich.table import Table
 
     table, half = Table.grid(padding=(0, 3)), (len(cells) + 1) // 2
@@ -212,7 +221,7 @@ def two_columns(cells: Sequence[tuple[str, str]]) -> RenderableType:
 
 
 class _Shown(logging.Handler):
-    """Shows what the driver's parts log."""
+    """A logging handler that shows the driver's log messages as display events."""
 
     def __init__(self, display: Display) -> None:
         super().__init__(logging.INFO)
@@ -223,7 +232,7 @@ class _Shown(logging.Handler):
 
 
 def _log_of(run_path: Path) -> logging.Handler:
-    """Writes the same into the run's directory, with date and source; nowhere where that is not there."""
+    """Return a handler that writes to the run's log file, or a null handler if the run directory does not exist."""
     if not run_path.is_dir():
         return logging.NullHandler()
     handler = logging.FileHandler(run_path / LOG_FILE, encoding="utf-8", errors="backslashreplace", delay=True)

@@ -1,7 +1,7 @@
-"""A step's timeline as Chrome trace events, which Perfetto opens: who worked when, and who waited for whom.
+"""Writes step timelines in the Chrome trace event format, which Perfetto can open.
 
-Times are the driver's clock: a group's end is when the driver learned of it, its start is the sampler's own seconds
-before that.
+A timeline shows when the driver, the learner and each sampler worked or waited. All times use the driver's clock. A
+group ends when the driver receives it, and its start is derived from the duration that the sampler reported.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ SAMPLER_WAITS = {
     "sync": "gets weights",
     "wait": "waits for the driver",
 }
-"""What a sampler without a group does, by the driver's phase."""
+"""Maps each driver phase to the timeline label of a sampler that is idle during that phase."""
 LEARNER_DOES = {
     "rollout": "waits for samplers",
     "vote": "waits for the vote",
@@ -33,59 +33,63 @@ LEARNER_DOES = {
     "wait": "waits for the driver",
 }
 DRIVER, FIRST_SAMPLER = 1, 10
-"""Process ids of the tracks; samplers count up from theirs."""
+"""Process IDs in the trace. Samplers are numbered upward from FIRST_SAMPLER."""
 PHASES, LEARNER, WAITS = 1, 2, 1
-"""Thread ids: two of the driver's process, and the waits of a sampler's, whose groups come below."""
+"""Thread IDs in the trace: two for the driver's process, and one for a sampler's idle time.
+
+A sampler's groups use the IDs above WAITS.
+"""
 
 
 class Span(NamedTuple):
-    """Something that took its time, in seconds of the driver's monotonic clock."""
+    """A named time interval, in seconds on the driver's monotonic clock."""
 
     name: str
     began: float
     ended: float
     about: Mapping[str, Any] | None = None
-    """What is shown of it besides."""
+    """Additional fields that the trace viewer shows for the interval."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepSpan:
-    """What a timeline is made of."""
+    """The start and end time of one step, with its phases and samplers."""
 
     step: int
     began: float
     ended: float
     phases: Sequence[Span]
-    """Of the driver, in order of time, without overlap, inside the step; what is between them is `wait`."""
+    """The driver's phases in chronological order, without overlap. Gaps between them are shown as `wait`."""
     samplers: Sequence[str] = ()
-    """Those that were there, with or without a group."""
+    """The IDs of all samplers present during the step, including idle ones."""
 
 
 @dataclass
 class Tracer:
-    """Writes the timeline of every Nth step, once all groups that ran in it are back."""
+    """Writes the timeline of every Nth step, after waiting up to one more step for groups that are still running."""
 
     run_path: Path
     every: int
     origin: float = field(default_factory=time.monotonic)
-    """Where the time starts, in seconds of the monotonic clock."""
+    """The time zero of the timelines, in seconds on the monotonic clock."""
     groups: list[tuple[str, Span]] = field(default_factory=list)
-    """That came back, each with its sampler."""
+    """The finished groups that a timeline may still need, as (sampler ID, interval) pairs."""
     _pending: list[tuple[Path, StepSpan]] = field(default_factory=list)
 
     def note_receipt(self, key: GroupKey, receipt: Receipt) -> None:
-        """A group came back just now."""
+        """Record that a group has just arrived from its sampler."""
         now = time.monotonic()
         name = f"{'' if key.role is Role.TRAIN else f'{key.role.value} '}group {key.group_id}"
         about = {"group_id": key.group_id, "role": key.role.value, "num_tokens": receipt.num_tokens}
         self.groups.append((receipt.sampler_id, Span(name, now - receipt.seconds, now, about)))
 
     def end_step(self, name: str, span: StepSpan, num_running: int) -> None:
-        """A step is over.
+        """Record the end of a step and write the timelines that are ready.
 
         Args:
-            name: of the step's file, without its ending.
-            num_running: groups that run on; a timeline waits one step more for them.
+            name: the name of the step's trace file, without the extension.
+            span: the timing of the step.
+            num_running: the number of groups still being generated. If any are, the timeline is written one step later.
 
         Raises:
             StorageError: the file cannot be written.
@@ -103,16 +107,16 @@ class Tracer:
 
 
 def step_trace(step: StepSpan, groups: Iterable[tuple[str, Span]], origin: float) -> dict[str, Any]:
-    """The timeline of one step, as an object of the Chrome trace event format.
+    """Build the timeline of one step in the Chrome trace event format.
 
     Args:
-        step: driver phases, samplers.
-        groups: of any steps, each with its sampler; those that ran in this one are shown, whole.
-        origin: where the time starts, in seconds.
+        step: the step's timing, phases and samplers.
+        groups: (sampler ID, interval) pairs from any step. Groups that overlap this step are shown in full.
+        origin: the time zero of the timeline, in seconds.
 
     Returns:
-        `traceEvents` with times in microseconds. On every track events are nested or apart. The events of the driver's
-        phases sum to the step, so do the learner's, and each sampler's waits and time with a group.
+        A trace object with times in microseconds. Events on a track are either nested or disjoint. The driver's phases
+        cover the whole step. So do the learner's events, and each sampler's idle and busy times together.
     """
     waits = [Span("wait", *gap) for gap in _gaps(step.phases, step)]
     phases = sorted([*(phase for phase in step.phases if phase.ended > phase.began), *waits], key=lambda p: p.began)
@@ -127,7 +131,7 @@ def step_trace(step: StepSpan, groups: Iterable[tuple[str, Span]], origin: float
             events.append({"ph": "M", "name": name, "pid": pid, "args": about})
         events.append({"ph": "M", "name": "thread_name", "pid": pid, "tid": tid, "args": {"name": thread}})
         for span in spans:
-            # Whole microseconds from rounded ends: neighbours touch, and what is nested stays inside.
+            # Round the endpoints, not the duration, so that adjacent events still touch and nested events stay nested.
             began, ended = (round(1e6 * (at - origin)) for at in (span.began, span.ended))
             event = {"name": span.name, "ph": "X", "ts": began, "dur": ended - began, "pid": pid, "tid": tid}
             events.append(event | ({"args": span.about} if span.about else {}))
@@ -150,7 +154,7 @@ def step_trace(step: StepSpan, groups: Iterable[tuple[str, Span]], origin: float
 
 
 def _gaps(spans: Iterable[Span], step: StepSpan) -> Iterator[tuple[float, float]]:
-    """When in the step there was none of the spans, which come in the order of their beginnings."""
+    """Yield the intervals of the step that no span covers. The spans must be sorted by start time."""
     at = step.began
     for span in [*spans, Span("", step.ended, step.ended)]:
         if span.began > at:
@@ -159,7 +163,7 @@ def _gaps(spans: Iterable[Span], step: StepSpan) -> Iterator[tuple[float, float]
 
 
 def _lanes(groups: Iterable[Span]) -> list[list[Span]]:
-    """The groups on as few tracks as there are at a time, so that those on one do not overlap."""
+    """Distribute the groups over as few tracks as possible, so that groups on the same track do not overlap."""
     lanes: list[list[Span]] = []
     for group in groups:
         free = next((lane for lane in lanes if lane[-1].ended <= group.began), None)

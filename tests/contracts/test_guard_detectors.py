@@ -26,20 +26,20 @@ def random_rows(name: str, seed: int = 3) -> list[dict[str, float]]:
 
 
 @pytest.mark.parametrize("name", EVERY)
-def test_it_watches_registered_metrics_that_need_no_reference(name: str) -> None:
+def test_detector_watches_only_registered_label_free_metrics(name: str) -> None:
     assert metrics_of(name) and set(metrics_of(name)) <= METRICS.keys()
     assert not any(needs_reference(metric) for metric in metrics_of(name))
 
 
 @pytest.mark.parametrize("name", EVERY)
-def test_it_abstains_without_its_metric(name: str) -> None:
+def test_detector_gives_no_reading_without_its_metric(name: str) -> None:
     detector, _ = make_detectors([Plugin(name=name)])[name]
     assert detector.update({}, 0) is None
     assert detector.update(dict.fromkeys(metrics_of(name)), 1) is None
 
 
 @pytest.mark.parametrize("name", EVERY)
-def test_the_same_rows_give_the_same_readings_in_range(name: str) -> None:
+def test_readings_are_deterministic_and_in_range(name: str) -> None:
     first, second = (make_detectors([Plugin(name=name)])[name][0] for _ in range(2))
     readings = [first.update(row, step) for step, row in enumerate(random_rows(name))]
     assert readings == [second.update(row, step) for step, row in enumerate(random_rows(name))]
@@ -49,7 +49,7 @@ def test_the_same_rows_give_the_same_readings_in_range(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", EVERY)
-def test_what_never_changes_never_trips(name: str) -> None:
+def test_constant_metric_never_trips_the_detector(name: str) -> None:
     detector, _ = make_detectors([Plugin(name=name)])[name]
     row = dict.fromkeys(metrics_of(name), 0.4)
     readings = [detector.update(row, step) for step in range(200)]
@@ -59,13 +59,13 @@ def test_what_never_changes_never_trips(name: str) -> None:
 @pytest.mark.parametrize(
     ("plugin", "said"),
     [
-        (Plugin(name="modal"), "no detector is called 'modal'"),
+        (Plugin(name="modal"), "unknown detector 'modal'"),
         (Plugin(name="health", options={"los": 0.1}), "los"),
         (Plugin(name="health", options={"weight": 2.0}), "weight"),
         (Plugin(name="health", options={"metric": "eval/nothing"}), "not registered"),
         (Plugin(name="health", options={"metric": "eval/average_accuracy"}), "needs reference answers"),
     ],
 )
-def test_a_detector_that_cannot_be_meant_is_refused(plugin: Plugin, said: str) -> None:
+def test_invalid_detector_configuration_is_rejected(plugin: Plugin, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         make_detectors([plugin])

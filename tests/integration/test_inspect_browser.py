@@ -35,7 +35,7 @@ def server(tmp_path: Path) -> Iterator[InspectServer]:
     thread.join(timeout=10)
 
 
-def test_filters_clusters_and_comparison_show_and_hostile_text_is_inert(server: InspectServer, tmp_path: Path) -> None:
+def test_pages_render_in_a_browser_and_untrusted_text_is_not_executed(server: InspectServer, tmp_path: Path) -> None:
     listed = chromium(tmp_path, "--dump-dom", f"{server.url}?verdict=wrong")
     assert listed.count("<tr><td>") == 3 and "3 of 4 groups" in listed
     group = chromium(tmp_path, "--dump-dom", server.url + GROUP)
@@ -47,7 +47,9 @@ def test_filters_clusters_and_comparison_show_and_hostile_text_is_inert(server: 
     assert pair.count("<h2>run, step") == 2 and "<title>Side by side</title>" in pair
 
 
-def test_pictures_of_every_page_and_of_the_report_show_something(server: InspectServer, tmp_path: Path) -> None:
+def test_screenshots_of_all_pages_and_the_report_are_distinct_and_not_blank(
+    server: InspectServer, tmp_path: Path
+) -> None:
     report = write_report(tmp_path / "run")
     assert "<h2>" in chromium(tmp_path, "--dump-dom", report.as_uri())
     pages = {"list": "", "group": GROUP, "pair": PAIR, "compare": COMPARISON}

@@ -106,8 +106,8 @@ def test_the_final_model_loads_in_transformers(main_run: MainRun) -> None:
 
 
 def test_the_report_says_that_the_run_is_finished(main_run: MainRun) -> None:
-    assert "still going" not in (main_run.path / "report.html").read_text(encoding="utf-8")
-    assert "still going" not in main_run.done.output
+    assert "still running" not in (main_run.path / "report.html").read_text(encoding="utf-8")
+    assert "still running" not in main_run.done.output
 
 
 @pytest.mark.all

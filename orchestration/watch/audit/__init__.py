@@ -1,4 +1,4 @@
-"""Scores groups against reference answers, in a process of its own."""
+"""The audit: scores a run's groups against ground truth in a separate process."""
 
 from quorum.old_names import also
 

@@ -1,4 +1,4 @@
-"""`python -m quorum.orchestration.watch.audit RUN_DIR [--follow]`"""
+"""Command-line entry point: `python -m quorum.orchestration.watch.audit RUN_DIR [--follow]`."""
 
 import sys
 

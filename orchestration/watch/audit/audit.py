@@ -1,9 +1,11 @@
-"""The audit process and the driver's handle on it. The driver itself sees no reference answer: `auditor` does.
+"""Entry point of the audit process, and the handle through which the driver controls it.
 
-    python -m quorum.orchestration.watch.audit.audit RUN_DIR            score what is closed now, labels too, then end
-    python -m quorum.orchestration.watch.audit.audit RUN_DIR --follow   go on until stdin closes or says "finish"
+The audit scores groups against ground truth. It runs in a separate process so that the driver never sees the answers.
 
-The audit never stops a run: when it fails, its results are missing and `failure` says why.
+    python -m quorum.orchestration.watch.audit.audit RUN_DIR            # score all finished steps, then exit
+    python -m quorum.orchestration.watch.audit.audit RUN_DIR --follow   # keep scoring until stdin closes
+
+A failed audit never stops a run. Its results are missing, and `AuditProcess.failure` gives the reason.
 """
 
 from __future__ import annotations
@@ -23,9 +25,9 @@ from quorum.storage import storage_errors
 from quorum.types import Role
 
 SCORE = "python -m quorum.orchestration.watch.audit.audit"
-"""Followed by a run's directory, it scores what no audit has."""
+"""The command that scores a run's unscored steps. Append the run directory to it."""
 FILES = {Role.TRAIN: "labels.jsonl", Role.EVAL: "eval.jsonl"}
-"""Under `audit/`: one row per scored file."""
+"""Maps each group role to its result file under `audit/`. The file has one row per scored step or evaluation."""
 PROMPTS_FILE = "prompts.jsonl"
 THRESHOLDS_FILE = "thresholds.jsonl"
 FINISH = b"finish\n"
@@ -33,19 +35,18 @@ POLL_SECONDS = 0.2
 
 
 class AuditProcess:
-    """A running `python -m quorum.orchestration.watch.audit.audit RUN_DIR --follow`. It ends with the driver, which
-    closes its stdin."""
+    """The driver's handle on the audit subprocess. The subprocess exits when the driver closes its stdin or dies."""
 
     def __init__(self, run_dir: Path, process: subprocess.Popen[bytes]) -> None:
         self._run_dir, self._process = run_dir, process
         self._tails = {role: RowTail(run_dir / "audit" / name) for role, name in FILES.items()}
         self._rows: dict[Role, dict[tuple[int, ...], dict[str, Any]]] = {role: {} for role in FILES}
-        """By step, branch and incarnation, those that may still be asked for."""
+        """Result rows that callers may still request, keyed by role and then by (step, branch, incarnation)."""
         self._was_killed = False
 
     @classmethod
     def start(cls, run_dir: Path) -> AuditProcess:
-        """Start the audit of a run; does not wait for it. Raises StorageError when its log cannot be written."""
+        """Start the audit of a run without waiting for it. Raises StorageError if its log cannot be written."""
         paths = [str(Path(quorum.__file__).parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])]
         log = run_dir / "audit" / "audit.log"
         with storage_errors(log):
@@ -67,33 +68,33 @@ class AuditProcess:
 
     @property
     def command(self) -> str:
-        """What a user calls to have the closed files scored."""
+        """The shell command, in backticks, with which a user can score this run's remaining steps."""
         return f"`{SCORE} {self._run_dir}`"
 
     @property
     def failure(self) -> str | None:
-        """Why the audit ended too early, in one line; None while it runs, ended well, or was killed by `stop`."""
+        """A one-line reason why the audit failed. None if it is running, exited normally or was killed by `stop`."""
         code = self._process.poll()
         if not code or self._was_killed:
             return None
         log = self._run_dir / "audit" / "audit.log"
         lines = log.read_text(encoding="utf-8", errors="replace").strip().splitlines() if log.is_file() else []
-        return f"the audit ended with code {code}: {lines[-1] if lines else 'no message'} (see {log})"
+        return f"The audit process exited with code {code}: {lines[-1] if lines else 'no message'} (see {log})"
 
     def wait_for(
         self, step: int, role: Role, timeout: float, place: tuple[int, int] = (0, 0)
     ) -> dict[str, float] | None:
-        """What the audit found in a closed step; steps are asked for in order.
+        """Wait until the audit has scored a step, and return its metrics. Request steps in increasing order.
 
         Args:
-            step: the step whose file was closed.
-            role: Role.TRAIN for audit/* metrics, Role.EVAL for eval/* metrics.
-            timeout: seconds to wait for the audit to get there.
-            place: branch and incarnation that closed it.
+            step: a step whose group file is complete.
+            role: Role.TRAIN for the audit/* metrics, or Role.EVAL for the eval/* metrics.
+            timeout: the maximum wait in seconds.
+            place: the branch (rollback number) and incarnation (attempt number) that wrote the group file.
 
         Returns:
-            Metrics by registered name, those measured; empty when no prompt has a reference answer. None when the
-            audit ended or the time is over.
+            The measured metrics by name, which is empty if no prompt has ground truth. None if the audit exited or the
+            wait timed out.
         """
         row = self.wait_for_row(step, role, timeout, place)
         return None if row is None else {name: float(row[name]) for name in METRICS if row.get(name) is not None}
@@ -101,7 +102,7 @@ class AuditProcess:
     def wait_for_row(
         self, step: int, role: Role, timeout: float, place: tuple[int, int] = (0, 0)
     ) -> dict[str, Any] | None:
-        """Like `wait_for`, with all that the audit wrote of the step; see docs/formats.md for the columns."""
+        """Wait like `wait_for`, but return the audit's complete result row. docs/formats.md lists its columns."""
         deadline, rows = time.monotonic() + timeout, self._rows[role]
         for passed in [other for other in rows if other[0] < step]:
             del rows[passed]
@@ -115,22 +116,22 @@ class AuditProcess:
             time.sleep(POLL_SECONDS)
 
     def stop(self, timeout: float) -> bool:
-        """Let the audit score what is closed, then end it; kill it when that takes longer than `timeout` seconds.
+        """Let the audit score the remaining steps and exit. Kill it if that takes longer than `timeout` seconds.
 
         Returns:
-            Whether it finished by itself without an error.
+            True if the audit exited by itself without an error.
         """
         assert self._process.stdin is not None
         try:
             self._process.stdin.write(FINISH)
             self._process.stdin.close()
         except (BrokenPipeError, ValueError):
-            pass  # it has ended, or was stopped before
+            pass  # The process has already exited, or `stop` was called before.
         try:
             return self._process.wait(timeout=timeout) == 0
         except subprocess.TimeoutExpired:
             return False
-        finally:  # also when the wait is interrupted: it would go on alone
+        finally:  # Also runs if the wait is interrupted, which would otherwise leave an orphan process.
             if self._process.poll() is None:
                 self._was_killed = True
                 os.killpg(self._process.pid, signal.SIGKILL)
@@ -138,7 +139,7 @@ class AuditProcess:
 
 
 def main(arguments: list[str]) -> int:
-    """Be the audit process; returns the exit code."""
+    """Run the audit with the given command-line arguments and return the exit code."""
     flags, paths = [a for a in arguments if a.startswith("-")], [a for a in arguments if not a.startswith("-")]
     if len(paths) != 1 or set(flags) - {"--follow"}:
         sys.stderr.write("usage: python -m quorum.orchestration.watch.audit.audit RUN_DIR [--follow]\n")
@@ -146,7 +147,8 @@ def main(arguments: list[str]) -> int:
     from quorum.orchestration.watch.audit.auditor import run
 
     if flags:
-        # Whoever stops a job may tell all of its processes; the driver, which still works, ends this one.
+        # Stopping a job may send SIGTERM to all of its processes. The driver still needs the audit while it shuts down,
+        # and stops it afterwards.
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
     return run(Path(paths[0]), should_follow=bool(flags))
 

@@ -1,5 +1,6 @@
-"""Scores of groups against reference answers: of each prompt, of an evaluation (avg@n, maj@n, pass@k with bootstrap
-intervals), and of a training step. Every value is defined in docs/metrics.md.
+"""Scores prompts, training steps and evaluations against ground truth.
+
+Evaluations get avg@n, maj@n and pass@k with bootstrap intervals. docs/metrics.md defines each value.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from quorum.types import Outcome, Role
 from quorum.voting.library import Voting
 
 _KNOWN_PAIRS = 1 << 20
-"""Verdicts that are remembered: prompts come again."""
+"""The grader's cache of (ground truth, answer) comparisons is cleared when it exceeds this size."""
 _COLUMNS = [
     *("group_id", "prompt_id", "data_source", "answers", "cluster", "sizes", "representatives", "pseudo_label"),
     *("outcomes", "rewards", "completions.token_ids"),
@@ -34,36 +35,38 @@ _COLUMNS = [
 
 @dataclass(frozen=True, slots=True)
 class PromptScore:
-    """How one prompt's completions did against its reference."""
+    """The scores of one prompt's completions against its ground-truth answer."""
 
     group_id: int
     prompt_id: str
     data_source: str
     reference: str
     correct: tuple[bool, ...]
-    """[n] whether each completion's answer is right; an abstention is wrong. Those that were stopped when the vote was
-    decided are left out, here and in `rewards`."""
+    """[n] whether each completion is correct. An abstention counts as wrong.
+
+    Completions that were stopped early because the vote was decided are excluded, here and in `rewards`.
+    """
     majority_answer: str | None
-    """The most common answer; None without an answer or on a tie."""
+    """The most common answer, or None if there is a tie or no answer."""
     majority_correct: bool
     majority_ratio: float
-    """The largest cluster's share of all n completions."""
+    """The fraction of all completions that gave the most common answer."""
     label: str | None
-    """The pseudo-label of a training group; None where nobody was elected."""
+    """The pseudo-label of a training group, or None if the vote selected none."""
     label_correct: bool
     rewards: tuple[float, ...] | None
-    """[n], None where the group was not rewarded."""
+    """[n] the reward of each completion, or None if the group was not rewarded."""
     num_abstained: int
     num_tokens: int
 
     @property
     def accuracy(self) -> float:
-        """Share of right completions: avg@n."""
+        """The fraction of correct completions (avg@n)."""
         return sum(self.correct) / len(self.correct)
 
 
 class Grader:
-    """Compares answers with references; owns the equivalence's worker processes until closed.
+    """Compares answers with ground truth. Close the grader to stop the worker processes that it uses for this.
 
     Example:
         with Grader(config.voting) as grader:
@@ -71,7 +74,7 @@ class Grader:
     """
 
     def __init__(self, section: VotingSection, plugins: Sequence[str] = ()) -> None:
-        """Bind the equivalence of a section and its limits; nothing else of it is used.
+        """Create a grader that uses the answer equivalence and the resource limits of the voting settings.
 
         Raises:
             ConfigError: the equivalence is unknown.
@@ -81,13 +84,18 @@ class Grader:
         self._known: dict[tuple[str, str], bool] = {}
 
     def grade(self, reference: str, answers: Sequence[str | None]) -> list[bool]:
-        """Whether each canonical answer equals the reference. None is wrong, so is what cannot be compared in time, and
-        every answer to an empty reference. Raises VotingError when no worker process can be started."""
+        """Return whether each extracted answer is equivalent to the ground truth `reference`.
+
+        An answer is wrong if it is None, if its comparison times out, or if the ground truth is empty.
+
+        Raises:
+            VotingError: no worker process can be started.
+        """
         self.grade_ahead([(reference, answers)])
         return [answer is not None and self._known[reference, answer] for answer in answers]
 
     def grade_ahead(self, rows: Iterable[tuple[str, Sequence[str | None]]]) -> None:
-        """Compare the answers of many rows at once, side by side, so that grading each of them is a look-up."""
+        """Compare many (ground truth, answers) rows in parallel and cache the results for later `grade` calls."""
         if len(self._known) > _KNOWN_PAIRS:
             self._known.clear()
         pairs = {
@@ -102,11 +110,11 @@ class Grader:
 
     @property
     def pids(self) -> list[int]:
-        """Worker processes that run now."""
+        """The process IDs of the running workers."""
         return self._voting.pids
 
     def close(self) -> None:
-        """End the worker processes."""
+        """Stop the worker processes."""
         self._voting.close()
 
     def __enter__(self) -> Grader:
@@ -117,7 +125,7 @@ class Grader:
 
 
 def score_rows(rows: pa.Table, references: References, grader: Grader) -> list[PromptScore]:
-    """Scores of the groups in `rows` that were tallied and have a reference answer, in row order."""
+    """Score the groups in `rows`, in order. Groups without extracted answers or ground truth are skipped."""
     token_ids = rows.column("completions").combine_chunks()
     entries = rows.drop_columns("completions").to_pylist()
     known = [() if row["answers"] is None else references.accepted(row["prompt_id"]) for row in entries]
@@ -153,16 +161,16 @@ def score_rows(rows: pa.Table, references: References, grader: Grader) -> list[P
 
 
 def read_scored(path: Path, references: References, grader: Grader) -> list[PromptScore]:
-    """Scores of one closed group file; see `score_rows`. Raises DataError when it cannot be read."""
+    """Read a finished group file and score its groups. Raises DataError if the file cannot be read."""
     return score_rows(read_file(path, _COLUMNS), references, grader) if len(references) else []
 
 
-# ---- An evaluation. Every statistic is a mean over prompts of a score per prompt, so prompts are what the bootstrap
-# resamples. The macro average weighs data sources equally, whatever their size.
+# ---- Evaluations. Every statistic is a mean over prompts, so the bootstrap resamples prompts. The macro average gives
+# each data source the same weight, whatever its size.
 
 NUM_RESAMPLES = 2000
 _AT_ONCE = 100
-"""Of them; a part of the whole."""
+"""The number of bootstrap resamples computed per batch. It must divide NUM_RESAMPLES."""
 
 
 class Interval(NamedTuple):
@@ -174,8 +182,9 @@ class Interval(NamedTuple):
 
 
 def pass_at_k(num_completions: int, num_correct: int, k: int) -> float:
-    """Unbiased probability that at least one of k completions is right: 1 - C(n - c, k) / C(n, k), computed exactly
-    (Chen et al., arXiv 2107.03374).
+    """Return the unbiased estimate of the probability that at least one of k completions is correct.
+
+    The formula is 1 - C(n - c, k) / C(n, k), from Chen et al., arXiv 2107.03374.
 
     Example:
         >>> pass_at_k(4, 1, 2)
@@ -185,14 +194,14 @@ def pass_at_k(num_completions: int, num_correct: int, k: int) -> float:
 
 
 def bootstrap(scores: Sequence[np.ndarray], seed: int) -> list[Interval]:
-    """Means with 95% percentile bootstrap intervals, resampling prompts within each data source.
+    """Compute means with 95% percentile bootstrap intervals, resampling prompts within each data source.
 
     Args:
-        scores: per data source [P, S]: S scores of each of its prompts.
-        seed: of the resampling; equal seeds give equal intervals.
+        scores: one [P, S] array per data source, with S scores for each of its P prompts.
+        seed: the resampling seed. The same seed gives the same intervals.
 
     Returns:
-        [S] macro averages over the data sources (with one source, its own means).
+        [S] the macro average of each score over the data sources.
     """
     generator = np.random.default_rng(seed)
     value = np.mean([source.mean(axis=0) for source in scores], axis=0)
@@ -227,7 +236,7 @@ def _statistics(sources: Sequence[Sequence[PromptScore]], seed: int) -> dict[str
 
 
 def by_source(scores: Sequence[PromptScore]) -> dict[str, list[PromptScore]]:
-    """The scores of each data source, by name in order."""
+    """Group the scores by data source, with the sources sorted by name."""
     found: dict[str, list[PromptScore]] = {name: [] for name in sorted({score.data_source for score in scores})}
     for score in scores:
         found[score.data_source].append(score)
@@ -235,16 +244,17 @@ def by_source(scores: Sequence[PromptScore]) -> dict[str, list[PromptScore]]:
 
 
 def summarize(scores: Sequence[PromptScore], seed: int = 0) -> dict[str, Any]:
-    """An evaluation's result.
+    """Aggregate the per-prompt scores of an evaluation.
 
     Args:
-        scores: of all prompts with a reference answer.
-        seed: of the bootstrap.
+        scores: the scores of all prompts that have ground truth.
+        seed: the bootstrap seed.
 
     Returns:
-        `macro` and per name under `sources`: num_prompts, num_completions (n), and as (value, low, high)
-        average_accuracy, majority_accuracy, generation_verification_gap and pass_accuracy by k; beside them the
-        eval/* metrics. Empty when no prompt has a reference.
+        The eval/* metrics, plus statistics for the macro average (`macro`) and for each data source (`sources`). The
+        statistics are num_prompts, num_completions, average_accuracy, majority_accuracy, generation_verification_gap
+        and pass_accuracy by k. Accuracies and the gap are (value, low, high) intervals. The result is empty if `scores`
+        is empty.
     """
     if not scores:
         return {}
@@ -265,18 +275,18 @@ def summarize(scores: Sequence[PromptScore], seed: int = 0) -> dict[str, Any]:
 
 
 def figures_by_source(row: Mapping[str, Any]) -> dict[str, Any]:
-    """What `summarize` says of each data source and, where there are several, of their macro average."""
+    """Return the statistics per data source of a `summarize` result, plus the macro average if there are several."""
     return {**row["sources"], **({"macro average": row["macro"]} if len(row["sources"]) > 1 else {})}
 
 
 def score_table(row: Mapping[str, Any]) -> str:
-    """An evaluation's result as a plain table: a line per data source, in percent with 95% intervals.
+    """Format an evaluation result as a text table with one line per data source, in percent with 95% intervals.
 
     Args:
-        row: of `audit/eval.jsonl`, or from `summarize`.
+        row: a row of `audit/eval.jsonl`, or the result of `summarize`.
     """
     if "sources" not in row:
-        return "no prompt has a reference answer"
+        return "Accuracy is unknown because no prompt has a ground-truth answer."
     named = figures_by_source(row)
     width = max(len(name) for name in [*named, "data source"])
     lines: list[str] = []
@@ -291,28 +301,28 @@ def score_table(row: Mapping[str, Any]) -> str:
     return "\n".join(line.rstrip() for line in lines)
 
 
-# ---- A training step, and how right answers are by agreement
+# ---- Training steps, and accuracy as a function of agreement
 
 THRESHOLDS = tuple(index / 20 for index in range(21))
-"""0, 0.05, ... 1. Quotients, so that 3 of 20 completions reach 0.15 exactly."""
+"""The agreement thresholds 0, 0.05, ..., 1. They are computed by division so that 3 / 20 reaches 0.15 exactly."""
 REWARD_TOLERANCE = 1e-6
-"""Rewards are float32: closer than this to their mean, or to one another, they are equal."""
+"""Rewards are float32, so differences below this tolerance are ignored."""
 PASS_RATE_BINS = {
-    "audit/pass_rate_share_zero": "none right",
+    "audit/pass_rate_share_zero": "none correct",
     "audit/pass_rate_share_first_quarter": "up to 25%",
     "audit/pass_rate_share_second_quarter": "up to 50%",
     "audit/pass_rate_share_third_quarter": "up to 75%",
     "audit/pass_rate_share_last_quarter": "under 100%",
-    "audit/pass_rate_share_one": "all right",
+    "audit/pass_rate_share_one": "all correct",
 }
-"""Metrics of the share of groups per bin of the pass rate, and the bin in words; each begins where another ends."""
+"""Maps the metric of each pass-rate bin to its label in the report. Each bin starts where the previous one ends."""
 
 
 def paid_by(rewards: Sequence[float]) -> list[bool]:
-    """Which completions of a group the rewards favour: those above the group's mean, as a group baseline has it.
+    """Return whether the reward favors each completion of a group, which means that it is above the group mean.
 
-    Where all rewards of a group are equal there is no better or worse; then a completion is favoured when its reward
-    is above 0.5. For rewards of 0 and 1 this is the reward itself, whatever the group.
+    If all rewards in the group are equal, a completion is favored when its reward is above 0.5. For rewards of 0 and 1,
+    the result therefore always equals the reward.
 
     Example:
         >>> paid_by([1, 0, 0]), paid_by([0.5, 0.5, 0.25, 0.25]), paid_by([1, 1])
@@ -326,20 +336,20 @@ def paid_by(rewards: Sequence[float]) -> list[bool]:
 
 
 def right_payments(score: PromptScore) -> list[bool]:
-    """Whether each completion was paid exactly as it deserves; empty where the group was not rewarded."""
+    """Return whether each completion's reward matches its correctness. Empty if the group was not rewarded."""
     paid = paid_by(score.rewards or ())
     return [is_paid == ok for is_paid, ok in zip(paid, score.correct, strict=True)] if paid else []
 
 
 def label_metrics(scores: Sequence[PromptScore]) -> dict[str, float | None]:
-    """audit/* metrics of one training step.
+    """Compute the audit/* metrics of one training step.
 
     Args:
-        scores: of the step's groups with a reference answer, dropped ones too.
+        scores: the scores of the step's groups that have ground truth, including dropped groups.
 
     Returns:
-        By name; None where nothing could be measured (no label was elected, no group was rewarded, no rewarded group
-        has a wrong label). Empty without references.
+        The metrics by name, or an empty dict if `scores` is empty. A value is None if no group qualifies for it, for
+        example label accuracy in a step without pseudo-labels.
     """
     if not scores:
         return {}
@@ -366,31 +376,31 @@ def _mean(flags: Sequence[float]) -> float | None:
 
 
 class PromptHistory:
-    """Whether each prompt's majority answer was right, time after time; marks what was lost and gained."""
+    """Tracks whether each prompt's majority answer was correct over time, to detect when that changes."""
 
     def __init__(self, rows: Iterable[Mapping[str, Any]] = ()) -> None:
-        """Args: rows: what an earlier audit of the run wrote."""
+        """Restore the history from the `audit/prompts.jsonl` rows that an earlier audit of the run wrote."""
         self._visits: dict[tuple[str, str], array[int]] = {}
-        """Of each prompt in step order: 2 x step + whether its majority answer was right."""
+        """The occurrences of each (role, prompt ID) in step order, each encoded as `2 * step + is_correct`."""
         for row in rows:
             self._visit(row["role"], row["prompt_id"], row["step"], row["is_correct"])
 
     def _visit(self, role: str, prompt_id: str, step: int, is_correct: bool) -> str | None:
-        """Note a visit. Returns what changed since the last step before."""
+        """Record an occurrence. Return "gained" or "lost" if correctness changed since the last one, else None."""
         visits = self._visits.setdefault((role, prompt_id), array("q"))
-        while visits and visits[-1] >> 1 >= step:  # made once more, after a resume or a rollback
+        while visits and visits[-1] >> 1 >= step:  # The step is repeated after a resume or a rollback.
             visits.pop()
         has_changed = bool(visits) and (visits[-1] & 1) != is_correct
         visits.append(2 * step + is_correct)
         return ("gained" if is_correct else "lost") if has_changed else None
 
     def add(self, place: Mapping[str, int], role: Role, scores: Sequence[PromptScore]) -> list[dict[str, Any]]:
-        """Rows of `audit/prompts.jsonl` for one file, one per group.
+        """Record the scores of one group file and return one `audit/prompts.jsonl` row per group.
 
         Args:
-            place: step, branch and incarnation of the file.
-            role: training groups, or an evaluation's.
-            scores: of its groups.
+            place: the step, branch and incarnation of the file.
+            role: whether the file holds training or evaluation groups.
+            scores: the scores of the file's groups.
         """
         return [
             {
@@ -411,8 +421,10 @@ class PromptHistory:
 
 
 def threshold_row(scores: Sequence[PromptScore]) -> dict[str, Any]:
-    """What `audit/thresholds.jsonl` says of one file, besides its place: the curve over all groups with a reference
-    answer, and `sources`, the same per data source. Empty for no scores."""
+    """Build the `audit/thresholds.jsonl` fields for one group file, or an empty dict if there are no scores.
+
+    The result is the `threshold_curve` of all scores, plus one curve per data source under `sources`.
+    """
     if not scores:
         return {}
     return threshold_curve(scores) | {
@@ -421,12 +433,12 @@ def threshold_row(scores: Sequence[PromptScore]) -> dict[str, Any]:
 
 
 def threshold_curve(scores: Sequence[PromptScore]) -> dict[str, Any]:
-    """The accuracy-against-threshold curve (arXiv 2505.21444v1, figure 9).
+    """Compute accuracy as a function of the minimum agreement (arXiv 2505.21444v1, figure 9).
 
     Returns:
-        `num_prompts`, and [21] each: `threshold` t; `kept_share`, the prompts with agreement >= t over all; and over
-        the prompts kept `majority_accuracy` (how right labels would be with voting held to t) and `average_accuracy`,
-        None where no prompt is kept.
+        `num_prompts` and four lists with one entry per threshold. `threshold` is the minimum agreement, and
+        `kept_share` is the fraction of prompts that reach it. `majority_accuracy` and `average_accuracy` are measured
+        on those prompts, and are None if there are none.
     """
     kept = [[score for score in scores if score.majority_ratio >= threshold] for threshold in THRESHOLDS]
     return {
@@ -439,7 +451,7 @@ def threshold_curve(scores: Sequence[PromptScore]) -> dict[str, Any]:
 
 
 def pooled(curves: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """One curve over the prompts of several, of which there is at least one, each prompt weighing the same."""
+    """Merge one or more threshold curves into one, giving every prompt the same weight."""
     sizes = np.array([curve["num_prompts"] for curve in curves])
     kept = sizes[:, None] * np.array([curve["kept_share"] for curve in curves])
     result = {

@@ -1,10 +1,12 @@
-"""The audit at work: scores closed groups against reference answers and writes only under `audit/`.
+"""The audit's main loop: scores finished group files against ground truth and writes the results under `audit/`.
 
-Besides `evaluate` nothing else sees reference answers. It runs in a process of its own, `orchestration.watch.audit`.
+It runs in a separate process (see `audit.py`), which keeps the ground truth away from training. The process polls
+`groups/` for finished Parquet files, and ends when the driver closes its stdin. It appends to these files:
 
-consumes: closed Parquet files.  waits for: the next one, or its driver's word.  unblocked by: the file system, stdin.
-produces: rows of `audit/`: labels.jsonl (one per step), eval.jsonl (per evaluation), prompts.jsonl (per group),
-thresholds.jsonl (per step and evaluation).
+- labels.jsonl: one row per training step.
+- eval.jsonl: one row per evaluation.
+- prompts.jsonl: one row per group.
+- thresholds.jsonl: one row per training step and per evaluation.
 """
 
 from __future__ import annotations
@@ -42,16 +44,21 @@ from quorum.storage import replacing, storage_errors
 from quorum.types import Role
 
 FILE_NAME = "pass_rates.parquet"
-"""Under `audit/`."""
+"""The file under `audit/` that stores the pass rate of each prompt."""
 _CLOCK_TICK_NS = 1_000_000_000
-"""More than a file system's clock is coarse."""
+"""An upper bound on the resolution of file modification times."""
 
 
 class Auditor:
-    """Scores each closed file once; a restarted one goes on where the last stopped."""
+    """Scores each finished group file once. After a restart, it skips the files that already have results."""
 
     def __init__(self, run_dir: Path, config: RunConfig) -> None:
-        """Raises ConfigError for an unknown equivalence or plug-in, StorageError when `audit/` cannot be made."""
+        """Prepare the audit of a run and load the results that already exist.
+
+        Raises:
+            ConfigError: the equivalence or a plug-in is unknown.
+            StorageError: `audit/` cannot be created.
+        """
         self._run_dir, self._config = run_dir, config
         self._folder = run_dir / "audit"
         with storage_errors(self._folder):
@@ -67,13 +74,15 @@ class Auditor:
         self._history = PromptHistory(stream_rows(self._folder / PROMPTS_FILE))
         self._files = ClosedFiles(run_dir)
         self._waiting: list[tuple[bool, GroupFile]] = []
-        """A heap of closed files to score; evaluations, which begin with False, first."""
+        """A heap of (is not an evaluation, file) pairs that await scoring, so that evaluations come first."""
         self._looked_at = 0
-        """When `groups/` was last changed, in ns, as it was looked at."""
+        """The modification time of `groups/` at the last scan, in nanoseconds."""
 
     def poll(self, should_stop: Callable[[], bool] = lambda: False) -> None:
-        """Score the closed files not scored yet, in step order, until told to stop; those of evaluations, which the
-        driver waits for, before any training step."""
+        """Score all finished, unscored files in step order, or until `should_stop` returns True.
+
+        Evaluations are scored before training steps, because the driver waits for their results.
+        """
         while not should_stop():
             self._look()
             if not self._waiting:
@@ -83,12 +92,13 @@ class Auditor:
                 self._score(file)
 
     def _look(self) -> None:
-        """For new files, where the folder has changed."""
+        """Queue newly finished group files if `groups/` has changed since the last scan."""
         folder = self._run_dir / "groups"
         changed = folder.stat().st_mtime_ns if folder.is_dir() else 0
         if changed == self._looked_at:
             return
-        if time.time_ns() - changed > _CLOCK_TICK_NS:  # another file may have come at the same tick
+        # Otherwise another file could still appear with the same timestamp.
+        if time.time_ns() - changed > _CLOCK_TICK_NS:
             self._looked_at = changed
         for file in self._files.look():
             if file.role in FILES:
@@ -110,13 +120,16 @@ class Auditor:
         self._done.add((file.role, *place.values()))
 
     def close(self) -> None:
-        """End the worker processes."""
+        """Stop the grader's worker processes."""
         self._grader.close()
 
 
 def follow(auditor: Auditor, driver: int) -> None:
-    """Score files as they close until the driver is done, or gone: it closes its end of a pipe, and says first that it
-    is done."""
+    """Score group files as they are finished, until the driver closes the pipe whose file descriptor is `driver`.
+
+    If the driver wrote FINISH before closing the pipe, the remaining files are scored. Otherwise the driver has died,
+    and the audit stops after the current file.
+    """
     said: list[bytes] = []
     listener = threading.Thread(
         target=lambda: said.append(b"".join(iter(lambda: os.read(driver, 64), b""))), daemon=True
@@ -126,12 +139,12 @@ def follow(auditor: Auditor, driver: int) -> None:
         auditor.poll(lambda: said == [b""])
         listener.join(POLL_SECONDS)
     if said == [FINISH]:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # from here on nobody may be there to end it
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # The driver may no longer be there to stop this process.
         auditor.poll()
 
 
 def run(run_dir: Path, *, should_follow: bool) -> int:
-    """Audit a run; returns the exit code. An error is one line on stderr."""
+    """Audit a run and return the exit code. Quorum errors are printed to stderr without a traceback."""
     try:
         config = read_config(run_dir)
         auditor = Auditor(run_dir, config)
@@ -152,18 +165,20 @@ def run(run_dir: Path, *, should_follow: bool) -> int:
 
 
 def write_pass_rates(run_dir: Path, config: RunConfig) -> tuple[Path, int] | None:
-    """Score the closed label groups of a directory that `quorum label` made.
+    """Score the groups that `quorum label` generated, and write the pass rate of each prompt.
+
+    The output, `audit/pass_rates.parquet`, has the columns prompt_id, data_source, pass_rate, num_completions,
+    num_correct and is_label_correct.
 
     Args:
-        run_dir: with `groups/label-step-*.parquet`.
-        config: of the directory; its `evaluation.data` has the references, its `voting` the equivalence.
+        run_dir: a directory with `groups/label-step-*.parquet` files.
+        config: the directory's configuration. `evaluation.data` supplies the ground truth.
 
     Returns:
-        `audit/pass_rates.parquet` (prompt_id, data_source, pass_rate, num_completions, num_correct, is_label_correct)
-        and its number of rows; None where no prompt has a reference: then nothing is written.
+        The path of the output and its number of rows. None if no prompt has ground truth; nothing is written then.
 
     Raises:
-        DataError: references or groups cannot be read.
+        DataError: the ground truth or the groups cannot be read.
         StorageError: the file cannot be written.
     """
     references = load_references(config.evaluation.data)

@@ -1,4 +1,4 @@
-"""Prompts that turned from right to wrong and back between two points of a run, from what the audit wrote."""
+"""Uses the audit's results to find the prompts whose majority answer turned right or wrong during a run."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ from quorum.orchestration.records.run_reader import RunReader
 from quorum.types import Role
 
 Rows = Mapping[int, Mapping[str, Mapping[str, Any]]]
-"""Rows of `audit/prompts.jsonl` that count, by step in step order, then by prompt id."""
+"""The rows of `audit/prompts.jsonl` that are not superseded, keyed by step (ascending) and then by prompt ID."""
 
 
 class PromptChange(NamedTuple):
-    """One prompt's majority answer at the two points."""
+    """Whether one prompt's majority answer was correct at an earlier and at a later point of a run."""
 
     prompt_id: str
     data_source: str
     reference: str
     was_correct: bool
-    """An answer that is missing or tied is wrong."""
+    """Whether the majority answer was correct at the earlier point. A tie or a missing answer counts as wrong."""
     is_correct: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Transitions:
-    """How prompts fared between two points of a run; each prompt is in exactly one of the four."""
+    """Prompts classified by whether their majority answer was right or wrong at each of two points of a run."""
 
     before: int
-    """Step of the earlier point."""
+    """The step of the earlier point."""
     after: int
     role: Role
     right_to_right: tuple[PromptChange, ...]
@@ -41,40 +41,46 @@ class Transitions:
     wrong_to_right: tuple[PromptChange, ...]
     wrong_to_wrong: tuple[PromptChange, ...]
     num_unpaired: int = 0
-    """Prompts that were scored at one point only, so in none of the four."""
+    """The number of prompts that were scored at only one of the two points. They are in none of the four classes."""
 
     @property
     def num_prompts(self) -> int:
-        """Prompts scored at both points."""
+        """The number of prompts that were scored at both points."""
         return sum(len(part) for row in self.matrix for part in row)
 
     @property
     def matrix(self) -> tuple[tuple[tuple[PromptChange, ...], ...], ...]:
-        """Rows: right before, wrong before. Columns: right after, wrong after."""
+        """The four classes as a 2 x 2 matrix.
+
+        The rows are right and wrong before, the columns right and wrong after.
+        """
         return (self.right_to_right, self.right_to_wrong), (self.wrong_to_right, self.wrong_to_wrong)
 
     @property
     def points(self) -> tuple[str, str]:
-        """The two points in words."""
+        """Descriptions of the earlier and the later point, for use in reports."""
         if self.role is Role.EVAL:
             return f"after {self.before} steps", f"after {self.after} steps"
-        return f"first visit from step {self.before} on", f"last visit up to step {self.after}"
+        return f"at the first occurrence from step {self.before} on", f"at the last occurrence up to step {self.after}"
 
     def lines(self) -> list[str]:
-        """The 2 x 2 table as plain text, without indentation."""
+        """Format the 2 x 2 matrix of prompt counts as unindented lines of text."""
         old, new = self.points
         width = max(11, len(f"{self.num_prompts:,}"))
-        lines = [f"majority answers of {self.num_prompts:,} prompts, {old} against {new}"]
+        lines = [f"Majority answers of {self.num_prompts:,} prompts, compared {old} and {new}:"]
         lines.append(f"{'':12}  {'right after':>{width}}  {'wrong after':>{width}}")
         for title, parts in zip(("right before", "wrong before"), self.matrix, strict=True):
             lines.append(f"{title}  " + "  ".join(f"{len(part):>{width},}" for part in parts))
         if self.num_unpaired:
-            lines.append(f"{self.num_unpaired:,} more were scored at one point only")
+            lines.append(f"Prompts scored at only one of the two points: {self.num_unpaired:,}")
         return lines
 
 
 def prompt_rows(run_dir: str | Path, role: Role) -> Rows:
-    """What the audit found in each prompt; of one that comes twice in a step, the last row. Empty without an audit."""
+    """Read the audit's per-prompt results, which are empty if no audit ran.
+
+    If a prompt occurs twice in a step, its last row is used.
+    """
     rows = RunReader(run_dir).rows("audit/prompts.jsonl", role)
     return {step: {row["prompt_id"]: row for row in group} for step, group in rows.items()}
 
@@ -82,41 +88,47 @@ def prompt_rows(run_dir: str | Path, role: Role) -> Rows:
 def transitions(
     run_dir: str | Path, before: int | None = None, after: int | None = None, role: Role = Role.EVAL
 ) -> Transitions:
-    """Compare the majority answers of the same prompts at two points of a run.
+    """Compare the majority answers to the same prompts at two points of a run.
 
-    For evaluations a point is the evaluation after so many steps. Training steps hold different prompts, so there the
-    points are the ends of a range of steps: a prompt visited more than once from step `before` to step `after`, both
-    included, is compared between its first and its last visit.
+    For evaluations, a point is the number of training steps completed before the evaluation. Training steps contain
+    different prompts, so for them `before` and `after` are the ends of an inclusive range of steps. Each prompt's first
+    occurrence in that range is compared with its last.
 
     Args:
         run_dir: the run directory.
-        before: the earlier point; None takes the first there is, of evaluations the first on the newest's prompts.
-        after: the later point; None takes the last there is.
-        role: which groups.
+        before: the earlier point. None selects the first. Evaluations on an outdated prompt set are then skipped.
+        after: the later point. None selects the last.
+        role: whether to compare evaluation groups or training groups.
 
     Returns:
-        The four kinds, each in order of prompt id.
+        The prompts in four classes, each sorted by prompt ID.
 
     Raises:
-        DataError: nothing was scored in this role, no evaluation was scored at a point, or `before` is not earlier
-            than `after`.
+        DataError: nothing was scored for this role, a point has no scored evaluation, or `before` is not less than
+            `after`.
     """
     rows = prompt_rows(run_dir, role)
     if not rows:
-        raise DataError(f"{run_dir}: no prompt was scored against a reference answer (role {role.value})")
+        raise DataError(
+            f"{run_dir}: no prompt was scored against ground truth (role {role.value}). The comparison needs prompts "
+            "that have ground-truth answers."
+        )
     others = on_other_prompts(Path(run_dir)) if role is Role.EVAL else frozenset()
     alike = [step for step, found in rows.items() if next(iter(found.values()))["incarnation"] not in others] or [*rows]
     first = alike[0] if before is None else before
     last = alike[-1] if after is None else after
     if first >= last:
-        raise DataError(f"{run_dir}: nothing lies between {first} and {last}: want two points, the earlier first")
+        raise DataError(
+            f"{run_dir}: cannot compare step {first} with step {last}. The comparison needs two different scored "
+            "steps, with the earlier one first."
+        )
     old: dict[str, Mapping[str, Any]] = {}
     new: dict[str, Mapping[str, Any]] = {}
     if role is Role.EVAL:
         if missing := [point for point in (first, last) if point not in rows]:
             known = ", ".join(map(str, rows))
             raise DataError(
-                f"{run_dir}: no evaluation after {missing[0]} steps was scored; there are those after {known}"
+                f"{run_dir}: there is no scored evaluation at step {missing[0]}. Choose from these steps: {known}."
             )
         old |= rows[first]
         new |= rows[last]

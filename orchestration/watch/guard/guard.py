@@ -1,7 +1,7 @@
-"""The guard: detectors over a run's metrics, and what they say together, as one score and one alarm in words.
+"""The collapse guard: detectors that watch a run's metrics, combined into one score and one alarm.
 
-It sees no reference answer, and remembers nothing that the metrics do not hold: given the same rows again, it is where
-it was. A resume and a rollback rebuild it so, and `quorum guard --replay` judges it so on any run.
+The guard never sees ground truth, and its state depends only on the metric rows that it has received. A resume or a
+rollback therefore restores it by replaying those rows, and `quorum guard --replay` can test it on any saved run.
 """
 
 from __future__ import annotations
@@ -25,72 +25,76 @@ from quorum.orchestration.records.run_reader import METRICS_FILE
 from quorum.orchestration.watch.metrics import METRICS, check_names, format_value
 from quorum.registry import Entry, Options, Registry
 
-# ---- Detectors. Each is a pure function of the rows it was given, in order.
+# ---- Detectors. The output of each depends only on the sequence of rows that it has received.
 
 TO_SIGMA = 1.4826
-"""The median of a normal distribution's absolute deviations times this is its standard deviation."""
+"""Converts the median absolute deviation of a normal distribution to its standard deviation."""
 Row = Mapping[str, float | None]
 
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """What a detector makes of a row."""
+    """A detector's assessment of one row of metrics."""
 
     level: float
-    """In [0, 1]: how much of the way to its threshold; 1 trips it."""
+    """How close the detector is to its threshold, in [0, 1]. The detector trips at 1."""
     reason: str
-    """In words and numbers, for the alarm."""
+    """An explanation with the relevant values, for the alarm message."""
     onset: int
-    """Last step at which what it watches looked healthy."""
+    """The last step at which the metric looked healthy."""
     metric: str
-    """What it watches."""
+    """The name of the metric that the detector watches."""
 
 
 class Detector(Protocol):
-    """Watches one thing. Holds what it remembers; rebuilt by giving it the same rows again."""
+    """Watches metrics for one sign of collapse. Replaying the same rows must reproduce the same state."""
 
     def update(self, row: Row, step: int) -> Reading | None:
-        """Take a row in. None abstains: the row lacks the metric, or there is too little history."""
+        """Process the next row. Return None if the row lacks the metric or there is too little history."""
         ...
 
 
 class DetectorOptions(Options):
-    """What every detector's options have."""
+    """Options that all detectors share."""
 
     weight: Annotated[float, Field(gt=0, le=1)] = 0.5
-    """Added to the guard's score while it is tripped: 1 raises the alarm alone, 0.5 needs another one."""
+    """Amount added to the guard's score while the detector is tripped. By default, a total of 1 raises the alarm."""
     persist: Annotated[int, Field(ge=1)] = 1
-    """Readings in a row that must be beyond the threshold."""
+    """Number of consecutive readings that must exceed the threshold."""
 
 
 class LossOptions(DetectorOptions):
-    """Options of a loss against the best so far."""
+    """Options of detectors that watch for a drop from a metric's best value so far."""
 
     metric: str
-    """Its name; the higher the better."""
+    """Name of the metric to watch. Higher values must be better."""
     loss: Annotated[float, Field(gt=0, le=1)]
-    """Share of the best that must be lost."""
+    """Drop that trips the detector, as a fraction of the best value."""
     min_drop: Annotated[float, Field(ge=0)] = 0.02
-    """Loss that counts at all, in the metric's unit."""
+    """Smallest drop that can trip the detector, in the metric's unit."""
 
 
 class PeakLossOptions(LossOptions):
-    """Options of a loss of single values."""
+    """Options of the `PeakLoss` detector."""
 
     smooth: Annotated[int, Field(ge=1)] = 1
-    """Values that a reading is the median of."""
+    """Number of recent values whose median is used as the current value."""
     unless_best: str | None = None
-    """Metric, the higher the better, that excuses a loss while it is at its own best."""
+    """Name of a second metric, where higher is better. Drops are ignored while that metric is at its best."""
     noise: str | None = None
-    """Metric of its standard deviation. A loss must be two and a half times that of a difference too."""
+    """Name of the metric that holds the watched metric's standard deviation.
+
+    If set, a drop must also reach 2.5 standard deviations of the difference between two values.
+    """
 
 
 @dataclass(slots=True)
 class PeakLoss:
-    """Trips when a metric has lost a share of its own best: what sees a slow decline.
+    """Trips when a metric has fallen by a given fraction from its peak, which catches slow declines.
 
-    The best is one that was held for `persist` readings, so that a lucky one is no peak. Nor is the anchor's
-    comparison with itself: where it has few completions, any other draw of the same policy is far below that.
+    A peak counts only if it lasted for `persist` readings. This excludes lucky values. It also excludes the baseline
+    evaluation's comparison with itself, which later evaluations of the same policy cannot match if there are few
+    completions per prompt.
     """
 
     options: PeakLossOptions
@@ -99,7 +103,7 @@ class PeakLoss:
     _peak: float = -1.0
     _peak_step: int = 0
     _excuse: float = -math.inf
-    """The best of `unless_best` so far."""
+    """The best value of the `unless_best` metric so far."""
 
     def __post_init__(self) -> None:
         self._recent, self._last = deque(maxlen=self.options.smooth), deque(maxlen=self.options.persist)
@@ -126,30 +130,33 @@ class PeakLoss:
 
 
 class DeclineOptions(LossOptions):
-    """Options of a loss of means that is more than noise."""
+    """Options of the `Decline` detector."""
 
     noise: str
-    """Metric of that one's standard deviation, from one draw of the same policy to the next; missing from a row: 0."""
+    """Name of the metric that holds the watched metric's standard deviation. A row without it counts as noise-free."""
     sigmas: Annotated[float, Field(ge=0)] = 5.0
-    """Standard deviations of the difference between two means that must be lost. The best of a hundred values is above
-    their mean by two and a half of their own."""
+    """Drop required, in standard deviations of the difference between two means.
+
+    The default is high because the best of 100 noisy values already lies about 2.5 standard deviations above their
+    mean.
+    """
     window: Annotated[int, Field(ge=1)] = 5
-    """Most values that are averaged."""
+    """Largest number of values that are averaged."""
 
 
 @dataclass(slots=True)
 class Decline:
-    """Trips when a metric's last values are below its best ones by a share of them, and by more than noise explains.
+    """Trips when a metric has fallen by a given fraction from its best level, and by more than noise can explain.
 
-    The mean of the last value, the last two and so on is compared with the best mean of as many earlier ones: a single
-    value shows a fall, several show what noise would hide in one.
+    For each n up to `window`, the mean of the last n values is compared with the best earlier mean of n values. A small
+    n catches a sharp fall, and a larger n catches a decline that noise hides in single values.
     """
 
     options: DeclineOptions
     _values: deque[tuple[float, int]] = field(init=False)
-    """The newest, each with its step."""
+    """The most recent (value, step) pairs."""
     _best: dict[int, tuple[float, int]] = field(default_factory=dict)
-    """By number of values: their best mean, and the last of their steps."""
+    """Maps each window size to the best mean over such a window and the last step of that window."""
     _last: deque[float] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -167,7 +174,8 @@ class Decline:
             before = earlier, self._values[-count - 1][1]
             best, at = self._best[count] = max(self._best.get(count, before), before)
             noise = options.sigmas * (row.get(options.noise) or 0.0) * math.sqrt(2 / count)
-            drop = best - max(now, value)  # one value at its best again ends a decline, whatever the mean still holds
+            # If the latest value has recovered, the decline is over, even while the mean is still low.
+            drop = best - max(now, value)
             found.append((_level(drop, max(options.loss * best, options.min_drop, noise)), now, best, at))
         level, now, best, at = max(found, key=lambda one: one[0])
         self._last.append(level)
@@ -175,30 +183,36 @@ class Decline:
 
 
 class DriftOptions(DetectorOptions):
-    """Options of a departure from the run's own past."""
+    """Options of the `Drift` detector."""
 
     metric: str
-    """Its name."""
+    """Name of the metric to watch."""
     direction: Literal["up", "down", "both"] = "up"
-    """Which way is bad."""
+    """Direction of change that indicates a problem."""
     factor: Annotated[float, Field(ge=1)] = 1.0
-    """Times the baseline, or below it divided by this, before it counts."""
+    """Factor by which the metric must rise above the baseline, or fall below it."""
     change: Annotated[float, Field(ge=0)] = 0.0
-    """Difference from the baseline before it counts, in the metric's unit."""
+    """Absolute difference from the baseline that is required, in the metric's unit."""
     sigmas: Annotated[float, Field(ge=0)] = 6.0
-    """Difference in robust standard deviations from one value to the next. All three must be passed."""
+    """Difference from the baseline that is required, in robust standard deviations estimated from consecutive values.
+
+    The detector trips only if `factor`, `change` and `sigmas` are all reached.
+    """
     baseline: Literal["first", "past"] = "past"
-    """first: the run's first `window` values; past: its last `window` ones, so that a slow trend is no drift and a
-    new level that lasts is one no longer."""
+    """Values whose median is the baseline.
+
+    `first` uses the run's first `window` values. `past` uses the latest `window` values, so it ignores slow trends and
+    adapts to a lasting change.
+    """
     window: Annotated[int, Field(ge=2)] = 50
-    """Values of the baseline."""
+    """Number of values in the baseline."""
     min_history: Annotated[int, Field(ge=2)] = 50
-    """Values before it reads at all."""
+    """Number of values needed before the detector starts to report. It is capped at `window`."""
 
 
 @dataclass(slots=True)
 class Drift:
-    """Trips when a metric leaves the median of the run's own past by more than its noise and a least effect."""
+    """Trips when a metric departs from its earlier median by more than both its noise and a minimum effect size."""
 
     options: DriftOptions
     _past: deque[float] = field(init=False)
@@ -224,14 +238,17 @@ class Drift:
         if self._last[-1] < 0.5:
             self._onset = step
         now, usual = (format_value(options.metric, x) for x in (value, middle))
-        when = f"over the first {len(self._past)}" if options.baseline == "first" else f"over {len(self._past)} before"
+        when = f"of the {'first' if options.baseline == 'first' else 'last'} {len(self._past)} values"
         level = min(1.0, max(0.0, _held(self._last)))
-        return Reading(level, f"{options.metric} is {now}, {usual} {when}", self._onset, options.metric)
+        return Reading(
+            level, f"{options.metric} is {now}, while the median {when} is {usual}", self._onset, options.metric
+        )
 
     def _departure(self, value: float, middle: float) -> float:
-        """Distance from the baseline over what trips; below 1 is healthy."""
+        """Return the distance from the baseline median `middle`, divided by the distance that trips the detector."""
         options = self.options
-        steps = [abs(after - before) for before, after in pairwise(self._past)]  # which a trend leaves small
+        # Consecutive differences estimate the noise without being inflated by a trend.
+        steps = [abs(after - before) for before, after in pairwise(self._past)]
         noise = TO_SIGMA * statistics.median(steps) / math.sqrt(2.0)
         least = max(options.change, options.sigmas * noise, 1e-12)
         up = (value - middle) / max(least, (options.factor - 1.0) * middle)
@@ -240,30 +257,31 @@ class Drift:
 
 
 class ScissorsOptions(DetectorOptions):
-    """Options of agreement that rises while something else gets worse."""
+    """Options of the `Scissors` detector."""
 
     agreement: str
-    """Metric of how much completions agree with each other."""
+    """Name of the metric that measures how much the completions agree with each other."""
     gain: Annotated[float, Field(gt=0)] = 0.05
-    """Rise of the agreement since the other was at its best, in shares."""
+    """Required absolute rise in agreement since the watched metric was at its best."""
     metric: str
-    """What gets worse meanwhile."""
+    """Name of the metric that gets worse while agreement rises."""
     worse: Literal["up", "down"] = "down"
-    """Which way that is."""
+    """Direction in which the watched metric gets worse."""
     change: Annotated[float, Field(gt=0)]
-    """Share of its best value by which it got worse."""
+    """Required worsening of the watched metric, as a fraction of its best value."""
     smooth: Annotated[int, Field(ge=1)] = 1
-    """Values that a reading is the median of."""
+    """Number of recent values whose median is used as the current value."""
     min_history: Annotated[int, Field(ge=0)] = 0
-    """Readings before a best value counts: training's first steps are a regime of their own."""
+    """Number of initial values to skip, because metrics behave differently in the first steps of training."""
 
 
 @dataclass(slots=True)
 class Scissors:
-    """Trips when completions agree more and more while what they agree on gets worse.
+    """Trips when agreement between completions rises while a second metric gets worse.
 
-    Agreement that rises is what training is for; entropy that rises, or an anchor that is left, may be exploration.
-    Both at once mean that agreement is had more cheaply than by being right (arXiv 2505.21444, section 4).
+    Neither change is a problem alone: training is meant to raise agreement, and rising entropy or a move away from the
+    base model may be exploration. Together they suggest that the policy has found an easier way to agree than answering
+    correctly (arXiv 2505.21444, section 4).
     """
 
     options: ScissorsOptions
@@ -271,7 +289,7 @@ class Scissors:
     _agreement: deque[float] = field(init=False)
     _last: deque[float] = field(init=False)
     _best: tuple[float, float, int] | None = None
-    """The metric at its best, the agreement then, and the step."""
+    """The metric's best value, the agreement at that time, and the step."""
     _num_readings: int = 0
 
     def __post_init__(self) -> None:
@@ -298,33 +316,36 @@ class Scissors:
         shown = [format_value(options.agreement, x) for x in (agreed_then, agreed)]
         then_now = [format_value(options.metric, x) for x in (best, now)]
         reason = (
-            f"since step {at} {options.agreement} went from {shown[0]} to {shown[1]} "
+            f"since step {at}, {options.agreement} went from {shown[0]} to {shown[1]} "
             f"while {options.metric} went from {then_now[0]} to {then_now[1]}"
         )
         return Reading(_held(self._last), reason, at, options.metric)
 
 
 def _level(amount: float, threshold: float) -> float:
-    """`amount` over `threshold` in [0, 1]."""
+    """Return `amount / threshold`, clamped to [0, 1]."""
     return min(1.0, max(0.0, amount / threshold)) if threshold > 0 else float(amount > 0)
 
 
 def _held(last: deque[float]) -> float:
-    """What each of the last readings reached; 0 before there are as many as must persist."""
+    """Return the minimum of the recent readings, or 0 until the deque is full."""
     return min(last) if len(last) == last.maxlen else 0.0
 
 
 def _against_best(level: float, metric: str, now: float, best: float, at: int) -> Reading:
-    """A reading of a metric that was at its best after `at` steps."""
+    """Build a reading that compares a metric's current value with its best value, which it had at step `at`."""
     shown = [format_value(metric, x) for x in (now, best)]
-    return Reading(level, f"{metric} is {shown[0]}, {shown[1]} after {at} steps", at, metric)
+    return Reading(level, f"{metric} is {shown[0]}, compared with its best of {shown[1]} at step {at}", at, metric)
 
 
-# ---- The detectors by name, with the thresholds they ship with. docs/guard.md says what each sees.
+# ---- The built-in detectors and their default thresholds. docs/guard.md explains what each one detects.
 
 
 def _ships(detector: type[Detector], options: type[DetectorOptions], metric: str, **defaults: Any) -> Entry[Any]:
-    """A detector of a metric, whose options have these defaults and keep their types, bounds and descriptions."""
+    """Build a registry entry for a detector on `metric`, with new defaults for some of its options.
+
+    The options keep their types, bounds and descriptions.
+    """
     known = options.model_fields
     fields: Any = {
         name: (known[name].rebuild_annotation(), Field(value, description=known[name].description))
@@ -336,7 +357,7 @@ def _ships(detector: type[Detector], options: type[DetectorOptions], metric: str
 _FIRST: dict[str, Any] = {"baseline": "first", "window": 30, "min_history": 5}
 _AT_ONCE: dict[str, Any] = {"baseline": "first", "window": 2, "min_history": 2, "sigmas": 0.0}
 DETECTORS: Registry = {
-    # The policy against the frozen anchor, on the evaluation prompts: what sees a slow decline.
+    # Compare the policy with the baseline evaluation on held-out prompts. These detectors catch slow declines.
     "health": _ships(Decline, DeclineOptions, "eval/health", noise="eval/health_noise", loss=0.05, weight=1.0),
     "support": _ships(
         PeakLoss,
@@ -348,7 +369,7 @@ DETECTORS: Registry = {
         unless_best="eval/health",
         noise="eval/supported_noise",
     ),
-    # The same of training's own prompts once they come back, at every step.
+    # Make the same comparison at every step, on training prompts that have occurred before.
     "vote_support": _ships(
         Decline,
         DeclineOptions,
@@ -362,13 +383,13 @@ DETECTORS: Registry = {
     "teacher_scissors": _ships(
         Scissors, ScissorsOptions, "vote/teacher_agreement", agreement="vote/agreement_mean", change=0.1, smooth=10
     ),
-    # One answer for different prompts.
+    # Detect a policy that gives the same answer to different prompts.
     "modal_answer": _ships(Drift, DriftOptions, "vote/modal_answer_share", change=0.2, persist=2, weight=1.0, **_FIRST),
     "probe_modal_answer": _ships(Drift, DriftOptions, "eval/modal_answer_share", change=0.2, weight=1.0, **_AT_ONCE),
     "distinct_answers": _ships(
         Drift, DriftOptions, "vote/distinct_answers", direction="down", factor=2.0, persist=2, **_FIRST
     ),
-    # The learner's numbers against the run's own past.
+    # Compare the training statistics with their earlier values.
     "entropy": _ships(Drift, DriftOptions, "learn/entropy_mean", factor=1.5, persist=3),
     "entropy_scissors": _ships(
         Scissors,
@@ -382,32 +403,33 @@ DETECTORS: Registry = {
     ),
     "kl": _ships(Drift, DriftOptions, "learn/kl_mean", factor=2.0, change=0.03, persist=3),
     "reward": _ships(Drift, DriftOptions, "vote/reward_mean", change=0.15, persist=3),
-    # Labels, lengths, abstentions.
+    # Watch label stability, completion length and abstentions.
     "label_flips": _ships(Drift, DriftOptions, "vote/label_flip_share", change=0.2, persist=3),
     "probe_flips": _ships(Drift, DriftOptions, "eval/label_flip_share", change=0.15, sigmas=3.0, min_history=3),
     "length": _ships(Drift, DriftOptions, "rollout/completion_tokens_mean", direction="both", factor=1.5, persist=3),
     "abstention": _ships(Drift, DriftOptions, "vote/abstain_share", change=0.2, persist=3, **_FIRST),
-    # The same question, asked otherwise.
+    # Check whether the answer holds at another temperature or for a paraphrased prompt.
     "consistency": _ships(PeakLoss, PeakLossOptions, "eval/consistency_share", loss=0.15),
     "view_agreement": _ships(PeakLoss, PeakLossOptions, "vote/view_agreement", loss=0.15, smooth=10),
 }
-"""Each target is called with its options (`DetectorOptions`) and gives a Detector."""
+"""The registry of detectors. Each entry's target takes a `DetectorOptions` instance and returns a `Detector`."""
 
 
 def make_detectors(plugins: Sequence[Plugin]) -> Mapping[str, tuple[Detector, float]]:
-    """Fresh detectors by name, each with its weight.
+    """Create the configured detectors and return a mapping from name to (detector, weight).
 
     Args:
-        plugins: of the configuration; none: all of them, as they ship.
+        plugins: the entries of `guard.detectors`. If empty, all registered detectors are created with their defaults.
 
     Raises:
-        ConfigError: unknown name, wrong options, a metric that is not registered or that needs reference answers.
+        ConfigError: a detector is unknown, its options are invalid, or its metric is unregistered or needs ground
+            truth.
     """
     made: dict[str, tuple[Detector, float]] = {}
     for plugin in plugins or tuple(Plugin(name=name) for name in DETECTORS):
         if plugin.name not in DETECTORS:
             raise ConfigError(
-                f"guard.detectors: no detector is called {plugin.name!r}; there are {', '.join(DETECTORS)}"
+                f"guard.detectors: unknown detector {plugin.name!r}. Choose from: {', '.join(DETECTORS)}."
             )
         entry = DETECTORS[plugin.name]
         try:
@@ -417,73 +439,81 @@ def make_detectors(plugins: Sequence[Plugin]) -> Mapping[str, tuple[Detector, fl
             names = [name for name in named if name is not None]
             check_names(names)
         except ValueError as error:
-            raise ConfigError(f"guard.detectors {plugin.name}: {error}") from error
+            raise ConfigError(f"guard.detectors: invalid options for {plugin.name}: {error}") from error
         if labelled := [name for name in names if needs_reference(name)]:
             raise ConfigError(
-                f"guard.detectors {plugin.name}: {labelled[0]} needs reference answers, the guard has none"
+                f"guard.detectors: {plugin.name} cannot watch {labelled[0]}, because that metric needs reference "
+                "answers (ground truth). Choose a label-free metric."
             )
         made[plugin.name] = (entry.target(options), options.weight)
     return made
 
 
-# ---- What they say together
+# ---- Combining the detectors
 
 REARMED_BELOW = 0.5
-"""Score below which an alarm is over and the next one can be raised."""
+"""An alarm ends when the score falls below this value. Only then can a new alarm be raised."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The guard's view after a row."""
+    """The guard's combined assessment after one row of metrics."""
 
     step: int
     score: float
-    """In [0, 1]: weights of the tripped detectors, one per metric; below that, how near the nearest is to tripping."""
+    """The collapse score in [0, 1].
+
+    It is the sum of the weights of the tripped detectors, counting each metric once, or the highest weighted level of
+    any one detector if that is larger.
+    """
     tripped: Mapping[str, Reading] = field(default_factory=dict)
-    """By detector, the newest reading of those that are tripped, the heaviest first."""
+    """The latest reading of each tripped detector, by name, with the highest weight first."""
     is_alarmed: bool = False
     is_new: bool = False
-    """Whether the alarm was raised by this row."""
+    """Whether this row started the alarm."""
     newest: int = 0
-    """Number of the last row that had a reading of what is tripped, or else of what is nearest to it."""
+    """The number of the latest row that updated a tripped detector.
+
+    If no detector is tripped, the detector with the highest weighted level is used.
+    """
 
     @property
     def reason(self) -> str:
-        """What is tripped, in words."""
+        """The explanations of all tripped detectors, joined into one message."""
         return "; ".join(f"{reading.reason} ({name})" for name, reading in self.tripped.items())
 
     @property
     def healthy_until(self) -> int:
-        """Steps done when what is tripped now last looked healthy; the row's own step when nothing is."""
+        """The last step at which all tripped detectors looked healthy, or the current step if none is tripped."""
         return min((reading.onset for reading in self.tripped.values()), default=self.step)
 
 
 class Guard:
-    """Takes a run's rows in, one after the other."""
+    """Feeds a run's metric rows to the collapse detectors and combines their readings into a score and an alarm."""
 
     def __init__(self, detectors: Sequence[Plugin] = (), alarm_at: float = 1.0) -> None:
-        """Begin without a past.
+        """Create a guard with an empty history.
 
         Args:
-            detectors: of the configuration; none: all, as they ship.
-            alarm_at: score that raises the alarm, in (0, 1].
+            detectors: the entries of `guard.detectors`. If empty, all detectors are used with their defaults.
+            alarm_at: the score that raises the alarm, in (0, 1].
 
         Raises:
-            ConfigError: see `make_detectors`.
+            ConfigError: a detector is misconfigured; see `make_detectors`.
         """
         self._detectors = make_detectors(detectors)
         self._alarm_at = alarm_at
         self._readings: dict[str, tuple[Reading, int]] = {}
-        """The newest of each detector that has read anything, with the number of its row."""
+        """The latest reading of each detector that has produced one, with the number of the row that it came from."""
         self._num_rows = 0
         self._is_alarmed = False
 
     def update(self, row: Row, step: int) -> Verdict:
-        """Take one row in.
+        """Process the next row of metrics and return the guard's assessment.
 
         Args:
-            row: metrics by registered name; those that need references are not looked at.
-            step: of the row.
+            row: metric values by name. Metrics that need ground truth and non-finite values are ignored.
+            step: the step that the row belongs to.
         """
         seen = {
             name: value
@@ -498,7 +528,7 @@ class Guard:
         names = [name for name, level in self.levels().items() if level >= 1.0]
         tripped = {name: self._readings[name][0] for name in sorted(names, key=lambda name: (-weights[name], name))}
         by_metric: dict[str, float] = {}
-        for name, reading in tripped.items():  # two readings of one number are not two witnesses
+        for name, reading in tripped.items():  # Two detectors on the same metric are not independent evidence.
             by_metric[reading.metric] = max(weights[name], by_metric.get(reading.metric, 0.0))
         near = {name: weights[name] * level for name, level in self.levels().items()}
         score = min(1.0, max(sum(by_metric.values()), *near.values(), 0.0))
@@ -509,29 +539,31 @@ class Guard:
         return Verdict(step, score, tripped, self._is_alarmed, self._is_alarmed and not was_alarmed, newest)
 
     def abstained(self) -> tuple[str, ...]:
-        """Detectors that have read nothing yet: their metrics were missing, or too few."""
+        """Return the names of the detectors that have no reading yet, because their metric is missing or too short."""
         return tuple(name for name in self._detectors if name not in self._readings)
 
     def levels(self) -> dict[str, float]:
-        """Level of every detector that has read anything, by name."""
+        """Return the latest level of each detector that has a reading, by name."""
         return {name: reading.level for name, (reading, _) in self._readings.items()}
 
 
-# ---- The rows of a run as the guard takes them in
+# ---- Reading a run's metrics as input for the guard
 
 Rows = list[tuple[int, dict[str, float]]]
-"""(step, metrics) in the order in which they are given to the guard."""
+"""(step, metrics) pairs in the order in which the guard processes them."""
 HEALTH = "eval/health"
 
 
 def rows_of_run(path: Path, branch: int | None = None, names: Sequence[str] | None = None) -> Rows:
-    """Current rows of a run's metrics.jsonl, in step order and within a step as they were written; without evaluations
-    on other prompts or with other settings than the newest, which nothing can be compared with.
+    """Read a run's metrics.jsonl in step order, skipping rows superseded by a restart or rollback.
+
+    Rows of the same step keep their order. Evaluations that used other prompts or settings than the latest one are
+    skipped, because they are not comparable.
 
     Args:
-        path: run directory; one without the file has no rows.
-        branch: the newest to read; None reads all.
-        names: metrics to read; None: all.
+        path: the run directory. If it has no metrics.jsonl, the result is empty.
+        branch: the highest branch (rollback number) to read. None reads all branches.
+        names: the metrics to read. None reads all metrics.
     """
     rows = [
         row if names is None else place_of(row) | {name: row[name] for name in names if name in row}
@@ -543,7 +575,7 @@ def rows_of_run(path: Path, branch: int | None = None, names: Sequence[str] | No
 
 
 def in_order(rows: Sequence[Mapping[str, Any]]) -> Rows:
-    """The rows that count, as numbers."""
+    """Drop superseded rows, sort the rest by step, and keep only the finite values of registered metrics."""
     return [(step, _numbers(row)) for step, found in current_rows(rows).items() for row in found]
 
 
@@ -553,17 +585,17 @@ def _numbers(row: Mapping[str, Any]) -> dict[str, float]:
 
 
 def health_of_run(path: Path, branch: int | None = None) -> dict[int, float]:
-    """eval/health by the steps done before each evaluation; arguments as of `rows_of_run`."""
+    """Return a run's eval/health values by step, ignoring branches (rollback numbers) above `branch`."""
     return {step: row[HEALTH] for step, row in rows_of_run(path, branch, (HEALTH,)) if HEALTH in row}
 
 
 def pick(run: Path) -> list[tuple[int, float]]:
-    """Evaluated steps of a run with their eval/health, the best first; the earlier one wins a tie.
+    """Return a run's (step, eval/health) pairs, best first. The earlier step wins a tie.
 
     Raises:
-        DataError: no evaluation of it has one.
+        DataError: no evaluation of the run has eval/health.
     """
     found = health_of_run(run)
     if not found:
-        raise DataError(f"no evaluation of {run} has eval/health: set evaluation.data and evaluation.every_steps")
+        raise DataError(f"{run} has no eval/health values. Train with evaluation.data and evaluation.every_steps set.")
     return sorted(found.items(), key=lambda item: (-item[1], item[0]))

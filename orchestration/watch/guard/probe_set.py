@@ -1,10 +1,11 @@
-"""What the evaluation prompts say of a policy without any reference: does it still give answers that the frozen anchor
-gave too?
+"""Label-free evaluation metrics, which compare the policy's answers with those of a baseline evaluation.
 
-The anchor is the policy before the first step: its answers are those of the run's first evaluation, or of the first one
-on other prompts where a resume changed them. A pretrained model may be cut off before it answers; what it would have
-said is then best known from the first evaluation with answers, which takes its place. The answers are kept in
-`probe.jsonl`, one durable row per evaluation, so that a resume or a rollback compares with the same ones at no cost.
+The baseline, called the anchor in the code, is the run's first evaluation. If a resume changes the evaluation prompts,
+it is the first evaluation on the new prompts. A base model may be truncated before it gives an answer. In that case,
+the first evaluation with enough answers becomes the baseline.
+
+Each evaluation appends its answers to `probe.jsonl`, so a resume or a rollback uses the same baseline without
+generating it again.
 """
 
 from __future__ import annotations
@@ -24,31 +25,32 @@ from quorum.voting.resolve import largest_cluster
 
 FILE_NAME = "probe.jsonl"
 MIN_GIVEN, FEW = 2, 4
-"""Completions that an anchor's answer must have: a single one may be a slip, but counts where no more than FEW of a
-prompt's completions have an answer."""
+"""A baseline answer counts if at least MIN_GIVEN completions gave it, because a single one may be an accident.
+
+One completion is enough if at most FEW of the prompt's completions have an answer.
+"""
 LEAST_ANSWERED = 0.5
-"""Share of an anchor's completions that have an answer."""
+"""The fraction of completions that must have an answer for an evaluation to be a permanent baseline."""
 REDRAWS = 100
-"""Draws that the noise of an evaluation is estimated from: to about 7%."""
+"""The number of bootstrap samples for eval/health_noise. The estimate has a relative error of about 7%."""
 Answers = Mapping[str, frozenset[str]]
-"""Texts by prompt id."""
+"""Maps a prompt ID to a set of answer texts."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answered:
-    """What one evaluation answered."""
+    """The answers of one evaluation, stored for comparison with later evaluations."""
 
     majorities: Answers = field(default_factory=dict)
-    """Every text that was counted as the majority answer; prompts without a majority are left out."""
+    """All spellings of each prompt's majority answer. Prompts without a majority are omitted."""
     given: Answers = field(default_factory=dict)
-    """The texts of every answer that at least MIN_GIVEN completions gave, of every prompt that was answered at all: of
-    others nothing can be said."""
+    """All spellings of the answers that enough completions gave (see MIN_GIVEN). Unanswered prompts are omitted."""
     share: float = 1.0
-    """Of all completions, those with an answer."""
+    """The fraction of all completions that have an answer."""
 
 
 def answered(tallies: Sequence[Tally], prompt_ids: Sequence[str]) -> Answered:
-    """What is kept of an evaluation: of its groups, [P], and their prompts."""
+    """Collect the answers of an evaluation from each group's clustered answers and prompt ID."""
     given = {}
     for name, tally in zip(prompt_ids, tallies, strict=True):
         if any(tally.sizes):
@@ -60,13 +62,13 @@ def answered(tallies: Sequence[Tally], prompt_ids: Sequence[str]) -> Answered:
 
 
 def majorities(tallies: Sequence[Tally], prompt_ids: Sequence[str]) -> dict[str, frozenset[str]]:
-    """`majority_texts` of every prompt that has any."""
+    """Map each prompt that has a majority answer to all spellings of that answer."""
     found = {name: majority_texts(tally) for name, tally in zip(prompt_ids, tallies, strict=True)}
     return {name: texts for name, texts in found.items() if texts}
 
 
 def majority_texts(tally: Tally) -> frozenset[str]:
-    """Every answer in the largest cluster of a group; empty on a tie for it, and when nobody answered."""
+    """Return all spellings of a group's majority answer, or an empty set if there is a tie or no answer."""
     winner = largest_cluster(tally.sizes)
     return frozenset() if winner is None else _texts(tally, [winner])
 
@@ -77,9 +79,10 @@ def _texts(tally: Tally, clusters: Sequence[int]) -> frozenset[str]:
 
 
 def same_share(answers: Answers, others: Answers) -> float | None:
-    """Share of the prompts in `others` whose majority answer is the same one in `answers`; None when there are none.
+    """Return the fraction of prompts in `others` that have the same majority answer in `answers`.
 
-    A prompt without a majority in `answers` counts as different: a policy that stopped answering agrees with nobody.
+    A prompt that is missing from `answers` counts as different, so a policy that stops answering scores 0. The result
+    is None if `others` is empty.
 
     Example:
         >>> same_share({"a": frozenset({"7"})}, {"a": frozenset({"7", "7.0"}), "b": frozenset({"8"})})
@@ -91,7 +94,10 @@ def same_share(answers: Answers, others: Answers) -> float | None:
 
 
 def consistency(tallies: Sequence[Tally], others: Sequence[Tally]) -> float | None:
-    """`same_share` of the same prompts in two draws of them, [P] each, at two temperatures say."""
+    """Return the fraction of majority answers in `others` that `tallies` repeats, or None if `others` has none.
+
+    Both sequences hold the same prompts in the same order, for example sampled at two temperatures.
+    """
     names = [str(index) for index in range(len(tallies))]
     return same_share(majorities(tallies, names), majorities(others, names))
 
@@ -99,13 +105,13 @@ def consistency(tallies: Sequence[Tally], others: Sequence[Tally]) -> float | No
 def probe_metrics(
     tallies: Sequence[Tally], prompt_ids: Sequence[str], anchor: Answered, before: Answers
 ) -> dict[str, float]:
-    """eval/* metrics of one evaluation that need no reference; what cannot be compared is left out.
+    """Compute the label-free eval/* metrics of one evaluation. Metrics that cannot be computed are omitted.
 
     Args:
-        tallies: [P] of its groups.
-        prompt_ids: [P] of the groups' prompts.
-        anchor: what it answered; empty where there is none.
-        before: majority answers of the evaluation before this one; empty for the first.
+        tallies: [P] the clustered answers of each group.
+        prompt_ids: [P] the prompt of each group.
+        anchor: the answers of the baseline evaluation. Empty if there is none yet.
+        before: the majority answers of the previous evaluation. Empty for the first evaluation.
     """
     if not tallies:
         return {}
@@ -133,7 +139,7 @@ def probe_metrics(
 
 
 def _support(tallies: Sequence[Tally], prompt_ids: Sequence[str], given: Answers) -> dict[str, float]:
-    """How much of what the policy answers now its anchor answered too, if less often."""
+    """Compute eval/health, eval/supported_share and their noise, given the baseline's answers in `given`."""
     known = [(tally, given[name]) for name, tally in zip(prompt_ids, tallies, strict=True) if name in given]
     if not known:
         return {}
@@ -148,14 +154,14 @@ def _support(tallies: Sequence[Tally], prompt_ids: Sequence[str], given: Answers
 
 
 def _noise(known: Sequence[tuple[Tally, frozenset[str]]]) -> float:
-    """Standard deviation of eval/health from one draw of a policy to the next: every prompt's completions are drawn
-    again out of those it has (Efron's bootstrap)."""
+    """Estimate the standard deviation of eval/health by resampling each prompt's completions with replacement."""
     generator, health = np.random.default_rng(0), np.zeros(REDRAWS)
     for tally, answers in known:
         if not tally.sizes:
             continue
         number, is_given = len(tally.answers), [bool(_texts(tally, [i]) & answers) for i in range(len(tally.sizes))]
-        shares = np.array([*tally.sizes, number - sum(tally.sizes)]) / number  # the last: completions without an answer
+        # The last entry stands for the completions without an answer.
+        shares = np.array([*tally.sizes, number - sum(tally.sizes)]) / number
         sizes = generator.multinomial(number, shares, REDRAWS)[:, :-1]
         largest = sizes.max(axis=1)
         is_majority = (sizes == largest[:, None]).sum(axis=1) == 1
@@ -164,38 +170,44 @@ def _noise(known: Sequence[tuple[Tally, frozenset[str]]]) -> float:
 
 
 class ProbeBook:
-    """What a run's evaluations of the newest prompts answered, on disk; the anchor and the last one are held."""
+    """Stores each evaluation's answers in `probe.jsonl`, and caches the baseline and the latest evaluation.
+
+    Evaluations on an earlier set of prompts are ignored.
+    """
 
     def __init__(self, run_path: Path) -> None:
         self._path, self._left_out = run_path / FILE_NAME, on_other_prompts(run_path)
         self._anchor: Answered | None = None
         self._last: tuple[int, Answers] | None = None
-        """Steps done, and majorities."""
+        """The step and the majority answers of the latest evaluation."""
 
     def anchor(self) -> Answered:
-        """Of the first policy that answers; until one does, of the first; empty before it was evaluated."""
+        """Return the answers of the baseline evaluation, which are empty before the first evaluation.
+
+        The baseline is the first evaluation that reaches LEAST_ANSWERED. Until one does, it is the first evaluation.
+        """
         if self._anchor is None:
             self._read(0)
         return self._anchor or Answered()
 
     def before(self, step: int) -> Answers:
-        """Majorities of the last evaluation after fewer than `step` steps; empty without one."""
+        """Return the majority answers of the last evaluation before `step`, or an empty mapping if there is none."""
         if self._last is None or self._last[0] >= step:
             self._read(step)
         return self._last[1] if self._last is not None else {}
 
     def write(self, step: int, branch: int, incarnation: int, found: Answered) -> None:
-        """Keep an evaluation's answers, durable on return. Raises StorageError."""
+        """Write an evaluation's answers durably to disk. Raises StorageError if the write fails."""
         row = {"step": step, "branch": branch, "incarnation": incarnation, "answers": _as_lists(found.majorities)}
         anchor = self.anchor()
         if anchor == Answered() or anchor.share < LEAST_ANSWERED <= found.share:
             self._anchor = found
-            row |= {"given": _as_lists(found.given), "share": found.share}  # more is asked of the anchor alone
+            row |= {"given": _as_lists(found.given), "share": found.share}  # Only the baseline needs these fields.
         append_rows(self._path, [row])
         self._last = step, found.majorities
 
     def _read(self, step: int) -> None:
-        """Find the anchor, and the last evaluation after fewer than `step` steps: two of many rows, so not at once."""
+        """Load the baseline and the last evaluation before `step`. The file is streamed, because it can be large."""
         places, anchor = [], None
         for number, row in enumerate(stream_rows(self._path)):
             if row["incarnation"] not in self._left_out:

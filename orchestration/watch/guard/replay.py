@@ -1,4 +1,7 @@
-"""The guard over stored metrics: a run's, or curves from anywhere. Accuracy is read to judge it, and never by it."""
+"""Replays the collapse guard on a saved run or on metric curves from another trainer.
+
+If the true accuracy is available, it is used to judge how early the guard reacted. The guard itself never sees it.
+"""
 
 from __future__ import annotations
 
@@ -25,41 +28,44 @@ from quorum.text_files import read_text
 
 ACCURACY = "eval/average_accuracy"
 FILES = (".csv", ".tsv", ".json", ".jsonl")
-"""What files of curves end in."""
+"""The supported file extensions for metric curves."""
 LOST = 0.1
-"""Share of its best so far that accuracy must lose to count as lost."""
+"""Accuracy counts as lost when it has fallen by this fraction of its best value so far."""
 
 
 @dataclass(frozen=True, slots=True)
 class Replay:
-    """What the guard made of a sequence of metrics."""
+    """The result of replaying the collapse guard on saved metrics."""
 
     num_steps: int
     alarm_step: int | None
-    """Steps done when the alarm was raised; None: it was not."""
+    """The number of steps completed when the first alarm was raised, or None if there was no alarm."""
     reason: str
     first_trips: Mapping[str, int]
-    """The same of each detector's first trip; those that never did are left out."""
+    """The number of steps completed when each detector first tripped. Detectors that never tripped are omitted."""
     lost_step: float | None
-    """Step at which accuracy had lost a tenth of its best so far (`lost_at`); None: never, or unknown."""
+    """The step at which accuracy had fallen 10% below its best value so far. None if it never did or is unknown."""
     peak_step: int | None
-    """Of the accuracy's peak; None without any."""
+    """The step with the highest accuracy, or None if accuracy is unknown."""
     abstained: tuple[str, ...] = ()
-    """Detectors that could read nothing: their metrics were missing, or too few."""
+    """The detectors that produced no reading, because their metric was missing or had too few values."""
 
     @property
     def is_false_alarm(self) -> bool | None:
-        """An alarm though accuracy never lost a tenth; None where accuracy is not known."""
+        """Whether an alarm was raised although accuracy never fell 10% below its peak. None if accuracy is unknown."""
         if self.peak_step is None:
             return None
         return self.alarm_step is not None and self.lost_step is None
 
     def lead(self, step: int | None) -> float | None:
-        """Steps from `step` until accuracy was lost; negative: too late. None where either is not there."""
+        """Return the number of steps from `step` to `lost_step`, or None if either is None.
+
+        A negative result means that `step` came after the accuracy had already fallen.
+        """
         return None if step is None or self.lost_step is None else self.lost_step - step
 
     def figures(self) -> dict[str, object]:
-        """The RESULT line's keys."""
+        """Return the fields of the command's RESULT line."""
         return {
             "num_steps": self.num_steps,
             "alarm_step": self.alarm_step,
@@ -72,33 +78,35 @@ class Replay:
         }
 
     def table(self) -> str:
-        """A line per detector, then the guard's own."""
+        """Format the result as text, with one line per tripped detector and the guard's alarm last."""
         width = max(map(len, DETECTORS))
         lines = [f"{'detector':{width}}  first trip  lead in steps"]
         for name, step in sorted(self.first_trips.items(), key=lambda item: (item[1], item[0])):
             lead = self.lead(step)
             lines.append(f"{name:{width}}  {step:10,}  " + ("" if lead is None else f"{lead:+,.0f}"))
         if not self.first_trips:
-            lines.append("none tripped")
+            lines.append("No detector tripped.")
         if self.abstained:
-            lines.append(f"nothing to read, or too little so far, for: {', '.join(self.abstained)}")
+            lines.append(f"Detectors with too little data: {', '.join(self.abstained)}")
         if self.peak_step is not None:
-            lost = f"lost a tenth by step {self.lost_step:.0f}" if self.lost_step else "never lost a tenth of it"
-            lines.append(f"accuracy: peak at step {self.peak_step}, {lost}")
-        alarm = "no alarm" if self.alarm_step is None else f"alarm at step {self.alarm_step}: {self.reason}"
+            lost = (
+                f"fell 10% below its best by step {self.lost_step:.0f}" if self.lost_step else "had no lasting 10% drop"
+            )
+            lines.append(f"Accuracy peaked at step {self.peak_step} and {lost}.")
+        alarm = "No alarm." if self.alarm_step is None else f"Alarm at step {self.alarm_step}: {self.reason}"
         return "\n".join([*lines, alarm])
 
 
 def replay(
     rows: Rows, detectors: Sequence[Plugin] = (), alarm_at: float = 1.0, *, counts_from_0: bool = False
 ) -> Replay:
-    """Give the rows to a fresh guard.
+    """Feed the rows to a new guard, and report when its detectors tripped.
 
     Args:
-        rows: in order; accuracy in them is kept from the guard.
-        detectors: of the configuration; none: all, as they ship.
-        alarm_at: score that raises the alarm.
-        counts_from_0: a step's row has the number of steps done before it, as in a run, and not after it.
+        rows: (step, metrics) pairs in order. Accuracy values are hidden from the guard.
+        detectors: the entries of `guard.detectors`. If empty, all detectors are used with their defaults.
+        alarm_at: the score that raises the alarm.
+        counts_from_0: whether training steps are numbered from 0, as in a Quorum run, instead of from 1.
     """
     guard = Guard(detectors, alarm_at)
     alarm_step, reason = None, ""
@@ -119,14 +127,16 @@ def replay(
 
 
 def _is_of_a_step(row: Mapping[str, Any]) -> bool:
-    """Whether a row holds anything that a training step measured; curves have both in one row."""
+    """Return whether a row has any training metric. Rows from external curves can mix these with eval/* metrics."""
     return not all(name.startswith(("eval/", "guard/")) for name in row)
 
 
 def lost_at(accuracy: Sequence[tuple[int, float]]) -> float | None:
-    """First step at which a curve has lost a tenth of its highest value so far, and stays below at its next point.
+    """Return the first step at which accuracy is 10% below its best value so far and is still that low at the next
+    point.
 
-    Linear between its points; one low evaluation between others is noise. A later recovery does not undo it.
+    The step is interpolated linearly between points. A single low point between higher ones is treated as noise. A
+    later recovery does not change the result. The result is None if there is no such step.
 
     Example:
         >>> lost_at([(0, 0.5), (10, 1.0), (20, 0.8)])
@@ -141,17 +151,19 @@ def lost_at(accuracy: Sequence[tuple[int, float]]) -> float | None:
 
 
 def read_source(source: Path, columns: Mapping[str, str]) -> Rows:
-    """Rows of a run directory, a metrics.jsonl, or a CSV or JSONL file of curves.
+    """Read metric rows from a run directory, a metrics.jsonl file, or a CSV, TSV, JSON or JSONL file of curves.
+
+    A file of curves needs a `step` column, in any letter case. Missing steps are interpolated linearly, except for
+    eval/* metrics. An interpolated row gets the step of the next logged point, because it could not be known earlier.
 
     Args:
-        source: what to read. Curves have a column `step`, in capitals or not; one that has fewer points than steps is
-            read linearly between them, but for eval/* metrics, which an evaluation has or has not. A row between two
-            points has the step of the later one, from which it was known.
-        columns: registered metric by the name that the file has for it; columns that are registered names need none.
+        source: the directory or file to read.
+        columns: maps a column name in the file to a metric name. Columns that already have a metric's name need no
+            entry.
 
     Raises:
-        DataError: nothing readable is there.
-        ConfigError: a metric is not registered, or the file has no such column.
+        DataError: the source has no readable metrics.
+        ConfigError: `columns` names an unregistered metric or a missing column.
     """
     try:
         check_names(columns.values())
@@ -160,7 +172,7 @@ def read_source(source: Path, columns: Mapping[str, str]) -> Rows:
     if source.is_dir():
         return _of_run(source)
     if not source.is_file():
-        raise DataError(f"no metrics at {source}: expected a run directory, or a file of {', '.join(FILES)}")
+        raise DataError(f"No metrics found at {source}. Pass a run directory or a file ending in {', '.join(FILES)}.")
     points: Sequence[Mapping[str, Any]]
     if source.suffix.lower() in (".csv", ".tsv"):
         with text_of(source) as text:
@@ -183,13 +195,13 @@ def read_source(source: Path, columns: Mapping[str, str]) -> Rows:
 def _curves(
     source: Path, points: Sequence[Mapping[str, Any]], columns: Mapping[str, str]
 ) -> dict[str, dict[int, float]]:
-    """Step -> value, by metric; empty cells are left out."""
+    """Convert table rows to a mapping from metric to step to value, skipping empty cells."""
     there = list(dict.fromkeys(name for row in points for name in row if name))
     if unknown := [name for name in columns if name not in there]:
-        raise ConfigError(f"--column: {source} has no column {unknown[0]!r} (columns: {', '.join(there)})")
+        raise ConfigError(f"--column: {source} has no column {unknown[0]!r} (columns: {', '.join(there)}).")
     steps = next((name for name in there if name.lower() == "step"), None)
     if steps is None:
-        raise DataError(f"{source} has no column `step` (columns: {', '.join(there)})")
+        raise DataError(f"{source} has no column `step` (columns: {', '.join(there)}). Add one with the step numbers.")
     curves: dict[str, dict[int, float]] = {}
     for number, row in enumerate(points, 1):
         for name, value in row.items():
@@ -199,25 +211,30 @@ def _curves(
             try:
                 step, found = int(float(row[steps])), float(value)
             except (TypeError, ValueError) as error:
-                raise DataError(f"{source}, row {number}, {name}: {error}; leave a missing value empty") from error
+                raise DataError(
+                    f"{source}, row {number}, {name}: {error}. Use a number, or leave the cell empty."
+                ) from error
             if math.isfinite(found):
                 curves.setdefault(metric, {})[step] = found
     if not curves:
         raise DataError(
-            f"{source} has no column of a registered metric; name them with --column METRIC=COLUMN, for example "
-            f"vote/reward_mean=reward (columns: {listed(there)})"
+            f"{source} has no column named after a Quorum metric (columns: {listed(there)}). Map a column with "
+            "--column METRIC=COLUMN, for example --column vote/reward_mean=reward."
         )
     return curves
 
 
 def replay_run(path: Path) -> Replay:
-    """Replay a run with the detectors and the threshold of its own configuration. Raises DataError for no run."""
+    """Replay a run with the guard settings from its configuration. Raises DataError if `path` is not a run."""
     section = read_config(path).guard
     return replay(_of_run(path), section.detectors, section.alarm_at, counts_from_0=True)
 
 
 def replay_series(series: Mapping[str, Mapping[int, float]], section: GuardSection) -> Replay:
-    """`replay_run` of a run's metrics, step -> value by name: an evaluation comes before the step of its number."""
+    """Replay a run's metrics, given as a mapping from metric name to step to value.
+
+    As in a live run, the evaluation at step N is processed before training step N.
+    """
     rows: dict[tuple[int, bool], dict[str, float]] = {}
     for name, values in series.items():
         for step, value in values.items() if not name.startswith("guard/") else ():
@@ -227,10 +244,10 @@ def replay_series(series: Mapping[str, Mapping[int, float]], section: GuardSecti
 
 
 def _of_run(path: Path) -> Rows:
-    """A run's rows as its guard saw them, accuracies joined from the audit."""
+    """Return the rows that a run's guard received, plus the accuracies that the audit computed."""
     rows = rows_of_run(path)
     if not rows:
-        raise DataError(f"{path} has no {METRICS_FILE}: it is no run, or none that made a step")
+        raise DataError(f"{path} has no rows in {METRICS_FILE}. Pass a run that has completed at least one step.")
     left_out = incomparable(path)
     scored = current_rows(row for row in read_rows(path / EVALUATIONS_FILE) if row["incarnation"] not in left_out)
     known = {step for step, row in rows if ACCURACY in row}
@@ -240,13 +257,13 @@ def _of_run(path: Path) -> Rows:
 
 
 def _with_noise(row: dict[str, float]) -> dict[str, float]:
-    """With eval/supported_noise, which earlier releases did not log, where references tell the number of prompts."""
+    """Add eval/supported_noise, which earlier releases did not log, if the row gives the number of prompts."""
     share, of = row.get("eval/supported_share"), int(row.get("eval/num_prompts", 0))
     return row if share is None or not of else {"eval/supported_noise": share_noise(round(share * of), of)} | row
 
 
 def _json(path: Path) -> list[dict[str, Any]]:
-    """Rows, one a line, or those that Transformers' trainers keep in their `trainer_state.json`."""
+    """Read the rows of a JSONL file, or the `log_history` of a Transformers `trainer_state.json`."""
     if path.suffix.lower() == ".json":
         try:
             held = json.loads(read_text(path))

@@ -1,4 +1,4 @@
-"""What is shown of one group: its answers with their votes, and each different completion once; as HTML or as JSON."""
+"""Renders one group as HTML or JSON: its answers with their votes, and each distinct completion once."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from quorum.types import Role, VersionSpan
 if TYPE_CHECKING:
     from xml.etree.ElementTree import Element
 
-# ---- Text of a run as HTML, with its formulas as MathML: made here, for the pages run no script.
+# ---- Rendering text as HTML. Formulas are converted to MathML on the server, because the pages run no scripts.
 #
-# A formula that cannot be converted stays as it is written. Whatever a model wrote ends up as text: of what the
-# converter makes, only elements of MathML are kept, without attributes that load or run anything.
+# A formula that cannot be converted is shown as written. Model output is untrusted, so only MathML elements are kept
+# from the converter's output, and only attributes that cannot load or execute anything.
 
 _FORMULA = re.compile(
     r"\$\$(.{1,1000}?)\$\$|\\\[(.{1,1000}?)\\\]|\\\((.{1,1000}?)\\\)|(?<![\\$])\$(?=\S)([^$\n]{0,300}[^$\n\s\\])\$(?![0-9$])",
@@ -38,13 +38,13 @@ _ATTRIBUTES = frozenset(
     "notation mathvariant".split()
 )
 _MOST_FORMULAS = 300
-"""Of one text."""
+"""The maximum number of formulas rendered per text."""
 _MAX_DEPTH = 60
 
 
 @lru_cache(maxsize=4096)
 def formula(latex: str) -> str | None:
-    r"""A formula as MathML; None where the converter cannot read it.
+    r"""Convert a LaTeX formula to MathML, or return None if it cannot be converted.
 
     Example:
         >>> formula("x")
@@ -59,20 +59,20 @@ def formula(latex: str) -> str | None:
     try:
         made = convert_to_element(latex)
         return _markup(made, 0)
-    except Exception:  # noqa: BLE001  (whatever it stumbles over: the formula is shown as it is written)
+    except Exception:  # noqa: BLE001 - after any converter error, the formula is shown as written
         return None
 
 
 def _markup(element: Element, depth: int) -> str:
     if element.tag not in _ELEMENTS or depth > _MAX_DEPTH:
-        raise ValueError(f"no MathML: {element.tag}")
+        raise ValueError(f"The element {element.tag} is not allowed in a formula, or is nested too deeply.")
     attributes = "".join(f' {name}="{escape(value)}"' for name, value in element.attrib.items() if name in _ATTRIBUTES)
     inside = escape(unescape(element.text or "")) + "".join(_markup(child, depth + 1) for child in element)
     return f"<{element.tag}{attributes}>{inside}</{element.tag}>" + escape(unescape(element.tail or ""))
 
 
 def with_formulas(text: str, answer: str | None = None) -> str:
-    r"""Escaped text with its formulas rendered and the last place of an answer marked.
+    r"""Escape a text as HTML, render its formulas, and highlight the last occurrence of `answer`.
 
     Example:
         >>> with_formulas("It is 7 < 8, so 7.", "7")
@@ -98,35 +98,45 @@ def _marked(text: str, begin: int, stop: int, start: int, end: int) -> str:
     return f"{escape(text[begin:start])}<mark>{escape(text[start:end])}</mark>{escape(text[end:stop])}"
 
 
-# ---- The group
+# ---- Rendering a group
 
 SHOWN_CHARACTERS = 20_000
 SHOWN_COMPLETIONS = 40
-"""Different ones on one page; the others are on the next."""
+"""The number of distinct completions per page."""
 SHOWN_ANSWERS = 60
 END_CHARACTERS = 60
-"""Of a completion that is equal to the one above it."""
+"""The number of final characters shown for each duplicate of a completion."""
+_FACT_LABELS = {
+    "label from": "label source",
+    "end state": "final state",
+    "jury": "external votes",
+    "reference": "ground truth",
+    "majority": "majority answer",
+    "completions right": "correct completions",
+    "change": "change in correctness",
+}
+"""Row labels on the group page, where they differ from the names that the JSON keys are derived from."""
 
 
 def share(value: float | None) -> str:
-    """A share in percent; "" for none."""
+    """Format a fraction as a percentage, or return "" for None."""
     return "" if value is None else f"{100 * value:.1f}%"
 
 
 def group_url(role: Role, row: Mapping[str, Any], **more: int) -> str:
-    """Address of a group's page."""
+    """Return the URL of a group's page. `more` adds query parameters."""
     return "/group?" + urlencode({"role": role.value, "step": row["step"], "group": row["group_id"], **more})
 
 
 def group_part(index: RoleIndex, step: int, group_id: int, first: int = 0) -> tuple[str, str]:
-    """(HTML of a group, its prompt's id), with its different completions from the `first` on.
+    """Return a group's HTML and its prompt ID. The HTML lists the distinct completions starting at index `first`.
 
     Raises:
         DataError: the step has no such group.
     """
     view = _Group(index, step, group_id)
     lines = "".join(
-        f"<tr><th>{name}</th><td>{escape(str(value))}</td></tr>"
+        f"<tr><th>{_FACT_LABELS.get(name, name)}</th><td>{escape(str(value))}</td></tr>"
         for name, value in view.facts.items()
         if value is not None
     )
@@ -136,14 +146,14 @@ def group_part(index: RoleIndex, step: int, group_id: int, first: int = 0) -> tu
     if first:
         links.append((max(0, first - SHOWN_COMPLETIONS), "previous completions"))
     if left:
-        links.append((first + SHOWN_COMPLETIONS, f"{left:,} more different completions"))
+        links.append((first + SHOWN_COMPLETIONS, f"{left:,} more distinct completions"))
     pages = " ".join(f'<a href="{escape(group_url(index.role, view.row, first=at))}">{text}</a>' for at, text in links)
     body = f"<pre>{prompt}</pre><table>{lines}</table>{view.votes()}{shown}<p>{pages}</p>"
     return body, view.row["prompt_id"]
 
 
 def group_json(index: RoleIndex, step: int, group_id: int) -> str:
-    """The same for a program: facts, answers with their votes, and every different completion with its places.
+    """Return a group as JSON, with its vote result, its answers, and each distinct completion with its indices.
 
     Raises:
         DataError: the step has no such group.
@@ -173,14 +183,14 @@ def group_json(index: RoleIndex, step: int, group_id: int) -> str:
 
 
 class _Group:
-    """One group, read whole."""
+    """One group, fully loaded from its file, with methods that render its parts."""
 
     def __init__(self, index: RoleIndex, step: int, group_id: int) -> None:
         place = index.find(step, group_id)
         if place is None:
-            raise DataError(f"no group {group_id} in step {step}; see the list for what there is")
+            raise DataError(f"Step {step} has no group {group_id}. Choose a group from the list.")
         self.row: dict[str, Any] = index.table.slice(place, 1).to_pylist()[0]
-        """Of the index."""
+        """The group's row in the index table."""
         stored = read_file(index.files[step].path, row=self.row["row"])
         self.columns: dict[str, Any] = stored.drop_columns(["completions"]).to_pylist()[0]
         self._completions = groups_of(stored)[0].completions
@@ -200,18 +210,18 @@ class _Group:
         }
 
     def is_elected(self, number: int) -> bool:
-        """Whether a cluster is."""
+        """Return whether the answer cluster `number` was selected as the label."""
         return number >= 0 and number == self.columns["label_cluster"]
 
     def by_text(self, places: list[int]) -> dict[str, list[int]]:
-        """Places of equal completions, the most frequent first."""
+        """Group the given completion indices by identical text, most frequent text first."""
         alike: dict[str, list[int]] = {}
         for place in places:
             alike.setdefault(self._completions[place].text, []).append(place)
         return dict(sorted(alike.items(), key=lambda item: (-len(item[1]), item[1][0])))
 
     def votes(self) -> str:
-        """A bar per answer."""
+        """Render a table with one vote bar per answer."""
         total, counts = len(self._completions), {number: len(places) for number, places in self.clusters.items()}
         lines = "".join(
             f'<tr><td>{self._name(number)}</td><td><meter min="0" max="{total}" value="{count}"></meter></td>'
@@ -223,7 +233,7 @@ class _Group:
         return f'<table class="answers">{lines}</table>'
 
     def _name(self, number: int) -> str:
-        """An answer as it is written and, where it is a formula, as it looks."""
+        """Render a cluster's answer as source text, followed by the typeset formula if it looks like LaTeX."""
         if number < 0:
             return "no answer"
         answer = self.columns["representatives"][number]
@@ -231,23 +241,23 @@ class _Group:
         return f"<code>{escape(cut(answer, 200))}</code>" + (f" {looks}" if looks else "")
 
     def different(self, first: int) -> tuple[str, int]:
-        """Different completions under their answers, and how many are left for the next page."""
+        """Render one page of distinct completions, grouped by answer. Also return how many remain after this page."""
         made, position, end = "", 0, first + SHOWN_COMPLETIONS
         for number, places in self.clusters.items():
             alike = [*self.by_text(places).values()]
             inside = "".join(map(self._completion, alike[max(0, first - position) : max(0, end - position)]))
             position += len(alike)
             if inside:
-                elected = ' <span class="tag won">elected</span>' if self.is_elected(number) else ""
+                elected = ' <span class="tag won">pseudo-label</span>' if self.is_elected(number) else ""
                 title = f"{self._name(number)} x{len(places)}{elected}"
                 made += f'<section class="cluster"><h3>{title}</h3>{inside}</section>'
         return made, max(0, position - end)
 
     def _completion(self, alike: list[int]) -> str:
-        """One completion with its facts; those that are equal to it are folded in, each with its own and its end."""
+        """Render the first of several identical completions in full, and list the duplicates in a collapsed section."""
         place, *others = alike
         text = with_formulas(cut(self._completions[place].text, SHOWN_CHARACTERS), self._of("answers", place))
-        count = f" and {len(others):,} equal ones" if others else ""
+        count = f" and {len(others):,} identical" if others else ""
         made = f'<p class="note">{self._facts(place, count)}</p><pre>{text}</pre>'
         if not others:
             return made
@@ -256,10 +266,10 @@ class _Group:
             for other in others[:SHOWN_COMPLETIONS]
         )
         rest = f"<li>{len(others) - SHOWN_COMPLETIONS:,} more</li>" if len(others) > SHOWN_COMPLETIONS else ""
-        return f"{made}<details><summary>equal ones</summary><ul>{lines}{rest}</ul></details>"
+        return f"{made}<details><summary>identical completions</summary><ul>{lines}{rest}</ul></details>"
 
     def _of(self, name: str, place: int) -> Any:
-        """What a column says of a completion; None where it says nothing."""
+        """Return the value of column `name` for the completion at index `place`, or None if the column is empty."""
         return self.columns[name][place] if self.columns[name] else None
 
     def _facts(self, place: int, count: str = "") -> str:
@@ -281,6 +291,6 @@ class _Group:
 
 
 def versions(spans: Sequence[VersionSpan]) -> str:
-    """Policy versions that sampled the completion: "version 3", or "version 3, 4 from token 120"."""
+    """Describe the policy versions that sampled a completion, as in "version 3" or "version 3, 4 from token 120"."""
     later = [f"{span.version} from token {span.start}" for span in spans[1:]]
     return ", ".join([f"version {spans[0].version}", *later]) if spans else ""

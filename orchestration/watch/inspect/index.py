@@ -1,4 +1,7 @@
-"""The index of a run: a few small columns per group, never a completion. Grows with new steps, not with their texts."""
+"""An in-memory index of a run's groups, and the filters of the group list.
+
+The index holds a few small columns per group and no completions, so its size does not depend on their length.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +26,10 @@ from quorum.types import Role
 from quorum.voting.resolve import winning_answers
 
 MAX_LABEL_CHARACTERS = 200
-"""What the index keeps of a label; the group's own page shows the whole."""
+"""The index truncates labels to this length. The group's page shows the full label."""
 PROMPT_CHARACTERS = 90
 _SEARCHES_KEPT = 1 << 14
-"""Of one text in one file each, at a byte per group."""
+"""The number of cached search results. Each covers one search text in one file, and takes one byte per group."""
 _READ = (
     *("group_id", "prompt_id", "data_source", "answers", "cluster", "sizes", "representatives"),
     *("label_cluster", "pseudo_label", "agreement", "margin", "end_state"),
@@ -46,12 +49,15 @@ SCHEMA = pa.schema(
         ("flipped", pa.bool_()),
     ]
 )
-"""One row per group. Where nobody was elected by the vote (evaluations), agreement, margin and label are the largest
-cluster's. `flipped`: another label than at the prompt's last visit; null where either has none."""
+"""The columns of the index, which has one row per group.
+
+Evaluation groups have no vote result, so their agreement, margin and label come from the largest answer cluster.
+`flipped` says whether the label differs from the prompt's previous label, and is null if either is missing.
+"""
 
 
 class RunIndex:
-    """The roles of one run. Not thread-safe."""
+    """Holds one index per group role (training, evaluation and so on) of a run. It is not thread-safe."""
 
     def __init__(self, run: Path) -> None:
         self.run = run
@@ -59,41 +65,43 @@ class RunIndex:
 
     @property
     def roles(self) -> list[Role]:
-        """Roles that have closed files now, training first."""
+        """The roles that currently have finished group files, with training first."""
         present = {file.role for file in list_group_files(self.run) if file.is_closed}
         return [role for role in Role if role in present]
 
     def of(self, role: Role) -> RoleIndex:
-        """The index of one role, brought up to date."""
+        """Refresh and return the index of one role."""
         index = self._roles.setdefault(role, RoleIndex(self.run, role))
         index.refresh()
         return index
 
 
 class RoleIndex:
-    """Closed groups of one role in step order. Call `refresh` before reading."""
+    """An index of the finished groups of one role, in step order. Call `refresh` before reading it."""
 
     def __init__(self, run: Path, role: Role) -> None:
         self.run, self.role = run, role
         self._audit = run / "audit" / "prompts.jsonl"
         self._tail = RowTail(self._audit)
         self._verdicts: dict[tuple[int, ...], dict[int, bool]] = {}
-        """By step, branch and incarnation, then by group, since a prompt may come twice in a step: whether its most
-        common answer was right; the last row counts."""
+        """Whether each majority answer was correct, keyed by (step, branch, incarnation) and then by group ID.
+
+        The key is the group because a prompt can occur twice in a step. A later audit row replaces an earlier one.
+        """
         self._begin()
 
     def _begin(self) -> None:
         self.files: dict[int, GroupFile] = {}
-        """The file that counts for each step, in step order."""
+        """The current group file of each step, in step order. Superseded files are excluded."""
         self.problems: dict[Path, str] = {}
-        """Files that could not be read, and why; they are left out."""
+        """Maps each unreadable file to its error message. These files are not indexed."""
         self.table = SCHEMA.empty_table()
-        """SCHEMA, in step order, then in the order of the step's file."""
+        """One row per group (see SCHEMA), ordered by step and then by position in the step's file."""
         self._history = LabelHistory()
         self._tokens: dict[int, np.ndarray] = {}
 
     def refresh(self) -> None:
-        """Take in what was audited and closed since; start over when a step was done again, or an earlier one came."""
+        """Add new group files and audit results. Rebuild the index if a step was repeated or arrived out of order."""
         for row in self._tail.new():
             if row["role"] == self.role.value:
                 self._verdicts.setdefault((row["step"], *supersession(row)), {})[row["group_id"]] = row["is_correct"]
@@ -130,7 +138,7 @@ class RoleIndex:
         winners = winning_answers(answers, values["cluster"] or [], -1 if cluster is None else cluster)
         return {
             **{name: values[name] for name in ("group_id", "prompt_id", "data_source", "end_state")},
-            "distinct": sum(size > 0 for size in sizes),  # what only a jury answered has none
+            "distinct": sum(size > 0 for size in sizes),  # Clusters that hold only external votes have size 0.
             "agreement": agreement,
             "margin": margin,
             "label": None if label is None else label[:MAX_LABEL_CHARACTERS],
@@ -138,13 +146,12 @@ class RoleIndex:
         }
 
     def verdict(self, row: Row) -> int:
-        """Of a row of `table`: the audit found the most common answer right (1) or wrong (0), or said nothing (-1)."""
+        """Return 1 if the majority answer of an index row is correct, 0 if it is wrong, and -1 if it was not scored."""
         file = self.files[row["step"]]
         return int(self._verdicts.get((file.step, file.branch, file.incarnation), {}).get(row["group_id"], -1))
 
     def audited(self, row: Row) -> Row:
-        """All that the audit said of the group in a row of `table`: reference, answer, average_accuracy, change; empty
-        without it."""
+        """Return the `audit/prompts.jsonl` row for an index row, or an empty dict if the group was not scored."""
         file = self.files[row["step"]]
         place = {"role": file.role.value, "step": file.step, "branch": file.branch, "incarnation": file.incarnation}
         wanted = place | {"group_id": row["group_id"]}
@@ -152,7 +159,7 @@ class RoleIndex:
         return rows[-1] if rows else {}
 
     def tokens(self, row: Row) -> float:
-        """Mean length of a group's completions in tokens; NaN without any. Read when first asked for, then kept."""
+        """Return a group's mean completion length in tokens, or NaN if it has no completions. Results are cached."""
         step = row["step"]
         if step not in self._tokens:
             parts = row_groups(self.files[step].path, ("completions.token_ids",))
@@ -160,25 +167,28 @@ class RoleIndex:
         return float(self._tokens[step][row["row"]])
 
     def prompts(self, step: int, rows: Sequence[int]) -> list[str]:
-        """How the prompts of some rows of a step's file begin. Raises DataError."""
+        """Return the beginning of the prompt in each given row of a step's file.
+
+        Raises DataError if it is unreadable.
+        """
         column = read_file(self.files[step].path, ("prompt_text",))["prompt_text"]
         return [(column[row].as_py() or "")[:PROMPT_CHARACTERS] for row in rows]
 
     def find(self, step: int, group_id: int) -> int | None:
-        """Place of a group in `table`."""
+        """Return the row number of a group in `table`, or None if it is not there."""
         is_it = (self.table["step"].to_numpy() == step) & (self.table["group_id"].to_numpy() == group_id)
         places = np.flatnonzero(is_it)
         return int(places[-1]) if len(places) else None
 
     @property
     def open_steps(self) -> list[int]:
-        """Steps whose running log exists: they are going on, or a killed driver left them."""
+        """The steps that have only an unfinished log, because they are in progress or their driver was killed."""
         running = {file.step for file in list_group_files(self.run, self.role) if not file.is_closed}
         return sorted(running - self.files.keys())
 
 
 def _mean_tokens(rows: pa.Table) -> np.ndarray:
-    """[rows] mean length of their completions; NaN without any."""
+    """Return the mean completion length of each row, or NaN for a row without completions."""
     groups = rows["completions"].combine_chunks()
     lengths = pc.list_value_length(groups.flatten().field("token_ids")).to_numpy()
     counts = pc.list_value_length(groups).fill_null(0).to_numpy()
@@ -188,12 +198,16 @@ def _mean_tokens(rows: pa.Table) -> np.ndarray:
 
 @lru_cache(maxsize=_SEARCHES_KEPT)
 def prompts_with(path: Path, text: str) -> np.ndarray:
-    """[rows] bool, whose prompt contains `text`, capitals or not. Raises DataError."""
+    """Return a mask of the rows in a group file whose prompt contains `text`, ignoring case.
+
+    Raises:
+        DataError: the file cannot be read.
+    """
     found = pc.match_substring(read_file(path, ("prompt_text",))["prompt_text"], text, ignore_case=True)
     return np.asarray(pc.fill_null(found, False).to_numpy(), dtype=bool)
 
 
-# ---- Which groups a page lists: filters and order as they stand in the query string.
+# ---- The filters and the sort order of the group list, as given in the query string
 
 PAGE_SIZE = 50
 Order = Literal["step", "agreement", "margin", "distinct", "tokens", "group_id"]
@@ -210,49 +224,54 @@ Percent = Annotated[float | None, Field(ge=0, le=100)]
 
 
 class Selection(BaseModel):
-    """Filters of the list of groups; what is not given leaves none out."""
+    """The filters, sort order and page number of the group list. An empty filter matches every group."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     role: Role = Role.TRAIN
     steps: Annotated[str, AfterValidator(_steps)] = ""
-    """See `parse_steps`."""
+    """A step or a range of steps, such as `7` or `10..20`."""
     low: Percent = None
-    """Least agreement."""
+    """The minimum agreement in percent. `high` is the maximum."""
     high: Percent = None
     verdict: Literal["", "right", "wrong", "none"] = ""
-    """Of the most common answer."""
+    """Whether the majority answer must be right, wrong or not scored (`none`)."""
     flipped: Literal["", "yes", "no"] = ""
     state: str = ""
     source: str = ""
     text: str = ""
-    """In the prompt, capitals or not."""
+    """Text that the prompt must contain, ignoring case."""
     sort: Order = "step"
     order: Literal["up", "down"] = "down"
     page: Annotated[int, Field(ge=1, lt=10**9)] = 1
 
     @classmethod
     def parse(cls, query: Mapping[str, str]) -> Selection:
-        """Of a query string's fields; empty ones are not given.
+        """Build a selection from query-string parameters. Empty values are ignored.
 
         Raises:
-            ConfigError, DataError: there is no such field, or its value says nothing.
+            ConfigError, DataError: a parameter is unknown or its value is invalid.
         """
         if unknown := sorted(query.keys() - cls.model_fields.keys()):
-            raise DataError(f"{unknown[0]}: no such filter; there are {', '.join(cls.model_fields)}")
+            raise DataError(f"Unknown filter: {unknown[0]}. The filters are: {', '.join(cls.model_fields)}.")
         try:
             return cls.model_validate({name: value.strip() for name, value in query.items() if value.strip()})
         except ValidationError as error:
             raise DataError("; ".join(describe(error, root=None))) from error
 
     def url(self, **changes: Any) -> str:
-        """Address of the list with some fields changed; defaults are left out."""
+        """Return the URL of the list with the given fields changed. Fields with default values are omitted."""
         query = urlencode(self.model_copy(update=changes).model_dump(mode="json", exclude_defaults=True))
         return f"/?{query}" if query else "/"
 
     def places(self, index: RoleIndex) -> np.ndarray:
-        """Places in `index.table` of all groups that pass, in the order asked for; those without the value that it goes
-        by come last, equal ones in step order. Raises DataError."""
+        """Return the row numbers in `index.table` of the groups that match the filters, in the selected order.
+
+        Groups without a value for the sort key come last, and ties keep their step order.
+
+        Raises:
+            DataError: a group file cannot be read.
+        """
         table = index.table
         steps, agreement = table["step"].to_numpy(), table["agreement"].to_numpy()
         mask = np.ones(len(table), dtype=bool)

@@ -1,5 +1,7 @@
-"""The pages of `quorum inspect` but for a group's own part: the list, a group, two side by side, two runs or steps
-prompt by prompt. No script; every text of a run is escaped."""
+"""The pages of `quorum inspect`: the group list, one group, two groups side by side, and run or step comparisons.
+
+The pages contain no scripts, and all text from a run is escaped. `group_view.py` renders the content of a group.
+"""
 
 from __future__ import annotations
 
@@ -21,17 +23,30 @@ from quorum.types import EndState, Role
 
 STYLE_URL = "/style.css"
 _RIGHT = {1: '<b class="right">right</b>', 0: '<b class="wrong">wrong</b>', -1: ""}
-"""How a `RoleIndex.verdict` is shown."""
+"""Maps each result of `RoleIndex.verdict` to its HTML."""
 _LISTED = (
-    *("step", "group", "prompt", "source", "agreement", "margin", "label", "end state", "majority", "label flip"),
+    *("step", "group", "prompt", "source", "agreement", "margin", "label", "final state", "majority", "label flip"),
     *("answers", "tokens"),
 )
-_COMPARED = ("prompt", "label", "agreement", "completions' tokens", "majority", "")
+_COMPARED = ("prompt", "label", "agreement", "mean tokens", "majority", "")
 _ALL = '<a href="/">All groups</a>'
+_FIELD_LABELS = {
+    "low": "min. agreement (%)",
+    "high": "max. agreement (%)",
+    "verdict": "majority answer",
+    "flipped": "label flipped",
+    "state": "final state",
+    "source": "data source",
+    "text": "prompt contains",
+    "sort": "sort by",
+    "a": "compare",
+    "b": "with",
+}
+"""Labels of the form fields whose query parameter is not self-explanatory."""
 
 
 def document(title: str, body: str) -> str:
-    """The whole page; its style is served beside it."""
+    """Wrap `body` in an HTML document that links to the server's style sheet."""
     return page(title, body, STYLE_URL)
 
 
@@ -40,7 +55,7 @@ def _link(url: str, text: object) -> str:
 
 
 def _turns(number: int, num_rows: int, url: Callable[[int], str]) -> str:
-    """Links to the pages before and after one of a list, where there are any."""
+    """Render links to the previous and the next page of a list, if those pages exist."""
     links = [_link(url(number - 1), "previous")] if number > 1 else []
     links += [_link(url(number + 1), "next")] if number * PAGE_SIZE < num_rows else []
     return f"<p>{' '.join(links)}</p>"
@@ -51,16 +66,17 @@ def _select(name: str, values: Iterable[str], chosen: str) -> str:
         attributes = ("" if value else ' value=""') + (" selected" if value == chosen else "")
         return f"<option{attributes}>{escape(value or 'any')}</option>"
 
-    return f'<label>{name} <select name="{name}">{"".join(map(option, values))}</select></label> '
+    label = _FIELD_LABELS.get(name, name)
+    return f'<label>{label} <select name="{name}">{"".join(map(option, values))}</select></label> '
 
 
 def _field(name: str, size: int, value: object) -> str:
     shown = "" if value is None else escape(str(value))
-    return f'<label>{name} <input name="{name}" size="{size}" value="{shown}"></label> '
+    return f'<label>{_FIELD_LABELS.get(name, name)} <input name="{name}" size="{size}" value="{shown}"></label> '
 
 
 def _name(number: int, role: Role, row: Row) -> str:
-    """RUN:ROLE:STEP:GROUP, with RUN 0 for the run itself and 1 for the one it is compared with."""
+    """Return a group's identifier, RUN:ROLE:STEP:GROUP. RUN is 0 for the main run and 1 for the comparison run."""
     return f"{number}:{role.value}:{row['step']}:{row['group_id']}"
 
 
@@ -73,17 +89,17 @@ def _tokens(index: RoleIndex, row: Row) -> str:
     return "" if np.isnan(mean) else f"{mean:.0f}"
 
 
-# ---- The list
+# ---- The group list
 
 
 def list_page(run: RunIndex, selection: Selection) -> str:
-    """Groups that pass the filters, a page of them."""
+    """Render one page of the groups that match the filters."""
     index = run.of(selection.role)
     places = selection.places(index)
     start = (selection.page - 1) * PAGE_SIZE
     notes = "".join(f'<p class="warning">{escape(text)}</p>' for text in index.problems.values())
     if index.open_steps:
-        notes += f'<p class="note">Step {index.open_steps[-1]} is not closed; its groups appear then. Reload.</p>'
+        notes += f'<p class="note">Step {index.open_steps[-1]} has not finished. Reload later to see its groups.</p>'
     body = (
         f'<h1>{escape(run.run.name)}</h1><p class="sub" id="count">{len(places):,} of {len(index.table):,} groups '
         f"in {len(index.files):,} steps</p>{notes}"
@@ -136,11 +152,11 @@ def _filters(run: RunIndex, chosen: Selection, index: RoleIndex) -> str:
     )
 
 
-# ---- A group, and two
+# ---- One group, and two groups side by side
 
 
 def group_page(runs: Sequence[RunIndex], role: Role, step: int, group_id: int, first: int = 0) -> str:
-    """One group, with the prompt's other visits, in the other run too, and the ways to the groups beside it."""
+    """Render one group, with links to the adjacent groups and to the prompt's other occurrences in both runs."""
     index, here = runs[0].of(role), {"step": step, "group_id": group_id}
     part, prompt_id = group_part(index, step, group_id, first)
     links, place = [_ALL], index.find(step, group_id) or 0
@@ -150,7 +166,7 @@ def group_page(runs: Sequence[RunIndex], role: Role, step: int, group_id: int, f
     links.append(_link(group_url(role, here).replace("/group?", "/group.json?"), "JSON"))
     visits = "".join(_visits(run.of(role), number, prompt_id, _name(0, role, here)) for number, run in enumerate(runs))
     title = f"Step {step}, group {group_id}"
-    body = f"<p>{' &middot; '.join(links)}</p><h1>{title}</h1>{part}<h2>Visits of this prompt</h2><ul>{visits}</ul>"
+    body = f"<p>{' &middot; '.join(links)}</p><h1>{title}</h1>{part}<h2>Other occurrences</h2><ul>{visits}</ul>"
     return document(title, body)
 
 
@@ -162,11 +178,11 @@ def _visits(index: RoleIndex, number: int, prompt_id: str, here: str) -> str:
             label = escape(row["label"] or "no label")
             made += f"<li>{escape(index.run.name)}, step {row['step']}: {label}, agreement {share(row['agreement'])} "
             made += f"{_beside(here, other)}</li>"
-    return made or f"<li>{escape(index.run.name)}: no other</li>"
+    return made or f"<li>{escape(index.run.name)}: none</li>"
 
 
 def pair_page(runs: Sequence[RunIndex], a: str, b: str) -> str:
-    """Two groups side by side, each named RUN:ROLE:STEP:GROUP with RUN 0 or 1."""
+    """Render two groups side by side. `a` and `b` have the form RUN:ROLE:STEP:GROUP, where RUN is 0 or 1."""
     sides = ""
     for name in (a, b):
         try:
@@ -174,35 +190,38 @@ def pair_page(runs: Sequence[RunIndex], a: str, b: str) -> str:
             run = runs[int(number)]
             part, _ = group_part(run.of(Role(role)), int(step), int(group))
         except (ValueError, IndexError) as error:
-            raise DataError(f"got {name!r}, wanted RUN:ROLE:STEP:GROUP") from error
+            raise DataError(f"Expected a group as RUN:ROLE:STEP:GROUP, such as 0:train:3:17, got {name!r}.") from error
         sides += f"<div><h2>{escape(run.run.name)}, step {int(step)}</h2>{part}</div>"
     return document("Side by side", f'<p>{_ALL}</p><div class="sides">{sides}</div>')
 
 
-# ---- Two steps, or two runs, prompt by prompt: what became of label, agreement and the majority's correctness
+# ---- Comparing the label, agreement and correctness of each prompt between two steps or two runs
 
 
 @dataclass(frozen=True, slots=True)
 class _Side:
-    """The last visit of every prompt in a range of steps of one run."""
+    """One side of a comparison: the last occurrence of each prompt within a range of steps of one run."""
 
     number: int
-    """0 for the run itself, 1 for the one it is compared with."""
+    """The run's number: 0 for the main run and 1 for the comparison run."""
     name: str
     index: RoleIndex
     rows: dict[str, dict[str, Any]]
-    """Rows of the index by prompt id."""
+    """Maps each prompt ID to its row in the index."""
 
 
 def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
-    """Prompts that both sides visited, those whose label changed first, then by how far the agreement moved.
+    """Render a comparison of the prompts that occur on both sides.
+
+    Prompts whose label changed come first. Within each part, a larger change in agreement comes first.
 
     Args:
-        runs: the run and, when there is one, the run to compare with.
-        query: `a` and `b`, each RUN (0 or 1) and steps as `RUN:STEPS`, see `parse_steps`; "" are all; `role`; `page`.
+        runs: the main run and, optionally, the comparison run.
+        query: the query parameters `a`, `b`, `role` and `page`. `a` and `b` have the form RUN:STEPS, where RUN is 0 or
+            1 and STEPS is a step, a range such as 10..20, or empty for all steps.
 
     Raises:
-        ConfigError, DataError: a field says nothing.
+        ConfigError, DataError: a parameter is invalid.
     """
     chosen = Selection.parse({name: query[name] for name in ("role", "page") if name in query})
     named = {"a": query.get("a", "0:"), "b": query.get("b", f"{len(runs) - 1}:")}
@@ -223,7 +242,8 @@ def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
         f"<p>{_ALL}</p><h1>{escape(left.name)} &rarr; {escape(right.name)}</h1>{_summary(left, right, both)}"
         f'<form method="get" action="/compare">{"".join(_field(name, 10, value) for name, value in named.items())}'
         f"{_select('role', roles, chosen.role.value)}<button>Compare</button></form>"
-        f'<p class="note">RUN:STEPS, as in 0:10..20 (10 to 19) or 0:7; {runs_named}.</p>'
+        '<p class="note">Enter each side as RUN:STEPS, such as 0:7 or 0:10..20 (steps 10 to 19). '
+        f"Run numbers: {runs_named}.</p>"
         f"{html_table(_COMPARED, (_compared(left, right, one) for one in both[start : start + PAGE_SIZE]))}"
         f"{_turns(chosen.page, len(both), url)}"
     )
@@ -233,7 +253,7 @@ def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
 def _side(runs: Sequence[RunIndex], role: Role, name: str) -> _Side:
     number, _, steps = name.partition(":")
     if number not in map(str, range(len(runs))):
-        raise DataError(f"got {name!r}, wanted RUN:STEPS with RUN from 0 to {len(runs) - 1}, as in 0:10..20")
+        raise DataError(f"Expected RUN:STEPS with RUN from 0 to {len(runs) - 1}, such as 0:10..20, got {name!r}.")
     index, wanted = runs[int(number)].of(role), parse_steps(steps or "0..")
     numbers = index.table["step"].to_numpy()
     visits = np.flatnonzero((numbers >= wanted.start) & (numbers < wanted.stop))
@@ -245,7 +265,7 @@ def _side(runs: Sequence[RunIndex], role: Role, name: str) -> _Side:
 
 def _summary(left: _Side, right: _Side, both: list[str]) -> str:
     if not both:
-        return '<p class="warning">No prompt was visited by both.</p>'
+        return '<p class="warning">The two sides have no prompt in common.</p>'
     rows = []
     for side in (left, right):
         visits = [side.rows[prompt_id] for prompt_id in both]
@@ -254,8 +274,8 @@ def _summary(left: _Side, right: _Side, both: list[str]) -> str:
         mean = sum(agreements) / len(agreements) if agreements else None
         majorities = share(sum(audited) / len(audited)) if audited else "not audited"
         rows.append((escape(side.name), share(mean), majorities))
-    count = f'<p class="sub" id="count">{len(both):,} prompts in both; of each, its last visit there</p>'
-    return count + html_table(("", "mean agreement", "majorities right"), rows)
+    count = f'<p class="sub" id="count">{len(both):,} prompts in both, compared at their last occurrence</p>'
+    return count + html_table(("", "mean agreement", "majority accuracy"), rows)
 
 
 def _compared(left: _Side, right: _Side, prompt_id: str) -> Iterable[str]:

@@ -1,4 +1,4 @@
-"""The web server of `quorum inspect`: loopback only, GET only, nothing written, nothing loaded from elsewhere."""
+"""The read-only web server of `quorum inspect`. It listens on the loopback interface and accepts only GET requests."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from quorum.orchestration.watch.report.report_page import style
 from quorum.types import Role
 
 _WAIT_SECONDS = 120.0
-"""For another page that is being made."""
+"""The longest time that a request waits while another page is being rendered."""
 _HEADERS = {
     "Content-Security-Policy": "default-src 'none'; style-src 'self'; form-action 'self'; base-uri 'none'; "
     "frame-ancestors 'none'",
@@ -31,7 +31,7 @@ _BACK = '<p><a href="/">back</a></p>'
 
 
 class InspectServer(ThreadingHTTPServer):
-    """Serves one run, or two, on 127.0.0.1. Port 0 takes a free one."""
+    """Serves the pages of a run, and optionally of a comparison run, on 127.0.0.1. Port 0 selects a free port."""
 
     daemon_threads = True
 
@@ -41,21 +41,25 @@ class InspectServer(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", port), _Handler)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A reader that went on to another page is none."""
+        """Ignore client disconnects and report all other errors."""
         if not isinstance(sys.exception(), ConnectionError):
             super().handle_error(request, client_address)
 
     @property
     def url(self) -> str:
-        """Address of the list."""
+        """The URL of the start page, which lists the groups."""
         return f"http://127.0.0.1:{self.server_address[1]}/"
 
     def answer(self, target: str) -> str | None:
-        """The page at a path with its query; None where there is none. Raises ConfigError, DataError."""
+        """Render the page for a request target (path and query), or return None if the path is unknown.
+
+        Raises:
+            ConfigError, DataError: the request is invalid or the run's data cannot be read.
+        """
         try:
             parts = urlsplit(target)
         except ValueError as error:
-            raise DataError(f"got {target!r}, wanted a path with a query") from error
+            raise DataError(f"Expected a URL path with an optional query, got {target!r}.") from error
         query = dict(parse_qsl(parts.query, keep_blank_values=True))
         if parts.path == "/":
             roles = self.runs[0].roles or [Role.TRAIN]
@@ -69,7 +73,7 @@ class InspectServer(ThreadingHTTPServer):
                 role, step, group = Role(query["role"]), int(query["step"]), int(query["group"])
                 first = max(0, int(query.get("first", "0")))
             except (KeyError, ValueError) as error:
-                raise DataError("a group is named by role, step and group") from error
+                raise DataError("Select a group by role, step and group, as in ?role=train&step=3&group=17.") from error
             if parts.path == "/group.json":
                 return group_json(self.runs[0].of(role), step, group)
             return group_page(self.runs, role, step, group, first)
@@ -82,7 +86,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         if self.headers.get("Host", "").rsplit(":", 1)[0] not in ("127.0.0.1", "localhost", "[::1]"):
-            self._send(403, document("Refused", "<p>This page is for this machine only.</p>"))
+            self._send(403, document("Refused", "<p>This server accepts only requests addressed to localhost.</p>"))
         elif self.path == STYLE_URL:
             self._send(200, style(), "text/css")
         else:
@@ -92,14 +96,14 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _page(self) -> tuple[int, str]:
         if not self.server.turn.acquire(timeout=_WAIT_SECONDS):
-            return 503, document("Busy", "<p>Another page is still being made; reload.</p>")
+            return 503, document("Busy", "<p>The server is still rendering another page. Reload in a moment.</p>")
         try:
             page = self.server.answer(self.path)
         except (ConfigError, DataError) as error:
-            return 400, document("Not shown", f'<p class="warning">{escape(str(error))}</p>{_BACK}')
+            return 400, document("Invalid request", f'<p class="warning">{escape(str(error))}</p>{_BACK}')
         finally:
             self.server.turn.release()
-        return (200, page) if page is not None else (404, document("Nothing here", _BACK))
+        return (200, page) if page is not None else (404, document("Page not found", _BACK))
 
     def _send(self, code: int, text: str, kind: str = "text/html") -> None:
         data = text.encode("utf-8", "replace")
@@ -111,4 +115,4 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(data)
 
     def log_message(self, format: str, *args: object) -> None:
-        """Says nothing: the terminal belongs to the command."""
+        """Suppress the request log, which would clutter the command's output."""

@@ -1,4 +1,4 @@
-"""What a run did: report.html, and the same in words."""
+"""Reports on a run: report.html and a plain-text summary."""
 
 from quorum.old_names import also
 

@@ -1,4 +1,4 @@
-"""report.html: what a run did, as one self-contained file. `story` says the same in plain text."""
+"""Builds report.html, a self-contained report on a run. `story` returns the plain-text summary."""
 
 from __future__ import annotations
 
@@ -45,55 +45,58 @@ CURVES = (
     ("Reward and agreement", "reward", "vote/reward_mean"),
     ("Reward and agreement", "agreement", "vote/agreement_mean"),
     ("Reward and agreement", "majority ratio", "vote/majority_ratio_mean"),
-    ("Audited accuracy in training", "pseudo-labels", "audit/label_accuracy"),
-    ("Audited accuracy in training", "majority", "audit/majority_accuracy"),
-    ("Audited accuracy in training", "average", "audit/average_accuracy"),
-    ("Audited accuracy in training", "gap", "audit/generation_verification_gap"),
-    ("Audited accuracy in training", "rewards", "audit/reward_accuracy"),
-    ("One answer for everything?", "prompts with the answer most common over prompts", "vote/modal_answer_share"),
-    ("Votes without a lesson", "unanimous groups", "vote/unanimous_share"),
-    ("Votes without a lesson", "groups without label", "vote/no_label_share"),
-    ("Votes without a lesson", "completions without answer", "vote/abstain_share"),
-    ("Different answers", "per prompt", "vote/distinct_answers_per_prompt"),
-    ("Different answers", "over prompts", "vote/distinct_answers"),
+    ("Training accuracy", "pseudo-labels", "audit/label_accuracy"),
+    ("Training accuracy", "majority", "audit/majority_accuracy"),
+    ("Training accuracy", "average", "audit/average_accuracy"),
+    ("Training accuracy", "gap", "audit/generation_verification_gap"),
+    ("Training accuracy", "rewards", "audit/reward_accuracy"),
+    ("Answer collapse", "prompts that share the most frequent top answer", "vote/modal_answer_share"),
+    ("Uninformative votes", "unanimous groups", "vote/unanimous_share"),
+    ("Uninformative votes", "groups without a label", "vote/no_label_share"),
+    ("Uninformative votes", "completions without an answer", "vote/abstain_share"),
+    ("Distinct answers", "per prompt", "vote/distinct_answers_per_prompt"),
+    ("Distinct answers", "across prompts", "vote/distinct_answers"),
     ("Entropy of answers", "within a group", "vote/answer_entropy_mean"),
-    ("Entropy of answers", "over prompts", "vote/modal_answer_entropy"),
-    ("Labels that changed", "prompts with another label than at their last visit", "vote/label_flip_share"),
-    ("Completions without a vote", "no answer found", "vote/unparsed_share"),
-    ("Completions without a vote", "truncated", "vote/truncated_share"),
-    ("Completions without a vote", "timed out", "vote/timed_out_share"),
-    ("Completions without a vote", "error", "vote/error_share"),
+    ("Entropy of answers", "across prompts", "vote/modal_answer_entropy"),
+    ("Label flips", "repeated prompts whose label changed", "vote/label_flip_share"),
+    ("Completions that did not vote", "no answer found", "vote/unparsed_share"),
+    ("Completions that did not vote", "truncated", "vote/truncated_share"),
+    ("Completions that did not vote", "timed out", "vote/timed_out_share"),
+    ("Completions that did not vote", "error", "vote/error_share"),
     ("Entropy", "nats per token", "learn/entropy_mean"),
-    ("KL to the base model", "nats per token", "learn/kl_mean"),
+    ("KL to the reference model", "nats per token", "learn/kl_mean"),
     ("Completion length", "tokens", "rollout/completion_tokens_mean"),
-    ("Truncated completions", "cut at the limit", "rollout/truncated_share"),
-    ("Sampler against learner", "mean |log-probability gap|", "sync/logprob_gap_mean"),
+    ("Truncated completions", "reached the length limit", "rollout/truncated_share"),
+    ("Sampler-learner mismatch", "mean |log-probability gap|", "sync/logprob_gap_mean"),
     ("Gradient norm", "before clipping", "learn/grad_norm"),
-    ("Speed", "completion tokens per second of rollout", "rollout/tokens_per_second"),
+    ("Rollout throughput", "completion tokens per second", "rollout/tokens_per_second"),
 )
-"""(plot, curve, metric); the curves of a plot stand together."""
+"""(plot title, curve label, metric) for every curve. The curves of one plot must be adjacent."""
 NOTES = {
-    "Reward and agreement": "The majority ratio counts the largest cluster of every group, elected or not.",
-    "Audited accuracy in training": "Against references, apart from training. The gap is majority minus average: what "
-    "voting can still teach.",
-    "One answer for everything?": "Rising towards 100%: the policy collapses to one answer.",
-    "Entropy of answers": "In nats. Over prompts it falls towards 0 when one answer wins everywhere.",
-    "Sampler against learner": "Of trained tokens, before the update. A jump means the samplers do not hold the "
-    "learner's weights.",
+    "Reward and agreement": "The majority ratio is the fraction of completions that give the most common answer, "
+    "whether or not it became the label.",
+    "Training accuracy": "Scored against ground truth by the audit, separately from training. The gap is majority "
+    "accuracy minus average accuracy.",
+    "Answer collapse": "A rise towards 100% means that the policy gives the same answer to every prompt.",
+    "Entropy of answers": "In nats. The entropy across prompts falls towards 0 when one answer wins on every prompt.",
+    "Sampler-learner mismatch": "Measured on trained tokens before the update. A jump can mean that the samplers do "
+    "not have the learner's weights.",
 }
 
 
 def write_report(run_dir: str | Path, between: Between = None) -> Path:
-    """Write report.html of a run: finished, killed or still going.
+    """Write report.html into a run's directory. The run may be finished, killed or still running.
 
     Args:
-        between: steps of the two evaluations whose prompts are compared; None takes the first and the last.
+        run_dir: the run directory.
+        between: the steps of the two evaluations to compare. None selects the first and the last.
 
     Returns:
-        The file's path.
+        The path of the report.
 
     Raises:
-        DataError: not a run directory, a file in it is not readable, or no evaluation was scored at a named step.
+        DataError: `run_dir` is not a run, one of its files is unreadable, or a step in `between` has no scored
+            evaluation.
         StorageError: the report cannot be written.
     """
     view = RunView(run_dir)
@@ -103,7 +106,7 @@ def write_report(run_dir: str | Path, between: Between = None) -> Path:
 
 
 def render(view: RunView, between: Between = None) -> str:
-    """The report as HTML."""
+    """Return the complete report as an HTML document."""
     sources = ", ".join(source.path for source in view.config.data.train)
     config = f"<pre>{escape(dump_config(view.config))}</pre>"
     body = [
@@ -112,19 +115,21 @@ def render(view: RunView, between: Between = None) -> str:
         _lead(view),
         _tiles(view),
         section("Curves", _plots(view)),
-        section("Evaluation", _evaluation_table(view), "Percent, with 95% bootstrap intervals over prompts."),
+        section(
+            "Evaluation", _evaluation_table(view), "Accuracy in percent, with 95% bootstrap intervals over prompts."
+        ),
         section(
             "The same prompts, before and after",
             "".join(map(_sample, view.samples())),
-            "From the largest gain to the largest loss.",
+            "Ordered from the largest gain to the largest loss.",
         ),
         *_changed_sections(view, between),
         _threshold_section(view),
         _reading_section(view),
-        section("What the model is asked", _first_prompt(view)),
+        section("Model input", _first_prompt(view)),
         section("Metrics", _metric_table(view)),
-        section("Where to look", f"<ul>{''.join(f'<li>{escape(line)}</li>' for line in where_to_look(view))}</ul>"),
-        section("Configuration", f"<details><summary>config.yaml, every value resolved</summary>{config}</details>"),
+        section("Output files", f"<ul>{''.join(f'<li>{escape(line)}</li>' for line in where_to_look(view))}</ul>"),
+        section("Configuration", f"<details><summary>config.yaml, including all defaults</summary>{config}</details>"),
     ]
     return page(f"Quorum: {view.path.name}", "\n".join(part for part in body if part))
 
@@ -145,8 +150,8 @@ def _tiles(view: RunView) -> str:
         for name, title in (("eval/average_accuracy", f"avg@{n}"), ("eval/majority_accuracy", f"maj@{n}")):
             tiles.append(tile(f"Held-out {title}", share(last[name]), f"from {share(first[name])}"))
     elif health := [*view.health.values()]:
-        tiles.append(tile("Held-out accuracy, estimated", share(health[-1]), f"from {share(health[0])}"))
-    for name, title in (("vote/agreement_mean", "Agreement"), ("audit/label_accuracy", "Pseudo-labels right")):
+        tiles.append(tile("Label-free estimate (eval/health)", share(health[-1]), f"from {share(health[0])}"))
+    for name, title in (("vote/agreement_mean", "Agreement"), ("audit/label_accuracy", "Pseudo-label accuracy")):
         if ends := view.ends(name):
             tiles.append(tile(title, share(ends[1]), f"from {share(ends[0])}"))
     tiles.append(tile("Steps", f"{view.steps_done:,}", f"of {view.config.run.num_steps:,}"))
@@ -167,11 +172,11 @@ def _plots(view: RunView) -> str:
         cards.append(card(title, line_chart(_lines(view, names), shown=shown), NOTES.get(title, "")))
     parts = {f"time/{part}_seconds": part for part in TIME_PARTS}
     cards += [
-        _stacked("Time split of a step", _lines(view, parts), "Seconds; the parts sum to the step."),
+        _stacked("Step time by phase", _lines(view, parts), "In seconds. The phases add up to the step time."),
         _stacked(
             "Pass rates in training",
             _lines(view, PASS_RATE_BINS),
-            "The step's prompts by their share of right completions.",
+            "Each step's prompts, grouped by the fraction of their completions that are correct.",
             shown=share,
         ),
     ]
@@ -179,13 +184,13 @@ def _plots(view: RunView) -> str:
 
 
 def _lines(view: RunView, names: Mapping[str, str]) -> list[Series]:
-    """Metrics over steps, by name with their labels."""
+    """Build one chart series over steps for each metric. `names` maps a metric name to its label."""
     measured = {label: view.series(name) for name, label in names.items()}
     return [Series(label, [*series], [*series.values()]) for label, series in measured.items()]
 
 
 def _stacked(title: str, lines: list[Series], note: str, shown: Shown = number) -> str:
-    """Nothing where one was not measured in a step in which others were."""
+    """Render a stacked chart in a card, or return "" if the series do not all cover the same steps."""
     return card(title, stacked_chart(lines, shown=shown), note) if len({tuple(one.xs) for one in lines}) == 1 else ""
 
 
@@ -198,16 +203,19 @@ def _evaluation_plot(view: RunView) -> str:
             values, lows, highs = zip(*(row["macro"][name] for row in view.evaluations), strict=True)
             lines.append(Series(title, steps, values, lows, highs))
     lines.append(Series("eval/health", [*view.health], [*view.health.values()]))
-    note = "Bands are 95% bootstrap intervals. eval/health estimates avg@n without any reference."
+    note = (
+        "Bands are 95% bootstrap intervals. eval/health estimates avg@n without labels. It is too high if the base "
+        "model is systematically wrong."
+    )
     return card("Held-out accuracy", line_chart(lines, shown=share), note)
 
 
 STEPS_POOLED = 50
-"""The last so many training steps make one curve: a single step holds too few prompts for one."""
+"""The number of final training steps that are pooled into one curve. A single step has too few prompts."""
 
 
 def _threshold_section(view: RunView) -> str:
-    """Accuracy and share of prompts by least agreement: the first and the last evaluation, and the last steps."""
+    """Plot accuracy by agreement threshold for the first and the last evaluation, and for the last training steps."""
     evaluated, trained = view.threshold_curves(Role.EVAL), view.threshold_curves(Role.TRAIN)[-STEPS_POOLED:]
     curves = {f"Evaluation after {row['step']} steps": row for row in (*evaluated[:1], *evaluated[-1:])}
     if trained:
@@ -216,16 +224,16 @@ def _threshold_section(view: RunView) -> str:
     names = {"majority_accuracy": "majority", "average_accuracy": "average", "kept_share": "prompts kept"}
     cards = []
     for title, curve in curves.items():
-        kept = len([value for value in curve["majority_accuracy"] if value is not None])  # none from some threshold on
+        # Accuracy is None at thresholds that no prompt reaches.
+        kept = len([value for value in curve["majority_accuracy"] if value is not None])
         lines = [Series(label, curve["threshold"][:kept], curve[name][:kept]) for name, label in names.items()]
-        chart = line_chart(lines, shown=share, x_name="agreement at least", x_shown=share)
-        cards.append(card(title, chart, f"{curve['num_prompts']:,} prompts with a reference."))
+        chart = line_chart(lines, shown=share, x_name="minimum agreement", x_shown=share)
+        cards.append(card(title, chart, f"{curve['num_prompts']:,} prompts with ground truth."))
     return section(
-        "Accuracy against agreement",
+        "Accuracy by agreement threshold",
         f'<div class="plots">{"".join(cards)}</div>' if cards else "",
-        "Of the prompts whose largest cluster holds at least this share of all completions: how many there are, how "
-        "often the majority answer is right (what a vote with this threshold would teach), and the share of right "
-        "completions.",
+        "Each point covers the prompts whose most common answer has at least the given share of the completions. The "
+        "curves show the accuracy of their majority answers, their average accuracy, and the fraction of prompts kept.",
     )
 
 
@@ -256,9 +264,9 @@ def _first_prompt(view: RunView) -> str:
     if sample is None:
         return ""
     rows = [["prompts from " + path, f"{count:,}"] for path, count in sample.sources]
-    rows.append(["the first asks for", asked_shown(sample)])
-    rows.append(["last tokens of the first", tokens_shown(sample.last_tokens)])
-    rows.append(["an answer ends with", ends_shown(sample)])
+    rows.append(["requested answer format", asked_shown(sample)])
+    rows.append(["last tokens of this prompt", tokens_shown(sample.last_tokens)])
+    rows.append(["a completion ends with", ends_shown(sample)])
     return f"<pre>{escape(cut(sample.text, CHARACTERS_SHOWN))}</pre>" + table(["", ""], rows, set())
 
 
@@ -270,7 +278,7 @@ def _sample(sample: SamplePrompt) -> str:
     sides = "".join(_side(title, group) for title, group in groups.items() if group is not None)
     above = f"<pre>{escape(cut(sample.prompt_text, CHARACTERS_SHOWN))}</pre>"
     if sample.reference is not None:
-        reference = f"Reference answer, seen by the audit only: <code>{escape(sample.reference)}</code>"
+        reference = f"Ground truth (used for scoring only): <code>{escape(sample.reference)}</code>"
         above += f'<p class="note">{reference}</p>'
     return f'<div class="card sample">{above}<div class="sides">{sides}</div></div>'
 
@@ -286,7 +294,7 @@ def _side(title: str, group: SampleGroup) -> str:
     for index in group.telling(COMPLETIONS_SHOWN):
         answer = group.answers[index]
         stated = "no answer" if answer is None else f"answer {answer}"
-        mark = ", as elected" if index in group.votes.get(group.majority, ()) else ""
+        mark = " (majority)" if index in group.votes.get(group.majority, ()) else ""
         texts.append(
             f'<span class="tag{" won" if mark else ""}">completion {index}: {escape(stated)}{mark}</span>'
             f"<pre>{escape(cut(group.texts[index], CHARACTERS_SHOWN))}</pre>"
@@ -295,15 +303,15 @@ def _side(title: str, group: SampleGroup) -> str:
 
 
 CHANGED_SHOWN = 25
-"""Prompts of a list that are open; the others are folded in."""
+"""The number of prompts that a list shows initially. The rest are in a collapsed section."""
 CHANGED_MAX = 500
 
 
 def _changed_sections(view: RunView, between: Between) -> list[str]:
-    """The 2 x 2 table of two evaluations, and the prompts that were lost, lost in between, and gained.
+    """Render the right/wrong matrix of two evaluations, and the lists of prompts whose correctness changed.
 
     Raises:
-        DataError: no evaluation was scored at one of the two points.
+        DataError: a step in `between` has no scored evaluation.
     """
     found = view.transitions(between)
     if found is None:
@@ -317,21 +325,27 @@ def _changed_sections(view: RunView, between: Between) -> list[str]:
     rows.append(["prompts", *(f"{count:,}" for count in sums), f"{found.num_prompts:,}"])
     matrix = table(["", f"right {new}", f"wrong {new}", "prompts"], rows, {1, 2, 3}, css="matrix")
     lost, gained = ([row.prompt_id for row in part] for part in (found.right_to_wrong, found.wrong_to_right))
-    swung = {name: "came back" if is_right else "wrong in the end" for name, is_right in view.swung(found).items()}
+    swung = {name: "recovered" if is_right else "wrong at the end" for name, is_right in view.swung(found).items()}
     return [
-        section("Right and wrong, before and after", matrix, f"Majority answers: evaluation {old} and {new}."),
+        section("Right and wrong, before and after", matrix, f"Majority answers, evaluated {old} and {new}."),
         _prompts(
-            view, "Prompts that went from right to wrong", dict.fromkeys(lost, "lost"), f"Right {old}, wrong {new}."
+            view,
+            "Prompts that went from right to wrong",
+            dict.fromkeys(lost, "turned wrong"),
+            f"Right {old}, wrong {new}.",
         ),
-        _prompts(view, "Prompts that were lost at another time", swung),
+        _prompts(view, "Other prompts that turned wrong at some point", swung),
         _prompts(
-            view, "Prompts that went from wrong to right", dict.fromkeys(gained, "gained"), f"Wrong {old}, right {new}."
+            view,
+            "Prompts that went from wrong to right",
+            dict.fromkeys(gained, "turned right"),
+            f"Wrong {old}, right {new}.",
         ),
     ]
 
 
 def _prompts(view: RunView, title: str, fates: Mapping[str, str], note: str = "") -> str:
-    head = ["prompt", "reference", "majority answer after each evaluated step", ""]
+    head = ["prompt", "ground truth", "majority answer after each evaluated step", ""]
     rows = [_row(view, prompt_id, fate) for prompt_id, fate in [*fates.items()][:CHANGED_MAX]]
     listed, folded = table(head, rows[:CHANGED_SHOWN], set()), table(head, rows[CHANGED_SHOWN:], set())
     if folded:
@@ -350,25 +364,28 @@ def _row(view: RunView, prompt_id: str, fate: str) -> Iterable[str]:
     return text, view.reference(prompt_id) or "", history, fate
 
 
-# ---- How answers are read: which extractor found how many, with examples, from the first step on
+# ---- Answer extraction: the number of answers that each extractor found, with examples
 
 _EXAMPLES = 2
 _CHARACTERS = 120
-"""Of a completion's end, where most answers stand."""
+"""The number of characters shown from the end of a completion, where the answer usually is."""
 
 
 def _reading_section(view: RunView) -> str:
-    """Of the first and the last closed step, by extractor: answers, and where two of them stood."""
+    """Render the answer counts and examples per extractor, for the first and the last finished step."""
     steps = [*view.files()]
     rows = [row for step in dict.fromkeys((*steps[:1], *steps[-1:])) for row in _readers(view, step)]
-    note = "Of a chain, the extractor whose answer was taken. An extractor that fits the model reads nearly all."
-    return section("How answers are read", table(["step", "extractor", "completions", "examples"], rows, {0, 2}), note)
+    note = (
+        "For a chain of extractors, each row names the member that found the answer. Many completions without an "
+        "answer suggest that the extractor does not match the model's answer format."
+    )
+    return section("Answer extraction", table(["step", "extractor", "completions", "examples"], rows, {0, 2}), note)
 
 
 def _readers(view: RunView, step: int) -> Iterator[list[str]]:
     default = view.config.voting.extractor
     own: Mapping[str, str] = {}
-    with suppress(DataError):  # the data may be gone
+    with suppress(DataError):  # The data files may no longer exist.
         own = extractors_by_prompt(view.config)
     chains = {name: _chain(Plugin(name=name)) for name in set(own.values())} | {default.name: _chain(default)}
     counts: Counter[str] = Counter()
@@ -392,8 +409,10 @@ def _readers(view: RunView, step: int) -> Iterator[list[str]]:
 
 
 def _chain(plugin: Plugin) -> ChainOptions | None:
-    """Of a chain whose members can be asked again without a worker process. What a run's own modules hold is none: a
-    report does not import them."""
+    """Return the options of an extractor chain that is safe to rerun without a worker process, or else None.
+
+    Extractors from a run's plug-ins also give None, because a report never imports plug-ins.
+    """
     with suppress(ConfigError):
         extractor = make_extractor(plugin)
         if extractor.is_linear and isinstance(extractor.options, ChainOptions):

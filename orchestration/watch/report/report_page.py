@@ -1,5 +1,7 @@
-"""How report.html and `quorum inspect` look: parts of a page, and small charts as SVG. No script, nothing loaded from
-anywhere; colours come from the style sheet."""
+"""HTML building blocks and SVG charts for report.html and `quorum inspect`.
+
+The pages contain no scripts and load no external resources. All colors come from the style sheet.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +17,12 @@ from statistics import fmean
 
 @cache
 def style() -> str:
-    """The style sheet of all pages."""
+    """Return the style sheet that all pages share."""
     return Path(__file__).with_name("style.css").read_text(encoding="utf-8")
 
 
 def page(title: str, body: str, link: str = "") -> str:
-    """The whole document, with its style inline, or behind a `link`."""
+    """Wrap `body` in an HTML document. The style sheet is inlined unless `link` gives its URL."""
     look = f'<link rel="stylesheet" href="{link}">' if link else f"<style>\n{style()}</style>"
     return (
         f'<!doctype html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
@@ -30,18 +32,18 @@ def page(title: str, body: str, link: str = "") -> str:
 
 
 def cut(text: str, limit: int) -> str:
-    """The first `limit` characters, with how many more there are."""
+    """Truncate a text to `limit` characters, and append the number of characters that were removed."""
     return text if len(text) <= limit else text[:limit] + f" ... ({len(text) - limit:,} more characters)"
 
 
 def section(title: str, content: str, note: str = "") -> str:
-    """A titled part of the page; "" when it has no content."""
+    """Render a page section with a heading, or return "" if it has no content."""
     lead = f'<p class="note">{escape(note)}</p>' if note else ""
     return f"<h2>{escape(title)}</h2>{lead}{content}" if content else ""
 
 
 def tile(name: str, value: str, origin: str) -> str:
-    """A headline figure, with where it came from beneath."""
+    """Render a headline number with its name. `origin` is a caption below it, such as the starting value."""
     return (
         f'<div class="tile"><div class="name">{escape(name)}</div><div class="value">{escape(value)}</div>'
         f'<div class="from">{escape(origin)}</div></div>'
@@ -49,20 +51,23 @@ def tile(name: str, value: str, origin: str) -> str:
 
 
 def card(title: str, content: str, note: str = "") -> str:
-    """A plot in its frame; "" when there is nothing to plot."""
+    """Render a plot in a titled frame, or return "" if `content` is empty."""
     foot = f'<p class="note">{escape(note)}</p>' if note else ""
     return f'<div class="card"><h3>{escape(title)}</h3>{content}{foot}</div>' if content else ""
 
 
 def table(head: Iterable[str], rows: Iterable[Iterable[str]], numeric: set[int], *, css: str = "") -> str:
-    """A table of escaped cells; "" without rows. `numeric` columns are right-aligned; `css` is its class."""
+    """Render a table of plain-text cells, or return "" if there are no rows.
+
+    `numeric` holds the indices of the right-aligned columns, and `css` is the table's CSS class.
+    """
     return html_table(map(escape, head), (map(escape, row) for row in rows), numeric, css=css)
 
 
 def html_table(
     head: Iterable[str], rows: Iterable[Iterable[str]], numeric: Iterable[int] = (), *, css: str = ""
 ) -> str:
-    """`table` whose cells are HTML."""
+    """Render a table like `table`, but from cells that are already HTML and are not escaped."""
 
     def line(cells: Iterable[str], tag: str) -> str:
         opened = (f'<{tag} class="n">' if index in numeric else f"<{tag}>" for index in count())
@@ -79,27 +84,27 @@ def html_table(
 WIDTH, HEIGHT = 440, 224
 LEFT, RIGHT, TOP, BOTTOM = 52, 18, 12, 30
 MAX_POINTS = 400
-"""Longer series are averaged in equal runs of points."""
+"""A series with more points than this is downsampled by averaging consecutive points."""
 SHARE_FROM_ZERO = 0.25
-"""Shares that get below this are drawn from 0, so that small ones look small."""
+"""The axis of a fraction starts at 0 if any value is below this, so that small fractions look small."""
 Shown = Callable[[float], str]
-"""How a value is written."""
+"""A function that formats a value for display."""
 
 
 @dataclass(frozen=True, slots=True)
 class Series:
-    """One line, of what was measured."""
+    """The measured points of one line in a chart, with an optional band around it."""
 
     name: str
     xs: Sequence[float]
     ys: Sequence[float]
     lows: Sequence[float] = ()
-    """[len(ys)] lower ends of a band, or empty."""
+    """The lower bound of the band at each point, or empty if there is no band."""
     highs: Sequence[float] = ()
 
 
 def share(value: float) -> str:
-    """A share in percent.
+    """Format a fraction as a percentage.
 
     Example:
         >>> share(0.5), share(0.123)
@@ -109,7 +114,7 @@ def share(value: float) -> str:
 
 
 def number(value: float) -> str:
-    """A number with three digits, large ones with thousands separators.
+    """Format a number with three significant digits, or with thousands separators if it is at least 1,000.
 
     Example:
         >>> number(0.01234), number(12345.6), number(2.0)
@@ -119,7 +124,7 @@ def number(value: float) -> str:
 
 
 def nice_ticks(low: float, high: float) -> list[float]:
-    """Round values that span [low, high] in about four steps.
+    """Return round tick values that cover [low, high] in about four intervals.
 
     Example:
         >>> nice_ticks(0.0, 1.0)
@@ -142,17 +147,17 @@ def line_chart(
     x_shown: Shown | None = None,
     span: Sequence[float] = (),
 ) -> str:
-    """A chart of one or more lines, over steps or what `x_name` says.
+    """Render a line chart as SVG.
 
     Args:
-        series: at most five lines; those without any value are left out.
-        shown: how a value is written on the axis and in tooltips.
-        x_shown: how its values are written; None is for whole numbers, others then get no tick.
-        span: values that the vertical axis reaches in any case.
+        series: at most five lines. Empty ones are skipped.
+        shown: formats y values for the axis and the tooltips.
+        x_name: the label of the x axis.
+        x_shown: formats x values. If None, only integers get a tick and the legend shows each line's last value.
+        span: y values that the vertical axis must include.
 
     Returns:
-        An <svg> element preceded by its legend, which over steps states each line's last value; "" when there is
-        nothing to draw.
+        A legend followed by an <svg> element, or "" if all series are empty.
     """
     drawn = [(color, _thin(item)) for color, item in enumerate(series) if item.ys]
     if not drawn:
@@ -165,7 +170,7 @@ def line_chart(
 
 
 def stacked_chart(series: Sequence[Series], *, shown: Shown = number) -> str:
-    """Areas that add up, first at the bottom. All series share the first one's steps."""
+    """Render a stacked area chart, with the first series at the bottom. All series must have the same steps."""
     drawn = [*enumerate(map(_thin, series))]
     if not drawn or not drawn[0][1].xs:
         return ""
@@ -190,7 +195,7 @@ def _thin(series: Series) -> Series:
 
 
 def _legend(drawn: Iterable[tuple[int, Series]], shown: Shown | None) -> str:
-    """`shown`: how each line's last value is written; None leaves it out."""
+    """Render a chart legend. `shown` formats each line's last value, and None omits the values."""
     items = []
     for color, item in drawn:
         value = "" if shown is None else f" <b>{shown(item.ys[-1])}</b>"
@@ -199,7 +204,7 @@ def _legend(drawn: Iterable[tuple[int, Series]], shown: Shown | None) -> str:
 
 
 class _Axes:
-    """Where values lie in a picture, and the lines and numbers that say so."""
+    """Maps data values to SVG coordinates, and renders a chart's grid, tick labels and lines."""
 
     def __init__(
         self, xs: Sequence[float], ticks: Sequence[float], shown: Shown, x_name: str, x_shown: Shown | None
@@ -208,13 +213,13 @@ class _Axes:
         self._low, self._high = min(xs), max(xs)
 
     def picture(self, drawn: Iterable[tuple[int, Series]], parts: Iterable[str]) -> str:
-        """The <svg> element."""
+        """Return an <svg> element that contains the grid and the given SVG fragments."""
         label = escape(", ".join(item.name for _, item in drawn))
         inside = "".join([*self._grid(), *parts])
         return f'<svg viewBox="0 0 {WIDTH} {HEIGHT + 4}" role="img" aria-label="{label}">{inside}</svg>'
 
     def band(self, xs: Sequence[float], lows: Sequence[float], highs: Sequence[float]) -> str:
-        """Points of the polygon between two lines."""
+        """Return the SVG points of the polygon between a lower and an upper line."""
         return self._points([*zip(xs, highs, strict=True), *reversed([*zip(xs, lows, strict=True)])])
 
     def _x(self, value: float) -> float:
@@ -240,7 +245,7 @@ class _Axes:
         yield _text(WIDTH - RIGHT, HEIGHT, "end", escape(self._x_name))
 
     def line(self, series: Series, color: int) -> Iterable[str]:
-        """A line with its band and points."""
+        """Yield the SVG elements of one series: its band, its line and its points."""
         name = escape(series.name)
         if series.lows:
             yield f'<polygon class="band f{color}" points="{self.band(series.xs, series.lows, series.highs)}"/>'
@@ -259,5 +264,5 @@ def _text(x: float, y: float, anchor: str, text: str) -> str:
 
 
 def _tick(value: float, shown: Shown) -> str:
-    """Ticks are round numbers: a share among them is written exactly."""
+    """Format a tick label. Percentages get up to four decimals, so that close ticks stay distinct."""
     return f"{100 * value:.4f}".rstrip("0").rstrip(".") + "%" if shown is share else shown(value)

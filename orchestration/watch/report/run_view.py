@@ -1,4 +1,4 @@
-"""A run as its report shows it: what its metrics, its audit and its groups say of before and after."""
+"""Prepares a run's metrics, audit results and groups for the report and the text summary."""
 
 from __future__ import annotations
 
@@ -21,41 +21,44 @@ from quorum.orchestration.watch.metrics import by_cluster, majority_of
 from quorum.types import Role
 
 Between = tuple[int, int] | None
-"""Steps of the two evaluations to compare; None takes the first and the last."""
+"""The steps of the two evaluations to compare. None selects the first and the last."""
 _COLUMNS = ("prompt_id", "prompt_text", "answers", "cluster", "sizes", "representatives", "completions.text")
 ANSWERS_SHOWN = 6
 
 
 class SampleGroup:
-    """One prompt's completions and their vote at one time."""
+    """One prompt's completions and votes at one step."""
 
     def __init__(self, step: int, row: Row) -> None:
-        """`row`: of a group file, with _COLUMNS."""
+        """Build the sample from a row of a group file that has the columns in _COLUMNS."""
         self.step, self.prompt_text = step, row["prompt_text"]
         self.texts = [completion["text"] for completion in row["completions"]]
         self.answers = row["answers"]
-        """[k] as each states it."""
+        """[k] the answer extracted from each completion, or None if it has none."""
         clusters = by_cluster(row["cluster"])
         self.votes = {row["representatives"][number]: places for number, places in clusters.items() if number >= 0}
-        """By answer the completions that gave it, the most common one first."""
+        """Maps each distinct answer to the indices of the completions that gave it, most common answer first."""
         self.majority = majority_of(row["sizes"], row["representatives"])
-        """None without answers, and on a tie."""
+        """The most common answer, or None if there is a tie or no answer."""
         self._first = [places[0] for places in clusters.values()]
 
     @property
     def agreement(self) -> float:
-        """Share of all completions that gave the most common answer."""
+        """The fraction of all completions that gave the most common answer."""
         return max(map(len, self.votes.values()), default=0) / len(self.answers)
 
     def vote(self) -> list[tuple[str, int]]:
-        """How many gave each of the first answers, then others, and none."""
+        """Return (answer, votes) for the top answers, followed by totals for other answers and for no answer."""
         shown = [(answer, len(places)) for answer, places in self.votes.items()]
         rest, given = sum(size for _, size in shown[ANSWERS_SHOWN:]), sum(size for _, size in shown)
         others = [("other answers", rest), ("no answer", len(self.answers) - given)]
         return [*shown[:ANSWERS_SHOWN], *(one for one in others if one[1])]
 
     def telling(self, count: int) -> list[int]:
-        """Completions that show the vote: one per answer, the most common answer's first, then others in order."""
+        """Return the indices of up to `count` representative completions.
+
+        One completion per distinct answer comes first, starting with the most common answer. The rest follow in order.
+        """
         return [*self._first, *(place for place in range(len(self.answers)) if place not in self._first)][:count]
 
 
@@ -65,17 +68,17 @@ class SamplePrompt:
 
     prompt_text: str
     reference: str | None
-    """From the audit; None where there is none."""
+    """The ground-truth answer from the audit, or None if there is none."""
     before: SampleGroup | None
     after: SampleGroup | None
 
 
 class RunView(RunReader):
-    """`RunReader` with what a report makes of it; what is missing is empty."""
+    """A `RunReader` with the derived data that reports need. Data that the run lacks is empty or None."""
 
     @cached_property
     def first_prompt(self) -> PromptSample | None:
-        """What the run asks; None where it noted nothing."""
+        """The run's first prompt as the model received it, or None if the run did not record it."""
         try:
             return TypeAdapter(PromptSample).validate_json((self.path / SAMPLE_FILE).read_bytes())
         except (OSError, ValueError):
@@ -83,11 +86,14 @@ class RunView(RunReader):
 
     @cached_property
     def health(self) -> dict[int, float]:
-        """eval/health by steps done, on the prompts that are evaluated on now."""
+        """The eval/health values by step, for the evaluations that are comparable with the latest one."""
         return health_of_run(self.path)
 
     def ends(self, name: str) -> tuple[float, float] | None:
-        """Means of the first and the last five measured values; None when nothing was measured."""
+        """Return the means of a metric's first and last values, or None if it was never measured.
+
+        Each mean covers five values, or half of the values if there are fewer than ten.
+        """
         measured = [*self.series(name).values()]
         if not measured:
             return None
@@ -96,20 +102,20 @@ class RunView(RunReader):
 
     @cached_property
     def audited_prompts(self) -> Rows:
-        """Evaluation prompts by step, then by prompt id."""
+        """The audit's result for each evaluation prompt, keyed by step and then by prompt ID."""
         return prompt_rows(self.path, Role.EVAL)
 
     def transitions(self, between: Between = None) -> Transitions | None:
-        """How the evaluation's prompts fared between two evaluations; None where there are not two.
+        """Classify prompts by their correctness in two evaluations. Return None if the run has fewer than two.
 
         Raises:
-            DataError: a point was named at which no evaluation was scored.
+            DataError: a step in `between` has no scored evaluation.
         """
         return transitions(self.path, *(between or ())) if between or len(self.evaluations) > 1 else None
 
     @cached_property
     def histories(self) -> Mapping[str, Sequence[tuple[int, bool, str | None]]]:
-        """(step, is the majority answer right, the answer) of every evaluation prompt, in step order."""
+        """Maps each evaluation prompt to its (step, is correct, majority answer) tuples in step order."""
         found: dict[str, list[tuple[int, bool, str | None]]] = {}
         for step, rows in self.audited_prompts.items():
             for prompt_id, row in rows.items():
@@ -117,7 +123,10 @@ class RunView(RunReader):
         return found
 
     def swung(self, found: Transitions) -> dict[str, bool]:
-        """Prompts that were lost at another time than between the two points, and whether each is right in the end."""
+        """Find the prompts that turned from right to wrong at some evaluation but are not in `found.right_to_wrong`.
+
+        The result maps each prompt ID to whether the prompt was right in its last evaluation.
+        """
         others = (*found.right_to_right, *found.wrong_to_right, *found.wrong_to_wrong)
         histories = {change.prompt_id: self.histories[change.prompt_id] for change in others}
         return {
@@ -127,14 +136,14 @@ class RunView(RunReader):
         }
 
     def threshold_curves(self, role: Role) -> list[Row]:
-        """Rows of `audit/thresholds.jsonl` with a curve, in step order; those of `evaluations`, or of all steps."""
+        """Return the curves in `audit/thresholds.jsonl` for a role in step order, except those on outdated prompts."""
         rows = [held[-1] for held in self.rows(f"audit/{THRESHOLDS_FILE}", role).values() if "threshold" in held[-1]]
         others = on_other_prompts(self.path) if role is Role.EVAL else ()
         return [row for row in rows if row["incarnation"] not in others]
 
     @cached_property
     def prompt_texts(self) -> dict[str, str]:
-        """Text of every evaluation prompt."""
+        """Maps the ID of each prompt in the latest evaluation to its text."""
         files = self.files(Role.EVAL)
         if not files:
             return {}
@@ -142,10 +151,11 @@ class RunView(RunReader):
         return dict(zip(*table.to_pydict().values(), strict=True))
 
     def samples(self) -> list[SamplePrompt]:
-        """`report.num_sample_prompts` prompts before and after, from the largest gain to the largest loss.
+        """Pick `report.num_sample_prompts` prompts to show before and after training, from largest gain to largest
+        loss.
 
-        The first and the last evaluation are compared, or without evaluation the first and the last step. The gain
-        is in the share of right completions where there are references, else in agreement.
+        The first and the last evaluation are compared. With fewer than two evaluations, the first and the last training
+        step are used. The gain is measured in accuracy if there is ground truth, and in agreement otherwise.
         """
         count, others = self.config.report.num_sample_prompts, on_other_prompts(self.path)
         files = {step: file for step, file in self.files(Role.EVAL).items() if file.incarnation not in others}
@@ -176,7 +186,7 @@ class RunView(RunReader):
         ]
 
     def reference(self, prompt_id: str) -> str | None:
-        """Of an evaluation prompt that was audited."""
+        """Return the ground truth of an evaluation prompt, or None if the audit did not score it."""
         return next((rows[prompt_id]["reference"] for rows in self.audited_prompts.values() if prompt_id in rows), None)
 
 

@@ -1,7 +1,7 @@
-"""Metrics on their way out of a run: to its durable table, and from there to whatever trackers it has.
+"""Writes a run's metrics to `metrics.jsonl` and forwards them to its experiment trackers (sinks).
 
-Each tracker is fed by a thread of its own, from the table: a slow or broken one delays and ends nothing, and what it
-missed is still there.
+Each tracker has a dedicated thread that reads from that file. A slow or failing tracker therefore cannot delay or stop
+training, and it can catch up on the rows that it missed.
 """
 
 from __future__ import annotations
@@ -31,45 +31,48 @@ from quorum.storage import write_atomic
 _LOG = logging.getLogger(__name__)
 
 PLACES_FILE = "sinks.json"
-"""In the run directory: the `Place` of each sink, for the next incarnation of the run."""
+"""The file in the run directory that stores each tracker's progress (`Place`) for a resume."""
 FIRST_PAUSE, LONGEST_PAUSE = 5.0, 300.0
-"""Seconds after a failure. Each pause is twice the one before, until the sink takes something."""
+"""The retry delay in seconds. It doubles after each failure, up to the maximum, and resets after a success."""
 SURE_TRIES = 3
-"""Failures of one row after which the row behind it is tried too: if the sink takes that, the first was at fault."""
+"""After a row has failed this many times, the next row is tried. If that succeeds, the failing row is skipped."""
 MOST_FACTS = 1000
-"""Steps whose facts wait in memory for a sink: the table does not hold them."""
+"""The maximum number of `StepFacts` queued in memory for a tracker. They are not stored in `metrics.jsonl`."""
 WAKE_SECONDS = 60.0
-"""Between looks at the table when nobody tells of a new row."""
+"""The interval at which a tracker's thread checks for new rows if it is not notified."""
 CLOSE_SECONDS = 20.0
-"""For all sinks together to send what is left."""
+"""The total time that all trackers get to send their remaining rows at the end of a run."""
 OPEN_SECONDS = 180.0
-"""Instead, for one that was still opening for the first time: cut off while it makes the tables of a new store, MLflow
-leaves a store that nobody can open."""
+"""Replaces CLOSE_SECONDS for a tracker that is still opening for the first time.
+
+If MLflow is interrupted while it creates the tables of a new store, the store cannot be opened again.
+"""
 
 
 class Place(NamedTuple):
-    """How far a sink has come."""
+    """A tracker's progress, which is saved so that a resumed run can continue sending from there."""
 
     kept: Kept
-    """What its `open` returned. One that keeps nothing has no run to complete."""
+    """The state that the tracker's `open` returned. If it is empty, the tracker has no remote run to catch up."""
     sent: int
-    """Bytes of the table whose rows it has."""
+    """The byte offset in `metrics.jsonl` up to which the tracker has received all rows."""
 
 
 class Lane:
-    """One sink and the thread that calls it.
+    """A background thread that sends metric rows and `StepFacts` to one tracker, in order, and retries failures.
 
-    consumes: rows of the table and facts, in order.  waits for: the sink, and a pause after each failure.
-    unblocked by: a new row, the end of the pause, or the run's.  produces: `news` and `place`, for the driver's thread.
+    The thread blocks on calls to the tracker, on the retry delay, and while there are no new rows. `wake` signals a new
+    row, and `end` signals the end of the run. The driver's thread reads status messages from `news` and progress from
+    `place`.
     """
 
     def __init__(self, name: str, sink: MetricSink, table: Path, place: Place) -> None:
         self.name, self.news, self.place = name, deque[str](), place
         self._sink, self._table = sink, table
         self._facts = deque[tuple[int, StepFacts]]()
-        """With the size of the table when they came."""
+        """Queued step facts, each with the size that `metrics.jsonl` had when it was queued."""
         self._failures = Counter[int]()
-        """By the end of the row that was refused."""
+        """The number of failures of each row, keyed by the row's end offset."""
         self._pause = FIRST_PAUSE
         self._is_failing = self._is_cut = self._is_run_failed = self._has_answered = False
         self._new, self._ended = threading.Event(), threading.Event()
@@ -77,24 +80,27 @@ class Lane:
         self._thread.start()
 
     def wake(self, facts: StepFacts | None = None) -> None:
-        """The table has a new row, or there are facts of the step whose row came last."""
+        """Notify the thread of a new row, and optionally queue the facts of the step that was logged last."""
         if facts is not None and len(self._facts) < MOST_FACTS:
             self._facts.append((_size(self._table), facts))
         self._new.set()
 
     def end(self, is_failed: bool) -> None:
-        """The run has ended: send what is left, without a pause, and close the sink."""
+        """Signal the end of the run. The thread then sends the remaining rows without delay and closes the tracker."""
         self._is_run_failed = is_failed
         self._ended.set()
         self._new.set()
 
     def join(self, began: float) -> None:
-        """Wait until the sink has everything; cut it off when its time is over, which `began` for all of them."""
+        """Wait for the thread to finish, and abandon it on timeout.
+
+        The timeout counts from the monotonic time `began`.
+        """
         seconds = CLOSE_SECONDS if self._has_answered else max(CLOSE_SECONDS, OPEN_SECONDS)
         self._thread.join(max(0.0, began + seconds - time.monotonic()))
         if self._thread.is_alive():
             self._is_cut = True
-            self.news.append(f"did not end within {seconds:g} s{self._rest()}")
+            self.news.append(f"did not finish within {seconds:g} s.{self._rest()}")
 
     def _run(self) -> None:
         while not self._is_cut:
@@ -103,7 +109,7 @@ class Lane:
                 self._open()
                 self._feed()
                 return
-            except Exception as error:  # noqa: BLE001 - whatever a sink raises, the run goes on and tells it
+            except Exception as error:  # noqa: BLE001 - a tracker error is logged and must not stop the run
                 self._tell(error, is_last)
             if is_last:
                 return
@@ -117,14 +123,14 @@ class Lane:
             self._has_answered = True
         if kept != self.place.kept:
             if self.place.kept:
-                self.news.append("has lost the run that it had: a new one is begun there, and gets all metrics so far")
+                self.news.append("no longer has this run. All metrics so far are sent to a new run.")
             self.place = Place(kept, 0)
 
     def _feed(self) -> None:
-        """Send what there is and what comes, until the run ends."""
+        """Send existing and new rows until the run ends, then close the tracker."""
         is_end = False
         while not is_end:
-            is_end = self._ended.is_set()  # then the table is whole
+            is_end = self._ended.is_set()  # No more rows are written after the run has ended.
             self._send()
             if not is_end:
                 self._new.wait(WAKE_SECONDS)
@@ -134,7 +140,7 @@ class Lane:
             self._works()
 
     def _send(self) -> None:
-        """Pass on all that is new, in order."""
+        """Send all unsent rows and their facts in order. Skip a row that keeps failing if the next one succeeds."""
         self._send_facts()
         doubted: Exception | None = None
         for end, row in rows_from(self._table, self.place.sent):
@@ -151,7 +157,7 @@ class Lane:
                 doubted = error
                 continue
             if doubted is not None:
-                self.news.append(f"refuses a row of metrics.jsonl, which is left out: {_said(doubted)}")
+                self.news.append(f"keeps rejecting a row of metrics.jsonl, so it is skipped: {_said(doubted)}")
                 doubted = None
             self.place = self.place._replace(sent=end)
             self._works()
@@ -160,7 +166,7 @@ class Lane:
             raise doubted
 
     def _send_facts(self) -> None:
-        """Those of steps whose rows the sink has. They are no more than company to the rows, and tried once."""
+        """Send the queued facts of the steps whose rows have been sent. Facts are supplementary and are not retried."""
         while self._facts and self._facts[0][0] <= self.place.sent and not self._is_cut:
             self._sink.observe(self._facts.popleft()[1])
 
@@ -168,20 +174,22 @@ class Lane:
         self._pause = FIRST_PAUSE
         if self._is_failing:
             self._is_failing = False
-            self.news.append("works again, and gets what it missed")
+            self.news.append("works again and is receiving the metrics that it missed.")
 
     def _tell(self, error: Exception, is_last: bool) -> None:
         if is_last:
-            self.news.append(f"failed at the end of the run{self._rest()}: {_said(error)}")
+            self.news.append(f"failed at the end of the run ({_said(error)}).{self._rest()}")
         elif not self._is_failing:
-            self.news.append(f"fails, the run goes on; it is tried again, and gets then what it missed: {_said(error)}")
+            self.news.append(f"failed ({_said(error)}). Training continues, and sending will be retried.")
         self._is_failing = True
 
     def _rest(self) -> str:
-        """Where to find what the sink has not got."""
+        """Return a sentence that says where to find the unsent metrics, or "" if all were sent."""
         if self.place.sent >= _size(self._table):
             return ""
-        return "; what it has not got is in metrics.jsonl" + (", and a resume sends it" if self.place.kept else "")
+        return " The unsent metrics are in metrics.jsonl." + (
+            " Resuming the run sends them." if self.place.kept else ""
+        )
 
 
 def _size(table: Path) -> int:
@@ -193,7 +201,10 @@ def _said(error: Exception) -> str:
 
 
 def _place(known: Any, size: int) -> Place:
-    """Where a sink goes on by PLACES_FILE. Files of old tell only what it kept, and not what it has."""
+    """Parse a tracker's entry in PLACES_FILE. `size` is the current size of `metrics.jsonl`.
+
+    Older files have no offset. The tracker then receives only new rows.
+    """
     if not isinstance(known, dict):
         return Place({}, size)
     kept, sent = (known["kept"], known.get("sent")) if isinstance(known.get("kept"), dict) else (known, None)
@@ -201,17 +212,21 @@ def _place(known: Any, size: int) -> Place:
 
 
 class MetricsWriter:
-    """Appends metric rows to a run's `metrics.jsonl`, and has its trackers fed from there. No method raises for what a
-    tracker does, or waits for one, but `close`, for so long."""
+    """Appends metric rows to a run's `metrics.jsonl` and forwards them to the run's experiment trackers.
+
+    Tracker errors never reach the caller. Only `close` waits for the trackers, and it has a timeout.
+    """
 
     def __init__(
         self, run_dir: str | Path, config: RunConfig | None = None, run_id: str = "", registry: Registry = SINKS
     ) -> None:
-        """
+        """Create the writer and start one thread per tracker.
+
         Args:
-            config: of the run, whose section `report` says which trackers it has; None: none.
-            run_id: by which trackers know the run.
-            registry: where the trackers' names are looked up.
+            run_dir: the run directory.
+            config: the run's configuration, whose `report` section lists the trackers. None disables all trackers.
+            run_id: the ID under which the trackers record the run.
+            registry: the registry in which tracker names are looked up.
         """
         self._run_dir = Path(run_dir)
         self._path = self._run_dir / METRICS_FILE
@@ -225,10 +240,11 @@ class MetricsWriter:
             self._connect(config, run_id, registry)
 
     def _connect(self, config: RunConfig, run_id: str, registry: Registry) -> None:
-        append_rows(self._path, ())  # cuts off a row that was torn: lanes go on behind the last whole one
+        # Remove a partially written last row, so that the trackers start at a row boundary.
+        append_rows(self._path, ())
         size = _size(self._path)
         if config.report.tensorboard:
-            own = SinkRun(self._run_dir / "tensorboard", run_id)  # whose events are in that very directory
+            own = SinkRun(self._run_dir / "tensorboard", run_id)  # The events go to RUN_DIR/tensorboard.
             sink = TensorBoardSink(own, TensorBoardOptions(log_dir=str(self._run_dir)))
             self._lanes.append(Lane("tensorboard", sink, self._path, Place({}, size)))
         run = SinkRun(self._run_dir, run_id, config.model_dump(mode="json") if config.report.sinks else {})
@@ -241,14 +257,17 @@ class MetricsWriter:
             self._lanes.append(Lane(name, sink, self._path, place))
 
     def log(self, step: int, branch: int, incarnation: int, values: Mapping[str, float | None]) -> None:
-        """Append one row, durable on return. Rows of the same step and writer add up to one.
+        """Append one row durably. Readers merge rows that have the same step, branch and incarnation.
 
         Args:
-            values: by registered name; None or not finite means not measured.
+            step: the step that the values belong to.
+            branch: the run's rollback number.
+            incarnation: the run's attempt number.
+            values: metric values by name. None or a non-finite value means that the metric was not measured.
 
         Raises:
-            ValueError: a name is not registered.
-            StorageError: the write failed; earlier rows are kept.
+            ValueError: a metric is not registered.
+            StorageError: the write failed. Earlier rows are intact.
         """
         check_names(values)
         numbers = {name: None if value is None else float(value) for name, value in values.items()}
@@ -258,12 +277,12 @@ class MetricsWriter:
         self._look_after()
 
     def observe(self, facts: StepFacts) -> None:
-        """Tell the trackers what a step has several values of; the table holds none of it."""
+        """Send a step's per-sampler and per-group values to the trackers. They are not written to `metrics.jsonl`."""
         for lane in self._lanes:
             lane.wake(facts)
 
     def close(self, is_failed: bool = False) -> None:
-        """Let every tracker get what is left; they are told whether an error ended the run."""
+        """Send the remaining rows and close the trackers. `is_failed` says whether the run ended with an error."""
         began = time.monotonic()
         for lane in self._lanes:
             lane.end(is_failed)
@@ -272,12 +291,12 @@ class MetricsWriter:
         self._look_after()
 
     def _look_after(self) -> None:
-        """Say what the lanes have to say, and write down how far each has come."""
+        """Log the trackers' status messages and save their progress."""
         for lane in self._lanes:
             while lane.news:
-                _LOG.info(f"metric sink {lane.name} {lane.news.popleft()}")
+                _LOG.info(f"Tracker {lane.name} {lane.news.popleft()}")
         places = self._places | {lane.name: lane.place._asdict() for lane in self._lanes if lane.place.kept}
         if places != self._places:
             self._places = places
-            with suppress(StorageError):  # then a tracker gets some rows once more after a resume
+            with suppress(StorageError):  # At worst, a tracker receives some rows again after a resume.
                 write_atomic(self._run_dir / PLACES_FILE, json.dumps(places, indent=2) + "\n")

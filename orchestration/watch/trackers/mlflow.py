@@ -1,5 +1,8 @@
-"""MLflow, through its client. Server and credentials come from MLflow's own environment variables
-(MLFLOW_TRACKING_URI, MLFLOW_TRACKING_TOKEN, ...), never from a configuration."""
+"""Sends metrics to MLflow.
+
+The server address and credentials come from MLflow's environment variables, such as MLFLOW_TRACKING_URI and
+MLFLOW_TRACKING_TOKEN. They are never read from the run's configuration.
+"""
 
 from __future__ import annotations
 
@@ -13,27 +16,30 @@ from quorum.orchestration.watch.trackers.sink import Kept, SinkRun, StepFacts
 from quorum.registry import Options
 
 MOST_VALUE = 500
-"""Characters of a parameter; servers refuse longer ones."""
+"""The maximum length of a parameter value in characters. Servers reject longer values."""
 MOST_PARAMS = 100
-"""Parameters of one call."""
+"""The maximum number of parameters per request."""
 URI = "MLFLOW_TRACKING_URI"
 _MISSING = "RESOURCE_DOES_NOT_EXIST"
-"""MLflow's code for a run that the store does not have."""
+"""MLflow's error code for a run that is not in the store."""
 
 _LAST: dict[str, tuple[int, Mapping[str, float], int]] = {}
-"""Step, values and milliseconds of the row that each run of MLflow was sent last. MLflow takes a point of the same time
-once, however often it is sent: by a retry, or by a call of an earlier sink of this process that was given up."""
+"""Maps an MLflow run ID to the step, values and timestamp (in milliseconds) of the last row sent to it.
+
+MLflow ignores duplicates with the same timestamp. Reusing the timestamp makes it safe to send a row twice, either in a
+retry or after an abandoned call by an earlier sink in this process.
+"""
 
 
 class MlflowOptions(Options):
     """Options of the `mlflow` sink."""
 
     experiment: str = "quorum"
-    """Experiment on the server; made if it is not there."""
+    """Name of the MLflow experiment. It is created if it does not exist."""
 
 
 class MlflowSink:
-    """One run of MLflow per run of ours, continued by a resume."""
+    """Logs a Quorum run to one MLflow run. A resumed run continues the same MLflow run."""
 
     package = "mlflow"
 
@@ -60,7 +66,7 @@ class MlflowSink:
         return {"run_id": self._id}
 
     def _is_there(self) -> bool:
-        """Whether the store has the run: it may be another store than before, or somebody deleted the run."""
+        """Return whether the MLflow run still exists. It may have been deleted, or the store may have changed."""
         from mlflow.exceptions import MlflowException
 
         try:
@@ -94,7 +100,7 @@ class MlflowSink:
 
 
 def relative_store() -> str | None:
-    """What is wrong with MLflow's store for a run whose current directory does not last, if anything."""
+    """Describe the problem if MLflow's store depends on the working directory. Return None if it does not."""
     uri = os.environ.get(URI, "")
     scheme, colon, rest = uri.partition(":")
     if colon:
@@ -107,7 +113,7 @@ def relative_store() -> str | None:
 
 
 def flat(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
-    """Dotted names and texts of all leaves.
+    """Flatten a nested mapping into (dotted name, value as a string) pairs.
 
     Example:
         >>> list(flat({"run": {"seed": 0}, "data": [1]}))

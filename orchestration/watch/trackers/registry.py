@@ -1,4 +1,4 @@
-"""The metric sinks by name."""
+"""The registry of metric sinks (experiment trackers)."""
 
 from __future__ import annotations
 
@@ -18,29 +18,32 @@ SINKS: Registry = {
     "prometheus": Entry(PrometheusSink, PrometheusOptions),
     "tensorboard": Entry(TensorBoardSink, TensorBoardOptions),
 }
-"""Each target is called with (SinkRun, options) and gives a MetricSink; it connects in `open`, not before. The package
-that its attribute `package` names, if it has one, must be there when a run starts."""
+"""Maps a sink name to its entry. The entry's target takes a `SinkRun` and options, and returns a `MetricSink`.
+
+A sink must not connect before `open`. If it has a `package` attribute, that package must be installed when a run
+starts.
+"""
 _UPLOADS = "working_dir_files"
-"""Where Ray unpacks what was uploaded with a job; it removes the copy when the job has ended."""
+"""The directory into which Ray unpacks a job's uploaded files. Ray deletes them when the job ends."""
 
 
 def lost_stores(sinks: Iterable[Plugin], folder: Path) -> list[str]:
-    """Problems of sinks that would write into Ray's temporary copy of an uploaded folder.
+    """Return an error message for each sink that would write into Ray's temporary copy of an uploaded folder.
 
     Args:
-        sinks: of the configuration.
-        folder: the driver's current directory.
+        sinks: the entries of `report.sinks`.
+        folder: the driver's working directory.
     """
     if _UPLOADS not in folder.parts:
         return []
     problems = []
     for sink in sinks:
-        lost = "so that what it writes would be lost with Ray's temporary copy of the uploaded folder"
+        lost = "so the metrics would be written to Ray's temporary job folder and deleted with it"
         if sink.name == "mlflow" and (reason := relative_store()):
             problems.append(
-                f"report.sinks: mlflow: {reason}, {lost}; set {URI} in the environment of the cluster's nodes, to the "
-                "server's address or to sqlite:////shared/mlflow.db"
+                f"report.sinks: mlflow: {reason}, {lost}. Set {URI} on the cluster's nodes to a server address or an "
+                "absolute location, such as sqlite:////shared/mlflow.db."
             )
         if sink.name == "tensorboard" and not Path(str(sink.options.get("log_dir", "/"))).is_absolute():
-            problems.append(f"report.sinks: tensorboard: log_dir is a relative path, {lost}; write it in full")
+            problems.append(f"report.sinks: tensorboard: log_dir is a relative path, {lost}. Use an absolute path.")
     return problems

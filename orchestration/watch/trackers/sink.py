@@ -1,4 +1,4 @@
-"""What a metric sink is: somewhere that a run's metrics go besides `metrics.jsonl`."""
+"""The interface of metric sinks: experiment trackers that receive a run's metrics in addition to `metrics.jsonl`."""
 
 from __future__ import annotations
 
@@ -8,74 +8,81 @@ from pathlib import Path
 from typing import Any, Protocol
 
 Kept = dict[str, str]
-"""What a sink wants to know again when the run is resumed: the id of the run on its server."""
+"""State that a sink needs again after a resume, such as the ID of the run on its server."""
 
 
 @dataclass(frozen=True, slots=True)
 class SinkRun:
-    """Whose metrics they are."""
+    """Describes the run whose metrics a sink receives."""
 
     path: Path
-    """Run directory."""
+    """The run directory."""
     run_id: str
     config: Mapping[str, Any] = field(default_factory=dict)
-    """The configuration as plain values; it holds no keys of anybody."""
+    """The run's configuration as JSON-compatible values. It contains no credentials."""
     kept: Kept = field(default_factory=dict)
-    """What this sink returned of `open` in an earlier incarnation."""
+    """The state that this sink's `open` returned before the run was resumed. Empty for a new run."""
 
     @property
     def name(self) -> str:
-        """What people call the run: its directory's name, and EXPERIMENT-ARM-seed-N where every arm has a seed-N."""
+        """The run's display name: its directory name, or EXPERIMENT-ARM-seed-N for a run of an experiment."""
         is_of_arm = self.path.name.startswith("seed-")
         return "-".join(self.path.absolute().parts[1:][-3:]) if is_of_arm else self.path.name
 
 
 @dataclass(frozen=True, slots=True)
 class StepFacts:
-    """What a step has several values of: one per sampler, one per group."""
+    """Per-sampler and per-group measurements of one step, which do not fit into a row of scalar metrics."""
 
     step: int
     tokens_per_second: Mapping[str, float] = field(default_factory=dict)
-    """By sampler: completion tokens of the step's groups over the seconds of generating."""
+    """Each sampler's completion tokens in this step, divided by the generation time in seconds."""
     devices: Mapping[str, str] = field(default_factory=dict)
-    """By sampler: cpu or cuda."""
+    """Each sampler's device type: cpu or cuda."""
     queue_depth: int = 0
-    """Groups that wait for a sampler at the step's end."""
+    """The number of groups waiting for a sampler at the end of the step."""
     running_groups: Mapping[str, int] = field(default_factory=dict)
-    """By sampler, at the step's end."""
+    """The number of groups that each sampler is generating at the end of the step."""
     ages: Sequence[int] = ()
-    """Versions behind of each group of the step."""
+    """The staleness of each group in the step, in policy versions."""
     transfer_seconds: float | None = None
-    """None where nothing was sent."""
+    """The duration of the weight transfer, or None if no weights were sent."""
 
     @property
     def rates(self) -> dict[str, float]:
-        """Tokens per second by sampler, under names for trackers that have no labels."""
+        """Each sampler's tokens per second as a separately named metric, for trackers that do not support labels."""
         return {f"sampler/{name}_tokens_per_second": rate for name, rate in self.tokens_per_second.items()}
 
 
 class MetricSink(Protocol):
-    """One sink. Its methods are called from one thread of its own: they may take their time, and may raise. After an
-    error the sink is opened again later, and gets the row that failed once more."""
+    """An experiment tracker that receives a run's metrics.
+
+    All methods are called from one dedicated thread, so they may block or raise. After an error, the sink is opened
+    again and receives the failed row again.
+    """
 
     def open(self) -> Kept:
-        """Connect, or connect again.
+        """Connect to the tracker, or reconnect after an error.
 
         Returns:
-            What `SinkRun.kept` is to hold when the run is resumed: which run it is there. Where that is new, the sink
-            gets every row of `metrics.jsonl`. A sink that returns nothing gets those of its own incarnation alone.
+            State that identifies the run in the tracker. A resumed run passes it back as `SinkRun.kept`. If the state
+            is new, the sink receives all rows of `metrics.jsonl`. If it is empty, the sink receives only the rows of
+            the current attempt.
         """
         ...
 
     def write(self, step: int, values: Mapping[str, float]) -> None:
-        """Values of a step by registered name, all measured. A step may come more than once, and after later ones:
-        the audit's values of a step do, and so does a step done again after a resume, which supersedes the first."""
+        """Log a step's metric values, by name. No value is None.
+
+        A step can arrive more than once and out of order. For example, audit metrics arrive after later steps, and a
+        step that is repeated after a resume supersedes its earlier values.
+        """
         ...
 
     def observe(self, facts: StepFacts) -> None:
-        """What a step has several values of; a sink without labels leaves it."""
+        """Log a step's per-sampler and per-group values. A sink may ignore them."""
         ...
 
     def close(self, is_failed: bool) -> None:
-        """The run, or this incarnation of it, has ended."""
+        """Close the sink at the end of the run or attempt. `is_failed` says whether it ended with an error."""
         ...

@@ -1,4 +1,4 @@
-"""TensorBoard events: of a run in its own directory, or of all runs of a team under one roof."""
+"""Writes metrics as TensorBoard events, either in the run directory or in a directory shared by several runs."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ class TensorBoardOptions(Options):
     """Options of the `tensorboard` sink."""
 
     log_dir: str
-    """Directory that holds a subdirectory for each run."""
+    """Directory in which each run gets a subdirectory for its events."""
 
 
 class TensorBoardSink:
-    """Writes events to LOG_DIR/RUN.
+    """Writes TensorBoard events to LOG_DIR/RUN_NAME.
 
-    The first step written starts a session at that step, so that TensorBoard drops points of a superseded incarnation
-    from there on.
+    The first write starts a new session at its step. TensorBoard then discards an earlier attempt's points from that
+    step on.
     """
 
     package = "tensorboard"
@@ -64,7 +64,7 @@ class TensorBoardSink:
         self._file.flush()
 
     def observe(self, facts: StepFacts) -> None:
-        """Nothing: events have no labels."""
+        """Ignore the per-sampler values, because TensorBoard events have no labels."""
 
     def close(self, is_failed: bool) -> None:
         if self._file is not None:

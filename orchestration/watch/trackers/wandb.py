@@ -1,4 +1,7 @@
-"""Weights & Biases. The key comes from the environment (WANDB_API_KEY) or `wandb login`, never from a configuration."""
+"""Sends metrics to Weights & Biases.
+
+The API key comes from WANDB_API_KEY or `wandb login`. It is never read from the run's configuration.
+"""
 
 from __future__ import annotations
 
@@ -14,30 +17,36 @@ from quorum.registry import Options
 _LOG = logging.getLogger(__name__)
 
 STEP = "step"
-"""The x axis. wandb's own step cannot go back, and the audit's values of a step come after later steps."""
+"""The metric used as the x axis. wandb's built-in step cannot decrease, but audit metrics arrive out of order."""
 
 _FLUSH = "WANDB__TRANSACTION_LOG_FLUSH_INTERVAL", "0.5"
-"""wandb's variable and seconds: what it has taken and not written is lost with a driver that is killed, and by default
-that is what came in the last 15 seconds. Versions that lack the setting ignore it."""
+"""The environment variable for wandb's flush interval, and its value in seconds.
+
+Unflushed metrics are lost if the driver is killed, and the default interval is 15 seconds. wandb versions without this
+setting ignore it.
+"""
 _DELETED = "previously created and deleted"
-"""In what the server says of an id whose run somebody deleted: it takes that id never again."""
+"""Part of the server's error message for the ID of a deleted run. Such an ID can never be reused."""
 
 
 class WandbOptions(Options):
     """Options of the `wandb` sink."""
 
     project: str = "quorum"
-    """Project on the server."""
+    """Name of the Weights & Biases project."""
     entity: str | None = None
-    """User or team; None takes the account's default."""
+    """User or team that owns the project. None uses the account's default."""
     mode: Literal["online", "offline"] | None = None
-    """offline writes to the run directory, for `wandb sync` later; None goes by WANDB_MODE, then online."""
+    """`offline` writes to the run directory for a later `wandb sync`.
+
+    None uses WANDB_MODE, or `online` if that is unset.
+    """
     tags: tuple[str, ...] = ()
-    """Tags of the run."""
+    """Tags to attach to the run."""
 
 
 class WandbSink:
-    """One run of wandb per run of ours, continued by a resume."""
+    """Logs a Quorum run to one wandb run. A resumed run continues the same wandb run."""
 
     package = "wandb"
 
@@ -78,14 +87,14 @@ class WandbSink:
         )
 
     def _leave(self) -> None:
-        """End wandb's own process: if it has died, `init` would give its run again, which takes nothing."""
+        """Shut down wandb's background process. If that process has died, `init` would return the same unusable run."""
         import wandb
 
         self._wandb = None
         try:
             wandb.teardown(exit_code=1)
-        except Exception as error:  # noqa: BLE001 - what cannot be ended is gone already
-            _LOG.debug(f"wandb's process did not end in order: {error!r}")
+        except Exception as error:  # noqa: BLE001 - teardown fails if the process has already exited
+            _LOG.debug(f"wandb's background process did not shut down cleanly: {error!r}")
 
     def write(self, step: int, values: Mapping[str, float]) -> None:
         self._wandb.log({STEP: step, **values})

@@ -1,4 +1,4 @@
-"""`quorum inspect` as a process: says where it serves, answers, and ends cleanly on Ctrl-C."""
+"""Tests of `quorum inspect` as a process: it prints its URL, serves pages and exits cleanly on Ctrl-C."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ COMMAND = [sys.executable, "-m", "quorum", "inspect"]
 
 
 @pytest.mark.timeout(120)
-def test_the_command_serves_until_ctrl_c_and_a_port_in_use_is_told(tmp_path: Path) -> None:
+def test_inspect_serves_until_ctrl_c_and_reports_a_port_in_use(tmp_path: Path) -> None:
     run = tmp_path / "run"
     close_step(run, make_run(run), 0, {0: ["7", "7", "3", None]}, Role.TRAIN)
     (run / "run.json").write_text("{}")
@@ -32,13 +32,13 @@ def test_the_command_serves_until_ctrl_c_and_a_port_in_use_is_told(tmp_path: Pat
             second = subprocess.run(
                 [*COMMAND, str(run), "--no-browser", "--port", taken], capture_output=True, text=True, timeout=60
             )
-            assert second.returncode == 4 and "take another with --port" in second.stderr
+            assert second.returncode == 4 and "Choose another port with --port" in second.stderr
             server.send_signal(signal.SIGINT)
             assert server.wait(timeout=30) == 0
         finally:
             server.kill()
 
 
-def test_a_run_that_is_not_there_is_told(tmp_path: Path) -> None:
+def test_inspect_reports_a_missing_run_without_a_traceback(tmp_path: Path) -> None:
     made = subprocess.run([*COMMAND, str(tmp_path / "no-run")], capture_output=True, text=True, timeout=60)
     assert made.returncode == 3 and "no-run" in made.stderr and "Traceback" not in made.stderr

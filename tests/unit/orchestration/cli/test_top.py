@@ -1,4 +1,4 @@
-"""What `quorum top` shows of runs that are live, ended or killed."""
+"""Tests of the `quorum top` view for running, finished and killed runs."""
 
 from __future__ import annotations
 
@@ -53,12 +53,12 @@ def test_once_shows_the_last_state_of_a_run_that_has_ended(run: Path) -> None:
         assert words in result.stdout
 
 
-def test_without_once_it_ends_by_itself_where_nothing_will_change(run: Path) -> None:
+def test_top_exits_by_itself_for_a_finished_run(run: Path) -> None:
     result = CliRunner().invoke(app, ["top", str(run)])
     assert result.exit_code == 0 and "step 7/100" in result.stdout
 
 
-def test_a_live_run_shows_every_sampler_and_what_the_driver_does(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_live_run_shows_every_sampler_and_the_current_phase(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(top_view, "is_live", lambda path: True)
     shown = text(top_view.frame(run, STATUS, ""))
     assert "running" in shown and "rollout step 7: 3/16 groups" in shown and "sampler-2 is lost" in shown
@@ -66,13 +66,13 @@ def test_a_live_run_shows_every_sampler_and_what_the_driver_does(run: Path, monk
     assert line.split()[1:6] == ["sampler-0", "READY", "7", "5", "1,234"]
 
 
-def test_a_run_that_lost_its_driver_says_so(run: Path) -> None:
+def test_run_without_a_driver_is_shown_as_killed(run: Path) -> None:
     info = json.loads((run / "run.json").read_text())
     (run / "run.json").write_text(json.dumps(info | {"state": "running"}))
     assert "killed  step 7/100" in text(top_view.frame(run, {}, ""))
 
 
-def test_a_broken_line_is_left_out(run: Path) -> None:
+def test_malformed_metric_lines_are_skipped(run: Path) -> None:
     whole = (run / "metrics.jsonl").read_text()
     (run / "metrics.jsonl").write_text('{"step": 4, "ti\n[1]\n' + whole)
     step, values = top_view.last_values(run)

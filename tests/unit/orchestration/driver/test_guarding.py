@@ -59,7 +59,7 @@ def test_without_actions_it_speaks_and_records(tmp_path: Path) -> None:
     drive(guarding, tmp_path, FALLING)
     warning, alarm = said
     assert "warning after 3 steps" in warning and "alarm after 4 steps" in alarm
-    assert "70.0%, 90.0% after 2 steps" in alarm and "nothing is done" in alarm
+    assert "70.0%, compared with its best of 90.0% at step 2" in alarm and "nothing is done" in alarm
     assert [row.kind for row in GuardRecord(tmp_path).rows] == ["warning", "alarm"]
 
 

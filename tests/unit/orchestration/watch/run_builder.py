@@ -1,4 +1,4 @@
-"""Builds small but real run directories: groups, metrics and configuration as a run leaves them."""
+"""Helpers that build small run directories with real group files and configuration."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Answers = Sequence[str | None]
 
 
 def make_run(path: Path, references: Sequence[str | None] = ("7", "8", "9"), **changes: Any) -> RunConfig:
-    """A run directory with config.yaml and a data file whose row i has reference `references[i]`."""
+    """Create a run directory with config.yaml, and a data file whose row i has the ground truth `references[i]`."""
     path.mkdir(parents=True, exist_ok=True)
     data = path.parent / "sums.jsonl"
     rows = [
@@ -44,12 +44,12 @@ def make_run(path: Path, references: Sequence[str | None] = ("7", "8", "9"), **c
 
 
 def prompt_id(config: RunConfig, index: int) -> str:
-    """Id of row `index` of the run's data file."""
+    """Return the prompt ID of row `index` in the run's data file."""
     return prompt_id_of(source_identities(config.data.train)[0], str(index))
 
 
 def group_on(config: RunConfig, index: int, answers: Answers, role: Role) -> RolloutGroup:
-    """A group on row `index` whose completion texts state `answers`."""
+    """Build a group for data row `index` whose completions give the listed answers."""
     texts = ["no idea" if answer is None else f"I say {answer}" for answer in answers]
     completions = [make_completion(i, [5] * (i + 1), text=text) for i, text in enumerate(texts)]
     prompt = replace(make_prompt(), prompt_id=prompt_id(config, index), data_source="sums", text=f"question {index}?")
@@ -57,7 +57,10 @@ def group_on(config: RunConfig, index: int, answers: Answers, role: Role) -> Rol
 
 
 def make_tally(group_id: int, answers: Answers, outcome: Outcome = Outcome.UNPARSED) -> Tally:
-    """Answers that are equal before their colon are one; `outcome` is that of completions without any."""
+    """Build a tally in which answers with the same text before a colon are equivalent.
+
+    Completions without an answer get `outcome`.
+    """
     names = [None if answer is None else answer.partition(":")[0] for answer in answers]
     sizes = Counter(name for name in names if name is not None)
     numbers = {name: number for number, name in enumerate(sizes)}
@@ -80,7 +83,7 @@ def make_score(
     source: str = "a",
     group_id: int = 0,
 ) -> PromptScore:
-    """A score of one group without a label."""
+    """Build the score of one group that has no pseudo-label."""
     return PromptScore(
         group_id=group_id,
         prompt_id=f"{source}{group_id}",
@@ -101,7 +104,10 @@ def make_score(
 def close_step(
     path: Path, config: RunConfig, step: int, answers: Mapping[int, Answers], role: Role, incarnation: int = 0
 ) -> Path:
-    """Close a step whose group on row i answered `answers[i]`; training groups are voted on and rewarded."""
+    """Write a step's group file, in which the group for data row i has the answers `answers[i]`.
+
+    Training groups are also voted on and rewarded.
+    """
     records, groups = [], []
     for index, given in answers.items():
         group, tally = group_on(config, index, given, role), make_tally(index, given)
@@ -117,14 +123,14 @@ def close_step(
 
 
 def audit(path: Path, config: RunConfig) -> None:
-    """Score what is closed and not scored yet."""
+    """Run the audit once on all unscored group files."""
     auditor = Auditor(path, config)
     auditor.poll()
     auditor.close()
 
 
 def audited_run(path: Path, steps: Mapping[int, Mapping[int, Answers]], role: Role = Role.EVAL) -> RunConfig:
-    """A run whose steps were closed with these answers, and scored."""
+    """Create a run whose steps have the given answers, and audit it."""
     config = make_run(path)
     for step, answers in steps.items():
         close_step(path, config, step, answers, role)

@@ -1,4 +1,4 @@
-"""The display: plain lines without a terminal, a rendered panel with one."""
+"""Tests of the progress display: a live panel in a terminal, and plain lines otherwise."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_without_a_terminal_there_is_one_plain_line_per_step_and_event() -> None
 @pytest.mark.parametrize(
     ("error", "has_trace"), [(RolloutError("no sampler is left: 100%"), True), (Interrupted(signal.SIGTERM), False)]
 )
-def test_what_ended_a_run_is_in_its_log_and_not_told_twice(tmp_path: Path, error: Exception, has_trace: bool) -> None:
+def test_final_error_is_logged_to_the_file_but_not_displayed(tmp_path: Path, error: Exception, has_trace: bool) -> None:
     stream = io.StringIO()
     with pytest.raises(type(error)), Display(CONFIG, tmp_path, stream=stream):
         logging.getLogger("quorum.rollout").info("a sampler died")
@@ -73,7 +73,7 @@ def test_a_terminal_shows_progress_phase_metrics_and_events(monkeypatch: pytest.
     assert text.count("\x1b[?25l") == text.count("\x1b[?25h") == 1
 
 
-def test_a_closed_terminal_costs_nothing_and_a_resumed_run_shows_where_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_live_display_shows_the_resumed_step_and_survives_a_closed_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TERM", "xterm")
     ours, theirs = os.openpty()
     with os.fdopen(theirs, "w") as stream, Display(CONFIG, Path("runs/x"), live=True, stream=stream) as display:
@@ -91,12 +91,12 @@ def test_values_are_formatted_by_their_unit() -> None:
     assert format_value("rollout/tokens_per_second", 25310.4) == "25,310"
 
 
-def test_everything_shown_is_a_registered_metric() -> None:
+def test_all_displayed_metrics_are_registered() -> None:
     assert SHOWN.keys() <= METRICS.keys() and set(PLAIN) <= SHOWN.keys()
 
 
-def test_a_reader_that_is_gone_costs_the_run_nothing(tmp_path: Path) -> None:
-    """`2>&1 | tee log`, where Ctrl-C ends `tee` too."""
+def test_closed_output_pipe_does_not_raise(tmp_path: Path) -> None:
+    """This happens with `2>&1 | tee log`, because Ctrl-C also ends `tee`."""
     reader, writer = os.pipe()
     os.close(reader)
     with os.fdopen(writer, "w") as stream:

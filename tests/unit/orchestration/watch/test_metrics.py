@@ -1,4 +1,4 @@
-"""Metrics: their registry and table, those of the vote by hand, and alarms."""
+"""Tests of the metric registry, the metrics table, the voting metrics and the alarms."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ from tests.votes import decide
 ROOT = Path(__file__).parents[4]
 
 
-def test_every_metric_is_named_stage_slash_name_and_says_what_it_is() -> None:
+def test_every_metric_has_a_stage_prefix_a_unit_and_a_description() -> None:
     for name, spec in METRICS.items():
         assert re.fullmatch(r"(rollout|vote|guard|learn|sync|time|audit|eval)/[a-z_]+", name)
         assert len(spec.help) > 10 and spec.unit
     assert {f"time/{part}_seconds" for part in TIME_PARTS} < METRICS.keys()
 
 
-def test_an_unregistered_name_is_refused_and_the_nearest_named(tmp_path: Path) -> None:
+def test_unregistered_metric_is_rejected_with_a_suggestion(tmp_path: Path) -> None:
     writer = MetricsWriter(tmp_path)
     with pytest.raises(ValueError, match="agreement_mean"):
         writer.log(0, 0, 0, {"vote/agreement_men": 1.0})
@@ -63,7 +63,7 @@ def test_the_table_has_one_row_per_step_from_the_highest_branch_and_incarnation(
     assert table["incarnation"].to_pylist() == [0, 1, 0]
 
 
-def test_rows_of_one_step_and_writer_add_up(tmp_path: Path) -> None:
+def test_rows_of_the_same_step_and_attempt_are_merged(tmp_path: Path) -> None:
     writer = MetricsWriter(tmp_path)
     writer.log(3, 0, 0, {"learn/loss": 0.5, "learn/kl_mean": math.nan})
     writer.log(3, 0, 0, {"eval/average_accuracy": 0.25})
@@ -71,7 +71,7 @@ def test_rows_of_one_step_and_writer_add_up(tmp_path: Path) -> None:
     assert (row["learn/loss"], row["eval/average_accuracy"], row["learn/kl_mean"]) == (0.5, 0.25, None)
 
 
-def test_what_the_audit_measured_joins_the_row_of_its_step(tmp_path: Path) -> None:
+def test_audit_results_are_joined_to_the_row_of_their_step(tmp_path: Path) -> None:
     writer = MetricsWriter(tmp_path)
     writer.log(0, 0, 1, {"learn/loss": 0.5})
     writer.log(1, 0, 1, {"learn/loss": 0.4, "audit/label_accuracy": 0.1})
@@ -84,7 +84,7 @@ def test_what_the_audit_measured_joins_the_row_of_its_step(tmp_path: Path) -> No
     assert [row["eval/average_accuracy"] for row in rows] == [None, None, 0.7]
 
 
-def test_a_metric_that_this_version_does_not_know_is_read_all_the_same(tmp_path: Path) -> None:
+def test_unregistered_metric_in_a_stored_run_is_still_read(tmp_path: Path) -> None:
     rows = [{"step": step, "branch": 0, "incarnation": 0, "learn/of_old": step / 2, "learn/loss": 1} for step in (0, 1)]
     (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     table = read_metrics(tmp_path)
@@ -92,21 +92,22 @@ def test_a_metric_that_this_version_does_not_know_is_read_all_the_same(tmp_path:
     assert table["learn/of_old"].to_pylist() == [0.0, 0.5]
 
 
-def test_a_file_of_one_long_torn_line_is_cut_to_nothing(tmp_path: Path) -> None:
+def test_append_removes_a_long_partially_written_line(tmp_path: Path) -> None:
     path = tmp_path / "rows.jsonl"
     path.write_text("x" * 200_000)
     append_rows(path, [{"step": 1}])
     assert path.read_text() == '{"step": 1}\n'
 
 
-def test_the_registry_and_the_names_that_the_code_logs_are_the_same() -> None:
+def test_registry_matches_the_metric_names_used_in_the_source() -> None:
     literal = re.compile(r'"((?:rollout|vote|guard|learn|sync|time|audit|eval)/[a-z_]+)"')
     logged: set[str] = set()
     for package in ("rollout", "voting", "learner", "orchestration"):
         for path in (ROOT / package).rglob("*.py"):
             if path.name not in ("report.py", "display.py", "story.py"):
                 text = path.read_text()
-                logged |= set(literal.findall(text.partition("METRICS: dict")[2] or text))  # behind the registry itself
+                # Skip the registry's own table.
+                logged |= set(literal.findall(text.partition("METRICS: dict")[2] or text))
     logged |= {f"time/{part}_seconds" for part in TIME_PARTS} | {*OUTCOME_METRICS.values()}
     assert logged - METRICS.keys() == set()
     assert METRICS.keys() - logged == set()
@@ -120,7 +121,7 @@ def receipt(group_id: int, reward_sum: float) -> ScoreReceipt:
     return make_receipt(make_scored(make_group([[1]] * 4, group_id=group_id), [reward_sum, 0, 0, 0]))
 
 
-def test_vote_metrics_of_four_hand_counted_groups() -> None:
+def test_vote_metrics_of_four_groups_match_expected_values() -> None:
     tallies = [
         tally(0, "7", "7", "7", "7"),
         tally(1, "7", "7", "3", None),
@@ -170,13 +171,13 @@ def test_vote_metrics_of_four_hand_counted_groups() -> None:
     assert (weighed["vote/weight_mean"], weighed["vote/penalised_share"]) == pytest.approx((1.75 / 3, 1 / 3))
 
 
-def test_the_majority_ratio_counts_abstentions_and_does_not_ask_who_was_elected() -> None:
+def test_majority_ratio_counts_abstentions_and_ignores_ties() -> None:
     tie = tally(0, "a", "a", "b", "b", None)
     values = vote_metrics([tie], [decide(tie)], [])
     assert values["vote/majority_ratio_mean"] == 2 / 5 and values["vote/agreement_mean"] == 0
 
 
-def test_completions_that_were_stopped_neither_abstain_nor_disagree_nor_earn_less() -> None:
+def test_stopped_completions_do_not_affect_abstention_unanimity_or_mean_reward() -> None:
     votes = tally(0, "1", "1", None, None)
     stopped = replace(votes, outcomes=(*votes.outcomes[:2], Outcome.STOPPED, Outcome.STOPPED))
     paid = receipt(0, 2.0)
@@ -186,7 +187,7 @@ def test_completions_that_were_stopped_neither_abstain_nor_disagree_nor_earn_les
     assert (values["vote/agreement_mean"], values["vote/majority_ratio_mean"]) == (0.5, 0.5)
 
 
-def test_label_flips_are_counted_over_the_labels_that_can_be_compared() -> None:
+def test_label_flips_and_support_count_only_comparable_prompts() -> None:
     arguments = [tally(0, "1")], [decide(tally(0, "1"))], []
     assert vote_metrics(*arguments, label_flips=[True, None, False, False])["vote/label_flip_share"] == 1 / 3
     assert "vote/label_flip_share" not in vote_metrics(*arguments, label_flips=[None])
@@ -198,7 +199,7 @@ def test_label_flips_are_counted_over_the_labels_that_can_be_compared() -> None:
 
 
 @pytest.mark.parametrize(("jury", "agrees"), [((0, 0, 1), 1.0), ((1, 1, 0), 0.0), ((0, 1), 0.0)])
-def test_a_teacher_agrees_when_its_largest_cluster_is_the_groups_own(jury: tuple[int, ...], agrees: float) -> None:
+def test_teacher_agreement_requires_the_same_majority_answer(jury: tuple[int, ...], agrees: float) -> None:
     votes = [tally(0, "7", "7", "8"), tally(1, "1", "1")]
     judged = [replace(one, jury=own, jury_provenance="momentum") for one, own in zip(votes, (jury, (-1,)), strict=True)]
     values = vote_metrics(judged, [*map(decide, votes)], [])
@@ -210,14 +211,14 @@ def test_a_teacher_agrees_when_its_largest_cluster_is_the_groups_own(jury: tuple
 LIMITS = {"vote/truncated_share": 0.3, "vote/unparsed_share": 0.2}
 
 
-def test_an_alarm_says_what_how_much_its_limit_and_what_to_look_at() -> None:
+def test_alarm_message_gives_metric_value_limit_and_advice() -> None:
     (sentence,) = Alarms(LIMITS).check({"vote/truncated_share": 0.421, "vote/unparsed_share": 0.1})
     assert "vote/truncated_share is 42.1%, above its limit of 30.0%" in sentence
     assert "rollout.max_completion_tokens" in sentence and sentence.endswith(".")
 
 
 @pytest.mark.parametrize("limits", [{"vote/truncated": 0.1}, {"vote/truncated_share": math.nan}])
-def test_a_limit_that_cannot_be_meant_is_refused(limits: dict[str, float]) -> None:
+def test_invalid_alarm_limit_is_rejected(limits: dict[str, float]) -> None:
     with pytest.raises(ValueError, match="vote/truncated"):
         Alarms(limits)
 
@@ -226,12 +227,12 @@ def test_a_limit_that_cannot_be_meant_is_refused(limits: dict[str, float]) -> No
     ("values", "said"),
     [
         pytest.param([0.1, 0.3, 0.4, 0.3], [1], id="stays above"),
-        pytest.param([0.21, 0.19, 0.21, 0.11, 0.3], [0], id="swings about it"),
-        pytest.param([0.3, 0.1, 0.3, 0.0, 0.15, 0.25], [0, 2, 5], id="was calm in between"),
+        pytest.param([0.21, 0.19, 0.21, 0.11, 0.3], [0], id="oscillates around the limit"),
+        pytest.param([0.3, 0.1, 0.3, 0.0, 0.15, 0.25], [0, 2, 5], id="recovers in between"),
         pytest.param([0.3, None, 0.3], [0], id="not measured in between"),
     ],
 )
-def test_a_value_above_its_limit_is_said_once_until_it_was_calm(values: list[float | None], said: list[int]) -> None:
+def test_alarm_is_repeated_only_after_the_metric_has_recovered(values: list[float | None], said: list[int]) -> None:
     watch = Alarms({"vote/error_share": 0.2})
     assert [step for step, value in enumerate(values) if watch.check({"vote/error_share": value})] == said
 
@@ -267,25 +268,25 @@ def steps_with_an_alarm(gaps: list[float], *, has_usual: bool = True) -> list[in
     return said
 
 
-def test_a_gap_above_a_tenth_is_an_alarm_from_the_first_step_on() -> None:
+def test_logprob_gap_above_0_1_raises_an_alarm_from_the_first_step() -> None:
     assert steps_with_an_alarm([0.11]) == [0]
     assert steps_with_an_alarm([0.09, 0.11, 0.12]) == [1]
 
 
-def test_after_ten_steps_five_times_the_usual_is_an_alarm_at_that_step() -> None:
+def test_logprob_gap_of_five_times_the_early_median_raises_an_alarm_after_ten_steps() -> None:
     assert steps_with_an_alarm([*USUAL, 0.0099, 0.0101, 0.0101]) == [11]
     assert steps_with_an_alarm([*USUAL[:9], 0.0101]) == []
     assert steps_with_an_alarm([*USUAL, 0.0101], has_usual=False) == []
 
 
-def test_steps_without_an_update_do_not_count_and_a_resume_goes_on() -> None:
+def test_gap_limit_skips_steps_without_an_update_and_survives_a_resume() -> None:
     limit = GapLimit((), has_usual=True)
     for gap in [*USUAL[:5], None, *USUAL[5:]]:
         assert limit.see(gap) == MOST_GAP
     assert limit.see(0.5) == GapLimit(limit.first, has_usual=True).see(0.5) == pytest.approx(0.01)
 
 
-def test_all_runs_behind_the_published_results_are_silent() -> None:
+def test_published_runs_raise_no_logprob_gap_alarm() -> None:
     runs: dict[tuple[str, str, int], list[float]] = {}
     for path in (ROOT / "docs/results").glob("*.parquet"):
         for row in pq.read_table(path, columns=["arm", "seed", "step", GAP]).sort_by("step").to_pylist():

@@ -1,4 +1,4 @@
-"""A step's timeline: valid trace events that nest, and whose durations sum up."""
+"""Tests of step timelines: the trace events are valid, properly nested, and add up to the step."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def total(events: list[dict[str, Any]]) -> int:
     return sum(event["dur"] for event in events)
 
 
-def test_events_are_valid_and_nested_or_apart_on_every_track() -> None:
+def test_events_on_each_track_are_nested_or_disjoint() -> None:
     trace = json.loads(json.dumps(step_trace(STEP, GROUPS, 90.0)))
     for events in by_track(trace).values():
         spans = sorted(((e["ts"], e["ts"] + e["dur"]) for e in events), key=lambda s: (s[0], -s[1]))
@@ -61,7 +61,7 @@ def test_events_are_valid_and_nested_or_apart_on_every_track() -> None:
             open_ends.append(ended)
 
 
-def test_who_waits_for_whom_goes_by_what_the_driver_did() -> None:
+def test_idle_time_is_labeled_by_the_driver_phase() -> None:
     tracks = by_track(step_trace(STEP, GROUPS, 90.0))
     assert [(e["name"], e["dur"]) for e in tracks["sampler a", "waits"]] == [
         ("waits for other samplers", 1_000_000),
@@ -73,10 +73,10 @@ def test_who_waits_for_whom_goes_by_what_the_driver_did() -> None:
     ]
     lanes = [e["name"] for e in tracks["sampler a", "groups 1"]], [e["name"] for e in tracks["sampler a", "groups 2"]]
     assert lanes == (["group 1", "group 3"], ["group 2"])
-    assert [e["name"] for e in tracks["sampler b", "groups 1"]] == ["group 4"], "what ended before is not shown"
+    assert [e["name"] for e in tracks["sampler b", "groups 1"]] == ["group 4"], "earlier groups must be omitted"
 
 
-def test_a_timeline_waits_one_step_for_groups_that_run_on(tmp_path: Path) -> None:
+def test_timeline_waits_one_step_for_running_groups(tmp_path: Path) -> None:
     tracer = Tracer(tmp_path, every=1, origin=0.0)
     tracer.end_step("step-0", StepSpan(0, 0.0, 10.0, []), num_running=1)
     assert not (tmp_path / "trace").exists()
@@ -95,7 +95,7 @@ def test_only_every_nth_step_is_written(tmp_path: Path) -> None:
     assert sorted(path.name for path in (tmp_path / "trace").iterdir()) == ["step-0.json", "step-2.json"]
 
 
-def test_a_group_is_noted_with_its_sampler_and_its_own_seconds(tmp_path: Path) -> None:
+def test_group_is_recorded_with_its_sampler_and_reported_duration(tmp_path: Path) -> None:
     tracer = Tracer(tmp_path, every=1)
     receipt = Receipt.of(make_group([[1, 2]]), sampler_id="a", num_prefilled_tokens=1, seconds=3.0)
     tracer.note_receipt(GroupKey(0, Role.TEACHER, 7), receipt)

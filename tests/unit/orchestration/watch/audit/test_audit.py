@@ -1,4 +1,4 @@
-"""The audit: one row per closed file, labels' pass rates, and a process that ends with its driver."""
+"""Tests of the audit: its result rows, its subprocess, and the pass rates of labeling runs."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def run(tmp_path: Path) -> Path:
     return tmp_path / "run"
 
 
-def test_a_training_step_is_scored_against_the_references(run: Path) -> None:
+def test_training_step_is_scored_against_ground_truth(run: Path) -> None:
     config = make_run(run)
     close_step(run, config, 0, TRAIN, Role.TRAIN)
     before = {path: path.read_bytes() for path in run.rglob("*") if path.is_file()}
@@ -49,11 +49,11 @@ def test_a_training_step_is_scored_against_the_references(run: Path) -> None:
     assert {name for name in row if "/" in name} <= METRICS.keys()
     assert read_metrics(run)["audit/label_accuracy"].to_pylist() == [0.5]
     new = {path for path in run.rglob("*") if path.is_file()} - before.keys()
-    assert new and all(path.is_relative_to(run / "audit") for path in new), "it writes nowhere else"
+    assert new and all(path.is_relative_to(run / "audit") for path in new), "the audit must write only under audit/"
     assert all(path.read_bytes() == data for path, data in before.items())
 
 
-def test_a_restarted_audit_scores_only_what_is_new_and_marks_what_was_lost_and_gained(run: Path) -> None:
+def test_restarted_audit_scores_only_new_files_and_marks_correctness_changes(run: Path) -> None:
     config = make_run(run)
     for step, answer in [(0, "7"), (2, "1"), (4, "7")]:
         close_step(run, config, step, {0: [answer] * 2, 1: ["8", "8"]}, Role.EVAL)
@@ -77,7 +77,7 @@ def process(run: Path) -> Iterator[tuple[AuditProcess, Path]]:
     started.stop(timeout=0.1)
 
 
-def test_the_process_scores_files_as_they_close_and_ends_when_told(process: tuple[AuditProcess, Path]) -> None:
+def test_audit_process_scores_finished_files_and_exits_on_request(process: tuple[AuditProcess, Path]) -> None:
     started, run = process
     config = make_run(run)
     close_step(run, config, 0, {0: ["7", "7"], 1: ["8", None]}, Role.EVAL)
@@ -86,7 +86,7 @@ def test_the_process_scores_files_as_they_close_and_ends_when_told(process: tupl
     row = started.wait_for_row(0, Role.EVAL, timeout=60)
     assert row is not None and row["sources"]["sums"]["num_prompts"] == 2
     assert started.wait_for(5, Role.EVAL, timeout=0.1) is None
-    os.kill(started.pid, signal.SIGTERM)  # as Ray tells all processes of a job that is stopped
+    os.kill(started.pid, signal.SIGTERM)  # Ray sends SIGTERM to all processes of a stopped job.
     close_step(run, config, 0, TRAIN, Role.TRAIN)
     assert started.stop(timeout=60)
     labels = started.wait_for(0, Role.TRAIN, timeout=0)
@@ -94,7 +94,7 @@ def test_the_process_scores_files_as_they_close_and_ends_when_told(process: tupl
     assert started.failure is None
 
 
-def test_an_audit_that_cannot_read_its_data_says_why_and_keeps_nobody_waiting(run: Path) -> None:
+def test_audit_with_unreadable_data_reports_the_failure_and_ends_waits(run: Path) -> None:
     close_step(run, make_run(run), 0, TRAIN, Role.TRAIN)
     (run.parent / "sums.jsonl").unlink()
     started = AuditProcess.start(run)
@@ -103,12 +103,12 @@ def test_an_audit_that_cannot_read_its_data_says_why_and_keeps_nobody_waiting(ru
     assert not started.stop(timeout=5)
 
 
-def test_an_audit_whose_time_is_over_has_not_failed(process: tuple[AuditProcess, Path]) -> None:
+def test_audit_killed_after_the_stop_timeout_is_not_reported_as_failed(process: tuple[AuditProcess, Path]) -> None:
     started, _ = process
     assert not started.stop(timeout=0.01) and started.failure is None
 
 
-def test_the_command_scores_a_finished_run_once_and_ends(run: Path) -> None:
+def test_audit_command_scores_a_finished_run_once_and_exits(run: Path) -> None:
     close_step(run, make_run(run), 0, TRAIN, Role.TRAIN)
     command = [sys.executable, "-m", "quorum.orchestration.watch.audit.audit", str(run)]
     subprocess.run(command, check=True, timeout=60, cwd=ROOT, stdin=subprocess.DEVNULL)
@@ -117,12 +117,12 @@ def test_the_command_scores_a_finished_run_once_and_ends(run: Path) -> None:
     assert wrong.returncode == 2 and b"usage" in wrong.stderr
 
 
-# ---- Pass rates of groups that were drawn for their labels
+# ---- Pass rates of the groups that `quorum label` generates
 
 LABELS = {0: ["7", "7", "3", None], 1: ["1", "1", "8", "1"], 2: ["9", "9", "9", "9"]}
 
 
-def test_each_prompt_has_the_share_of_its_completions_that_are_right(run: Path) -> None:
+def test_pass_rate_is_the_fraction_of_correct_completions_per_prompt(run: Path) -> None:
     config = make_run(run, ("7", "8", None))
     close_step(run, config, 0, {0: LABELS[0]}, Role.LABEL)
     close_step(run, config, 1, {1: LABELS[1], 2: LABELS[2]}, Role.LABEL)
@@ -133,14 +133,14 @@ def test_each_prompt_has_the_share_of_its_completions_that_are_right(run: Path) 
     assert (first["pass_rate"], first["num_completions"], first["is_label_correct"]) == (0.5, 4, True)
     assert (second["pass_rate"], second["num_correct"], second["is_label_correct"]) == (0.25, 1, False)
     path.unlink()
-    assert run_audit(run, should_follow=False) == 0, "the command makes those of labels that were interrupted"
+    assert run_audit(run, should_follow=False) == 0, "the command must write missing pass rates"
     read = read_label_rows(str(path), ("prompt_id", "pass_rate"), path.name)
     assert {row["prompt_id"]: row["pass_rate"] for row in read} == {
         name: row["pass_rate"] for name, row in rows.items()
     }
 
 
-def test_without_references_nothing_is_written(run: Path) -> None:
+def test_no_pass_rates_are_written_without_ground_truth(run: Path) -> None:
     config = make_run(run, (None, None, None))
     close_step(run, config, 0, LABELS, Role.LABEL)
     assert write_pass_rates(run, config) is None

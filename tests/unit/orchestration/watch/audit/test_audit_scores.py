@@ -1,4 +1,4 @@
-"""Answers, prompts, evaluations and steps against references, hand-counted."""
+"""Tests of answer grading and of step and evaluation scores, checked against explicitly computed values."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def mathematical() -> Iterator[Grader]:
         yield grader
 
 
-def test_answers_are_compared_as_the_run_compares_them(mathematical: Grader) -> None:
+def test_grader_uses_the_configured_equivalence(mathematical: Grader) -> None:
     assert mathematical.grade("1/2", ["0.5", "\\frac{2}{4}", "2", None, ""]) == [True, True, False, False, False]
     with Grader(VotingSection()) as exact:
         assert exact.grade("1/2", ["1/2", " 1/2. ", "0.5", None, ""]) == [True, True, False, False, False]
@@ -50,16 +50,16 @@ def test_answers_are_compared_as_the_run_compares_them(mathematical: Grader) -> 
         assert exact.grade("7", []) == []
 
 
-def test_where_raw_strings_vote_answers_are_still_graded_as_mathematics() -> None:
+def test_grader_uses_math_verify_when_the_equivalence_is_raw() -> None:
     with Grader(VotingSection.model_validate({"equivalence": "raw"})) as grader:
         assert grader.grade("\\frac{1}{2}", ["\\dfrac12", " 0.5 ", "2"]) == [True, True, False]
 
 
-def test_an_answer_that_never_ends_is_wrong_and_delays_no_other(mathematical: Grader) -> None:
+def test_answer_that_times_out_is_wrong_and_does_not_affect_others(mathematical: Grader) -> None:
     assert mathematical.grade("7", ["7", "9^{9^{9^{9}}}", "7.0"]) == [True, False, True]
 
 
-def test_closing_ends_the_worker_processes() -> None:
+def test_closing_the_grader_stops_its_worker_processes() -> None:
     grader = Grader(MATH)
     grader.grade("1/2", ["0.5"])
     pids = grader.pids
@@ -72,14 +72,14 @@ def test_closing_ends_the_worker_processes() -> None:
 
 
 @pytest.mark.parametrize(("n", "c"), [(5, 0), (5, 2), (6, 5), (4, 4)])
-def test_pass_at_k_is_the_share_of_k_subsets_with_a_right_one(n: int, c: int) -> None:
+def test_pass_at_k_equals_the_fraction_of_k_subsets_with_a_correct_completion(n: int, c: int) -> None:
     completions = [True] * c + [False] * (n - c)
     for k in range(1, n + 1):
         subsets = list(combinations(completions, k))
         assert pass_at_k(n, c, k) == pytest.approx(sum(any(subset) for subset in subsets) / len(subsets))
 
 
-def test_bootstrap_intervals_have_the_width_that_theory_gives() -> None:
+def test_bootstrap_interval_matches_the_normal_approximation() -> None:
     scores = (np.arange(400) % 4 == 0).astype(float)[:, None]
     (interval,) = bootstrap([scores], seed=0)
     half = 1.96 * np.sqrt(0.25 * 0.75 / 400)
@@ -87,7 +87,7 @@ def test_bootstrap_intervals_have_the_width_that_theory_gives() -> None:
     assert bootstrap([scores], seed=0) == [interval] != bootstrap([scores], seed=1)
 
 
-def test_summary_of_a_hand_counted_evaluation_weighs_data_sources_equally() -> None:
+def test_evaluation_summary_weights_data_sources_equally() -> None:
     scores = [
         make_score([True, True, True, False], majority=True),
         make_score([True, False, False, False], group_id=1),
@@ -104,10 +104,10 @@ def test_summary_of_a_hand_counted_evaluation_weighs_data_sources_equally() -> N
     lines = score_table(result).splitlines()
     assert [line.split()[0] for line in lines] == ["data", "a", "b", "macro"]
     assert all(title in lines[0] for title in ("avg@4", "maj@4", "pass@2", "pass@4")) and "25.0" in lines[3]
-    assert score_table(summarize([])) == "no prompt has a reference answer"
+    assert score_table(summarize([])) == "Accuracy is unknown because no prompt has a ground-truth answer."
 
 
-def test_greedy_evaluation_draws_one_completion() -> None:
+def test_greedy_evaluation_generates_one_completion() -> None:
     greedy = evaluation_sampling(EvaluationSection(temperature=0, top_p=0.9), 64)
     assert (greedy.num_completions, greedy.temperature, greedy.top_p) == (1, 0.0, 1.0)
     drawn = evaluation_sampling(EvaluationSection(temperature=0.6, top_p=0.9, completions_per_prompt=8), 64, ("\n",))
@@ -117,7 +117,7 @@ def test_greedy_evaluation_draws_one_completion() -> None:
 # ---- A training step
 
 
-def test_soft_rewards_without_a_label_count_for_reward_accuracy_alone() -> None:
+def test_soft_rewards_without_a_label_affect_only_reward_accuracy() -> None:
     values = label_metrics([make_score([True, True, False, False, False], rewards=[0.4, 0.4, 0.4, 0.4, 0.2])])
     assert values["audit/label_accuracy"] is None and values["audit/lucky_hit_share"] is None
     assert values["audit/reward_accuracy"] == 3 / 5
@@ -136,7 +136,7 @@ def test_soft_rewards_without_a_label_count_for_reward_accuracy_alone() -> None:
         ([], []),
     ],
 )
-def test_a_completion_is_paid_when_its_reward_is_above_the_groups_mean(rewards: list[float], paid: list[bool]) -> None:
+def test_reward_favors_completions_above_the_group_mean(rewards: list[float], paid: list[bool]) -> None:
     assert paid_by(rewards) == paid
 
 
@@ -145,7 +145,7 @@ def at(curve: dict[str, list[float | None]], threshold: float) -> tuple[float | 
     return tuple(curve[name][index] for name in ("kept_share", "majority_accuracy", "average_accuracy"))
 
 
-def test_a_hand_counted_curve() -> None:
+def test_threshold_curve_matches_expected_values() -> None:
     scores = [
         make_score([True] * 9 + [False], majority=True, ratio=0.9),
         make_score([True] + [False] * 3, ratio=0.5),
@@ -178,12 +178,12 @@ EVALUATIONS: dict[int, Answers] = {
 
 
 def matrix(config: Any, found: Any) -> list[list[int]]:
-    """Rows of the data file in each of the four parts."""
+    """Return the data-file row numbers of the prompts in each of the four transition classes."""
     known = {prompt_id(config, index): index for index in range(3)}
     return [sorted(known[change.prompt_id] for change in part) for row in found.matrix for part in row]
 
 
-def test_evaluations_are_compared_the_first_and_the_last_by_default_and_a_tie_is_wrong(tmp_path: Path) -> None:
+def test_transitions_default_to_first_and_last_evaluation_and_count_ties_as_wrong(tmp_path: Path) -> None:
     run = tmp_path / "run"
     config = audited_run(run, EVALUATIONS)
     found = transitions(run)
@@ -196,20 +196,20 @@ def test_evaluations_are_compared_the_first_and_the_last_by_default_and_a_tie_is
     with pytest.raises(DataError, match="0, 2, 4"):
         transitions(run, 0, 3)
     for before, after in [(2, 2), (4, 0)]:
-        with pytest.raises(DataError, match="two points"):
+        with pytest.raises(DataError, match="two different scored steps"):
             transitions(run, before, after)
 
 
-def test_a_run_without_references_or_with_one_evaluation_has_nothing_to_compare(tmp_path: Path) -> None:
+def test_transitions_fail_without_ground_truth_or_with_only_one_evaluation(tmp_path: Path) -> None:
     make_run(tmp_path / "empty")
     with pytest.raises(DataError, match="no prompt was scored"):
         transitions(tmp_path / "empty")
     audited_run(tmp_path / "single", {0: EVALUATIONS[0]})
-    with pytest.raises(DataError, match="nothing lies between 0 and 0"):
+    with pytest.raises(DataError, match="cannot compare step 0 with step 0"):
         transitions(tmp_path / "single")
 
 
-def test_training_prompts_are_compared_between_their_first_and_last_visit(tmp_path: Path) -> None:
+def test_training_transitions_compare_first_and_last_occurrence_of_each_prompt(tmp_path: Path) -> None:
     steps: dict[int, Answers] = {
         0: {0: ["7", "7"]},
         1: {1: ["1", "1"]},
@@ -222,4 +222,4 @@ def test_training_prompts_are_compared_between_their_first_and_last_visit(tmp_pa
     assert matrix(config, found) == [[0], [], [1], []] and found.num_unpaired == 1
     found = transitions(tmp_path / "run", 0, 3, Role.TRAIN)
     assert matrix(config, found) == [[], [0], [1], []]
-    assert found.points == ("first visit from step 0 on", "last visit up to step 3")
+    assert found.points == ("at the first occurrence from step 0 on", "at the last occurrence up to step 3")

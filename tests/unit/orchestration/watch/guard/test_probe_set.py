@@ -1,4 +1,4 @@
-"""The anchor of a run's evaluations, and its outlook."""
+"""Tests of the label-free evaluation metrics, the stored baseline, and the verdict of a trial run."""
 
 from __future__ import annotations
 
@@ -37,25 +37,25 @@ def tally(*answers: str | None) -> Tally:
     return make_tally(0, answers)
 
 
-def test_a_majority_is_every_text_of_its_cluster_and_a_tie_is_none() -> None:
+def test_majority_includes_all_spellings_and_is_empty_on_a_tie() -> None:
     assert majority_texts(tally("7:a", "7:b", "8")) == {"7:a", "7:b"}
     assert majority_texts(tally("7", "8")) == frozenset()
     assert majority_texts(tally(None, None)) == frozenset()
 
 
-def test_the_anchor_is_met_by_any_text_of_its_answer() -> None:
+def test_any_shared_spelling_matches_the_baseline_answer() -> None:
     anchor = answered([tally("7:a", "7:a", "1")], ["p"])
     met = probe_metrics([tally("7:a", "7:b", "7:b", None)], ["p"], anchor, NOBODY)
     assert met["eval/anchor_agreement"] == 1.0
-    assert met["eval/health"] == 0.75  # the whole cluster, though only one of its texts is the anchor's
+    assert met["eval/health"] == 0.75  # The whole cluster counts, although the baseline gave only one of its spellings.
 
 
-def test_a_collapsed_policy_leaves_the_anchor_and_gives_one_answer_everywhere() -> None:
+def test_collapsed_policy_has_low_baseline_agreement_and_one_distinct_answer() -> None:
     names = ["p", "q", "r", "s"]
     base = [tally("1", "1"), tally("2", "2"), tally("3", "3"), tally("4", "5")]
     anchor = answered(base, names)
     values = probe_metrics([tally("1", "1")] * 4, names, anchor, anchor.majorities)
-    assert values["eval/anchor_agreement"] == pytest.approx(1 / 3)  # s had a tie
+    assert values["eval/anchor_agreement"] == pytest.approx(1 / 3)  # Prompt s had a tie in the baseline.
     assert values["eval/supported_share"] == values["eval/health"] == 0.25
     assert values["eval/modal_answer_share"] == 1.0 and values["eval/distinct_answers"] == 1.0
     assert values["eval/label_flip_share"] == pytest.approx(2 / 3)
@@ -63,7 +63,7 @@ def test_a_collapsed_policy_leaves_the_anchor_and_gives_one_answer_everywhere() 
     assert set(values) <= METRICS.keys()
 
 
-def test_health_follows_the_policy_to_answers_that_its_anchor_gave_less_often() -> None:
+def test_health_accepts_answers_that_were_a_minority_in_the_baseline() -> None:
     anchor = answered([tally("1", "1", "1", "2", "2")] * 3, ["p", "q", "r"])
     better = probe_metrics([tally("2", "2", "2", "2", "1")] * 3, ["p", "q", "r"], anchor, NOBODY)
     assert better["eval/anchor_agreement"] == 0.0, "every majority has changed"
@@ -75,7 +75,7 @@ def test_health_follows_the_policy_to_answers_that_its_anchor_gave_less_often() 
     )
 
 
-def test_who_answers_nothing_agrees_with_no_anchor() -> None:
+def test_policy_without_answers_has_zero_baseline_agreement() -> None:
     anchor = answered([tally("1", "1")], ["p"])
     values = probe_metrics([tally(None, None)], ["p"], anchor, NOBODY)
     assert values["eval/anchor_agreement"] == 0.0
@@ -83,31 +83,31 @@ def test_who_answers_nothing_agrees_with_no_anchor() -> None:
     assert values["eval/health"] == 0.0 and "eval/supported_share" not in values
 
 
-def test_what_cannot_be_compared_is_left_out() -> None:
+def test_metrics_without_a_comparison_are_omitted() -> None:
     values = probe_metrics([tally("1", "1")], ["p"], NO_ANCHOR, NOBODY)
     assert not {"eval/anchor_agreement", "eval/health", "eval/label_flip_share"} & values.keys()
     assert probe_metrics([], [], NO_ANCHOR, NOBODY) == {} and same_share({}, {}) is None
 
 
-def test_consistency_counts_prompts_with_the_same_majority_in_both_draws() -> None:
+def test_consistency_is_the_fraction_of_prompts_with_the_same_majority_in_both_samples() -> None:
     assert consistency([tally("1", "1"), tally("2", "3")], [tally("1", "1", "2"), tally("2", "2")]) == 0.5
     assert consistency([tally("1")], [tally(None)]) is None
 
 
-def test_the_book_keeps_the_first_evaluation_over_resume_and_rollback(tmp_path: Path) -> None:
+def test_baseline_survives_resume_and_rollback(tmp_path: Path) -> None:
     book = ProbeBook(tmp_path)
     assert book.anchor() == NO_ANCHOR and book.before(5) == {}
     first, second, third = (answered([tally(*texts)], ["p"]) for texts in (["1:a", "1:b"], ["2", "2"], ["3", "3"]))
     book.write(0, 0, 0, first)
     book.write(10, 0, 0, second)
     book.write(10, 1, 1, third)  # after a rollback
-    book.write(0, 1, 1, third)  # as far as the first step
+    book.write(0, 1, 1, third)  # a rollback to step 0
     again = ProbeBook(tmp_path)
     assert again.anchor() == first
     assert again.before(10) == again.before(20) == third.majorities and again.before(0) == {}
 
 
-def test_a_policy_that_hardly_answers_is_followed_by_the_first_that_does(tmp_path: Path) -> None:
+def test_baseline_with_few_answers_is_replaced_by_the_first_evaluation_with_enough(tmp_path: Path) -> None:
     texts = ["1", None, None], ["4", None, None], ["2", "2", None], ["3", "3", "3"]
     silent, still, speaking, later = (answered([tally(*group)], ["p"]) for group in texts)
     book = ProbeBook(tmp_path)
@@ -121,7 +121,7 @@ def test_a_policy_that_hardly_answers_is_followed_by_the_first_that_does(tmp_pat
         assert book.anchor() == ProbeBook(tmp_path).anchor() == anchor, step
 
 
-def test_other_prompts_get_an_anchor_of_their_own(tmp_path: Path) -> None:
+def test_new_evaluation_prompts_get_a_new_baseline(tmp_path: Path) -> None:
     old, new = answered([tally("1", "1")], ["p"]), answered([tally("5", "5", "6", "6", "7")], ["q"])
     note_evaluation(tmp_path, 0, [make_prompt(0)], {})
     ProbeBook(tmp_path).write(0, 0, 0, old)
@@ -132,7 +132,7 @@ def test_other_prompts_get_an_anchor_of_their_own(tmp_path: Path) -> None:
     again = ProbeBook(tmp_path)
     assert again.anchor() == book.anchor() == new and again.before(20) == new.majorities
     note_evaluation(tmp_path, 2, [make_prompt(0)], {"completions_per_prompt": 8})
-    assert ProbeBook(tmp_path).anchor() == old, "other settings keep the anchor, and so does a way back"
+    assert ProbeBook(tmp_path).anchor() == old, "the original prompts must get their baseline back"
 
 
 GOOD = Outlook(
@@ -140,7 +140,7 @@ GOOD = Outlook(
 )
 
 
-def test_what_rises_without_a_collapse_goes() -> None:
+def test_trial_that_improves_without_collapse_has_no_objections() -> None:
     assert GOOD.objections == [] and GOOD.text().endswith("\ngo")
     assert GOOD.figures()["estimated_gain"] == pytest.approx(0.3)
 
@@ -155,7 +155,7 @@ def test_what_rises_without_a_collapse_goes() -> None:
         ({"health": (0.6, 0.61)}, "gained 1.0 points"),
     ],
 )
-def test_every_objection_says_what_to_do(changes: dict[str, object], said: str) -> None:
+def test_each_objection_explains_the_problem(changes: dict[str, object], said: str) -> None:
     found = replace(GOOD, **changes)
     [objection] = found.objections
     assert re.search(said, objection) and found.figures()["go"] is False
@@ -173,21 +173,21 @@ def write_run(path: Path, healths: dict[int, float]) -> Path:
     return path
 
 
-def test_it_is_read_from_a_run_without_any_reference(tmp_path: Path) -> None:
+def test_outlook_is_computed_without_ground_truth(tmp_path: Path) -> None:
     found = outlook(write_run(tmp_path / "rising", {0: 0.5, 4: 0.7, 8: 0.69}))
     assert (found.health, found.collapse_step, found.accuracy) == ((0.5, 0.69), None, None)
     assert found.answered == pytest.approx(0.9) and found.objections == []
     assert outlook(write_run(tmp_path / "falling", {0: 0.5, 4: 0.7, 8: 0.6})).collapse_step == 8
 
 
-def test_answers_that_nobody_can_read_are_an_objection_and_no_error(tmp_path: Path) -> None:
+def test_unparsed_answers_cause_an_objection_instead_of_an_error(tmp_path: Path) -> None:
     run = write_run(tmp_path / "run", {0: 0.0})
     row = {"step": 0, "branch": 0, "incarnation": 0, "eval/abstain_share": 1.0, "eval/agreement_mean": 0.0}
     (run / "metrics.jsonl").write_text(json.dumps(row | {"eval/margin_mean": 0.0}) + "\n")
     assert "only 0% of the completions have an answer" in outlook(run).objections[0]
 
 
-def test_references_add_how_right_single_answers_and_majorities_are(tmp_path: Path) -> None:
+def test_outlook_includes_accuracies_when_ground_truth_is_available(tmp_path: Path) -> None:
     run, place = write_run(tmp_path / "run", {0: 0.5, 4: 0.7}), {"step": 0, "branch": 0, "incarnation": 0}
     (run / "audit").mkdir()
     scores = {"eval/average_accuracy": 0.5, "eval/majority_accuracy": 0.75, "macro": {}, "sources": {}}
@@ -200,6 +200,6 @@ def test_references_add_how_right_single_answers_and_majorities_are(tmp_path: Pa
     assert re.search(r"80% +50% +100.0% +80.0%\n", found.text()), found.text()
 
 
-def test_a_run_that_was_not_evaluated_at_first_says_nothing(tmp_path: Path) -> None:
+def test_outlook_fails_without_an_evaluation_before_the_first_step(tmp_path: Path) -> None:
     with pytest.raises(StageError, match="not evaluated before its first step"):
         outlook(write_run(tmp_path / "late", {4: 0.7}))

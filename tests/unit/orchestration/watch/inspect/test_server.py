@@ -1,4 +1,4 @@
-"""`quorum inspect`: its pages, and hostile text in them."""
+"""Tests of the `quorum inspect` pages, including the escaping of untrusted text."""
 
 from __future__ import annotations
 
@@ -50,12 +50,12 @@ def ask(server: InspectServer, path: str, method: str = "GET", host: str | None 
     + [("?steps=0..1", 2), ("?steps=0..2", 4), ("?steps=1..", 2)]
     + [("?text=QUESTION%201", 2), ("?state=trained", 4), ("?state=quarantined", 0), ("?source=sums&sort=tokens", 4)],
 )
-def test_filters_change_what_is_listed(server: InspectServer, query: str, count: int) -> None:
+def test_filters_select_the_listed_groups(server: InspectServer, query: str, count: int) -> None:
     code, text = ask(server, f"/{query}")
     assert code == 200 and f"{count} of 4 groups" in text and text.count("<tr><td>") == count
 
 
-def test_a_group_shows_its_clusters_largest_first_and_hostile_text_is_escaped(server: InspectServer) -> None:
+def test_group_page_lists_largest_cluster_first_and_escapes_untrusted_text(server: InspectServer) -> None:
     code, text = ask(server, "/group?role=train&step=1&group=0")
     assert code == 200 and "<script" not in text and "&lt;script&gt;" in text
     assert text.index("<code>3</code> x2") < text.index("<code>7</code> x1")
@@ -63,28 +63,30 @@ def test_a_group_shows_its_clusters_largest_first_and_hostile_text_is_escaped(se
     assert "version 0<" in text and "version 0 from" not in text
 
 
-def test_a_completion_names_the_versions_that_sampled_it() -> None:
+def test_completion_shows_the_policy_versions_that_sampled_it() -> None:
     assert versions([]) == "" and versions([VersionSpan(3, 0)]) == "version 3"
     assert versions([VersionSpan(3, 0), VersionSpan(4, 120)]) == "version 3, 4 from token 120"
 
 
-def test_two_visits_are_shown_side_by_side(server: InspectServer) -> None:
+def test_two_groups_are_shown_side_by_side(server: InspectServer) -> None:
     code, text = ask(server, "/pair?a=0:train:0:0&b=1:train:1:0")
     assert code == 200 and text.count("<h2>run, step") == 2
     assert ask(server, "/pair?a=5:train:0:0&b=x")[0] == 400
 
 
-def test_only_get_from_this_machine_is_answered(server: InspectServer) -> None:
+def test_server_answers_only_local_get_requests(server: InspectServer) -> None:
     assert ask(server, "/", host="evil.example")[0] == 403
     assert ask(server, "/", host="localhost:1")[0] == 200
     assert ask(server, "/", method="POST")[0] == 501
     assert ask(server, "/../config.yaml")[0] == 404
     assert ask(server, "/?low=x")[0] == 400
-    with pytest.raises(DataError, match="wanted a path"):
+    with pytest.raises(DataError, match="Expected a URL path"):
         server.answer("//[")
 
 
-def test_a_reader_that_went_on_is_not_told_of(server: InspectServer, capsys: pytest.CaptureFixture[str]) -> None:
+def test_client_disconnect_is_not_reported_as_an_error(
+    server: InspectServer, capsys: pytest.CaptureFixture[str]
+) -> None:
     for error in (ConnectionResetError("gone"), ValueError("odd")):
         try:
             raise error
@@ -94,31 +96,31 @@ def test_a_reader_that_went_on_is_not_told_of(server: InspectServer, capsys: pyt
     assert "odd" in said and "gone" not in said
 
 
-def test_two_steps_are_compared_prompt_by_prompt_and_a_changed_label_comes_first(server: InspectServer) -> None:
+def test_step_comparison_lists_changed_labels_first(server: InspectServer) -> None:
     code, text = ask(server, "/compare?a=0:0&b=0:1")
     assert code == 200 and "2 prompts in both" in text and "step 0 &rarr;" in text
     changed, kept = text.split("<tbody>")[2].split("</tr>")[:2]
     assert "<code>7</code> &rarr; <code>3</code>" in changed and "right</b> &rarr; <b" in changed
     assert "<code>1</code></td>" in kept and "75.0% &rarr; 100.0%" in kept
     assert "/pair?a=0%3Atrain%3A0%3A0&amp;b=0%3Atrain%3A1%3A0" in changed
-    assert "<td>50.0%</td>" in text and "<td>0.0%</td>" in text, "majorities right, before and after"
+    assert "<td>50.0%</td>" in text and "<td>0.0%</td>" in text, "majority accuracy before and after"
 
 
-def test_two_runs_are_compared_by_their_last_visits_and_nonsense_is_refused(server: InspectServer) -> None:
+def test_run_comparison_uses_last_occurrences_and_rejects_invalid_queries(server: InspectServer) -> None:
     code, text = ask(server, "/compare")
     assert code == 200 and "2 prompts in both" in text and "0 is run; 1 is run" in text and "&rarr; <code>" not in text
-    assert "No prompt was visited by both" in ask(server, "/compare?a=0:0&b=1:7")[1]
+    assert "have no prompt in common" in ask(server, "/compare?a=0:0&b=1:7")[1]
     assert "<option selected>train</option>" in text
     for query in ("a=2:", "a=x", "a=0:x", "role=nobody", "page=0"):
         assert ask(server, f"/compare?{query}")[0] == 400
 
 
-def test_a_filter_that_there_is_not_is_refused(server: InspectServer) -> None:
+def test_unknown_filter_is_rejected(server: InspectServer) -> None:
     code, text = ask(server, "/?consensus=5")
-    assert code == 400 and "consensus: no such filter" in text and "sort" in text
+    assert code == 400 and "Unknown filter: consensus" in text and "sort" in text
 
 
-def test_a_title_is_text() -> None:
+def test_page_title_is_escaped() -> None:
     assert "<title>&lt;b&gt; &amp; co</title>" in page("<b> & co", "")
 
 
@@ -132,19 +134,19 @@ def served(path: Path, answers: dict[int, list[str | None]], target: str, role: 
         server.server_close()
 
 
-def test_a_run_with_evaluations_alone_shows_them_at_once(tmp_path: Path) -> None:
+def test_start_page_shows_evaluations_if_the_run_has_no_training_groups(tmp_path: Path) -> None:
     page = served(tmp_path / "run", {0: ["7", "7", "3", None]}, "/", Role.EVAL)
     assert "1 of 1 groups" in page and "/compare?role=eval" in page
 
 
-def test_equal_completions_stand_once_with_their_number(tmp_path: Path) -> None:
+def test_identical_completions_are_shown_once_with_a_count(tmp_path: Path) -> None:
     page = served(tmp_path / "run", {0: ["7"] * 14 + ["3", None]}, "/group?role=train&step=0&group=0")
-    assert "#0 and 13 equal ones" in page and page.count("<section") == 3
+    assert "#0 and 13 identical" in page and page.count("<section") == 3
     assert page.count("<mark>7</mark>") == 1
     assert '<meter min="0" max="16" value="14"></meter></td><td>14 of 16</td>' in page
 
 
-def test_the_prompts_beside_it_are_a_link_away_and_a_program_gets_json(tmp_path: Path) -> None:
+def test_group_page_links_to_adjacent_prompts_and_is_available_as_json(tmp_path: Path) -> None:
     answers = {number: ["7", "7", "3"] for number in range(3)}
     page = served(tmp_path / "run", answers, "/group?role=train&step=0&group=1")
     assert "group=0" in page and "previous prompt" in page and "group=2" in page and "next prompt" in page
@@ -157,15 +159,15 @@ def test_the_prompts_beside_it_are_a_link_away_and_a_program_gets_json(tmp_path:
     assert found["answers"][0]["completions"][0]["completions"] == [0, 1]
 
 
-def test_thousands_of_different_long_completions_come_at_once_a_page_at_a_time(tmp_path: Path) -> None:
+def test_thousands_of_long_completions_are_paginated(tmp_path: Path) -> None:
     answers: dict[int, list[str | None]] = {0: [f"{'x' * 8000} {number}" for number in range(4096)]}
     began = time.monotonic()
     page = served(tmp_path / "run", answers, "/group?role=train&step=0&group=0&first=40")
     assert time.monotonic() - began < 60
-    assert page.count("<pre>") == 41 and "4,016 more different completions" in page and "previous completions" in page
+    assert page.count("<pre>") == 41 and "4,016 more distinct completions" in page and "previous completions" in page
 
 
-def test_formulas_are_mathml_and_what_cannot_be_one_stays_as_it_is() -> None:
+def test_valid_formulas_become_mathml_and_invalid_ones_stay_text() -> None:
     text = with_formulas(r"So $x^2$ and \(\frac{3}{5}\), \[y\] for $5 or $6.", r"\frac{3}{5}")
     assert text.count("<math") == 3 and "for $5 or $6." in text
     assert "<mark><math" in text
@@ -184,13 +186,13 @@ def test_formulas_are_mathml_and_what_cannot_be_one_stays_as_it_is() -> None:
         r"\mathrm{</math><img src=x onerror=alert(1)>}",
     ],
 )
-def test_a_hostile_formula_is_text(latex: str) -> None:
+def test_malicious_formula_cannot_inject_html(latex: str) -> None:
     shown = formula(latex) or ""
     for part in ("<script", "<img", "href", "style=", "onclick=", "</math><"):
         assert part not in shown
 
 
-def test_a_long_list_is_paged_and_keeps_its_filters(server: InspectServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pagination_links_keep_the_filters(server: InspectServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorum.orchestration.watch.inspect.pages.PAGE_SIZE", 1)
     _, text = ask(server, "/?verdict=wrong&page=2")
     assert 'href="/?verdict=wrong">previous' in text and 'href="/?verdict=wrong&amp;page=3">next' in text

@@ -1,4 +1,4 @@
-"""The report of a run and its pictures."""
+"""Tests of report.html, its charts and the text summary."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ROOT = Path(__file__).parents[5]
 
 
 class Checker(HTMLParser):
-    """Fails on tags that do not nest, and collects what a page refers to."""
+    """Checks that HTML tags are properly nested, and collects the URLs that a page refers to."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -49,7 +49,7 @@ class Checker(HTMLParser):
 
 
 def checked(path: Path) -> str:
-    """The page, once it is known to be well-formed and self-contained."""
+    """Assert that a page is well-formed and self-contained, and return its text."""
     text = path.read_text()
     checker = Checker()
     checker.feed(text)
@@ -80,20 +80,20 @@ def finish(path: Path, state: str = "done", message: str = "") -> None:
 
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A run with evaluations; tests only read it."""
+    """Build a finished run with evaluations. Tests share it, so they must not change its data."""
     run = tmp_path_factory.mktemp("runs") / "my-run"
     trained_run(run)
     finish(run)
     return run
 
 
-def test_the_report_of_a_finished_run_has_every_part_and_lists_the_lost_prompts(finished: Path) -> None:
+def test_report_of_a_finished_run_has_all_sections_and_lists_prompts_that_turned_wrong(finished: Path) -> None:
     path = write_report(finished)
     assert path == finished / "report.html"
     text = checked(path)
     parts = ("my-run", "4 of 4 steps", "question 1?", "I say 8", "vote/agreement_mean", "completions_per_prompt")
-    plots = ("Held-out accuracy", "Reward and agreement", "Entropy", "Time split of a step", "Pass rates in training")
-    titles = ("The same prompts, before and after", "Accuracy against agreement", "How answers are read")
+    plots = ("Held-out accuracy", "Reward and agreement", "Entropy", "Step time by phase", "Pass rates in training")
+    titles = ("The same prompts, before and after", "Accuracy by agreement threshold", "Answer extraction")
     assert [part for part in (*parts, *plots, *titles) if part not in text] == [] and text.count("<svg") >= 5
     matrix = text[text.index('<table class="matrix">') :]
     assert numbers(matrix) == ["1", "1", "2", "1", "0", "1", "2", "1", "3"]
@@ -105,11 +105,11 @@ def test_the_report_of_a_finished_run_has_every_part_and_lists_the_lost_prompts(
 
 
 def numbers(html: str) -> list[str]:
-    """Cells of the first table of `html` that hold a number."""
+    """Return the numeric cells of the first table in `html`."""
     return re.findall(r'<td class="n">([\d,]+)</td>', html[: html.index("</table>")])
 
 
-def test_a_long_list_of_lost_prompts_is_folded(tmp_path: Path) -> None:
+def test_long_list_of_prompts_that_turned_wrong_is_collapsed(tmp_path: Path) -> None:
     run = tmp_path / "run"
     config = make_run(run, references=["7"] * 30)
     for step, answer in enumerate(["7", "1"]):
@@ -120,14 +120,14 @@ def test_a_long_list_of_lost_prompts_is_folded(tmp_path: Path) -> None:
     assert text.count("0: 7 (right), 1: 1 (wrong)") == 30
 
 
-def test_the_story_tells_what_happened_where_to_look_and_shows_three_prompts(finished: Path) -> None:
+def test_summary_shows_results_output_files_and_three_sample_prompts(finished: Path) -> None:
     text = story(finished)
     flat = " ".join(text.split())
-    assert "(avg@4) went from 50% to 75%, which chance alone explains" in flat, "four prompts prove nothing"
+    assert "(avg@4) went from 50% to 75%, which is within the sampling noise" in flat, "the sample is tiny"
     assert "(maj@4) stayed at 66.7%" in flat
-    assert "1 prompt went from a wrong to a right majority answer, 1 from right to wrong" in flat
-    assert "Agreement with the elected answer rose from" in flat
-    assert "majority answers of 3 prompts, after 0 steps against after 4 steps" in flat
+    assert "from wrong to right on 1 prompt and from right to wrong on 1." in flat
+    assert "Agreement with the majority answer rose from" in flat
+    assert "Majority answers of 3 prompts, compared after 0 steps and after 4 steps" in flat
     assert "right before 1 1 wrong before 1 0" in flat
     assert text.count("before vote:") == 3 and text.count("after  vote:") == 3
     assert "7 x2, 3 x1, no answer x1" in text
@@ -136,7 +136,7 @@ def test_the_story_tells_what_happened_where_to_look_and_shows_three_prompts(fin
     assert order == sorted(order)
 
 
-def test_without_references_the_estimated_accuracy_and_the_guards_alarm_are_told(tmp_path: Path) -> None:
+def test_report_without_ground_truth_shows_the_estimate_its_limit_and_the_guard_alarm(tmp_path: Path) -> None:
     run = tmp_path / "run"
     trained_run(run, with_evaluation=False)
     writer = MetricsWriter(run)
@@ -145,11 +145,12 @@ def test_without_references_the_estimated_accuracy_and_the_guards_alarm_are_told
     alarm = {"branch": 0, "step": 4, "kind": "alarm", "score": 1.0, "reason": "eval/health is 60.0%"}
     (run / "guard.jsonl").write_text(json.dumps(alarm) + "\n")
     text = checked(write_report(run))
-    assert "Held-out accuracy, estimated" in text and "eval/health) it rose from 50% to 60%" in text
-    assert "raised 1 alarm, the last one after 4 steps: eval/health is 60.0%" in text and f"guard --pick {run}" in text
+    assert "Label-free estimate (eval/health)" in text and "(eval/health) rose from 50% to 60%" in text
+    assert "it can rise while the true accuracy falls" in text
+    assert "raised 1 alarm, most recently after 4 steps: eval/health is 60.0%" in text and f"guard --pick {run}" in text
 
 
-def test_evaluations_on_other_prompts_than_todays_are_not_compared_with_them(tmp_path: Path) -> None:
+def test_evaluations_on_outdated_prompts_are_excluded_from_comparisons(tmp_path: Path) -> None:
     run = tmp_path / "run"
     trained_run(run)
     MetricsWriter(run).log(0, 0, 0, {"eval/health": 0.5, "eval/agreement_mean": 0.5})
@@ -169,26 +170,26 @@ def test_evaluations_on_other_prompts_than_todays_are_not_compared_with_them(tmp
     assert [row["step"] for row in now.threshold_curves(Role.EVAL)] == [5, 6]
 
 
-def test_a_run_without_evaluation_and_audit_is_reported_from_its_training_groups(tmp_path: Path) -> None:
+def test_run_without_evaluations_is_reported_from_its_training_groups(tmp_path: Path) -> None:
     run = tmp_path / "run"
     trained_run(run, with_evaluation=False)
     finish(run)
     text = checked(write_report(run))
-    assert "no scored evaluation" in text and "Held-out accuracy" not in text and "Warning" not in text
+    assert "no evaluation was scored" in text and "Held-out accuracy" not in text and "Warning" not in text
     assert "Right and wrong" not in text and "Right and wrong" not in story(run)
-    assert "Accuracy against agreement" not in text and "Pass rates" not in text
+    assert "Accuracy by agreement threshold" not in text and "Pass rates" not in text
     assert "Before, step 0" in text and "After, step 3" in text
 
 
-def test_a_run_killed_in_the_middle_is_reported_with_how_to_go_on(tmp_path: Path) -> None:
+def test_report_of_a_killed_run_shows_the_resume_command(tmp_path: Path) -> None:
     run = tmp_path / "run"
     trained_run(run, num_steps=2)
     finish(run, "running")
     with open(run / "metrics.jsonl", "a") as file:
         file.write('{"step": 2, "bra')
     text = checked(write_report(run))
-    assert "still going or killed after 2 of 4 steps" in text
-    assert f"continue: quorum train --resume {run}" in story(run)
+    assert "still running or killed after 2 of 4 steps" in text
+    assert f"to resume: quorum train --resume {run}" in story(run)
 
 
 def test_a_run_that_ended_before_its_first_step_still_has_a_report(tmp_path: Path) -> None:
@@ -196,9 +197,9 @@ def test_a_run_that_ended_before_its_first_step_still_has_a_report(tmp_path: Pat
     make_run(run)
     finish(run, "failed", "EngineDied: sampler 0 <gone>")
     text = checked(write_report(run))
-    assert "No training step was finished" in text
+    assert "No training step was completed" in text
     assert "sampler 0 &lt;gone&gt;" in text
-    assert "Where to look" in story(run)
+    assert "Output files" in story(run)
 
 
 def test_hostile_prompts_completions_and_names_are_escaped(tmp_path: Path) -> None:
@@ -213,18 +214,18 @@ def test_hostile_prompts_completions_and_names_are_escaped(tmp_path: Path) -> No
     assert "&lt;script&gt;alert(1)" in text and "a &amp; b" in text
 
 
-def test_a_collapsing_run_is_called_one(tmp_path: Path) -> None:
+def test_summary_warns_of_collapse_and_logprob_mismatch(tmp_path: Path) -> None:
     run = tmp_path / "run"
     make_run(run)
     writer = MetricsWriter(run)
     for step, modal in enumerate([0.1, 0.1, 0.9, 0.95]):
         writer.log(step, 0, 0, {"vote/modal_answer_share": modal, "sync/logprob_gap_mean": 0.5})
     text = " ".join(sentences(RunView(run)))
-    assert "a sign of collapse" in text and "sampler and learner differ" in text
+    assert "a sign of collapse" in text and "log-probabilities differ" in text
     assert 'class="warning"' in write_report(run).read_text()
 
 
-def test_a_directory_that_is_no_run_is_a_data_error(tmp_path: Path) -> None:
+def test_directory_that_is_not_a_run_raises_data_error(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"config\.yaml"):
         write_report(tmp_path)
 
@@ -243,11 +244,11 @@ def test_a_summary_shows_the_question_without_its_template(before: str, after: s
     assert question_of(f"{before}{'so ' * 20}?{after}", 10) == "...so so ?"
 
 
-def test_durations_read_as_people_say_them() -> None:
+def test_durations_are_formatted_in_seconds_minutes_or_hours() -> None:
     assert [clock(value) for value in (0.4, 59.6, 3599, 7300)] == ["0 s", "1 min 00 s", "59 min 59 s", "2 h 01 min"]
 
 
-def test_the_report_needs_the_base_install_only(finished: Path) -> None:
+def test_report_does_not_import_training_libraries(finished: Path) -> None:
     code = (
         "import sys; from quorum.orchestration.watch.report.report import story, write_report\n"
         "write_report(sys.argv[1]); story(sys.argv[1])\n"
@@ -257,14 +258,14 @@ def test_the_report_needs_the_base_install_only(finished: Path) -> None:
     subprocess.run([sys.executable, "-c", code, str(finished)], check=True, timeout=60, cwd=ROOT)
 
 
-def test_a_run_whose_extractor_is_a_plug_in_of_its_own_is_reported(tmp_path: Path) -> None:
+def test_report_works_with_an_extractor_from_an_unavailable_plugin(tmp_path: Path) -> None:
     path = tmp_path / "run"
     config = make_run(path, run={"plugins": ["not_here"]}, voting={"extractor": "mine"})
     close_step(path, config, 0, {0: ["7", "7", "9"]}, Role.TRAIN)
     assert "mine" in checked(write_report(path))
 
 
-def test_long_series_are_thinned_to_their_averages() -> None:
+def test_long_series_are_downsampled_by_averaging() -> None:
     html = line_chart([Series("a", range(10_000), [float(i % 2) for i in range(10_000)])], shown=share)
     (line,) = ElementTree.fromstring(html[html.index("<svg") :]).iter("polyline")
     points = line.attrib["points"].split()
@@ -272,7 +273,7 @@ def test_long_series_are_thinned_to_their_averages() -> None:
     assert len({pair.split(",")[1] for pair in points}) <= 2
 
 
-def test_names_are_escaped_and_numbers_short() -> None:
+def test_series_names_are_escaped_and_numbers_are_rounded() -> None:
     html = line_chart([Series("<a & b>", [0, 1], [1, 2])])
     assert "<a &" not in html and "&lt;a &amp; b&gt; <b>2</b>" in html
     assert [number(0.000123), number(1234.5), share(1.0)] == ["0.000123", "1,234", "100%"]

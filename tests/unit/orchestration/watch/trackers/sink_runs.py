@@ -1,4 +1,4 @@
-"""Runs with sinks, for tests: one incarnation that logs two steps, and what it leaves."""
+"""Helpers for tests of metric sinks."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from tests.told import Told
 
 
 def writer_for(path: Path, *sinks: Any, registry: Any = SINKS, tensorboard: bool = False) -> MetricsWriter:
-    """Of a run with these sinks."""
+    """Create a metrics writer for a run with the given sinks."""
     path.mkdir(exist_ok=True)
     config = run_config(path, report={"sinks": sinks, "tensorboard": tensorboard})
     return MetricsWriter(path, config, "abc123", registry)
 
 
 def log(path: Path, *sinks: Any, failed: bool = False) -> list[str]:
-    """One incarnation that logs two steps, and the audit's values of the first after the second."""
+    """Log two steps and then a late audit value for the first. Return the log messages that the writer emitted."""
     said = Told()
     writer = writer_for(path, *sinks)
     writer.log(0, 0, 0, {"learn/loss": 1.0, "learn/kl_mean": None})
@@ -43,7 +43,7 @@ def table_size(path: Path) -> int:
 
 
 def exported_names() -> set[str]:
-    """Every series that Prometheus can see of a run, with Ray's prefix and the suffixes of histograms."""
+    """Return the names of all Prometheus series of a run, with Ray's prefix and the histogram suffixes."""
     own = (prometheus.SAMPLER_TOKENS, prometheus.SAMPLER_GROUPS, prometheus.QUEUE_DEPTH, prometheus.STEP)
     names = {*map(prometheus.gauge_name, METRICS), *own}
     names |= {

@@ -1,4 +1,4 @@
-"""What wandb and MLflow are told, by clients that note it: every value once; a run that continues, or begins anew."""
+"""Tests of the wandb and MLflow sinks against fake clients: each value is sent once, and a resume continues the run."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit.orchestration.watch.trackers.sink_runs import log, places, table
 
 
 class FakeWandb(types.ModuleType):
-    """Takes what wandb 0.2x takes (signatures of wandb.init, Run.log, Run.define_metric, Run.finish); records it."""
+    """A fake wandb module and run that records its calls. The signatures follow wandb 0.2x."""
 
     def __init__(self) -> None:
         super().__init__("wandb")
@@ -37,7 +37,7 @@ class FakeWandb(types.ModuleType):
         self.axes.append((name, step_metric))
 
     def log(self, data: dict[str, Any], step: int | None = None, commit: bool | None = None) -> None:
-        assert step is None, "wandb drops values of a step that is over"
+        assert step is None, "wandb drops values logged for an earlier step"
         if self.is_dead:
             raise ConnectionResetError("Connection lost")
         self.logged.append(data)
@@ -62,7 +62,7 @@ def test_wandb_gets_every_value_and_a_resume_continues_the_run(tmp_path: Path, m
         {"step": 1, "vote/agreement_mean": 0.5},
         {"step": 0, "audit/label_accuracy": 0.9},
     ]
-    assert sorted(fake.logged, key=repr) == sorted(expected, key=repr), "the sink's thread may be late by a row"
+    assert sorted(fake.logged, key=repr) == sorted(expected, key=repr), "the order depends on thread timing"
     assert fake.axes == [("step", None), ("*", "step")] and fake.exit_codes == [0]
     assert log(tmp_path / "run", sink, failed=True) == []
     assert [(i["id"], i["mode"], i["resume"]) for i in fake.inits] == [("abc123", "offline", "allow")] * 2
@@ -70,20 +70,20 @@ def test_wandb_gets_every_value_and_a_resume_continues_the_run(tmp_path: Path, m
     assert places(tmp_path / "run") == {"wandb": {"kept": {"id": "abc123"}, "sent": table_size(tmp_path / "run")}}
 
 
-def test_wandb_begins_a_new_run_where_the_old_one_was_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wandb_starts_a_new_run_if_the_old_one_was_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fake = FakeWandb()
     monkeypatch.setitem(sys.modules, "wandb", fake)
     log(tmp_path / "run", "wandb")
     fake.deleted, fake.logged = ["abc123"], []
     (said,) = log(tmp_path / "run", "wandb")
-    assert "a new one is begun there" in said
+    assert "sent to a new run" in said
     losses = [values for values in fake.logged if "learn/loss" in values]
     assert losses == [{"step": 0, "learn/loss": 1.0}] * 2
     new = fake.inits[-1]["id"]
     assert new.startswith("abc123-") and places(tmp_path / "run")["wandb"]["kept"] == {"id": new}
 
 
-def test_wandb_goes_on_when_its_own_process_has_died(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wandb_recovers_after_its_background_process_dies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fake = FakeWandb()
     monkeypatch.setitem(sys.modules, "wandb", fake)
     fake.is_dead = True
@@ -92,7 +92,7 @@ def test_wandb_goes_on_when_its_own_process_has_died(tmp_path: Path, monkeypatch
 
 
 class FakeMlflowError(Exception):
-    """As MLflow's, which says by a code what is wrong."""
+    """A stand-in for MlflowException, which identifies the problem by an error code."""
 
     def __init__(self, error_code: str) -> None:
         super().__init__(error_code)
@@ -100,13 +100,13 @@ class FakeMlflowError(Exception):
 
 
 class FakeMlflowClient:
-    """Takes what MlflowClient takes; one server for all clients."""
+    """A fake MlflowClient. All instances share one in-memory store."""
 
     runs: dict[str, Any] = {}
     experiments: dict[str, str] = {}
 
     def __init__(self, tracking_uri: str | None = None, registry_uri: str | None = None) -> None:
-        assert tracking_uri is None, "it comes from the environment"
+        assert tracking_uri is None, "the URI must come from the environment"
 
     def get_experiment_by_name(self, name: str) -> Any:
         return SimpleNamespace(experiment_id=self.experiments[name]) if name in self.experiments else None
@@ -176,7 +176,7 @@ def test_mlflow_gets_every_value_and_a_resume_continues_the_run(tmp_path: Path, 
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
-def test_mlflow_begins_a_new_run_with_all_metrics_where_the_store_lacks_the_old_one(
+def test_mlflow_starts_a_new_run_with_all_metrics_if_the_old_one_is_missing(
     tmp_path: Path, mlflow: type[FakeMlflowClient], is_deleted: bool
 ) -> None:
     log(tmp_path / "run", "mlflow")
@@ -185,7 +185,7 @@ def test_mlflow_begins_a_new_run_with_all_metrics_where_the_store_lacks_the_old_
     else:
         mlflow.runs["another"] = mlflow.runs.pop("run-0")
     (said,) = log(tmp_path / "run", "mlflow")
-    assert "a new one is begun there" in said
+    assert "sent to a new run" in said
     run = mlflow.runs["run-1"]
     rows = [point for point in run["metrics"] if not point[0].startswith("sampler/")]
     assert rows == [point for point in EXPECTED if not point[0].startswith("sampler/")] * 2

@@ -1,4 +1,4 @@
-"""Metric sinks: what reaches each service, what a resume continues, and that a broken one ends nothing."""
+"""Tests of metric sinks: what they receive, how they catch up, and that a failing sink does not stop the run."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ UPLOADED = Path("/tmp/ray/session_1/runtime_resources/working_dir_files/_ray_pkg
 
 
 class Tracker:
-    """A sink whose server the test switches off; it has the rows of all incarnations."""
+    """A fake sink whose server a test can take down. It keeps the rows of all attempts of a run."""
 
     is_down = False
     refused = -1
-    """A step that it never takes."""
+    """A step whose row the sink always rejects."""
     seconds = 0.0
-    """That `open` takes."""
+    """The duration of `open` in seconds."""
     rows: list[tuple[int, Mapping[str, float]]] = []
     observed: list[int] = []
     failures = 0
@@ -77,7 +77,7 @@ class Tracker:
 
 @pytest.fixture
 def tracker(monkeypatch: pytest.MonkeyPatch) -> type[Tracker]:
-    """A new one, tried again after 10 ms."""
+    """Return a fresh fake sink class, and shorten the retry delay to 10 ms."""
     monkeypatch.setattr(fan_out, "FIRST_PAUSE", 0.01)
     monkeypatch.setattr(fan_out, "LONGEST_PAUSE", 0.02)
     return type("Fresh", (Tracker,), {"rows": [], "observed": [], "closed": []})
@@ -100,7 +100,7 @@ def until(is_so: Callable[[], bool]) -> None:
         time.sleep(0.01)
 
 
-def test_a_tracker_that_was_away_gets_what_it_missed_in_order_and_once(tmp_path: Path, tracker: type[Tracker]) -> None:
+def test_tracker_receives_missed_rows_once_and_in_order_after_an_outage(tmp_path: Path, tracker: type[Tracker]) -> None:
     said = Told()
     writer = started(tmp_path / "run", tracker)
     steps(writer, 0, 1)
@@ -120,7 +120,7 @@ def test_a_tracker_that_was_away_gets_what_it_missed_in_order_and_once(tmp_path:
 
 
 @pytest.mark.parametrize("down_from", [0, 2])
-def test_what_a_tracker_missed_it_gets_after_a_resume(tmp_path: Path, tracker: type[Tracker], down_from: int) -> None:
+def test_tracker_receives_missed_rows_after_a_resume(tmp_path: Path, tracker: type[Tracker], down_from: int) -> None:
     said = Told()
     writer = started(tmp_path / "run", tracker)
     steps(writer, *range(down_from))
@@ -128,7 +128,7 @@ def test_what_a_tracker_missed_it_gets_after_a_resume(tmp_path: Path, tracker: t
     tracker.is_down = True
     steps(writer, *range(down_from, 4))
     writer.close()
-    assert "what it has not got is in metrics.jsonl" in said[-1]
+    assert "The unsent metrics are in metrics.jsonl" in said[-1]
     assert len(tracker.rows) == down_from or not down_from
     tracker.is_down = False
     for first in (4, 6):
@@ -138,7 +138,7 @@ def test_what_a_tracker_missed_it_gets_after_a_resume(tmp_path: Path, tracker: t
     assert [step for step, _ in tracker.rows] == list(range(8))
 
 
-def test_a_row_that_a_tracker_never_takes_does_not_hold_up_the_others(tmp_path: Path, tracker: type[Tracker]) -> None:
+def test_permanently_rejected_row_does_not_block_later_rows(tmp_path: Path, tracker: type[Tracker]) -> None:
     said = Told()
     tracker.refused = 1
     writer = started(tmp_path / "run", tracker)
@@ -146,10 +146,10 @@ def test_a_row_that_a_tracker_never_takes_does_not_hold_up_the_others(tmp_path: 
     until(lambda: len(tracker.rows) == 3)
     writer.close()
     assert [step for step, _ in tracker.rows] == [0, 2, 3] and tracker.closed == [False]
-    assert "metric sink tracker refuses a row of metrics.jsonl, which is left out: ValueError: odd step" in said
+    assert "Tracker tracker keeps rejecting a row of metrics.jsonl, so it is skipped: ValueError: odd step" in said
 
 
-def test_a_row_costs_the_loop_nothing_while_a_sink_hangs_and_the_end_waits_only_so_long(
+def test_hanging_sink_does_not_block_logging_and_close_times_out(
     tmp_path: Path, tracker: type[Tracker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reached, release = threading.Event(), threading.Event()
@@ -167,10 +167,10 @@ def test_a_row_costs_the_loop_nothing_while_a_sink_hangs_and_the_end_waits_only_
     writer.close()
     release.set()
     [line] = said
-    assert "did not end within 0.2 s" in line
+    assert "did not finish within 0.2 s" in line
 
 
-def test_a_run_of_before_that_told_only_its_id_gets_no_row_twice(tmp_path: Path, tracker: type[Tracker]) -> None:
+def test_old_sinks_file_without_an_offset_causes_no_duplicate_rows(tmp_path: Path, tracker: type[Tracker]) -> None:
     steps(started(tmp_path / "run", tracker), 0)
     until(lambda: tracker.observed == [0])
     (tmp_path / "run" / "sinks.json").write_text('{"tracker": {"id": "there"}}')
@@ -180,7 +180,9 @@ def test_a_run_of_before_that_told_only_its_id_gets_no_row_twice(tmp_path: Path,
     assert [step for step, _ in tracker.rows if step == 0] == [0]
 
 
-def test_a_row_after_a_torn_one_comes(tmp_path: Path, tracker: type[Tracker], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_row_after_a_partially_written_row_is_delivered(
+    tmp_path: Path, tracker: type[Tracker], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(tracker, "open", lambda self: {})
     (tmp_path / "metrics.jsonl").write_text('{"step": 0, "bra')
     writer = started(tmp_path, tracker)
@@ -189,7 +191,9 @@ def test_a_row_after_a_torn_one_comes(tmp_path: Path, tracker: type[Tracker], mo
     assert [step for step, _ in tracker.rows] == [1]
 
 
-def test_a_missing_package_is_named_and_the_run_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_tracker_package_is_reported_and_does_not_stop_the_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(sys.modules, "wandb", None)
     said = log(tmp_path / "run", "wandb")
     assert said and all("import of wandb" in line for line in said)
@@ -229,7 +233,7 @@ def test_tensorboard_reads_back_what_was_logged_and_forgets_superseded_steps(tmp
         ("databricks", ""),
     ],
 )
-def test_a_store_in_the_copy_of_an_uploaded_folder_is_refused_by_the_name_of_the_variable(
+def test_relative_mlflow_store_is_rejected_in_an_uploaded_job_folder(
     monkeypatch: pytest.MonkeyPatch, uri: str | None, problem: str
 ) -> None:
     monkeypatch.delenv("MLFLOW_TRACKING_URI", raising=False)
@@ -242,24 +246,24 @@ def test_a_store_in_the_copy_of_an_uploaded_folder_is_refused_by_the_name_of_the
 
 
 @pytest.mark.parametrize(("log_dir", "is_refused"), [("events", True), ("/shared/events", False)])
-def test_events_in_the_copy_of_an_uploaded_folder_are_refused(log_dir: str, is_refused: bool) -> None:
+def test_relative_tensorboard_directory_is_rejected_in_an_uploaded_job_folder(log_dir: str, is_refused: bool) -> None:
     found = lost_stores([Plugin(name="tensorboard", options={"log_dir": log_dir})], UPLOADED)
     assert ["log_dir is a relative path" in problem for problem in found] == [True] * is_refused
 
 
-def test_trackers_tell_the_arms_of_an_experiment_apart() -> None:
+def test_tracker_run_names_include_experiment_and_arm() -> None:
     names = [SinkRun(Path(path), "").name for path in ("runs/srt", "/runs/srt/high/seed-1", "/data/seed-1")]
     assert names == ["srt", "srt-high-seed-1", "data-seed-1"]
 
 
 @pytest.mark.parametrize("name", ["a\u202eb", "名", "été", "a\x1b[31m\n", "\udc80", "🙂"])
-def test_a_label_is_plain_ascii_whatever_the_run_is_called(name: str) -> None:
+def test_prometheus_label_is_printable_ascii_for_any_run_name(name: str) -> None:
     assert label(name).isascii() and label(name).isprintable()
     assert unquote(label(name), errors="surrogatepass") == name
     assert label('lr[seed=3] "x" 50%') == 'lr[seed=3] "x" 50%'
 
 
-def test_a_sink_whose_package_is_missing_is_refused_before_anything_starts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sink_with_a_missing_package_is_rejected_before_the_run_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(preflight, "find_spec", lambda name: None if name == "mlflow" else name)
     config = load_run_config("demo", ["run.dir=x", "report.sinks=[wandb, mlflow, prometheus]"])
     with pytest.raises(ConfigError, match="report.sinks"):
@@ -276,7 +280,7 @@ def test_sinks_are_checked_when_the_configuration_is_loaded() -> None:
         load_run_config("demo", ["run.dir=x", "report.sinks=[wandb]", "report.sinks.0.options.api_key=k"])
 
 
-def test_every_query_of_the_dashboard_asks_for_what_is_exported() -> None:
+def test_dashboard_queries_use_only_exported_metrics() -> None:
     dashboard = json.loads((ROOT / "configs/cluster/grafana-dashboard.json").read_text())
     queries = [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]
     queries += [one["query"]["query"] for one in dashboard["templating"]["list"] if one["type"] == "query"]
