@@ -13,12 +13,13 @@ from collections.abc import Callable
 from pathlib import Path
 from statistics import mean
 
-from quorum.benchmarks.harness import training_loop
+from quorum.benchmarks.harness import report_progress, training_loop
 from quorum.benchmarks.models import prepare, small
 from quorum.benchmarks.results import Figures
 from quorum.benchmarks.simulated import SimulatedLearner, simulated_run
 from quorum.errors import StageError
 from quorum.orchestration.driver.loop import TrainingLoop
+from quorum.orchestration.elastic.control import RunControl
 from quorum.orchestration.planning.registries import load_run_config
 from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.jsonl import read_ledger
@@ -48,20 +49,22 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 def grow_and_shrink(loop: TrainingLoop, steps: int) -> Figures:
     """Steps with one sampler, then with two, then with one again."""
-    import ray
-
     pool, scaling = loop.stack.pool, loop.run.scaling
     assert pool is not None and scaling is not None
+    control = RunControl(loop.run_dir.path, scaling.control)
+    report_progress("measuring with one sampler")
     loop.step()
     before = _rate(loop, steps)
     times: dict[str, float] = {}
     watch = threading.Thread(target=_watch, args=(pool, times), daemon=True)
+    report_progress("adding a second sampler")
     ordered = time.monotonic()
     watch.start()
-    ray.get(scaling.control.scale.remote(2), timeout=CALL_SECONDS)
+    control.scale(2)
     _step_until(loop, lambda: "first token" in times)
     between = _rate(loop, steps)
-    ray.get(scaling.control.scale.remote(1), timeout=CALL_SECONDS)
+    report_progress("removing the second sampler")
+    control.scale(1)
     _step_until(loop, lambda: len(pool.samplers) == 1)
     return {
         "ready_to_first_token_seconds": times["first token"] - times["ready"],
@@ -122,6 +125,7 @@ def _saved_by_stopping(root: Path, model: list[str], steps: int) -> float:
     )
     drawn = []
     for stops in ("true", "false"):
+        report_progress(f"simulating a run with rollout.stop_decided={stops}")
         run = root / f"stops-{stops}"
         with simulated_run(SimulatedLearner(0.1), *words, f"run.dir={run}", f"rollout.stop_decided={stops}") as loop:
             for _ in range(steps):

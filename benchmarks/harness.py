@@ -21,6 +21,8 @@ import psutil
 from quorum.benchmarks.models import PROMPT_TOKENS
 from quorum.errors import StageError
 from quorum.machine import trim_heap
+from quorum.orchestration.cli.common import say
+from quorum.orchestration.cluster.machine import device_here, fast_dtype
 from quorum.rollout import watchdog
 
 if TYPE_CHECKING:
@@ -36,6 +38,45 @@ LOOK_SECONDS = 3.0
 """Between two looks at what processes hold, each of which costs them time."""
 _SERVE = "from quorum.benchmarks.harness import serve; serve()"
 _OFFLINE = {"HF_HUB_OFFLINE": "1", "TOKENIZERS_PARALLELISM": "false"}
+QUIET_SECONDS = 30.0
+"""The longest time for which a benchmark prints nothing."""
+_latest_progress = ("", 0.0)
+"""The last progress message and the monotonic time at which it was printed."""
+
+
+def report_progress(text: str) -> None:
+    """Print what the benchmark does next, or an intermediate result, on standard error."""
+    global _latest_progress
+    _latest_progress = text, time.monotonic()
+    say(text)
+
+
+@contextmanager
+def showing_activity() -> Iterator[None]:
+    """Repeat the last progress message with its age whenever there has been no new one for `QUIET_SECONDS`."""
+    is_over = threading.Event()
+
+    def repeat() -> None:
+        wait = QUIET_SECONDS
+        while not is_over.wait(wait):
+            text, printed_at = _latest_progress
+            age = time.monotonic() - printed_at
+            if age >= QUIET_SECONDS:
+                say(f"still running, {age:.0f} s since: {text}")
+            wait = QUIET_SECONDS - age if age < QUIET_SECONDS else QUIET_SECONDS
+
+    thread = threading.Thread(target=repeat, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join(QUIET_SECONDS)
+
+
+def sampler_dtype(device: str | None = None) -> str:
+    """Return the fastest sampler dtype on "cuda" or "cpu". The default is the device that a local run would use."""
+    return "bfloat16" if (device or device_here()) == "cuda" else fast_dtype()
 
 
 class Side:
@@ -139,7 +180,7 @@ def in_turns(repeats: int, *sides: Callable[[], Any], warm_up: int = 1) -> list[
         answers = {number: sides[number]() for number in order}
         found.append(tuple(answers[number] for number in range(len(sides))))
         what = f"repeat {repeat - warm_up + 1} of {repeats}" if repeat >= warm_up else "warm-up"
-        print(f"{what}: {time.monotonic() - began:.1f} s", flush=True)
+        report_progress(f"{what} took {time.monotonic() - began:.1f} s")
     return found[warm_up:]
 
 

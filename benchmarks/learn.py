@@ -17,7 +17,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from quorum.benchmarks.harness import PeakMemory, Side, in_turns, learner_config, next_order
+from quorum.benchmarks.harness import PeakMemory, Side, in_turns, learner_config, next_order, report_progress
 from quorum.benchmarks.models import Work, save_model, small
 from quorum.benchmarks.results import Figures, Median
 from quorum.benchmarks.trl_side import TrlWork, serve_trl
@@ -49,8 +49,9 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
     values: dict[str, object] = {}
     rows: tuple[int, ...] = (8, 16, 32, 64)
     for name, (sizes, work) in CASES.items():
+        report_progress(f"case {name}: starting Quorum's learner and TRL's trainer")
         found = _measure(root / name, sizes, replace(work, seed=seed), repeats, rows)
-        print(f"{name}: " + ", ".join(f"{figure} {value:,.4g}" for figure, value in found.items()), flush=True)
+        report_progress(f"case {name}: " + ", ".join(f"{figure} {value:,.4g}" for figure, value in found.items()))
         values |= {f"{figure}_{name}": value for figure, value in found.items()}
         rows = (int(found["trl_rows"]),)
     return {"over_trl": values["over_trl_3m"], "over_trl_short": values["over_trl_3m_short"], **values}

@@ -13,11 +13,11 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from quorum.benchmarks.harness import Side, in_turns, next_order, step_of, training_loop
+from quorum.benchmarks.harness import Side, in_turns, next_order, report_progress, sampler_dtype, step_of, training_loop
 from quorum.benchmarks.models import prepare, small
 from quorum.benchmarks.results import Figures, Median
 from quorum.benchmarks.rollout import requests_of
-from quorum.orchestration.cluster.machine import fast_dtype, usable_cores
+from quorum.orchestration.cluster.machine import usable_cores
 from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.orchestration.planning.registries import load_run_config
 
@@ -34,10 +34,11 @@ BARE_ENGINE = {
 def run(root: Path, repeats: int, seed: int) -> Figures:
     """Measure."""
     words = prepare(root, small(256, 4), 32 * (repeats + 2), seed)
-    words += [f"run.dir={root / 'run'}", f"rollout.dtype={fast_dtype()}", "learner.learning_rate=0"]
+    words += [f"run.dir={root / 'run'}", f"rollout.dtype={sampler_dtype()}", "learner.learning_rate=0"]
     config = load_run_config("bench", words)
     with training_loop(config) as loop:
-        with Side("the bare side", serve_bare, config.model.path, config.rollout.dtype, env=BARE_ENGINE) as bare:
+        report_progress("starting plain vLLM and a plain training loop")
+        with Side("the plain baseline", serve_bare, config.model.path, config.rollout.dtype, env=BARE_ENGINE) as bare:
             # Both sides are asked for the same groups, whoever begins.
             orders = [_order(loop, config.rollout.prompts_per_step * step) for step in range(repeats + 1)]
             steps = in_turns(repeats, partial(step_of, loop), lambda: bare.ask(orders.pop(0)))

@@ -19,12 +19,20 @@ from pathlib import Path
 from statistics import mean
 from typing import Any
 
-from quorum.benchmarks.harness import Side, held_together, in_turns, step_of, training_loop
+from quorum.benchmarks.harness import (
+    Side,
+    held_together,
+    in_turns,
+    report_progress,
+    sampler_dtype,
+    step_of,
+    training_loop,
+)
 from quorum.benchmarks.models import SHAPES, prepare, small
 from quorum.benchmarks.results import Figures, Median
 from quorum.benchmarks.trl_side import TrlWork, serve_trl
 from quorum.errors import ConfigError, StageError
-from quorum.orchestration.cluster.machine import device_here, fast_dtype, usable_cores
+from quorum.orchestration.cluster.machine import device_here, usable_cores
 from quorum.orchestration.planning.registries import load_run_config
 from quorum.orchestration.planning.shape import Sizes
 
@@ -83,9 +91,10 @@ def measure(work: Workload, root: Path, device: str, repeats: int, seed: int) ->
     trl_work = TrlWork(config.model.path, work.prompts, work.k, rate, data, work.max_tokens, device)
     env = {"ACCELERATE_USE_CPU": "true"} if device == "cpu" else {}
     memory: dict[str, object] = {}
+    report_progress("starting TRL and trying its settings to find the fastest")
     with Side("TRL", serve_trl, trl_work, candidates(work, device), env=env) as trl:
         best, tried = trl.answer(TRY_SECONDS)
-        print(f"TRL's settings, seconds per step: {tried}; {best} it is", flush=True)
+        report_progress(f"TRL will use the settings {best!r}. Seconds per step with each candidate: {tried}")
         if work.is_large:
             with held_together(trl.pid) as held_by_trl:
                 theirs = in_turns(repeats, trl.ask)
@@ -131,7 +140,7 @@ def our_settings(work: Workload, device: str) -> list[str]:
         f"rollout.prompts_per_step={work.prompts}",
         f"rollout.completions_per_prompt={work.k}",
         f"rollout.max_completion_tokens={work.max_tokens}",
-        f"rollout.dtype={'bfloat16' if device == 'cuda' else fast_dtype()}",
+        f"rollout.dtype={sampler_dtype(device)}",
         *((*_ONE_OF_EACH, "cluster.colocate=true") if device == "cuda" else ()),
         *work.ours,
     ]

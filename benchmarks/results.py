@@ -10,8 +10,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeGuard
 
-from quorum.errors import ConfigError, DataError
-from quorum.orchestration.cli.common import SCHEMA, machine, result_line, table, versions
+from quorum.errors import ConfigError, DataError, StageError
+from quorum.orchestration.cli.common import SCHEMA, result_line, table
+from quorum.orchestration.cli.common import machine as this_machine
+from quorum.orchestration.cli.common import versions as installed_versions
 from quorum.orchestration.records.run_dir import commit
 
 Figures = Mapping[str, object]
@@ -48,8 +50,33 @@ class BenchResult:
     workload: Mapping[str, object] = field(default_factory=dict)
     """What was measured, as far as the command's options decide it: figures of another one do not compare."""
 
+    machine: str = field(default_factory=this_machine)
+    """The machine on which the benchmark's driver ran."""
+    versions: Mapping[str, str] = field(default_factory=installed_versions)
+    """The library versions on that machine."""
+
     def __str__(self) -> str:
-        return result_line(self.bench, {**self.workload, **self.figures}, seed=self.seed, repeats=self.repeats)
+        values = {"machine": self.machine, "versions": self.versions, **self.workload, **self.figures}
+        return result_line(self.bench, values, seed=self.seed, repeats=self.repeats)
+
+    @classmethod
+    def from_output(cls, output: str, bench: str, workload: Mapping[str, object]) -> BenchResult:
+        """Read the last RESULT line of a benchmark that ran elsewhere, such as in a Ray job.
+
+        Raises:
+            StageError: The output has no complete RESULT line.
+        """
+        lines = [line.removeprefix("RESULT ") for line in output.splitlines() if line.startswith("RESULT ")]
+        try:
+            fields = json.loads(lines[-1])
+        except (IndexError, ValueError) as error:
+            raise StageError(
+                "The benchmark ended, but its output has no complete RESULT line. Read the whole log with "
+                "`ray job logs`, or run the benchmark again."
+            ) from error
+        header = {"bench", "schema", "machine", "versions", "seed", "repeats", *workload}
+        figures = {name: value for name, value in fields.items() if name not in header}
+        return cls(bench, figures, fields["seed"], fields["repeats"], workload, fields["machine"], fields["versions"])
 
     def document(self) -> dict[str, Any]:
         """What `--json` stores and `--against` reads."""
@@ -57,8 +84,8 @@ class BenchResult:
             "bench": self.bench,
             "schema": SCHEMA,
             "workload": {**self.workload, "seed": self.seed},
-            "machine": machine(),
-            "versions": versions(),
+            "machine": self.machine,
+            "versions": dict(self.versions),
             "revision": commit(),
             "repeats": self.repeats,
             "figures": {name: float(v) if isinstance(v, float) else v for name, v in self.figures.items()},

@@ -14,17 +14,17 @@ from collections.abc import Mapping, Sequence
 from itertools import count
 from pathlib import Path
 
-from quorum.benchmarks.harness import in_turns
+from quorum.benchmarks.harness import in_turns, report_progress, sampler_dtype
 from quorum.benchmarks.models import prepare, save_shape, small
 from quorum.benchmarks.results import Figures, Median
 from quorum.configs.schema import RunConfig
 from quorum.data.model_files import load_tokenizer
 from quorum.data.prompts import PromptOrder, load_prompts
 from quorum.errors import StageError
-from quorum.orchestration.cluster.machine import fast_dtype
 from quorum.orchestration.cluster.plan import make_plan
 from quorum.orchestration.cluster.stack import Stack, StackRequest
 from quorum.orchestration.driver.generation import train_key, train_sampling
+from quorum.orchestration.elastic.control import sampler_count
 from quorum.orchestration.planning.registries import load_run_config
 from quorum.rollout.pool import FinishedGroup, SamplerPool
 from quorum.types import GroupRequest, group_seed
@@ -38,14 +38,15 @@ Step = tuple[float, int]
 
 def run(root: Path, repeats: int, seed: int, samplers: Sequence[int], model: str) -> Figures:
     """Measure with so many samplers each. `model` is OWN_MODEL, or a shape whose random weights the engine makes."""
-    words = ["run.mode=rollout_only", f"rollout.dtype={fast_dtype()}", f"run.dir={root / 'run'}"]
+    words = ["run.mode=rollout_only", f"rollout.dtype={sampler_dtype()}", f"run.dir={root / 'run'}"]
     if model != OWN_MODEL:
         words += [f"model.path={save_shape(root / 'shape', model)}", "rollout.engine.options.load_format=dummy"]
     words = [*prepare(root, small(256, 4), 32 * (repeats + 1), seed), *words]
     steps: dict[int, list[Step]] = {}
     for number in samplers:
+        report_progress(f"starting {sampler_count(number)}")
         steps[number] = _steps(load_run_config("bench", [*words, f"rollout.num_samplers={number}"]), repeats)
-        print(f"{number} samplers: {Median(seconds for seconds, _ in steps[number]):.2f} s a step", flush=True)
+        report_progress(f"{sampler_count(number)}: {Median(seconds for seconds, _ in steps[number]):.2f} s per step")
     return figures(steps)
 
 

@@ -14,7 +14,7 @@ from dataclasses import replace
 from itertools import count
 from pathlib import Path
 
-from quorum.benchmarks.harness import in_turns
+from quorum.benchmarks.harness import in_turns, report_progress
 from quorum.benchmarks.models import prepare, small
 from quorum.benchmarks.results import Figures, Median
 from quorum.benchmarks.rollout import draw, prompts_of, requests_of
@@ -33,9 +33,12 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
     demo = root / "run-demo"
     if not (demo / "model").exists():
         words = [f"run.dir={demo}", f"run.seed={seed}", "evaluation.data=[]", "report.audit=false"]
+        report_progress("training the demo model, so that its answers repeat (several minutes)")
         train("demo", words, live=False)
+    report_progress("best case: the trained demo model, without and with speculative decoding")
     revisit = _measure(root, ["demo", f"model.path={demo / 'model'}"], seed, repeats)
     words = ["bench", *prepare(root, small(256, 4), 32, seed), "rollout.dtype=float32"]
+    report_progress("worst case: a model with random weights, without and with speculative decoding")
     worst = _measure(root, [*words, "rollout.completions_per_prompt=8"], seed, repeats)
     return {"revisit_over_plain": revisit, "worst_over_plain": worst}
 

@@ -17,7 +17,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from quorum.benchmarks.harness import local_ray
+from quorum.benchmarks.harness import local_ray, report_progress
 from quorum.benchmarks.models import make_request
 from quorum.benchmarks.results import Figures, Median
 from quorum.configs.rollout_sections import DispatchSection, RestartSection, RolloutSection
@@ -138,6 +138,7 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
     rates: dict[int, Median] = {}
     with local_ray(num_cpus=2):
         for size in SIZES:
+            report_progress(f"measuring with simulated samplers: {size}")
             with hosted_pool(size) as pool:
                 ids = count()
                 # Half a group per sampler waits in the driver.
@@ -147,7 +148,7 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
                 window = LONG_WINDOW_SECONDS if size < 16 else WINDOW_SECONDS
                 found = [_keep_busy(pool, ids, seed, window) for _ in range(repeats)]
             rates[size], cost = Median(rate for rate, _ in found), Median(cost for _, cost in found)
-            print(f"{size} samplers: {rates[size]:.1f} groups/s, {cost:.2f} ms of controller CPU per group", flush=True)
+            report_progress(f"{rates[size]:.1f} groups per second, {cost:.2f} ms of driver CPU time per group")
             figures[f"groups_per_second_{size}"] = rates[size]
             figures[f"controller_ms_per_group_at_{size}"] = cost
             figures[f"linear_share_{size}"] = rates[size] / (size * rates[SIZES[0]])

@@ -10,6 +10,7 @@ from __future__ import annotations
 from pathlib import Path
 from statistics import mean
 
+from quorum.benchmarks.harness import report_progress
 from quorum.benchmarks.models import prepare, small
 from quorum.benchmarks.results import Figures
 from quorum.benchmarks.simulated import SimulatedLearner, simulated_run
@@ -29,12 +30,13 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
     over_max, over_sum = [], []
     words = prepare(root, small(64, 2), 4 * PROMPTS * (repeats + WARM_UP), seed)
     for name, (generate, learn) in CASES.items():
+        report_progress(f"{name}: simulating {generate:g} s of rollout and {learn:g} s of learning per step")
         strict = _step_seconds(generate, learn, repeats, *words, f"run.dir={root / name}-strict")
         ahead = _step_seconds(generate, learn, repeats, *words, f"run.dir={root / name}", *OVERLAP)
         over_max.append(ahead / (max(generate, learn) + SYNC_SECONDS))
         over_sum.append(strict / (generate + learn + SYNC_SECONDS))
         figures |= {f"{name}_step_seconds": ahead, f"{name}_strict_step_seconds": strict}
-        print(f"{name}: {ahead:.2f} s a step, {strict:.2f} s in strict order", flush=True)
+        report_progress(f"{name}: {ahead:.2f} s per asynchronous step, {strict:.2f} s per synchronous step")
     return {"overlap_over_max": max(over_max), "strict_over_sum": max(over_sum), **figures}
 
 

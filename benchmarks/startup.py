@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from quorum.benchmarks.harness import report_progress
 from quorum.benchmarks.models import prepare, small
 from quorum.benchmarks.results import Figures, Median
 from quorum.errors import StageError
@@ -39,9 +40,10 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
     starts = []
     words = prepare(root, small(256, 4), 16, seed)
     for repeat in range(repeats):
+        report_progress(f"cold start {repeat + 1} of {repeats}")
         _train([*SETTINGS, *words, f"run.dir={root / f'run-{repeat}'}"])
         starts.append(read_start(root / f"run-{repeat}"))
-        print(f"repeat {repeat + 1}: first update after {starts[-1]['seconds']:.1f} s", flush=True)
+        report_progress(f"the first update finished after {starts[-1]['seconds']:.1f} s")
     return figures(starts)
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from quorum.benchmarks.harness import in_turns, learner_config, local_ray
+from quorum.benchmarks.harness import in_turns, learner_config, local_ray, report_progress
 from quorum.benchmarks.models import SHAPES, save_model, small
 from quorum.benchmarks.results import Figures, Median
 from quorum.configs.schema import RunConfig
@@ -39,9 +39,11 @@ PIECE_BYTES = 1 << 23
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
     """Measure."""
+    report_progress("sending 200 MB from two ranks to two receivers")
     with local_ray() as ray:
         model = save_model(root / "publish", small(1024, 8), seed=seed)  # 100 M parameters: 200 MB in bfloat16
         published = measure_publish(ray, model, repeats)
+    report_progress("sending 2 GB from one rank to a vLLM engine")
     with local_ray() as ray:
         model = save_model(root / "half", SHAPES["qwen2.5-0.5b"], seed=seed)
         return {**published, **measure_handover(ray, model, repeats)}

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-from quorum.benchmarks.harness import in_turns
+from quorum.benchmarks.harness import in_turns, report_progress
 from quorum.benchmarks.models import make_group
 from quorum.benchmarks.results import Figures, Median
 from quorum.configs.schema import Plugin, VotingSection
@@ -58,7 +58,9 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
     """Measure."""
     texts = make_texts(seed)
     groups = [make_group(number, drawn) for number, drawn in enumerate(texts)]
+    report_progress("voting with math-verify, and running a plain loop over it")
     rates = in_turns(repeats, partial(_rates, groups), partial(_loop_rate, texts[:LOOP_GROUPS]), warm_up=0)
+    report_progress("voting while some answers hang")
     hanging = in_turns(repeats, partial(_share_beside_hanging, texts, seed), warm_up=0)
     return {
         "math_verify_over_loop": Median(cold / loop for (cold, _), loop in rates),
@@ -171,6 +173,7 @@ def _seconds_of(texts: Sequence[Sequence[str]], wanted: set[int]) -> float:
 def _share_of_step(run: Path, seed: int) -> float:
     """Median share of a demo step that the driver waits for votes, the first step left out."""
     words = [f"run.dir={run}", f"run.seed={seed}", f"run.num_steps={DEMO_STEPS}", "evaluation.data=[]"]
+    report_progress(f"training the demo for {DEMO_STEPS} steps to measure the time spent waiting for votes")
     train("demo", words, live=False)
     rows = [row for row in read_rows(run / "metrics.jsonl") if "time/vote_seconds" in row]
     return median(row["time/vote_seconds"] / row["time/step_seconds"] for row in rows[1:])

@@ -14,7 +14,7 @@ from quorum.terminal import tell
 
 if TYPE_CHECKING:
     from quorum.configs.schema import RunConfig
-    from quorum.orchestration.planning.estimate import Estimate
+    from quorum.orchestration.planning.estimate import Estimate, Rates
     from quorum.orchestration.planning.remedies import Hardware
 
 
@@ -94,7 +94,7 @@ def plan(
 
 
 def _estimate(config: RunConfig, hardware: Hardware, rates: str | None, mean_tokens: float | None) -> Estimate:
-    from quorum.orchestration.planning.estimate import Planner, make_estimate, read_rates
+    from quorum.orchestration.planning.estimate import Planner, make_estimate
     from quorum.orchestration.planning.left_open import laid_out
     from quorum.orchestration.planning.shape import read_shape
 
@@ -103,8 +103,23 @@ def _estimate(config: RunConfig, hardware: Hardware, rates: str | None, mean_tok
             "quorum plan counts samplers of one kind, rollout.fleet has several: plan with rollout.fleet=[] and the "
             "rollout.tensor_parallel_size of each, or count the fleet's workers with `quorum train --dry-run`"
         )
-    planner = Planner(read_shape(config.model), hardware, read_rates(rates) if rates else None, mean_tokens)
+    planner = Planner(read_shape(config.model), hardware, _load_rates(rates) if rates else None, mean_tokens)
     return make_estimate(laid_out(config, hardware.gpus), planner)
+
+
+def _load_rates(source: str) -> Rates:
+    """Read measured rates from a result of `quorum bench run`, a JSON file of rates, or a run's metrics."""
+    from pydantic import ValidationError
+
+    from quorum.benchmarks.run_summary import read_stored_rates
+    from quorum.orchestration.planning.estimate import Rates, read_rates
+
+    if (stored := read_stored_rates(Path(source))) is None:
+        return read_rates(source)
+    try:
+        return Rates.model_validate({**stored, "source": f"measured by `quorum bench run` ({source})"})
+    except ValidationError as error:
+        raise ConfigError(f"--rates {source} has invalid rates: {stored}. Run the benchmark again.") from error
 
 
 def _print_machine(config: str, overrides: Sequence[str]) -> None:

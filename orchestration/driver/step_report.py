@@ -7,13 +7,15 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 
 import numpy as np
 
 from quorum.configs.schema import RunConfig
 from quorum.learner.plan import StepTable, needs_reference
-from quorum.orchestration.cluster.machine import ACCELERATOR
+from quorum.orchestration.cluster.machine import gpus_of
 from quorum.orchestration.cluster.plan import ResourcePlan
+from quorum.orchestration.cluster.stack import Stack
 from quorum.orchestration.driver.generation import RolloutPhase
 from quorum.orchestration.driver.guarding import Guarding
 from quorum.orchestration.driver.run import Run
@@ -95,7 +97,7 @@ class StepReporter:
         self._completions = self._tokens = 0
         """Of all steps so far."""
         self._has_told = False
-        self._token_seconds = token_seconds(run.config, run.stack.plan)
+        self._token_seconds = token_seconds(run.config, find_rank_accelerators(run.stack))
         self.alarms = Alarms({**alarm_limits(run.config.voting.alarms), GAP: MOST_GAP}, state.alarms)
         self.gaps = GapLimit(state.first_gaps, has_usual=not run.config.rollout.max_off_policy_steps)
 
@@ -314,26 +316,57 @@ def eval_line(step: int, values: Mapping[str, float], scores: Mapping[str, float
 
 PEAK_FLOPS = {"B200": 2250e12, "L40S": 362e12, "L4": 121e12, "A10G": 70e12}
 """Dense bf16 FLOP/s of one GPU, by Ray's name of the accelerator; of those that `planning.shape` does not know."""
-FLOPS_PER_PARAMETER = 6
-"""Of a model for one trained token: 2 forward, 4 backward."""
+FORWARD_FLOPS = 2
+"""FLOP per parameter and token of a forward pass."""
+NODE_QUERY_SECONDS = 60.0
+"""The timeout for the learner ranks to report their nodes."""
 
 
-def token_seconds(config: RunConfig, plan: ResourcePlan, resources: Iterable[str] | None = None) -> float | None:
-    """Seconds that a trained token takes at the peak of all ranks' GPUs together: 1 / these is an MFU of 1. None where
-    the peak is not known. `resources` has the names of the cluster's; None asks Ray."""
-    if plan.device != "cuda" or not plan.num_ranks or config.learner.lora.rank:
+def training_flops(config: RunConfig) -> int:
+    """Return the FLOP per parameter and trained token of a forward and backward pass.
+
+    The gradients of the activations and of the weights each cost as much as the forward pass. LoRA freezes the base
+    weights and so skips their gradients. The adapters are small and are not counted.
+    """
+    return FORWARD_FLOPS * (2 if config.learner.lora.rank else 3)
+
+
+def find_rank_accelerators(stack: Stack) -> list[str]:
+    """Return Ray's accelerator type for the node of each learner rank, or nothing on CPUs or if a rank is silent."""
+    if stack.plan.device != "cuda" or stack.learner is None:
+        return []
+    import ray
+
+    calls = [
+        actor.__ray_call__.remote(lambda _: ray.get_runtime_context().get_node_id()) for actor in stack.learner.actors
+    ]
+    try:
+        node_ids = ray.get(calls, timeout=NODE_QUERY_SECONDS)
+    except ray.exceptions.RayError:  # The next update reports a failed rank and restarts it.
+        return []
+    kinds = {node["NodeID"]: gpu.name for node in ray.nodes() for gpu in gpus_of([node["Resources"]])}
+    return [kinds.get(node_id, "") for node_id in node_ids]
+
+
+def token_seconds(config: RunConfig, accelerators: Sequence[str]) -> float | None:
+    """Return the seconds per trained token at an MFU of 1, given the accelerator type of each learner rank.
+
+    The result is None if the peak of a rank's GPU or the size of the model is unknown.
+    """
+    peaks = [device.flops if (device := known_device(kind)) else PEAK_FLOPS.get(kind, 0.0) for kind in accelerators]
+    if not peaks or not all(peaks) or (num_parameters := count_parameters(config.model)) is None:
         return None
-    if resources is None:
-        import ray
+    return training_flops(config) * num_parameters * config.learner.epochs_per_step / sum(peaks)
 
-        resources = ray.cluster_resources()
-    kinds = {name.removeprefix(ACCELERATOR) for name in resources if name.startswith(ACCELERATOR)}
-    kind = kinds.pop() if len(kinds) == 1 else ""
-    peak = PEAK_FLOPS.get(kind) if (device := known_device(kind)) is None else device.flops
-    num_parameters = None if peak is None else count_parameters(config.model)
-    if peak is None or num_parameters is None:
-        return None
-    return FLOPS_PER_PARAMETER * num_parameters * config.learner.epochs_per_step / (peak * plan.num_ranks)
+
+def count_devices(plan: ResourcePlan, num_samplers: int) -> int:
+    """Count the GPUs that a run uses with `num_samplers` samplers. A GPU shared by a sampler and a rank counts once.
+
+    On CPUs, each tensor-parallel worker of a sampler or teacher and each learner rank counts as one device.
+    """
+    samplers = tuple(plan.sampler(index) for index in range(max(1, num_samplers)))
+    num_workers = sum(sampler.tensor_parallel_size for sampler in (*samplers, *plan.teachers))
+    return replace(plan, samplers=samplers).total_gpus or num_workers + plan.num_ranks
 
 
 def load_metrics(plan: ResourcePlan, values: Mapping[str, float], needed: float | None) -> dict[str, float]:
@@ -359,7 +392,7 @@ def trained_tokens(config: RunConfig, receipts: Sequence[ScoreReceipt]) -> float
     """Prompt and completion tokens of the completions trained on; a prompt counts for each, computed once or not. Those
     without a gradient count a third: they go forward only."""
     table = StepTable.of(receipts, config.learner.overlong, config.rollout.max_completion_tokens)
-    shares = np.where(table.moving_groups(config.learner), 1.0, 1 / 3)
+    shares = np.where(table.moving_groups(config.learner), 1.0, FORWARD_FLOPS / training_flops(config))
     return float(sum(shares[row.group] * row.num_tokens for row in table.rows(table.trained_groups())))
 
 

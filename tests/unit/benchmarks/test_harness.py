@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import queue
+import re
 import sys
 import time
 from collections.abc import Iterator
@@ -9,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from quorum.benchmarks.harness import Side, held_together, in_turns
+from quorum.benchmarks.harness import Side, held_together, in_turns, report_progress, sampler_dtype, showing_activity
 from quorum.errors import StageError
 from tests.worker_processes import left_after
 
@@ -71,3 +73,22 @@ def test_sides_take_turns_and_what_warms_up_is_left_out() -> None:
     steps = in_turns(2, lambda: calls.append("a") or len(calls), lambda: calls.append("b") or len(calls))
     assert calls == ["b", "a", "a", "b", "b", "a"]
     assert steps == [(3, 4), (6, 5)]
+
+
+def test_last_progress_message_is_repeated_during_a_long_silence(monkeypatch: pytest.MonkeyPatch) -> None:
+    lines: queue.Queue[str] = queue.Queue()
+    monkeypatch.setattr("quorum.benchmarks.harness.QUIET_SECONDS", 0.01)
+    monkeypatch.setattr("quorum.benchmarks.harness.say", lines.put)
+    report_progress("loading")
+    with showing_activity():
+        assert lines.get(timeout=30) == "loading"
+        assert re.fullmatch(r"still running, \d+ s since: loading", lines.get(timeout=30))
+
+
+@pytest.mark.parametrize(("device", "wanted"), [("cuda", "bfloat16"), ("cpu", "float32")])
+def test_dtype_follows_the_device_on_a_host_without_bfloat16(
+    monkeypatch: pytest.MonkeyPatch, device: str, wanted: str
+) -> None:
+    monkeypatch.setattr("quorum.orchestration.cluster.machine.has_bfloat16_units", lambda: False)
+    monkeypatch.setattr("quorum.benchmarks.harness.device_here", lambda: device)
+    assert sampler_dtype() == sampler_dtype(device) == wanted

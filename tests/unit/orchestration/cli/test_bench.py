@@ -44,7 +44,8 @@ def bench(*words: str) -> tuple[int, str]:
 
 def test_it_prints_a_table_and_ends_with_the_result_line(tmp_path: Path) -> None:
     code, output = bench("toy", "--repeats", "2", "--keep", str(tmp_path))
-    lines = output.splitlines()
+    progress, *lines = output.splitlines()
+    assert progress == "quorum: preparing the benchmark `toy`"
     assert (tmp_path / "made").exists()
     assert code == 0 and lines[0].split() == ["figure", "median", "lowest", "highest"]
     assert json.loads(lines[-1].removeprefix("RESULT "))["tokens_per_second"] == 100.0
@@ -72,7 +73,7 @@ def test_a_baseline_of_another_workload_is_refused_before_anything_is_measured(t
     assert not RUNS
 
 
-@pytest.mark.parametrize("typed", BENCHES)
+@pytest.mark.parametrize("typed", [mode for mode in BENCHES if mode != "run"])
 def test_every_bench_takes_the_options_that_are_listed(typed: str) -> None:
     run = import_module(f"quorum.benchmarks.{BENCHES[typed][0]}").run
     assert list(signature(run).parameters) == ["root", "repeats", "seed", *OPTIONS.get(typed, {})]
@@ -81,16 +82,24 @@ def test_every_bench_takes_the_options_that_are_listed(typed: str) -> None:
 @pytest.mark.parametrize(
     ("words", "wanted"),
     [
-        (["toy", "--against", "trl"], "there are: elastic, learn, pipeline, rollout"),
+        (["toy", "--against", "trl"], "one of: run, elastic, learn, pipeline, rollout"),
         (["scale", "--workload", "short"], "does not take --workload"),
         (["pipeline", "--schedule", "--against", "trl"], "no `quorum bench pipeline --schedule --against trl`"),
-        (["startup", "--samplers", "2"], "does not take --samplers; it belongs to `quorum bench rollout`"),
-        (["toy", "--json", "/proc/x/y.json"], "--json /proc/x/y.json: cannot be written"),
+        (["startup", "--samplers", "2"], "does not take --samplers. It belongs to `quorum bench rollout`"),
+        (["toy", "--json", "/proc/x/y.json"], "--json /proc/x/y.json cannot be written"),
         (["rollout", "--samplers", "1,two"], "as in 1,2,4"),
-        (["rollout", "--samplers", "0"], "expected numbers from 1 on"),
+        (["rollout", "--samplers", "0"], "must be positive integers"),
         (["pipeline", "--against", "trl", "--workload", "no"], "there are: spread, short, real"),
         (["rollout", "--model", "gpt-7"], "there are: tiny"),
-        (["nothing"], "there are: elastic"),
+        (["nothing"], "one of: run, elastic"),
+        (["run"], "needs a preset name or a YAML file"),
+        (["run", "demo", "learner.lr=1"], "learner.learning_rate"),
+        (["run", "demo", "--model", "tiny"], "does not take --model"),
+        (["run", "demo", "--chart", "/proc/x/y.html"], "--chart /proc/x/y.html cannot be written"),
+        (["run", "demo", "--env", "A=1"], "--env applies only to a Ray job"),
+        (["rollout", "my.yaml"], "does not take a configuration (my.yaml). It belongs to `quorum bench run`"),
+        (["vote", "--steps", "2"], "does not take --steps"),
+        (["vote", "--chart", "x.html"], "does not take --chart"),
     ],
 )
 def test_options_that_the_bench_has_no_use_for_are_refused(words: list[str], wanted: str) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from quorum.benchmarks.results import BenchResult, write_result
 from quorum.errors import ConfigError
 from quorum.orchestration.cli.main import app
 from quorum.orchestration.planning.estimate import read_rates
@@ -69,6 +70,15 @@ def test_given_rates_replace_the_estimates(model: str, tmp_path: Path) -> None:
     made = json.loads(plan("srt", model, "--rates", str(path), "--json"))
     assert made["configured"]["rollout_seconds"] == pytest.approx(16 * 32 * 100 / (8 * 1000))
     assert made["configured"]["sync_seconds"] == 0 and made["rates"]["source"] == str(path)
+
+
+def test_rates_are_read_from_a_stored_benchmark_result(model: str, tmp_path: Path) -> None:
+    path = tmp_path / "bench.json"
+    write_result(path, BenchResult("run", {"rates": RATES}, seed=0, repeats=1))
+    made = json.loads(plan("srt", model, "--rates", str(path), "--json"))
+    assert made["configured"]["rollout_seconds"] == pytest.approx(16 * 32 * 100 / (8 * 1000))
+    write_result(path, BenchResult("run", {"rates": {}}, seed=0, repeats=1))
+    assert "has invalid rates" in plan("srt", model, "--rates", str(path), code=2)
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,15 @@ from typing import Any
 
 import pytest
 
+from quorum.orchestration.cluster.plan import make_plan
 from quorum.orchestration.driver import training
-from quorum.orchestration.driver.step_report import load_metrics, token_seconds, tokens_per_second, trained_tokens
+from quorum.orchestration.driver.step_report import (
+    count_devices,
+    load_metrics,
+    token_seconds,
+    tokens_per_second,
+    trained_tokens,
+)
 from quorum.orchestration.planning.shape import count_parameters
 from tests.builders import make_completion, make_group, make_prompt, make_receipt, make_scored, run_config
 
@@ -52,14 +59,33 @@ def test_mfu_is_six_flop_per_parameter_and_token_over_the_peak() -> None:
     assert "learn/mfu_share" not in load(plan(), TIMES | {"learn/num_updates": 0.0}, peak)
 
 
-def test_the_peak_is_known_of_known_gpus_alone() -> None:
-    gpu = plan(device="cuda", num_ranks=4)
-    peak = token_seconds(CONFIG, gpu, ["CPU", "GPU", "accelerator_type:H100"])
+def test_peak_is_summed_over_the_ranks_gpus_and_needs_all_of_them_known() -> None:
     parameters = count_parameters(CONFIG.model)
-    assert peak is not None and parameters is not None and peak == pytest.approx(6 * parameters / (4 * 989e12))
-    assert token_seconds(CONFIG, gpu, ["accelerator_type:H100", "accelerator_type:A100"]) is None
-    assert token_seconds(CONFIG, gpu, ["accelerator_type:V100"]) is None
-    assert token_seconds(CONFIG, plan(), ["accelerator_type:H100"]) is None
+    assert parameters is not None
+    assert token_seconds(CONFIG, ["H100"] * 4) == pytest.approx(6 * parameters / (4 * 989e12), abs=0)
+    assert token_seconds(CONFIG, ["H100", "L4"]) == pytest.approx(6 * parameters / (989e12 + 121e12), abs=0)
+    assert token_seconds(CONFIG, ["H100", "V100"]) is None
+    assert token_seconds(CONFIG, []) is None
+
+
+def test_lora_costs_four_flop_per_parameter_and_two_without_a_gradient() -> None:
+    config = run_config(model={"path": "data/demo/base"}, learner={"lora": {"rank": 8}})
+    completions = [make_completion(index, [7] * 10) for index in range(3)]
+    groups = [make_group(completions, prompt=make_prompt(0, (1, 2, 3, 4, 5))) for _ in range(2)]
+    receipts = [make_receipt(make_scored(group, rewards)) for group, rewards in zip(groups, REWARDS, strict=True)]
+    seconds, parameters = token_seconds(config, ["H100"]), count_parameters(config.model)
+    assert seconds is not None and parameters is not None
+    assert seconds * trained_tokens(config, receipts) * 989e12 == pytest.approx((4 + 2) * parameters * 45)
+
+
+@pytest.mark.parametrize(
+    ("cluster", "num_samplers", "wanted"),
+    [({"device": "cuda"}, 3, 3 * 2 + 4), ({"device": "cuda", "colocate": True}, 2, 4), ({"device": "cpu"}, 1, 2 + 4)],
+)
+def test_devices_follow_the_live_sampler_count(cluster: dict[str, Any], num_samplers: int, wanted: int) -> None:
+    rollout = {"num_samplers": 2, "tensor_parallel_size": 2}
+    config = run_config(rollout=rollout, learner={"num_ranks": 4}, cluster=cluster)
+    assert count_devices(make_plan(config, cluster={"CPU": 64, "GPU": 16}), num_samplers) == wanted
 
 
 def test_tokens_per_second_are_summed_by_sampler() -> None:

@@ -1,0 +1,226 @@
+"""`quorum bench run`: time real training steps of a user's configuration with several numbers of samplers.
+
+The benchmark drives the same training loop as `quorum train`, without evaluations, checkpoints or trackers. Where the
+layout allows it, one run starts with the most samplers and is then scaled down as by `quorum scale`. Scaling down
+waits for no engine to start, and a cluster that is too small is reported before anything is measured.
+"""
+
+from __future__ import annotations
+
+import shutil
+import time
+import uuid
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import fmean
+
+from quorum.benchmarks.harness import report_progress, training_loop
+from quorum.benchmarks.results import Figures
+from quorum.benchmarks.run_summary import PHASES, Point, summarize
+from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
+from quorum.errors import ConfigError, StageError
+from quorum.orchestration.cluster.plan import ResourcePlan, resolve_device
+from quorum.orchestration.cluster.running_cluster import in_all, nodes_at
+from quorum.orchestration.driver.loop import TrainingLoop
+from quorum.orchestration.driver.step_report import count_devices
+from quorum.orchestration.elastic.control import CALL_SECONDS, RunControl, sampler_count
+from quorum.orchestration.planning.estimate import busy_rate
+from quorum.orchestration.planning.left_open import settled
+from quorum.orchestration.planning.registries import load_run_config
+
+WITHOUT_SIDE_EFFECTS = (
+    "evaluation.data=[]",
+    "checkpoint.keep_best=0",
+    "guard.on_warning=[]",
+    "guard.on_alarm=[]",
+    "report.sinks=[]",
+    "run.copy_to=",
+    "rollout.autoscale=null",
+    "rollout.min_samplers=1",
+)
+"""Overrides that turn off work between steps, writes to outside services, and automatic scaling."""
+POLL_SECONDS = 0.05
+
+StepMetrics = Mapping[str, float]
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """The configuration for one number of samplers."""
+
+    config: RunConfig
+    overrides: tuple[str, ...]
+    """The overrides with which `quorum train` uses this layout."""
+
+    @property
+    def num_samplers(self) -> int:
+        return self.config.rollout.num_started
+
+
+def measure(
+    config: str, overrides: Sequence[str], samplers: Sequence[int], steps: int, warm_up: int, keep: Path | None = None
+) -> Figures:
+    """Benchmark a configuration and return the figures of the RESULT line.
+
+    Args:
+        config: Preset name or YAML file.
+        overrides: Settings as `section.field=value`.
+        samplers: Numbers of samplers to measure. If empty, the configuration's own number is measured.
+        steps: Measured steps for each number of samplers.
+        warm_up: Steps to discard before them. Asynchronous training also discards the steps that could use groups
+            generated before the number of samplers changed.
+        keep: Folder for the run directories. By default they are written next to `run.dir` and then deleted.
+
+    Raises:
+        ConfigError, DataError, ResourceError: The configuration cannot run with one of these numbers of samplers.
+        StageError: A stage failed, or a sampler was lost during the measured steps.
+    """
+    report_progress("checking the configuration, model and data")
+    layouts = plan_layouts(config, overrides, samplers)
+    largest = layouts[0].config
+    if staleness := largest.rollout.max_off_policy_steps:
+        warm_up += staleness + 1
+    points: list[Point] = []
+    with _scratch_folder(largest.run_path, keep) as root:
+        for group in group_by_run(layouts):
+            # The extra steps are never taken. They keep asynchronous samplers busy during the last measured step.
+            num_steps = len(group) * (warm_up + steps) + staleness
+            run_dir = root / f"samplers-{group[0].num_samplers}"
+            report_progress(f"starting a run with {sampler_count(group[0].num_samplers)}")
+            with training_loop(changed(group[0].config, {"run.dir": str(run_dir), "run.num_steps": num_steps})) as loop:
+                points += [_measure_layout(loop, layout, steps, warm_up) for layout in group]
+                plan = loop.stack.plan
+    return summarize(largest, points, device=plan.device, is_colocated=plan.colocate)
+
+
+def plan_layouts(source: str, overrides: Sequence[str], samplers: Sequence[int]) -> list[Layout]:
+    """Resolve the configuration for each number of samplers as `quorum train` would, the largest number first.
+
+    The number of learner ranks stays fixed, unless samplers and ranks share their GPUs and must grow together.
+
+    Raises:
+        ConfigError: The configuration is invalid, or its number of samplers cannot be varied.
+    """
+    base = settled(load_run_config(source, overrides))
+    if base.run.mode == "train_only":
+        raise ConfigError("run.mode=train_only has no samplers to benchmark. Set run.mode to train or rollout_only.")
+    if base.rollout.fleet:
+        if samplers:
+            raise ConfigError(
+                "--samplers cannot vary rollout.fleet, which lists several kinds of samplers. Leave out --samplers to "
+                "measure the fleet as it is, or set rollout.fleet=[]."
+            )
+        return [Layout(settled(load_run_config(source, [*overrides, *WITHOUT_SIDE_EFFECTS])), ())]
+    is_colocated = base.cluster.colocate and resolve_device(base, in_all(nodes_at(base.cluster.address)))[0] == "cuda"
+    layouts = []
+    for count in sorted(set(samplers or [base.rollout.num_samplers]), reverse=True):
+        num_ranks = count * base.rollout.tensor_parallel_size if is_colocated else base.learner.num_ranks
+        words: tuple[str, ...] = (f"rollout.num_samplers={count}", f"learner.num_ranks={num_ranks}")
+        words += ("cluster.colocate=true",) if is_colocated else ()
+        layouts.append(Layout(settled(load_run_config(source, [*overrides, *WITHOUT_SIDE_EFFECTS, *words])), words))
+    return layouts
+
+
+def group_by_run(layouts: Sequence[Layout]) -> list[list[Layout]]:
+    """Group consecutive layouts that differ only in their number of samplers, so that one live run can measure them.
+
+    Other layouts need separate runs. Colocated layouts differ in their ranks, and local CPU layouts can differ in the
+    cores of each sampler.
+    """
+    groups: list[list[Layout]] = []
+    for layout in layouts:
+        resized = changed(groups[-1][0].config, {"rollout.num_samplers": layout.num_samplers}) if groups else None
+        if resized is not None and resized.model_dump() == layout.config.model_dump():
+            groups[-1].append(layout)
+        else:
+            groups.append([layout])
+    return groups
+
+
+@contextmanager
+def _scratch_folder(run_path: Path, keep: Path | None) -> Iterator[Path]:
+    """Provide a folder on the same storage as `run.dir`, because steps wait for that disk and ranks must see it."""
+    if keep is not None:
+        yield keep.absolute()
+        return
+    root = run_path.absolute().parent / f".bench-{uuid.uuid4().hex[:12]}"
+    try:
+        yield root
+    finally:
+        shutil.rmtree(root, ignore_errors=True)
+
+
+def _measure_layout(loop: TrainingLoop, layout: Layout, steps: int, warm_up: int) -> Point:
+    count = layout.num_samplers
+    _scale_down(loop, count)
+    report_progress(f"{sampler_count(count)}: warming up")
+    for _ in range(warm_up):
+        loop.step()
+    first_step, rows = loop.state.step, []
+    for number in range(1, steps + 1):
+        report_progress(f"{sampler_count(count)}: measuring step {number} of {steps}")
+        rows.append(loop.step())
+    return make_point(layout, loop.stack.plan, first_step, rows)
+
+
+def _scale_down(loop: TrainingLoop, count: int) -> None:
+    """Request `count` samplers through the run's control actor, and wait until the others have left."""
+    pool, scaling = loop.stack.pool, loop.run.scaling
+    assert pool is not None and scaling is not None, "run.mode=train_only was refused"
+    if pool.roster.num_wanted == count:
+        return
+    report_progress(f"scaling the run down to {sampler_count(count)}")
+    RunControl(loop.run_dir.path, scaling.control).scale(count)
+    timeout = CALL_SECONDS + loop.config.deadlines.stop_seconds
+    deadline = time.monotonic() + timeout
+    while len(pool.samplers) > count:
+        if time.monotonic() > deadline:
+            raise StageError(
+                f"The run still has {len(pool.samplers)} samplers {timeout:g} s after it was scaled to {count}. "
+                "Raise deadlines.stop_seconds, or benchmark each number of samplers separately."
+            )
+        loop.rollout.pump(POLL_SECONDS)
+        time.sleep(POLL_SECONDS)  # The call above returns at once while no group is being generated.
+
+
+def make_point(layout: Layout, plan: ResourcePlan, first_step: int, rows: Sequence[StepMetrics]) -> Point:
+    """Average the metrics of the measured steps of one layout.
+
+    Means are used instead of medians so that the phases add up to the step. Asynchronous steps can also alternate
+    between short and long, which would bias a median.
+
+    Raises:
+        StageError: A step did not run with the layout's number of samplers.
+    """
+    count, is_async = layout.num_samplers, layout.config.rollout.max_off_policy_steps > 0
+    for step, row in enumerate(rows, first_step + 1):
+        if row["rollout/num_lost"] or row["rollout/num_samplers"] != count or "rollout/tokens_per_second" not in row:
+            raise StageError(
+                f"Step {step} is not a valid measurement of {sampler_count(count)}: {row['rollout/num_lost']:g} were "
+                f"lost, {row['rollout/num_samplers']:g} were ready and {row['rollout/num_groups']:g} groups finished. "
+                "See the lines above for the cause, and run the benchmark again."
+            )
+
+    def mean_of(metric: str) -> float | None:
+        values = [row[metric] for row in rows if metric in row]
+        return fmean(values) if values else None
+
+    generating = "time/step_seconds" if is_async else "time/rollout_seconds"
+    seconds = [row["time/step_seconds"] for row in rows]
+    return Point(
+        samplers=count,
+        ranks=plan.num_ranks,
+        devices=count_devices(plan, count),
+        overrides=layout.overrides,
+        first_step=first_step,
+        step_seconds=tuple(seconds),
+        phase_seconds={phase: fmean(row[f"time/{phase}_seconds"] for row in rows) for phase in PHASES},
+        tokens_per_second=sum(row["rollout/tokens_per_second"] * row[generating] for row in rows) / sum(seconds),
+        sampler_tokens_per_second=fmean(busy_rate(dict(row), overlaps=is_async) for row in rows),
+        learner_tokens_per_second=mean_of("learn/tokens_per_second"),
+        completion_tokens_mean=fmean(row["rollout/completion_tokens_mean"] for row in rows),
+        mfu=mean_of("learn/mfu_share"),
+    )

@@ -1,0 +1,265 @@
+"""The results of `quorum bench run`: scaling figures, the bottleneck with advice, a table and a chart.
+
+This module needs neither torch nor Ray, so a client that submitted the benchmark as a job can draw the chart.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from html import escape
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+from quorum.benchmarks.results import Figures
+from quorum.configs.schema import RunConfig
+from quorum.errors import ConfigError
+from quorum.orchestration.cli.common import table
+from quorum.orchestration.watch.report import report_page
+from quorum.orchestration.watch.report.report_page import Series, card, line_chart, number, page, section
+
+PHASES = ("rollout", "vote", "learn", "sync", "wait")
+"""The parts of a step's wall time. `wait` is the driver's time outside the other phases, mostly writing to disk."""
+STARVED_SHARE = 0.1
+"""An asynchronous learner is limited by the samplers if it waits for them for more than this fraction of a step."""
+FLAT_SHARE = 0.5
+"""More samplers no longer help if they achieve less than this fraction of the ideal gain in rollout speed."""
+OVERLAP_SHARE = 0.2
+"""Asynchronous training is suggested if rollout and learning each take at least this fraction of a step."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Point:
+    """The measurement for one number of samplers."""
+
+    samplers: int
+    ranks: int
+    devices: int
+    """GPUs of the run. On CPUs, each sampler worker and each learner rank counts as one device."""
+    overrides: tuple[str, ...]
+    """The overrides with which `quorum train` uses the measured layout."""
+    first_step: int
+    """Zero-based index of the first measured step in its run."""
+    step_seconds: tuple[float, ...]
+    """Wall time of each measured step."""
+    phase_seconds: Mapping[str, float]
+    """Mean wall time of each of `PHASES`."""
+    tokens_per_second: float
+    """Completion tokens generated per second of the whole step."""
+    sampler_tokens_per_second: float
+    """Completion tokens per second of one sampler while it has work."""
+    learner_tokens_per_second: float | None
+    """Completion tokens trained on per second of the update, by all ranks together. None if there was no update."""
+    completion_tokens_mean: float
+    mfu: float | None
+    """Model FLOP/s utilization of the update. None on CPUs and on GPUs whose peak is unknown."""
+
+
+def summarize(config: RunConfig, points: Sequence[Point], *, device: str, is_colocated: bool) -> Figures:
+    """Build the figures of the RESULT line. The bottleneck and the rates describe the largest number of samplers."""
+    points = sorted(points, key=lambda point: point.samplers)
+    largest = points[-1]
+    bottleneck = find_bottleneck(largest, is_async=config.rollout.max_off_policy_steps > 0)
+    figures: dict[str, object] = {
+        "bottleneck": bottleneck,
+        "advice": list(_advise(config, points, bottleneck, device=device, is_colocated=is_colocated)),
+        "device": device,
+        "points": [_describe_point(point, points[0]) for point in points],
+    }
+    for point in points:  # `--against` compares top-level numbers. Phase times are too noisy to fail a comparison.
+        figures[f"tokens_per_second_{point.samplers}"] = point.tokens_per_second
+        figures[f"step_seconds_{point.samplers}"] = fmean(point.step_seconds)
+    if largest.learner_tokens_per_second:
+        figures["rates"] = {
+            "sampler_tokens_per_second": largest.sampler_tokens_per_second,
+            "learner_tokens_per_second": largest.learner_tokens_per_second / largest.ranks,
+            "mean_completion_tokens": largest.completion_tokens_mean,
+            "sync_seconds": largest.phase_seconds["sync"],
+        }
+    return figures
+
+
+def _describe_point(point: Point, smallest: Point) -> dict[str, object]:
+    speedup = point.tokens_per_second / smallest.tokens_per_second
+    values = {
+        "samplers": point.samplers,
+        "ranks": point.ranks,
+        "devices": point.devices,
+        "step_seconds": fmean(point.step_seconds),
+        "step_seconds_min": min(point.step_seconds),
+        "step_seconds_max": max(point.step_seconds),
+        **{f"{phase}_seconds": point.phase_seconds[phase] for phase in PHASES},
+        "tokens_per_second": point.tokens_per_second,
+        "tokens_per_second_per_device": point.tokens_per_second / point.devices,
+        "scaling_efficiency": speedup / (point.samplers / smallest.samplers),
+        "sampler_tokens_per_second": point.sampler_tokens_per_second,
+        "completion_tokens_mean": point.completion_tokens_mean,
+        **({} if point.mfu is None else {"mfu": point.mfu}),
+        "first_step": point.first_step,
+        "overrides": list(point.overrides),
+    }
+    return {name: round(value, 4) if isinstance(value, float) else value for name, value in values.items()}
+
+
+def find_bottleneck(point: Point, *, is_async: bool) -> str:
+    """Return the phase that limits the step.
+
+    In asynchronous training, the rollout phase is only the time that the learner waits for groups. Samplers that make
+    it wait were also busy during the update, so the update's time then counts towards rollout.
+    """
+    seconds = dict(point.phase_seconds)
+    if is_async and seconds["rollout"] > STARVED_SHARE * fmean(point.step_seconds):
+        seconds["rollout"] += seconds.pop("learn")
+    return max(seconds, key=seconds.__getitem__)
+
+
+def _advise(
+    config: RunConfig, points: Sequence[Point], bottleneck: str, *, device: str, is_colocated: bool
+) -> Iterator[str]:
+    """Yield sentences that name the settings most likely to shorten the step."""
+    largest, shares_cores = points[-1], device == "cpu" and config.cluster.address == "local"
+    if largest.ranks and largest.learner_tokens_per_second is None:
+        yield "No measured step updated the policy, so these times leave out learning and weight sync. Raise --steps."
+    if bottleneck == "rollout":
+        yield _advise_on_rollout(points, shares_cores=shares_cores, is_colocated=is_colocated)
+    elif bottleneck == "learn":
+        yield from _advise_on_learning(config, largest, shares_cores=shares_cores, is_colocated=is_colocated)
+    elif bottleneck == "sync":
+        if config.learner.lora.rank and config.sync.lora == "merged":
+            yield "Set sync.lora=adapters to send only the LoRA matrices."
+        if config.sync.verify_every == 1:
+            yield "Set sync.verify_every=10 to compare checksums less often."
+        yield "Raise rollout.prompts_per_step, so that each weight sync serves more tokens."
+    elif bottleneck == "vote":
+        yield "Raise voting.service.num_replicas or voting.service.num_workers to compare more answers in parallel."
+    else:
+        yield "Put run.dir on a faster disk, or raise rollout.prompts_per_step to spread the driver's cost per step."
+    shorter = min(largest.phase_seconds["rollout"], largest.phase_seconds["learn"])
+    can_overlap = not (config.rollout.max_off_policy_steps or is_colocated or shares_cores)
+    if can_overlap and shorter >= OVERLAP_SHARE * fmean(largest.step_seconds):
+        yield (
+            f"Asynchronous training can save up to {shorter:.1f} s per step: set rollout.max_off_policy_steps=1 and "
+            "learner.importance.mode=truncate."
+        )
+
+
+def _advise_on_rollout(points: Sequence[Point], *, shares_cores: bool, is_colocated: bool) -> str:
+    last = points[-1]
+    if len(points) > 1:
+        previous, ideal = points[-2], last.samplers / points[-2].samplers
+        gain = ideal * last.sampler_tokens_per_second / previous.sampler_tokens_per_second
+        if gain - 1 < FLAT_SHARE * (ideal - 1):
+            found = f"{last.samplers} samplers generate only {gain:.2f} times as fast as {previous.samplers}."
+            if shares_cores:
+                return f"{found} They share this machine's cores. Lower rollout.max_completion_tokens, or add nodes."
+            return f"{found} Raise rollout.prompts_per_step to keep them busy, or lower rollout.max_completion_tokens."
+    return f"Raise rollout.num_samplers above {last.samplers}{', with learner.num_ranks' if is_colocated else ''}."
+
+
+def _advise_on_learning(config: RunConfig, point: Point, *, shares_cores: bool, is_colocated: bool) -> Iterator[str]:
+    if is_colocated:
+        yield f"Raise learner.num_ranks above {point.ranks}, with rollout.num_samplers."
+    elif not shares_cores:
+        yield f"Raise learner.num_ranks above {point.ranks}. More samplers will help little."
+    if config.learner.gradient_checkpointing:
+        yield "If memory allows, set learner.gradient_checkpointing=false."
+    if not config.learner.lora.rank and shares_cores:
+        yield "Set learner.lora.rank to train adapters instead of all weights."
+    trained = config.voting.train.num_completions or config.rollout.completions_per_prompt
+    yield f"Set voting.train.num_completions below {trained} to vote with all completions but train on fewer."
+
+
+def read_stored_rates(path: Path) -> dict[str, Any] | None:
+    """Return the planner's rates from a file that `quorum bench run --json` wrote, or None for any other file.
+
+    Raises:
+        ConfigError: The file is a benchmark result that has no rates.
+    """
+    try:
+        document = json.loads(path.read_bytes())
+    except (OSError, ValueError):
+        return None
+    if not isinstance(document, dict) or not isinstance(figures := document.get("figures"), dict):
+        return None
+    if not isinstance(rates := figures.get("rates"), dict):
+        raise ConfigError(
+            f"--rates {path} is a benchmark result without sampler and learner rates. Store one with "
+            "`quorum bench run CONFIG --json FILE`, using a configuration that updates the policy."
+        )
+    return rates
+
+
+# ---- Table and chart. Both are drawn from the figures alone, which may come from a job's RESULT line.
+
+_COLUMNS = {
+    "samplers": ("samplers", "d"),
+    "ranks": ("ranks", "d"),
+    "step_seconds": ("step s", ".2f"),
+    **{f"{phase}_seconds": (f"{phase} s", ".2f") for phase in PHASES},
+    "tokens_per_second": ("tokens/s", ",.1f"),
+    "tokens_per_second_per_device": ("per device", ",.1f"),
+    "scaling_efficiency": ("efficiency", ".0%"),
+    "mfu": ("MFU", ".1%"),
+}
+"""The heading and number format of each field of a point that the table shows."""
+_BOTTLENECKS = {
+    "rollout": "rollout (generating completions)",
+    "vote": "voting",
+    "learn": "learning (the policy update)",
+    "sync": "weight sync",
+    "wait": "the driver's own work between phases",
+}
+
+
+def format_summary(figures: Mapping[str, Any]) -> str:
+    """Return the table of all points, followed by the bottleneck and the advice."""
+    lines = [table(_table_rows(figures["points"]), of_numbers=True), "", _describe_bottleneck(figures)]
+    return "\n".join([*lines, *(f"  {sentence}" for sentence in figures["advice"])])
+
+
+def format_chart_page(figures: Mapping[str, Any], title: str, machine: str) -> str:
+    """Return a self-contained HTML page with throughput and phase times against the number of samplers."""
+    points = figures["points"]
+    counts = [point["samplers"] for point in points]
+
+    def series(name: str, field: str) -> Series:
+        return Series(name, counts, [point[field] for point in points])
+
+    def chart(*lines: Series) -> str:
+        return line_chart(lines, x_name="samplers", span=(0.0,))
+
+    linear = Series("linear scaling", counts, [points[0]["tokens_per_second"] * n / counts[0] for n in counts])
+    throughput = chart(series("measured", "tokens_per_second"), linear)
+    per_device = chart(series("measured", "tokens_per_second_per_device"))
+    phases = chart(*(series(phase, f"{phase}_seconds") for phase in PHASES))
+    cards = [
+        card("Throughput", throughput, "Completion tokens per second of the whole step."),
+        card("Throughput per device", per_device, "The same, divided by the devices of samplers and learner."),
+        card("Seconds per phase", phases, "Mean over the measured steps. The phases add up to the step."),
+    ]
+    head, *rows = _table_rows(points)
+    advice = "".join(f"<li>{escape(sentence)}</li>" for sentence in figures["advice"])
+    body = (
+        f'<h1>{escape(title)}</h1><p class="sub">Device: {escape(figures["device"])}. Driver: {escape(machine)}.</p>'
+        f'<p class="lead">{escape(_describe_bottleneck(figures))}</p><ul>{advice}</ul>'
+        f'<div class="plots">{"".join(cards)}</div>'
+        + section("Measurements", report_page.table(head, rows, set(range(len(head)))))
+    )
+    return page(title, body)
+
+
+def _table_rows(points: Sequence[Mapping[str, Any]]) -> list[list[str]]:
+    columns = {field: column for field, column in _COLUMNS.items() if any(field in point for point in points)}
+    rows = [[format(p[field], spec) if field in p else "" for field, (_, spec) in columns.items()] for p in points]
+    return [[heading for heading, _ in columns.values()], *rows]
+
+
+def _describe_bottleneck(figures: Mapping[str, Any]) -> str:
+    phase, point = figures["bottleneck"], figures["points"][-1]
+    samplers = f"{point['samplers']} sampler{'' if point['samplers'] == 1 else 's'}"
+    return (
+        f"Bottleneck with {samplers}: {_BOTTLENECKS[phase]}. Each step of {number(point['step_seconds'])} s waits "
+        f"{number(point[f'{phase}_seconds'])} s for it."
+    )
