@@ -12,7 +12,6 @@ import numpy as np
 import pytest
 
 from quorum.benchmarks.elastic import lost_groups
-from quorum.benchmarks.growth import PAGE, SPAN
 from quorum.benchmarks.learn import CASES
 from quorum.benchmarks.models import CHARACTERS, PROMPT_TOKENS, SHAPES, Work, make_request, save_shape
 from quorum.benchmarks.pipeline_trl import WORKLOADS, candidates, figures, our_settings
@@ -28,6 +27,7 @@ from quorum.orchestration.records.jsonl import Ledger, LedgerRow
 from quorum.registry import Options
 from quorum.types import EndState, packed_request
 from quorum.voting import vote
+from scripts.benchmarks.growth import PAGE, SPAN
 from tests import virtual_time
 
 PUBLISHED = {

@@ -1,4 +1,4 @@
-"""What the durable log costs per group when groups share records: `python -m quorum.benchmarks.log_records [DIR]`."""
+"""What the durable log costs per group when groups share records: `python -m scripts.benchmarks.log_records [DIR]`."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 """Memory and time of commands that read what people have, at 1 and at 100 times the size: `python -m
-quorum.benchmarks.growth`.
+scripts.benchmarks.growth`.
 
 Every command runs in a process of its own. A long run has the groups of the short one again and again, under further
 steps.
@@ -23,7 +23,7 @@ from quorum.benchmarks.results import BenchResult
 from quorum.benchmarks.simulated import SimulatedLearner, simulated_run
 from quorum.data.prepare.write import Example, content_keys, write_prepared
 
-MODEL = Path(__file__).parents[1] / "data/demo/base"
+MODEL = Path(__file__).parents[2] / "data/demo/base"
 STEPS, GROUPS = 50, 64
 """Of the short run."""
 PROMPTS, TEST_PROMPTS = 10_000, 500

@@ -1,4 +1,4 @@
-"""What self-training learns where a format can win the vote: `python -m quorum.benchmarks.format_game`.
+"""What self-training learns where a format can win the vote: `python -m scripts.benchmarks.format_game`.
 
 A model of half a million parameters adds two digits, wrongly in a third of its answers, and puts half of them into a
 code fence. The first release's `final_answer` read such an answer as the fence, whatever stood in it.

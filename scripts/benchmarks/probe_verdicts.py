@@ -1,6 +1,6 @@
 """What `quorum probe` is worth: its verdicts on settings whose long runs are known.
 
-    python -m quorum.benchmarks.probe_verdicts ARM_DIR... [--steps 20] [--out runs/probes]
+    python -m scripts.benchmarks.probe_verdicts ARM_DIR... [--steps 20] [--out runs/probes]
 
 An ARM_DIR holds runs of one setting as `seed-N`, as `quorum experiment` leaves them. Each is probed once, on its
 training prompts, with a seed that none of its runs had. A verdict, made without references, is right when it says go
@@ -58,7 +58,7 @@ def probe(arm: Path, out: Path, num_steps: int) -> Outlook:
 
 def main(argv: Sequence[str] | None = None) -> None:
     summary = (__doc__ or "").partition("\n")[0]
-    parser = argparse.ArgumentParser(prog="python -m quorum.benchmarks.probe_verdicts", description=summary)
+    parser = argparse.ArgumentParser(prog="python -m scripts.benchmarks.probe_verdicts", description=summary)
     parser.add_argument("arms", nargs="+", type=Path, metavar="ARM_DIR", help="runs/experiments/NAME/ARM")
     parser.add_argument("--steps", type=int, default=20, help="of each probe")
     parser.add_argument("--out", type=Path, default=Path("runs/probes"), help="directory of the probes")

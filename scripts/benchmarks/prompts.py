@@ -1,4 +1,4 @@
-"""Seconds from a data file to rendered prompts, beside `datasets.map`: `python -m quorum.benchmarks.prompts`.
+"""Seconds from a data file to rendered prompts, beside `datasets.map`: `python -m scripts.benchmarks.prompts`.
 
 Both sides read a JSONL file of short questions, apply the model's chat template and tokenize, over all cores, each in a
 process of its own. Then the same set is opened again, beside one of a thousand prompts.
@@ -86,6 +86,6 @@ def by_datasets(file: Path, tokenizer: Any) -> None:
 
 
 if __name__ == "__main__":
-    from quorum.benchmarks import prompts  # by this name a side finds its functions
+    from scripts.benchmarks import prompts  # by this name a side finds its functions
 
     prompts.main()
