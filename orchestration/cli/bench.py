@@ -242,7 +242,7 @@ def _run_as_job(options: Mapping[str, Any], keep: Path | None, job: JobOptions) 
         log.append(text)
         show(text)
 
-    runtime_env = user_runtime_env(job.runtime_env, job.env)
+    runtime_env = user_runtime_env(job.runtime_env, job.env or [])
     ended = run_command_as_job(
         Jobs(job.address), words, write, label="bench", working_dir=working_dir, runtime_env=runtime_env
     )
