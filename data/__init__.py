@@ -1,4 +1,4 @@
-"""Data: prompts from files and the hub, as the policy gets them."""
+"""Loads prompts from files and the Hugging Face Hub, and renders them for the policy."""
 
 from quorum.old_names import settle
 

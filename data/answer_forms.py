@@ -1,4 +1,4 @@
-"""What a reference answer says: the accepted answers, out of whatever data sets store them in."""
+"""Parses ground-truth answers from data sets, and detects the answer format that a prompt requests."""
 
 from __future__ import annotations
 
@@ -12,40 +12,41 @@ from typing import Any, NamedTuple
 from quorum.data.conversation import parsed, with_backslashes
 
 _HOLDERS = ("target", "answer", "answers", "ground_truth", "value", "text", "label")
-"""Keys under which a record holds its answer."""
+"""Keys under which a nested record may store its answer, in order of preference."""
 _MARKED = re.compile(r"####[ \t]*([^\n]*\S)\s*\Z")
-"""The last line of a worked solution, as GSM8K has it."""
+"""Matches the GSM8K-style final line of a worked solution, such as "#### 72"."""
 _STATED = re.compile(
     r"(?:\b(?:answer|antwort|respuesta|r\u00e9ponse|risposta|resposta|\u043e\u0442\u0432\u0435\u0442)|\u7b54\u6848|\u7b54)"
     r"[*_]*(?:\s+(?:is|ist|es|est|\u00e8|\u00e9)\b\s*:?|\s*[:\uff1a]|\u662f|\u4e3a)[*_\s]*([^\n]*?[^\s.*_\u3002])[*_.\u3002]*\s*\Z",
     re.IGNORECASE,
 )
-"""What a worked solution says last: "The answer is: 72", "**Answer:** 72" and their like in other languages."""
+"""Matches a closing statement such as "The answer is: 72" or "**Answer:** 72", in several languages."""
 _TAGGED = re.compile(r"<answer>\s*(.*?)\s*</answer>", re.DOTALL)
 _BARE_BOX = re.compile(r"\\boxed\s+([^\s$]+)")
 _WORKED = re.compile(
     r"(?im)(?:^|[.!?]\s+)(?:so|thus|therefore|hence)\b|[0-9]\s*[-+*/\u00d7\u00f7x]\s*\$?[0-9.,]+\s*=\s*\$?[0-9]"
 )
-"""What a solution has that ends in a plain sentence."""
+"""Matches evidence that a text is a worked solution: a concluding word such as "therefore", or a calculation."""
 _NUMBER = re.compile(r"(?<![\w.,/])(-?\$?[0-9][0-9,]*(?:[./][0-9]+)?)(?![0-9]*[\w^/])")
 _PLAIN_WORD = re.compile(r"(?<!\\)\b[^\W\d_]{3}")
 _NOTHING = frozenset(("", "nan", "null", "none", "\\n", "n/a"))
-"""What stands where there is no answer, in lower case."""
+"""Lowercase cell values that mean the row has no answer."""
 _WORDS = {True: ("true", "yes"), False: ("false", "no")}
 
 
 def is_no_answer(value: Any) -> bool:
-    """Whether a cell says that there is none."""
+    """Return whether a cell marks a missing answer: None, NaN, an empty string or a placeholder such as "n/a"."""
     if isinstance(value, float):
         return value != value
     return value is None or (isinstance(value, str) and value.strip().lower() in _NOTHING)
 
 
 def accepted_answers(value: Any) -> tuple[str, ...]:
-    """Every text that counts as the answer; the first stands for all where one is shown.
+    """Return every string that counts as correct for a ground-truth cell. The first one is used for display.
 
-    A list of texts is alternatives. Of numbers it may also be the answer itself, as two roots are. Of a worked solution
-    the answer stands in the last box, behind "the answer is" or "####" at its end, or is what its last sentence tells.
+    A list of strings is a list of alternatives. A list of numbers is also accepted as a whole, because it may be a
+    single answer, such as the two roots of an equation. For a worked solution, the answer is taken from the last box, a
+    closing "the answer is" or "####", or the last sentence.
     """
     if isinstance(value, str):
         inner = parsed(value)
@@ -71,7 +72,9 @@ def accepted_answers(value: Any) -> tuple[str, ...]:
 
 
 def _told_by(text: str) -> str | None:
-    """The only number that the last sentence of a worked solution names, or its last calculation gives."""
+    """Return the result stated in the last sentence of a worked solution, or None unless there is
+    exactly one number.
+    """
     if not (_WORKED.search(text) and _PLAIN_WORD.search(text)):
         return None
     last = re.split(r"(?<=[.!?])\s+|\n", text.strip())[-1].rpartition("=")[2]
@@ -80,7 +83,7 @@ def _told_by(text: str) -> str | None:
 
 
 def _as_json(value: Any) -> str:
-    """72.0 becomes 72, as a decimal column's 72.00 does."""
+    """Serialize a value as JSON, writing whole floats and decimals as integers (72.0 and 72.00 become 72)."""
     if isinstance(value, Decimal):
         return f"{value.normalize():f}"
     if isinstance(value, float) and value.is_integer():
@@ -89,7 +92,7 @@ def _as_json(value: Any) -> str:
 
 
 def last_box(text: str) -> str | None:
-    """What stands in the last box, braces and all; None without one, or where it is not closed."""
+    """Return the content of the last LaTeX box, including nested braces, or None if it is missing or unclosed."""
     _, box, rest = text.rpartition("\\boxed{")
     depth = 1 if box else 0
     for place, letter in enumerate(rest if box else ""):
@@ -99,15 +102,15 @@ def last_box(text: str) -> str | None:
     return None
 
 
-# ---- Which form of answer a prompt asks for itself: a box, a line behind "####", tags and the like.
+# ---- Detecting the answer format that a prompt requests: a box, a line after "####", tags and so on
 #
-# What a suffix adds to a prompt follows from it. A change here changes prompts, and a run is resumed with those it
-# began with: it takes another number in `configs.first_readers`.
+# The detected format decides how much of the suffix is appended, so a change here changes the rendered prompts. A
+# resumed run must keep its original prompts, so any change needs a new version number in `configs.first_readers`.
 
 ANY_FORM = "auto"
-"""The extractor that reads whatever form it is given."""
+"""Name of the answer extractor that accepts every answer format."""
 MARKS = ("####", "\\boxed{", "</answer>", '"Answer:"', "Answer: $")
-"""One of them is in most prompts that ask for a form, for templates, which know no patterns."""
+"""Substrings found in most prompts that request a format. Jinja templates use them because they lack regexes."""
 _QUOTE = r"[\"'`\u2018\u201c]"
 _PLACEHOLDER = r"(?:(?:your|the|my|final|correct|option)[\s_-]+)*(?:answer|number|result|solution|letter|value|x|n)?"
 _FORMS = {
@@ -145,24 +148,24 @@ _FORMS = {
         "ANSWER",
     ),
 }
-"""By name: what is in every text that asks for it, how it is asked for, and a completion in that form."""
+"""Maps a format name to (keywords for a quick pre-check, regex that detects the request, example completion)."""
 _PATTERNS = {name: (told, re.compile(asked, re.I | re.M)) for name, (told, asked, _) in _FORMS.items()}
 _FIELD = re.compile(r"[\"'`]((?:\w*_)?(?:answer|choice|result|solution))[\"'`]", re.IGNORECASE)
 _SENTENCE = re.compile(r"(?<=[.!?])(?=\s)")
 
 
 class AskedForm(NamedTuple):
-    """A form of answer that a prompt asks for."""
+    """An answer format that a prompt requests."""
 
     name: str
     example: str
-    """A completion that has it."""
+    """An example completion in this format."""
     answer: str
-    """Which that one gives."""
+    """The answer that an extractor should find in `example`."""
 
 
 def asked_forms(prompt: str) -> tuple[AskedForm, ...]:
-    r"""The forms that a prompt asks for, each once; empty where it leaves the form to the model.
+    r"""Return the distinct answer formats that a prompt requests, or an empty tuple if it requests none.
 
     Example:
         >>> [form.name for form in asked_forms('2 + 2? Output the final answer after "####".')]
@@ -178,7 +181,7 @@ def asked_forms(prompt: str) -> tuple[AskedForm, ...]:
     ]
     answer, field = "B" if "a letter" in names else "7", _FIELD.search(prompt)
     if len(names) > 1 and "a letter" in names:
-        names.remove("a letter")  # it stands in the other form
+        names.remove("a letter")  # the letter goes inside the other format
     found = []
     for name in names:
         example = _FORMS[name][2].replace("ANSWER", answer).replace("FIELD", field[1] if field else "answer")
@@ -187,9 +190,11 @@ def asked_forms(prompt: str) -> tuple[AskedForm, ...]:
 
 
 def fitting_suffix(suffix: str, prompt: str, extractor: str) -> str:
-    r"""What of a suffix a prompt is given: no sentence that asks for a form of answer where it asks for one itself.
+    r"""Return the part of `suffix` to append to a prompt, avoiding conflicting format instructions.
 
-    The `extractor` of certain forms alone needs its own: what asks for another form than the prompt stays then.
+    If the prompt already requests an answer format, suffix sentences that request a format are removed. An `extractor`
+    other than `auto` reads only certain formats, so in that case a sentence is kept if it requests a format that the
+    prompt does not.
 
     Example:
         >>> fitting_suffix(r" Think. Put the answer within \boxed{}.", 'How many? Answer after "####".', "auto")
@@ -206,5 +211,5 @@ def fitting_suffix(suffix: str, prompt: str, extractor: str) -> str:
 
 @lru_cache(maxsize=8)
 def _sentences(suffix: str) -> tuple[tuple[str, frozenset[str]], ...]:
-    """Each with the forms that it asks for."""
+    """Split a suffix into sentences, each paired with the answer formats that it requests."""
     return tuple((text, frozenset(form.name for form in asked_forms(text))) for text in _SENTENCE.split(suffix))

@@ -1,6 +1,6 @@
-"""Which column of a row holds what: dotted names, row keys and the name of the data set.
+"""Finds the columns of a row: resolves dotted names, row keys and the data set name.
 
-Nothing here reads an answer; `data.references` looks that column up on its own.
+This module never reads answers. `data.references` looks up the answer column separately.
 """
 
 from __future__ import annotations
@@ -24,15 +24,18 @@ ANSWER_COLUMNS = (
     "final_answer",
     "solution",
 )
-"""Tried in this order when `columns.answer` is not set. `reward_model` is verl's layout; SRT's own files for training
-without labels have a placeholder in its ground truth, and the answer in what is hidden. A solution is a worked one."""
+"""Answer columns, tried in this order when `columns.answer` is unset.
+
+`reward_model` is verl's layout. The SRT authors' files for label-free training put a placeholder in `ground_truth` and
+the real answer in `solution_hidden_during_training`. The `solution` column holds a worked solution.
+"""
 PROMPT_COLUMNS = ("prompt", "problem", "question", *RECORDS, "query", "instruction", "text")
-"""Tried in this order when `columns.prompt` is not set."""
+"""Prompt columns, tried in this order when `columns.prompt` is unset."""
 PICTURE_COLUMNS = frozenset(("images", "image", "videos", "video", "audio", "audios"))
 _SYSTEM_COLUMNS = ("system_prompt", "system")
-"""Of a row's own system prompt; the second only beside conversations, for it may be any system."""
+"""Columns that hold a row's system prompt. The ambiguous name `system` is used only with conversation columns."""
 _INPUT_COLUMN = "input"
-"""What an `instruction` is about, where there is one."""
+"""Column that holds the input for an `instruction` column, as in Alpaca-style data."""
 APART = (
     *({one} for one in ("choices", "options", "history", "tools", "functions")),
     *({one} for one in ("context", "passage", "body", "article", "story", "paragraph", "premise", "table")),
@@ -42,30 +45,30 @@ APART = (
     {"option1", "option2"},
     {"choice1", "choice2"},
 )
-"""Columns that belong to a question and are not in its text."""
+"""Sets of columns that hold part of a question outside the prompt column, such as choices or a passage."""
 DATA_SOURCE_COLUMN = "data_source"
-"""Tried when `columns.data_source` is not set; also verl's name."""
+"""Column read when `columns.data_source` is unset. verl uses the same name."""
 MAX_LISTED_COLUMNS = 12
 
 
 class Row(NamedTuple):
-    """One row of a data set, restricted to the columns its reader asked for."""
+    """One row of a data set, restricted to the requested columns."""
 
     where: str
-    """For messages: "train.jsonl line 3"."""
+    """Location of the row for error messages, such as "train.jsonl line 3"."""
     key: str
-    """Stable key of the row inside its source when no id column is set."""
+    """Stable key of the row within its source. It is used when no ID column is configured."""
     values: Mapping[str, Any]
     columns: tuple[str, ...]
-    """Names of all columns there, read or not; for messages."""
+    """Names of all columns in the source, including unread ones. They are listed in error messages."""
 
 
 MISSING: Any = object()
-"""Value of a column that is not there, told apart from a null in the data."""
+"""Sentinel for an absent column, as distinct from a null value in the data."""
 
 
 def lookup(values: Mapping[str, Any], name: str) -> Any:
-    """Value of a column, or MISSING; dots reach into nested records unless a column has that very name."""
+    """Return a column's value, or MISSING. A dotted name indexes nested records unless a column has that exact name."""
     if name in values:
         return values[name]
     value: Any = values
@@ -80,14 +83,15 @@ def lookup(values: Mapping[str, Any], name: str) -> Any:
 
 @lru_cache(maxsize=4096)
 def fold(name: str) -> str:
-    """A column's name as people mean it: " Data Source" is data_source."""
+    """Normalize the case, spaces and hyphens of a column name, so that " Data Source" becomes "data_source"."""
     return "_".join(str(name).casefold().replace("-", " ").split())
 
 
 def kept_columns(columns: Iterable[str], wanted: frozenset[str] | None) -> dict[str, str]:
-    """Those of a file's columns that are asked for, each with the name under which it is.
+    """Map each wanted column's name in the file to the name under which it was requested.
 
-    Case, outer spaces and the like do not count where only one column is so called. None asks for all.
+    Names that differ only in case, spaces or hyphens match if the match is unambiguous. `wanted=None` keeps all
+    columns.
     """
     if wanted is None:
         return {name: name for name in columns}
@@ -100,20 +104,23 @@ def kept_columns(columns: Iterable[str], wanted: frozenset[str] | None) -> dict[
 
 
 def top_level(names: Iterable[str]) -> frozenset[str]:
-    """Columns to read so that every dotted name can be looked up."""
+    """Return the top-level columns that must be read to look up the given dotted names."""
     return frozenset(part for name in names for part in (name, name.partition(".")[0]))
 
 
 @lru_cache(maxsize=256)
 def _beside(prompt_column: str) -> tuple[str, ...]:
-    """Columns of a row that say more of its question."""
+    """Return the columns that supplement a prompt column: an instruction's input and the row's system prompt."""
     about = (_INPUT_COLUMN,) if fold(prompt_column) == "instruction" else ()
     return (*about, *(_SYSTEM_COLUMNS if fold(prompt_column) in RECORDS else _SYSTEM_COLUMNS[:1]))
 
 
 def prompt_columns(source: DataSource) -> frozenset[str]:
-    """Top-level columns that prompts are made of. Raises DataError where the answer column is used as something else
-    too, so that it would reach the prompts."""
+    """Return the top-level columns needed to build a source's prompts.
+
+    Raises:
+        DataError: An answer column is configured for another role, which would leak answers into the prompts.
+    """
     answers = {fold(one) for one in (source.columns.answer, *ANSWER_COLUMNS) if one is not None}
     roles = source.columns.model_dump(exclude={"answer"}, exclude_none=True)
     for role, name in roles.items():
@@ -128,9 +135,10 @@ def prompt_columns(source: DataSource) -> frozenset[str]:
 def read_question(
     values: Mapping[str, Any], value: Any, prompt_column: str, where: str, *, is_text: bool = False
 ) -> Asked:
-    """What a row asks, with all that it says of the question. Raises DataError as `read_prompt`.
+    """Parse a row's prompt, together with its system prompt and instruction input.
 
-    The value is that of the column `prompt_column`, by whose name it is known what others are, or of its paraphrase.
+    `value` is the content of `prompt_column`, or its paraphrase. The name `prompt_column` decides which other columns
+    of `values` belong to the prompt. Raises DataError under the same conditions as `read_prompt`.
     """
     beside = {name: values.get(name) for name in _beside(prompt_column)}
     about = beside.pop(_INPUT_COLUMN, None)
@@ -141,13 +149,16 @@ def read_question(
 
 
 def first_column(there: Sequence[str], names: Sequence[str]) -> str | None:
-    """The column that has the first of these names that any has, as people mean it; None where there is none."""
+    """Return the column in `there` that matches the earliest of `names` after normalization, or None."""
     known = {fold(name): name for name in reversed(there)}
     return next((known[one] for one in names if one in known), None)
 
 
 def found_columns(source: DataSource, there: Sequence[str]) -> DataSource:
-    """A source with the column of `there` that its prompts are in, where it names none and has no column `prompt`."""
+    """Return the source with its prompt column auto-detected from the column names in `there`.
+
+    The source is unchanged if it configures a prompt column or has a column named `prompt`.
+    """
     name = first_column(there, PROMPT_COLUMNS)
     if source.columns.prompt != "prompt" or name is None or fold(name) == "prompt":
         return source
@@ -155,13 +166,12 @@ def found_columns(source: DataSource, there: Sequence[str]) -> DataSource:
 
 
 def require(row: Row, name: str, setting: str) -> Any:
-    """Value of a column that must be there and not null. Raises DataError with the columns there and the nearest
-    one."""
+    """Return the value of a required column. Raises DataError if the column is missing or the value is null."""
     value = lookup(row.values, name)
     if value is MISSING:
         raise DataError(
-            f"{row.where}: no column {name!r} (setting columns.{setting} of its data set, as in "
-            f"data.train.0.columns.{setting}=COLUMN); {describe(row.columns, name)}"
+            f"{row.where}: no column {name!r}. Set columns.{setting} of this data set, for example "
+            f"data.train.0.columns.{setting}=COLUMN; {describe(row.columns, name)}"
         )
     if value is None:
         raise DataError(f"{row.where}: column {name!r} (setting columns.{setting}) is empty")
@@ -169,13 +179,18 @@ def require(row: Row, name: str, setting: str) -> Any:
 
 
 def describe(columns: Sequence[str], name: str) -> str:
-    """Which columns there are, and the nearest to a wrong name."""
+    """Return an error hint that lists the available columns and suggests the one closest to `name`."""
     near = nearest(name, columns, 0.5)
-    return f"it has {listed(columns, MAX_LISTED_COLUMNS) or 'none'}" + (f"; did you mean {near!r}?" if near else "")
+    return f"the available columns are {listed(columns, MAX_LISTED_COLUMNS) or 'none'}" + (
+        f"; did you mean {near!r}?" if near else ""
+    )
 
 
 def row_key(row: Row, source: DataSource) -> str:
-    """The id column's value, a string or an integer, or the row's place in its source. Raises DataError for another."""
+    """Return a row's key: the value of its ID column if one is configured, otherwise its position in the source.
+
+    Raises DataError if the ID is neither a string nor an integer.
+    """
     if source.columns.id is None:
         return row.key
     value = require(row, source.columns.id, "id")
@@ -185,8 +200,10 @@ def row_key(row: Row, source: DataSource) -> str:
 
 
 def data_source_name(row: Row, source: DataSource) -> str:
-    """Name of the data set a row belongs to: its column, or the path's name. Raises DataError where that is no
-    string."""
+    """Return the name of the data set that a row belongs to, from its data source column or else from the path.
+
+    Raises DataError if the column's value is not a non-empty string.
+    """
     configured = source.columns.data_source
     value = require(row, configured, "data_source") if configured else lookup(row.values, DATA_SOURCE_COLUMN)
     if value is MISSING or value is None:
@@ -198,7 +215,10 @@ def data_source_name(row: Row, source: DataSource) -> str:
 
 @lru_cache(maxsize=256)
 def path_name(path: str) -> str:
-    """`dir/math.jsonl` -> "math", `openai/gsm8k:main` -> "gsm8k", `reasoning_gym:chain_sum` -> "chain_sum"."""
+    """Derive a data set name from a path.
+
+    `dir/math.jsonl` gives "math", `openai/gsm8k:main` gives "gsm8k" and `reasoning_gym:chain_sum` gives "chain_sum".
+    """
     if path.startswith("reasoning_gym:"):
         return path.partition(":")[2]
     name = PurePath(path.rstrip("/")).name.partition(":")[0]

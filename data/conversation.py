@@ -1,4 +1,4 @@
-"""What a prompt column holds: a text, or the turns of a chat in one of the ways in which people store them."""
+"""Parses the value of a prompt column, which is plain text or a chat in one of the common storage formats."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from quorum.errors import DataError
 from quorum.types import Message
 
 _KEYS = (("role", "content"), ("from", "value"))
-"""Of a turn: as most chat data has them, and as ShareGPT's has."""
+"""The (role, content) key pairs of a chat turn: the usual pair, then ShareGPT's."""
 _ROLES = {
     "human": "user",
     "developer": "system",
@@ -27,9 +27,9 @@ _ROLES = {
     "function_call": "assistant",
     "observation": "tool",
 }
-"""Other names of the roles that templates know."""
+"""Maps alternative role names to the roles that chat templates expect."""
 RECORDS = ("messages", "conversations", "conversation")
-"""What a whole conversation is called, which ends with its answer: a column, or a key of a record."""
+"""Names of columns or keys that hold a complete conversation, including the final answer."""
 _TAG = re.compile(r"\s*<\w+>\s*")
 _BROKEN = re.compile(r"""\s*\[?\s*\{(?=.*['"](role|from)['"]\s*:)(?=.*['"](content|value)['"]\s*:)""", re.DOTALL)
 _QUOTED_TWICE = ('\\"role\\"', '\\"from\\"')
@@ -38,45 +38,51 @@ _PLACEHOLDERS = ("<image>", "<video>", "<audio>")
 _LOST = re.compile(
     r"\x08(?=[a-z])|\x0c(?=rac|orall|loor|lat)|\x07(?=lpha|ngle|pprox|st)|\x0b(?=ec|ar|dots)|\t(?=imes|heta|ext\{|frac)"
 )
-"""What is left of a LaTeX command whose backslash was written once inside quotes: JSON and YAML read \\f as a sign."""
+"""Matches a LaTeX command damaged by an unescaped backslash. For example, JSON and YAML read \\f as a form feed."""
 _LETTERS = {"\x08": "\\b", "\x0c": "\\f", "\x07": "\\a", "\x0b": "\\v", "\t": "\\t"}
 _NEIGHBOURS = re.compile(r"\}\s*\n\s*\{")
-"""Records of a list as NumPy prints them, without commas."""
+"""Matches the gap between two records in a list printed by NumPy, which omits the commas."""
 
 
 class Asked(NamedTuple):
-    """A prompt as its author wrote it."""
+    """A parsed prompt, before the suffix and the chat template are applied."""
 
     text: str | None
-    """Plain text; None for a chat."""
+    """The prompt as plain text, or None for a chat."""
     messages: tuple[Message, ...] = ()
-    """The chat's turns; empty for a text."""
+    """The chat turns. Empty for a plain-text prompt."""
     is_answer_left_out: bool = False
-    """Whether the record went on with the answer, which a prompt must not show."""
+    """Whether trailing assistant turns were removed to keep the answer out of the prompt."""
     begun: str = ""
-    """How the answer begins: a tag such as <think>."""
+    """Prefilled start of the assistant's answer, which is a tag such as <think>."""
     system: str = ""
-    """The row's own system prompt, where it stands apart from the chat."""
+    """The row's system prompt, if it is stored in a separate column."""
 
     def turns(self, system: str = "") -> tuple[Message, ...]:
-        """As a chat. Where it brings no system turn it gets the row's own, or the given one."""
+        """Return the prompt as chat turns.
+
+        If it has no system turn, prepend the row's system prompt or else `system`.
+        """
         turns, system = self.messages or (Message(role="user", content=self.text or ""),), self.system or system
         return (Message(role="system", content=system), *turns) if system and turns[0].role != "system" else turns
 
 
 def is_conversation(value: Any) -> bool:
-    """Whether a value is a list of chat turns."""
+    """Return whether a value is a non-empty list of chat turns."""
     return isinstance(value, list) and bool(value) and all(_keys_of(turn) is not None for turn in value)
 
 
 def read_prompt(value: Any, where: str, *, is_record: bool = False, is_text: bool = False) -> Asked:
-    """Tell what a prompt column's value is: a text, or a list of turns, also as JSON text or as Python prints it.
+    """Parse the value of a prompt column: plain text, or a list of turns that may be serialized as JSON or Python.
 
-    A column of whole conversations (`is_record`) ends with answers, which are left out. For the first release a text is
-    the prompt whatever stands in it (`is_text`).
+    Args:
+        value: The cell to parse.
+        where: Location of the row, for error messages.
+        is_record: The column holds complete conversations, so trailing assistant turns are removed.
+        is_text: Treat every string as plain text, even if it looks like serialized turns. The first release did this.
 
     Raises:
-        DataError: it is neither, is empty, holds a picture, or ends with the answer.
+        DataError: The value is neither text nor a chat, is empty, contains an image, or ends with the answer.
     """
     if isinstance(value, bytes):
         value = value.decode("utf-8", "replace")
@@ -102,21 +108,21 @@ def read_prompt(value: Any, where: str, *, is_record: bool = False, is_text: boo
         raise DataError(f"{where}: the prompt is empty")
     if kept[-1].role == "assistant":
         raise DataError(
-            f"{where}: the prompt ends with an assistant turn, which would show the answer to the model; leave that "
-            "turn out (`quorum data prepare` does)"
+            f"{where}: the prompt ends with an assistant turn, which would show the answer to the model. Remove that "
+            "turn; `quorum data prepare` does this for you."
         )
     return Asked(None, tuple(kept), len(kept) < len(messages), begun)
 
 
 def _turns_by_column(value: Mapping[str, Any]) -> list[Any]:
-    """One turn, or several as `datasets` keeps a sequence of records: a list of each field."""
+    """Convert a mapping to a list of turns. It holds one turn, or one list per field as `datasets` stores them."""
     if value and all(isinstance(one, list) for one in value.values()):
         return [dict(zip(value, turn, strict=True)) for turn in zip(*value.values(), strict=True)]
     return [value]
 
 
 def _stored_as_text(text: str, where: str) -> list[Any] | None:
-    """Turns that are written out as text: as JSON, or as Python prints them (what pandas writes to CSV)."""
+    """Parse chat turns serialized as JSON or as a Python literal (as pandas writes to CSV). Return None for prose."""
     start = text.lstrip()[:1]
     if start == '"' and any(name in text for name in _QUOTED_TWICE):  # encoded twice
         value = json.loads(text) if text.rstrip().endswith('"') else None
@@ -130,7 +136,7 @@ def _stored_as_text(text: str, where: str) -> list[Any] | None:
         return list(value)
     if value is None and _BROKEN.match(text):
         raise DataError(
-            f"{where}: the prompt looks like chat turns written as text, but is no valid JSON; store the column as JSON"
+            f"{where}: the prompt looks like serialized chat turns but is not valid JSON. Store the column as JSON."
         )
     return None
 
@@ -145,11 +151,11 @@ def _keys_of(turn: Any) -> tuple[str, str] | None:
 
 def _message(turn: Any, where: str) -> Message:
     if isinstance(turn, list) and all(isinstance(pair, tuple) and len(pair) == 2 for pair in turn):
-        turn = dict(turn)  # Arrow's maps come as pairs
+        turn = dict(turn)  # Arrow returns a map as a list of pairs
     if isinstance(turn, Mapping) and not {"role", "from"} & turn.keys():
         raise DataError(
-            f"{where}: the prompt is a record of {', '.join(map(str, turn))}; name the part that is the question "
-            "(columns.prompt: COLUMN.PART)"
+            f"{where}: the prompt is a record with the fields {', '.join(map(str, turn))}. Select the field that "
+            "holds the question with columns.prompt: COLUMN.FIELD."
         )
     keys = _keys_of(turn)
     content = _text_of(turn[keys[1]], where) if keys else None
@@ -160,7 +166,7 @@ def _message(turn: Any, where: str) -> Message:
 
 
 def _text_of(content: Any, where: str) -> str | None:
-    """A turn's text, which may come in parts; None where it is something else."""
+    """Return the text of a turn's content, joining multi-part content. Return None if the content is not text."""
     if isinstance(content, str):
         return content
     if not isinstance(content, (list, tuple)):
@@ -170,21 +176,21 @@ def _text_of(content: Any, where: str) -> str | None:
         kind, told = (part.get("type", "text"), part.get("text")) if isinstance(part, Mapping) else ("text", part)
         if kind != "text":
             raise DataError(
-                f"{where}: a chat turn has a part of type {kind!r}; prompts are text alone, so leave such rows out"
+                f"{where}: a chat turn has a part of type {kind!r}, but only text is supported. Remove such rows."
             )
         if not isinstance(told, str):
             return None
-        # Parts follow on one another where they bring their own space, else each has its line.
+        # Separate parts with a newline unless there is already whitespace between them.
         needs_line = text and told and not text[-1].isspace() and not told[0].isspace()
         text += ("\n" if needs_line else "") + told
     return text
 
 
-# ---- Text as it is stored
+# ---- Parsing and repairing stored text
 
 
 def parsed(text: str) -> Any:
-    """The list or record that a text writes out, as JSON or as Python prints it; None for other text."""
+    """Parse a list or dict written as JSON or as a Python literal. Return None for any other text."""
     text = text.strip()
     if text[:1] not in ("[", "{"):
         return None
@@ -198,12 +204,12 @@ def parsed(text: str) -> Any:
 
 
 def _with_commas(text: str) -> str:
-    """A list as NumPy prints it, the way Python writes it."""
+    """Convert a list printed by NumPy to a valid Python literal."""
     return _NEIGHBOURS.sub("}, {", re.sub(r"array\((.*?)(?:,\s*dtype=\w+)?\)", r"\1", text, flags=re.DOTALL))
 
 
 def with_backslashes(text: str) -> str:
-    """LaTeX commands with the backslash that quotes took from them.
+    """Restore LaTeX commands whose backslash was interpreted as an escape sequence.
 
     Example:
         >>> with_backslashes("\\x0crac{1}{2}")
@@ -213,21 +219,25 @@ def with_backslashes(text: str) -> str:
 
 
 def checked_text(text: str, where: str) -> str:
-    """A prompt's text as its author wrote it, letters composed that came in pieces (as macOS stores accents).
+    """Validate and repair a prompt's text. Restores LaTeX backslashes and composes decomposed accents (from macOS).
 
-    Raises DataError where it has a picture, zero bytes or half a character.
+    Raises DataError if the text contains a media placeholder, NUL bytes or a lone surrogate.
     """
     if (found := next((one for one in _PLACEHOLDERS if one in text), None)) is not None:
         raise DataError(
-            f"{where}: the prompt has {found}, and models here read text alone; leave such rows out, or take {found} "
-            "out of the text"
+            f"{where}: the prompt has the placeholder {found}, but only text is supported. Remove such rows, or "
+            f"remove {found} from the text."
         )
-    text = with_backslashes(text.rstrip("\0"))  # fixed-width exports leave zero bytes at the end
+    text = with_backslashes(text.rstrip("\0"))  # fixed-width exports pad with NUL bytes
     if "\0" in text:
-        raise DataError(f"{where}: the prompt has zero bytes: a part of the file is in another encoding")
+        raise DataError(
+            f"{where}: the prompt has NUL bytes, so part of the file is in another encoding. Save the file as UTF-8."
+        )
     if text.isascii():
         return text
     if any("\ud800" <= letter <= "\udfff" for letter in text):
-        raise DataError(f"{where}: the prompt has half a character (a lone surrogate); it was cut or damaged")
-    # Signs that have another form of their own stay: only accents are joined to their letters.
+        raise DataError(
+            f"{where}: the prompt has an incomplete Unicode character (a lone surrogate). Repair or remove this row."
+        )
+    # Normalize only text with combining accents, because NFC also replaces some symbols with equivalent ones.
     return unicodedata.normalize("NFC", text) if any("\u0300" <= letter <= "\u036f" for letter in text) else text

@@ -1,7 +1,7 @@
-"""Stable names of prompts: by their source and their row, never by where the files lie.
+"""Builds stable prompt IDs from the source name and row key, so that IDs survive moving the files.
 
-A prompt file that `quorum data` wrote says itself where its ids and its references are, in a note in its metadata: so a
-bare path suffices wherever a data source is named. What a source sets itself wins.
+A prompt file written by `quorum data` has a metadata note that names the set and its ground-truth file. A bare path is
+therefore enough to configure it as a data source. Explicit settings of the source override the note.
 """
 
 from __future__ import annotations
@@ -25,17 +25,19 @@ ID_COLUMN, PROMPT_COLUMN, ANSWER_COLUMN = "id", "prompt", "answer"
 
 @dataclass(frozen=True, slots=True)
 class PreparedNote:
-    """What a prepared prompt file says of itself."""
+    """Metadata that `quorum data` stores in a prepared prompt file."""
 
     name: str
-    """Of the set inside prompt ids: subsets keep their parent's, so that labels and pass rates still fit."""
+    """Data set name used in prompt IDs. A subset keeps its parent's name, so label and pass-rate tables still match."""
     references: str | None
-    """File name of the references, beside the prompts; None: there are none."""
+    """Name of the ground-truth file in the same directory as the prompts, or None if there is none."""
 
 
 def read_note(path: str | Path) -> PreparedNote | None:
-    """The note of a Parquet file; None for any other file, or where nothing is there. Raises DataError for a note that
-    this release does not understand."""
+    """Return the metadata note of a prepared Parquet file, or None if the file is missing or has no note.
+
+    Raises DataError if this release cannot parse the note.
+    """
     if Path(path).suffix != ".parquet" or not Path(path).is_file():
         return None
     import pyarrow
@@ -44,22 +46,22 @@ def read_note(path: str | Path) -> PreparedNote | None:
     try:
         metadata = parquet.read_schema(path).metadata or {}
     except (OSError, pyarrow.ArrowException):
-        return None  # its reader says what is wrong with it
+        return None  # the row reader reports the error later
     if METADATA_KEY not in metadata:
         return None
     try:
         return PreparedNote(**json.loads(metadata[METADATA_KEY]))
     except (ValueError, TypeError) as error:
         raise DataError(
-            f"{path}: its metadata {METADATA_KEY.decode()} is not what this release writes ({error}); prepare it again"
+            f"{path}: cannot parse the metadata {METADATA_KEY.decode()} ({error}). Prepare the data set again."
         ) from error
 
 
 def resolved(source: DataSource) -> DataSource:
-    """A source with what its file says of itself filled in: id column and references file, unless it sets them.
+    """Fill in a source's unset ID column and ground-truth file from the metadata of its prepared file.
 
-    References that the note names and that are not there are left out: prompts may travel without them. Those that the
-    configuration names must be there.
+    A ground-truth file named only in the metadata may be missing, because prompts can be copied without their answers.
+    One named in the configuration must exist.
     """
     note = read_note(source.path)
     if note is not None and source.columns.id is None:
@@ -71,10 +73,10 @@ def resolved(source: DataSource) -> DataSource:
 
 
 def source_identities(sources: Sequence[DataSource]) -> list[str]:
-    """Names of sources inside prompt ids: what is left when their files are moved together.
+    """Return the name that identifies each source in prompt IDs. Moving the files together does not change it.
 
-    The path's last part, or the whole path where different sources end alike, with the split where the format has
-    splits. A prepared file bears the name that it says.
+    The name is the last path component, or the full path if different sources share that component. The split is
+    appended for formats that have splits. A prepared file uses the name in its metadata.
     """
     ends = Counter(_last_part(path) for path in {source.path for source in sources})
 
@@ -92,7 +94,7 @@ def _last_part(path: str) -> str:
 
 
 def extractors_by_prompt(config: RunConfig | None) -> dict[str, str]:
-    """Extractor of every prompt whose data source names one; reads ids alone."""
+    """Map prompt IDs to answer extractors, for the data sources that set an extractor. Reads only the ID column."""
     found: dict[str, str] = {}
     sections = (config.data.train, config.evaluation.data) if config else ()
     for sources in (section for section in sections if any(one.extractor for one in section)):  # the data may be gone
@@ -104,7 +106,7 @@ def extractors_by_prompt(config: RunConfig | None) -> dict[str, str]:
 
 
 def row_ids(row: Row, source: DataSource, identity: str) -> list[str]:
-    """prompt_id of a row's prompt, and of its paraphrase where the source has them; `identity` is the source's."""
+    """Return the prompt IDs of a row's prompt and, if configured, its paraphrase. `identity` is the source's name."""
     key = row_key(row, source)
     keys = [key, f"{key}\0paraphrase"] if source.columns.paraphrase else [key]
     return [prompt_id_of(identity, one) for one in keys]

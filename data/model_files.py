@@ -1,4 +1,4 @@
-"""A base model's files: its tokenizer, and the facts that a plan needs, checked before anything starts."""
+"""Loads a base model's tokenizer, validates its files before a run starts, and completes exported models."""
 
 from __future__ import annotations
 
@@ -21,34 +21,37 @@ from quorum.deadline import run_within
 from quorum.errors import DataError, listed, one_line
 
 WEIGHT_PATTERNS = {"*.safetensors": "model.safetensors", "pytorch_model*.bin": "pytorch_model.bin"}
-"""Of weight files, the first that are there count -> what a single one is called, and the index of several."""
+"""Maps each weight file pattern, in order of preference, to the name of the unsharded file.
+
+The index of a sharded checkpoint has that name plus `.index.json`.
+"""
 TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "tokenizer_config.json")
-"""Any of these counts as a tokenizer."""
+"""A model directory has a tokenizer if it contains any of these files."""
 HUB_SECONDS = 5.0
-"""For the hub to answer at all."""
+"""Timeout for checking that the Hugging Face Hub is reachable."""
 _PRECISE_COPIES = (
     (re.compile(r"(?:.*/)?(gpt-oss-\d+b)"), r"unsloth/\1-BF16"),
     (re.compile(r"((?:Qwen|unsloth|zai-org)/.+?)-(?:FP8|AWQ|GPTQ-Int[48]|(?:unsloth-)?bnb-4bit)"), r"\1"),
 )
-"""Names of quantized models, and where the hub has the same weights in bfloat16."""
+"""Pairs of (pattern for a quantized model's name, Hub name of the same model in bfloat16)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelFacts:
-    """What a plan needs to know of a model, read without loading it."""
+    """Model properties needed for planning, read without loading the weights."""
 
     path: str
     max_positions: int | None
-    """Longest context in tokens; None where the configuration states no limit."""
+    """Maximum context length in tokens, or None if the model's configuration states no limit."""
     vocab_size: int
     num_attention_heads: int | None
-    """Must be divisible by the tensor-parallel size; None for models without heads."""
+    """Number of attention heads, or None if the model has none. Must be divisible by the tensor-parallel size."""
     num_parameters: int | None
-    """Tensor elements on disk; None for a hub name or weights that are not safetensors."""
+    """Number of tensor elements on disk. None for a Hub model or for weights that are not safetensors."""
 
 
 def load_tokenizer(model: ModelSection) -> Any:
-    """The model's own tokenizer. Raises DataError where there is no model, no tokenizer in it, or an unreadable one."""
+    """Load the model's tokenizer. Raises DataError if the model or its tokenizer is missing or unreadable."""
     require_there(model)
     if Path(model.path).is_dir():
         _require_tokenizer_files(Path(model.path))
@@ -63,11 +66,11 @@ def load_tokenizer(model: ModelSection) -> Any:
 
 
 def check_model_dir(model: ModelSection) -> ModelFacts:
-    """Check that a model can be loaded, and read its facts. Reads headers only for a directory.
+    """Check that a model can be loaded, and return its properties. Of local weight files, only headers are read.
 
     Raises:
-        DataError: no such model; a directory without configuration, weights or tokenizer; a weight file cut
-            short; a configuration without a vocabulary size.
+        DataError: The model does not exist, lacks its configuration, weights, tokenizer or vocabulary size, or has a
+            truncated weight file.
     """
     config, directory = _config(model), Path(model.path)
     num_parameters = None
@@ -90,11 +93,12 @@ def check_model_dir(model: ModelSection) -> ModelFacts:
 
 
 def check_trainable(model: ModelSection) -> None:
-    """Refuse weights that are stored quantized (FP8, AWQ, MXFP4 and the like): a learner would train none of them, or
-    hand samplers tensors that they do not know.
+    """Reject a model whose weights are quantized (for example FP8, AWQ or MXFP4).
+
+    The learner would either leave such weights untrained or send tensors that the samplers cannot load.
 
     Raises:
-        DataError: they are, with the name of a bfloat16 copy where there is a usual one; or there is no such model.
+        DataError: The model is quantized or does not exist. The message names a bfloat16 copy if one is known.
     """
     config = _config(model)
     held = config.get("quantization_config") or _text_part(config).get("quantization_config")
@@ -102,19 +106,19 @@ def check_trainable(model: ModelSection) -> None:
         return
     kind = held.get("quant_method") if isinstance(held, dict) else None
     raise DataError(
-        f"{model.path}: its weights are quantized ({kind or 'quantization_config in its config.json'}), and only "
-        f"whole ones can be trained: take a bfloat16 copy, {precise_copy(model.path) or 'if its makers have one'}"
+        f"{model.path}: its weights are quantized ({kind or 'quantization_config in its config.json'}) and cannot be "
+        f"trained. Use a bfloat16 copy, {precise_copy(model.path) or 'if its authors publish one'}"
     )
 
 
 def precise_copy(path: str) -> str | None:
-    """Hub name of a quantized model's weights in bfloat16, where there is a usual one."""
+    """Return the Hub name of a quantized model's bfloat16 copy, or None if no naming convention applies."""
     found = (match.expand(copy) for pattern, copy in _PRECISE_COPIES if (match := pattern.fullmatch(path)))
     return next(found, None)
 
 
 def _config(model: ModelSection) -> Mapping[str, Any]:
-    """What config.json says, of a directory or on the hub."""
+    """Read the model's config.json from its directory or from the Hub."""
     require_there(model)
     if Path(model.path).is_dir():
         return _read_json(Path(model.path) / "config.json")
@@ -127,13 +131,14 @@ def _config(model: ModelSection) -> Mapping[str, Any]:
         )
     except (OSError, ValueError, ImportError) as exc:
         raise DataError(
-            f"{model.path}: neither a model directory here nor a model that the hub gives out: {one_line(exc)}"
+            f"{model.path}: not a local model directory, and loading it from the Hugging Face Hub failed: "
+            f"{one_line(exc)}"
         ) from exc
     return dict(config.to_dict())
 
 
 def _text_part(config: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Of a multimodal model's configuration, that of its language model."""
+    """Return the language model's section of a multimodal configuration, or the whole configuration otherwise."""
     return config["text_config"] if isinstance(config.get("text_config"), dict) else config
 
 
@@ -150,12 +155,12 @@ def _read_json(file: Path) -> dict[str, Any]:
 
 
 def _what_instead(directory: Path) -> str:
-    """What somebody gave who gave a directory without a model."""
+    """Return an error hint for a directory without config.json, such as a LoRA adapter or a parent directory."""
     if (directory / "adapter_config.json").is_file():
         base = _read_json(directory / "adapter_config.json").get("base_model_name_or_path") or "its model"
         return (
-            f"this is an adapter of {base}: merge the two first (peft's `merge_and_unload`), save the result with its "
-            "tokenizer, and give that directory"
+            f"this is an adapter of {base}. Merge it into the base model with peft's `merge_and_unload`, save the "
+            "result with its tokenizer, and use that directory."
         )
     inner = sorted(directory.glob("*/config.json")) + sorted(directory.glob("*/*/config.json"))
     example = f", as in {listed([str(one.parent) for one in inner], 3)}" if inner else ""
@@ -163,26 +168,30 @@ def _what_instead(directory: Path) -> str:
 
 
 def require_there(model: ModelSection) -> None:
-    """A path that cannot be a hub name must be a directory."""
+    """Raise DataError unless `model.path` is an existing directory or could be a Hub name."""
     check_name(model.path)
     path = Path(model.path)
     if path.is_dir():
         return
     if model.path == PLACEHOLDER:
         raise DataError(
-            f"model.path is {PLACEHOLDER!r}, a placeholder: this preset gets its model from a command (`quorum eval`, "
-            "`quorum bench`); set model.path=DIRECTORY or a hub name, or use another preset"
+            f"model.path is the placeholder {PLACEHOLDER!r}, because this preset is meant for a command that supplies "
+            "the model (`quorum eval`, `quorum bench`). Set model.path to a directory or a Hub name, or use another "
+            "preset."
         )
     from quorum.data.prepare.miniatures import how_to_make
 
     if how := how_to_make(path):
-        raise DataError(f"{model.path} has not been made yet: {how}")
+        raise DataError(f"{model.path} has not been created yet: {how}")
     if path.exists():
         raise DataError(f"{model.path}: model.path is a file; give the directory that holds the model")
     num_slashes = model.path.count("/")
     is_beside_others = num_slashes == 1 and path.parent.is_dir()
     if model.path.startswith((".", "/", "~")) or num_slashes > 1 or is_beside_others:
-        raise DataError(f"{model.path}: no such model directory (model.path), and it is no hub name (OWNER/NAME)")
+        raise DataError(
+            f"{model.path}: no such model directory. Set model.path to an existing directory or a Hub name "
+            "(OWNER/NAME)."
+        )
 
 
 def _require_tokenizer_files(directory: Path) -> None:
@@ -194,8 +203,10 @@ def _require_tokenizer_files(directory: Path) -> None:
 
 
 def _count_parameters(directory: Path) -> int | None:
-    """Elements of the safetensors files that are loaded (others may lie beside them), or None for other weights.
-    Raises DataError where there are none, one file of several is missing, or one is shorter than its header says."""
+    """Count the parameters in the safetensors files that the model loads. Return None for other weight formats.
+
+    Raises DataError if there are no weights, a shard is missing, or a file is truncated.
+    """
     there = ((sorted(directory.glob(pattern)), name) for pattern, name in WEIGHT_PATTERNS.items())
     files, name = next((one for one in there if one[0]), ([], ""))
     if not files:
@@ -204,7 +215,8 @@ def _count_parameters(directory: Path) -> int | None:
         files = sorted({directory / part for part in _read_json(index).get("weight_map", {}).values()})
         if missing := [file.name for file in files if not file.is_file()]:
             raise DataError(
-                f"{directory}: weight file {missing[0]} is missing ({len(missing)} of {index.name}'s files)"
+                f"{directory}: weight file {missing[0]} is missing ({len(missing)} missing of the files listed in "
+                f"{index.name}). Copy the model again."
             )
     else:
         files = [file for file in files if file.name == name] or files
@@ -212,12 +224,12 @@ def _count_parameters(directory: Path) -> int | None:
 
 
 def _count_safetensors(file: Path) -> int:
-    """Elements in one file, from its header: 8 bytes of length, then JSON with shapes and offsets."""
+    """Count the tensor elements in a safetensors file from its header (an 8-byte length, then JSON with shapes)."""
     size = file.stat().st_size
     with file.open("rb") as stream:
         header_size = int.from_bytes(stream.read(8), "little")
         if size < 8 or header_size > size - 8:
-            raise DataError(f"{file}: not a whole safetensors file ({size:,} bytes)")
+            raise DataError(f"{file}: not a complete safetensors file ({size:,} bytes). Copy it again.")
         try:
             header = json.loads(stream.read(header_size))
         except ValueError as exc:
@@ -225,21 +237,24 @@ def _count_safetensors(file: Path) -> int:
     tensors = [entry for name, entry in header.items() if name != "__metadata__"]
     wanted = 8 + header_size + max((entry["data_offsets"][1] for entry in tensors), default=0)
     if size < wanted:
-        raise DataError(f"{file}: cut short: {size:,} bytes, its header says {wanted:,}; copy it again")
+        raise DataError(f"{file}: truncated to {size:,} bytes; its header requires {wanted:,}. Copy it again.")
     return sum(math.prod(entry["shape"]) for entry in tensors)
 
 
 def require_hub(model: ModelSection) -> None:
-    """Say within seconds that the hub is not reached: its own client tries again for most of a minute.
+    """Fail within seconds if the model needs the Hub and it is unreachable. The Hub client retries for about a minute.
 
-    A directory or a model of the local cache needs no hub, and offline mode asks none. Raises DataError where the model
-    is neither here nor the hub reached, ValueError where it can be no hub name.
+    The check is skipped for local directories, for cached models and in offline mode.
+
+    Raises:
+        DataError: The model is not available locally and the Hub is unreachable.
+        ValueError: The path is not a valid Hub name.
     """
     if Path(model.path).is_dir():
         return
     try:
         from huggingface_hub import constants, try_to_load_from_cache
-    except ImportError:  # the base install: whoever loads the model says what is missing
+    except ImportError:  # base install: the code that loads the model reports the missing package
         return
     is_cached = isinstance(try_to_load_from_cache(model.path, "config.json", revision=model.revision), str)
     if constants.HF_HUB_OFFLINE or is_cached:
@@ -248,32 +263,38 @@ def require_hub(model: ModelSection) -> None:
         ask_hub()
     except OSError as exc:
         raise DataError(
-            f"{model.path}: no such model directory here (model.path), and the hub is not reached at "
-            f"{constants.ENDPOINT} ({one_line(exc)}); give the directory of a downloaded model"
+            f"{model.path}: no such model directory, and the Hugging Face Hub is unreachable at {constants.ENDPOINT} "
+            f"({one_line(exc)}). Set model.path to the directory of a downloaded model."
         ) from exc
 
 
 def ask_hub() -> None:
-    """Raises OSError when the hub does not answer within `HUB_SECONDS`, or is not to be asked."""
+    """Check that the Hub is reachable.
+
+    Raises OSError in offline mode or if it does not respond within `HUB_SECONDS`.
+    """
     from huggingface_hub import constants
 
     if constants.HF_HUB_OFFLINE:
         raise OSError("offline mode")
-    run_within(HUB_SECONDS, lambda: _ask_head(constants.ENDPOINT), "an answer of the hub")
+    run_within(HUB_SECONDS, lambda: _ask_head(constants.ENDPOINT), "a response from the Hub")
 
 
 def _ask_head(url: str) -> None:
-    """Raises OSError when nobody answers there; any answer will do."""
+    """Send a HEAD request. Any HTTP response counts as success; raises OSError if there is none."""
     try:
         urlopen(Request(url, method="HEAD"), timeout=HUB_SECONDS).close()
     except HTTPError as exc:
         exc.close()
 
 
-# ---- What an exported model has to know of how it was asked: in its chat template, its end tokens and its card.
+# ---- Saving the training prompt format with an exported model: chat template, stop tokens and model card
 
 ASKED = "{#- Asks as the model was trained to be asked. -#}\n"
-"""Begins a template into which an export put the run's suffix, system prompt or switches."""
+"""First line of an exported chat template that includes the run's suffix, system prompt or template arguments.
+
+Existing exports are recognized by this exact text, so it must not change.
+"""
 _TURNS = """\
 {{%- set asked = namespace(turns=[]) -%}}
 {{%- if {system} and messages[0]['role'] != 'system' -%}}
@@ -295,14 +316,14 @@ _TURNS = """\
 _PLAIN = (
     "{%- for turn in messages -%}{{ turn['content'] }}{%- if not loop.last -%}{{ '\\n\\n' }}{%- endif -%}{%- endfor -%}"
 )
-"""For a model that is asked without a template."""
+"""Chat template for a model that was trained without one. It joins the turns with blank lines."""
 _CARD = """\
 ---
 base_model: {base}
 tags: [quorum, self-rewarded-training]
 ---
-Trained from {base} without labels, by the majority of its own answers, with Quorum. Its chat template asks as it was
-asked in training, so that only the question is given:
+Quorum trained this model from {base} without labels, by majority vote over its own answers. The chat template
+applies the prompt format used in training, so send only the question:
 
 ```
 vllm serve {path}
@@ -320,16 +341,21 @@ print(ask([{{"role": "user", "content": "..."}}], max_new_tokens={tokens})[0]["g
 
 
 def asks_as_trained(model: str) -> bool:
-    """Whether a model's directory has a template that an export wrote so."""
+    """Return whether a model directory has an exported chat template that already applies the training
+    prompt format.
+    """
     template = Path(model) / "chat_template.jinja"
     return template.is_file() and template.read_text(encoding="utf-8").startswith(ASKED)
 
 
 def keep_manners(directory: Path, config: RunConfig, path: Path | None = None, extractor: str | None = None) -> None:
-    """Write how a run asked, and where answers end, into the files of a model that it trained, in `directory`.
+    """Write the run's prompt format, stop tokens and a model card into the trained model in `directory`.
 
-    Its card says `path`, where it will lie. The extractor is as of `load_prompts`. Raises DataError where tokenizer or
-    template cannot be read, OSError where nothing can be written.
+    `path` is the model's final location, which the card shows. `extractor` has the same meaning as in `load_prompts`.
+
+    Raises:
+        DataError: The tokenizer or chat template cannot be read.
+        OSError: The files cannot be written.
     """
     tokenizer = load_tokenizer(config.model.model_copy(update={"path": str(directory), "revision": None}))
     if (template := _asking_template(tokenizer, config.data, extractor)) is not None:
@@ -349,7 +375,7 @@ def keep_manners(directory: Path, config: RunConfig, path: Path | None = None, e
 
 
 def _asking_template(tokenizer: Any, section: DataSection, extractor: str | None) -> str | None:
-    """A chat template that adds what the run added to a question; None where the tokenizer's own does."""
+    """Build a chat template that reproduces the run's prompt format. Return None if the tokenizer's already does."""
     suffix, system = with_backslashes(section.prompt_suffix), with_backslashes(section.system_prompt)
     is_plain = not uses_chat_template(tokenizer, section)
     switches = {} if is_plain else section.chat_template_kwargs

@@ -1,4 +1,4 @@
-"""Unlabeled prompts: read, rendered, tokenized, identified. Keeps no answer; those live in `data.references`."""
+"""Reads, renders, tokenizes and orders the unlabeled prompts. Answers are handled only by `data.references`."""
 
 from __future__ import annotations
 
@@ -37,42 +37,44 @@ from quorum.errors import DataError
 from quorum.storage import replacing
 from quorum.types import Message, Prompt
 
-# ---- In which order prompts are admitted: a function of seed and number, so that a resume is an index.
+# ---- Prompt order: a pure function of the seed and the position, so resuming needs only an index
 
 TURNS = 1000
-"""Turns after which sources with shares have had their exact parts."""
+"""Length of the repeating schedule that mixes data sources. Shares are rounded to multiples of 1 / TURNS."""
 
 
 class Part(NamedTuple):
-    """The prompts of one source, inside all."""
+    """The index range that one data source occupies in the concatenated prompts."""
 
     start: int
     stop: int
     share: float | None = None
-    """Of the prompts that are admitted; None: as much as it is large."""
+    """Fraction of scheduled prompts that come from this source. None means in proportion to its size."""
 
 
 class PromptOrder:
-    """Prompt of each admission number, epoch after epoch. A pure function of (seed, number): resume is an index.
+    """An endless sequence of prompts over many epochs. It depends only on the seed, so resuming needs only an index.
 
-    Where sources have shares, each goes through epochs of its own, and their turns are spread evenly.
+    If sources set a `share`, each source runs through separate epochs and the sources are interleaved evenly.
     """
 
     def __init__(
         self, prompts: Sequence[Prompt], seed: int, shuffle: bool, unit: int = 1, parts: Sequence[Part] = ()
     ) -> None:
-        """Args: unit: so many neighbours stay together when shuffled; divides the number of prompts of each part."""
+        """Create the order. Blocks of `unit` adjacent prompts stay together; `unit` must divide each part's size."""
         if not prompts or len(prompts) % unit:
-            raise ValueError(f"an order needs at least one prompt, in whole units of {unit}, got {len(prompts)}")
+            raise ValueError(
+                f"a prompt order needs at least one prompt and a count divisible by {unit}, got {len(prompts)}"
+            )
         self._prompts, self._seed, self._shuffle, self._unit = prompts, seed, shuffle, unit
         is_mixed = any(part.share is not None for part in parts)
         self._parts = [part for part in parts if part.stop > part.start] if is_mixed else [Part(0, len(prompts))]
         self._turns = _turns(self._parts) if is_mixed else [0]
 
     def prompt_at(self, i: int) -> Prompt:
-        """Prompt of admission number `i` >= 0: each epoch of a part is a fresh permutation."""
+        """Return the prompt at position `i` (from 0). With shuffling, each epoch uses a new permutation."""
         if i < 0:
-            raise ValueError(f"admission number must be >= 0, got {i}")
+            raise ValueError(f"prompt position must be >= 0, got {i}")
         number, inside = divmod(i, self._unit)
         around, turn = divmod(number, len(self._turns))
         index = self._turns[turn]
@@ -85,16 +87,16 @@ class PromptOrder:
         return self._prompts[part.start + place * self._unit + inside]
 
 
-@lru_cache(maxsize=64)  # the epoch that each part is in
+@lru_cache(maxsize=64)  # keeps the current epoch of each source
 def _permutation(seed: int, epoch: int, index: int, size: int) -> np.ndarray:
     drawn_by = [seed, epoch, index] if index else [seed, epoch]
     return np.random.Generator(np.random.PCG64(drawn_by)).permutation(size)
 
 
 def _turns(parts: Sequence[Part]) -> list[int]:
-    """[TURNS] index of the part whose turn it is: each part's turns are as far apart as its share says.
+    """Return the mixing schedule: about `TURNS` part indices, with each part spread evenly according to its share.
 
-    What the parts with a share leave goes to the others by their size.
+    Parts without a share divide the remainder in proportion to their sizes.
     """
     left = max(0.0, 1.0 - sum(part.share or 0.0 for part in parts))
     others = sum(part.stop - part.start for part in parts if part.share is None)
@@ -107,47 +109,47 @@ def _turns(parts: Sequence[Part]) -> list[int]:
     return [index for _, index in sorted(due)]
 
 
-# ---- Rendered prompts as an Arrow table, in memory or mapped from a file: a prompt is made when it is asked for.
+# ---- Rendered prompts as an Arrow table, in memory or memory-mapped. `Prompt` objects are created on access.
 #
-# Those of large data sets are kept beside the runs, so that a later start, a resume and a dry run map the file. It is
-# named by all that its prompts follow from: the data's bytes, the tokenizer, how prompts are rendered. Deleting the
-# folder costs one more rendering.
+# Tables of large data sets are cached next to the run directories, so later runs, resumes and dry runs skip rendering.
+# A cache file is named by a hash of the data, the tokenizer and the rendering settings. The cache folder is safe to
+# delete.
 
 _TEXTS = ("prompt_id", "data_source", "text", "extractor", "other_view", "messages")
 SCHEMA = pa.schema([*((name, pa.string()) for name in _TEXTS), ("token_ids", pa.list_(pa.int32()))])
-"""Fields of `Prompt`. `messages` is JSON: [[role, content], ...]; null for plain text."""
+"""Arrow schema of the `Prompt` fields. `messages` is JSON, [[role, content], ...], or null for plain text."""
 _FACTS = b"quorum.facts"
 FOLDER = ".prompts"
-"""Beside the run's directory."""
+"""Name of the cache folder, which is created next to the run directory."""
 FORMAT = 2
-"""Of files and of rendering: another number takes no older file."""
+"""Version of the cache format and the rendering logic. Increase it to invalidate existing cache files."""
 KEPT_FROM_BYTES = 1 << 18
-"""Smaller data is rendered in a second or two."""
+"""Minimum data size for caching. Smaller data sets render in a second or two."""
 MOST_FILES = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PromptFacts:
-    """What was found while a table was made."""
+    """Statistics and warnings collected while the prompts were rendered."""
 
     num_distinct: int
-    """Texts that differ."""
+    """Number of distinct prompt texts."""
     num_dropped_too_long: int
     remarks: Mapping[str, int]
-    """Prompts by `render.Remark`."""
+    """Number of prompts for which each `render.Remark` was recorded."""
     end_token_ids: tuple[int, ...]
-    """See `Prompt.end_token_ids`."""
+    """Token IDs that end a completion, in addition to the tokenizer's EOS token."""
     template_notes: tuple[str, ...]
-    """What is probably wrong with the chat template, in a line each."""
+    """One-line warnings about likely problems with the chat template."""
     parts: tuple[Part, ...]
-    """Of each data source."""
+    """Index range of each data source."""
 
 
 class PromptTable(Sequence[Prompt]):
-    """Prompts in order. Slices and single ones are made anew each time; the table stays where it is."""
+    """A sequence of prompts backed by an Arrow table. Each access creates new `Prompt` objects."""
 
     def __init__(self, batches: Iterable[pa.RecordBatch], facts: Callable[[], PromptFacts]) -> None:
-        """Args: batches: of SCHEMA; facts: known after the last one."""
+        """Build the table from record batches that follow `SCHEMA`. `facts` is called after the last batch is read."""
         self._table = pa.Table.from_batches(batches, SCHEMA)
         self.facts = facts()
 
@@ -173,7 +175,7 @@ class PromptTable(Sequence[Prompt]):
         )
 
     def column(self, name: str) -> Iterator[Any]:
-        """A field of every prompt, without making the prompts."""
+        """Yield one field of every prompt without creating `Prompt` objects."""
         for chunk in self._table[name].chunks:
             if name == "token_ids":
                 token_ids = chunk.values.to_numpy()
@@ -190,13 +192,13 @@ def _open(path: Path) -> PromptTable:
 
 
 def _keep(path: Path, batches: Iterable[pa.RecordBatch], facts: Callable[[], PromptFacts]) -> PromptTable:
-    """Write a table's file, whole or not at all, and drop those that were not used for longest. Raises StorageError."""
+    """Write a table to the cache atomically and evict the least recently used files. Raises StorageError on failure."""
     with replacing(path) as beside, pa.ipc.new_file(str(beside), SCHEMA) as file:
         for batch in batches:
             file.write_batch(batch)
         told = TypeAdapter(PromptFacts).dump_json(facts())
         file.write_batch(pa.RecordBatch.from_pylist([], SCHEMA), custom_metadata={_FACTS: told})
-    with suppress(OSError):  # another process tidies too
+    with suppress(OSError):  # another process may be evicting files too
         for file in sorted(path.parent.glob("*.arrow"), key=lambda file: -file.stat().st_mtime)[MOST_FILES:]:
             file.unlink(missing_ok=True)
     return _open(path)
@@ -205,8 +207,10 @@ def _keep(path: Path, batches: Iterable[pa.RecordBatch], facts: Callable[[], Pro
 def _path_of(
     folder: Path, sources: Sequence[DataSource], section: DataSection, tokenizer: Any, *others: Any
 ) -> Path | None:
-    """Where the prompts of a configuration are kept. None for small data, a tokenizer that cannot be told from others,
-    and a folder that cannot be written to. `others` is what else the prompts follow from, as JSON values."""
+    """Return the cache file for these prompts. `others` are further JSON values that affect rendering.
+
+    Returns None if the data is small, the tokenizer cannot be fingerprinted, or the folder is not writable.
+    """
     if (backend := getattr(tokenizer, "backend_tokenizer", None)) is None:
         return None
     contents = [content_of(source) for source in sources]
@@ -226,29 +230,29 @@ def _path_of(
 # ---- The prompts of a run
 
 ROWS_AT_ONCE = 1024
-"""Whose prompts are tokenized together, over all cores."""
+"""Number of rows tokenized in one batch, which the tokenizer spreads over all cores."""
 
 
 @dataclass(frozen=True, slots=True)
 class PromptSet:
-    """Prompts of all sources, in source and file order."""
+    """The prompts of all data sources, in source order and then file order."""
 
     prompts: Sequence[Prompt]
     num_dropped_too_long: int = 0
 
     @property
     def facts(self) -> PromptFacts | None:
-        """What was found while they were rendered; None for a set put together otherwise."""
+        """Statistics collected during rendering, or None if the set was not built by `load_prompts`."""
         return self.prompts.facts if isinstance(self.prompts, PromptTable) else None
 
     def column(self, name: str) -> Iterator[Any]:
-        """A field of every prompt."""
+        """Iterate over one field of every prompt."""
         if isinstance(self.prompts, PromptTable):
             return self.prompts.column(name)
         return (getattr(prompt, name) for prompt in self.prompts)
 
     def content_hash(self) -> str:
-        """Hash (32 hex digits) of ids, tokens and order: equal hashes, equal prompts for a run to be resumed with."""
+        """Hash the prompts' IDs, extractors, tokens and order to 32 hex digits. Resuming requires an equal hash."""
         digest = hashlib.blake2b(digest_size=16)
         for prompt_id, extractor, token_ids in zip(
             self.column("prompt_id"), self.column("extractor"), self.column("token_ids"), strict=True
@@ -258,33 +262,33 @@ class PromptSet:
         return digest.hexdigest()
 
     def identities(self) -> Iterator[tuple[str, str]]:
-        """(prompt_id, data source) of each prompt."""
+        """Iterate over (prompt ID, data source) for every prompt."""
         return zip(self.column("prompt_id"), self.column("data_source"), strict=True)
 
     def texts_among(self, texts: Iterable[str]) -> set[str]:
-        """Which of some texts are a prompt's here."""
+        """Return the given texts that are also prompts in this set."""
         return set(texts).intersection(self.column("text"))
 
     @property
     def longest(self) -> int:
-        """Tokens of the longest prompt; 0 without any."""
+        """Length of the longest prompt in tokens, or 0 if the set is empty."""
         return max(map(len, self.column("token_ids")), default=0)
 
     def first_token_from(self, token: int) -> tuple[int, int] | None:
-        """(index of a prompt, its first token of this id or a higher one), of the first prompt that has any."""
+        """Find the first token whose ID is at least `token`. Return (prompt index, token ID), or None."""
         beyond = ((place, ids[ids >= token]) for place, ids in enumerate(self.column("token_ids")))
         return next(((place, int(ids[0])) for place, ids in beyond if len(ids)), None)
 
     @property
     def is_paired(self) -> bool:
-        """Whether every prompt stands beside its other view."""
+        """Whether every prompt is paired with a paraphrase."""
         return None not in self.column("other_view")
 
     def order(self, seed: int, shuffle: bool, *, in_pairs: bool = False) -> PromptOrder:
-        """The endless sequence in which prompts are admitted; in pairs, the two views of a prompt one after the other.
+        """Return the endless order in which prompts are scheduled. `in_pairs` keeps each prompt next to its paraphrase.
 
         Raises:
-            DataError: pairs are wanted, and a prompt has no other view.
+            DataError: `in_pairs` is set and a prompt has no paraphrase.
         """
         if in_pairs and not self.is_paired:
             raise DataError(
@@ -307,22 +311,22 @@ def load_prompts(
 ) -> PromptSet:
     """Read, render and tokenize the prompts of all sources.
 
-    The same text may occur many times; the same row key of one source may not.
+    Duplicate texts are allowed, but row keys must be unique within a source.
 
     Args:
-        sources: Data sets, concatenated.
-        section: How prompts are rendered, and what happens to long ones.
-        tokenizer: As `load_tokenizer` gives it.
-        max_prompt_tokens: Longest prompt kept, special tokens included.
-        stop: Strings that end an answer; those that are special tokens end it as such.
-        folder: Where large sets are kept once they are rendered, and looked for; None renders anew.
-        extractor: Name of the vote's (`voting.extractor`): where a prompt asks for a form of answer itself, the suffix
-            asks for none. None appends the whole suffix to all, as runs that began earlier do.
+        sources: Data sets to concatenate.
+        section: Settings for rendering prompts and handling long ones.
+        tokenizer: The tokenizer returned by `load_tokenizer`.
+        max_prompt_tokens: Maximum prompt length, including special tokens.
+        stop: Stop strings. Those that are special tokens become stop token IDs.
+        folder: Cache folder for large rendered data sets. None disables the cache.
+        extractor: The value of `voting.extractor`. It is used to omit the suffix's format instruction from prompts that
+            already request an answer format. None always appends the full suffix, as older runs did.
 
     Raises:
-        DataError: one line naming file, row and fix: unreadable or empty data, a missing column, a row key
-            that occurs twice, a long prompt with `on_long_prompt: error`, or no prompt left.
-        StorageError: `folder` has no room for them.
+        DataError: The data is unreadable or empty, a column is missing, a row key is repeated, a prompt is too long
+            under `on_long_prompt: error`, or no prompt is left. The one-line message names the file, row and fix.
+        StorageError: The cache file cannot be written to `folder`.
     """
     identities, sources = source_identities(sources), [resolved(source) for source in sources]
     path = table = None
@@ -330,9 +334,9 @@ def load_prompts(
         asked = extractor if section.prompt_suffix else None
         path = _path_of(folder, sources, section, tokenizer, identities, max_prompt_tokens, stop, asked)
     if path is not None:
-        with suppress(OSError, pa.ArrowException, ValueError, KeyError, TypeError):  # not there, or not whole
+        with suppress(OSError, pa.ArrowException, ValueError, KeyError, TypeError):  # missing or incomplete cache file
             table = _open(path)
-            os.utime(path)  # those used last are kept
+            os.utime(path)  # eviction goes by modification time
     if table is None:
         loader = _Loader(sources, section, Renderer(tokenizer, section, stop), max_prompt_tokens, extractor)
         batches = loader.batches(identities)
@@ -341,7 +345,7 @@ def load_prompts(
 
 
 class _Loader:
-    """Renders the rows of one source after the other, leaves out those that are too long, and keeps count."""
+    """Renders the rows of each source in order, drops overlong prompts and collects statistics."""
 
     def __init__(
         self, sources: Sequence[DataSource], section: DataSection, renderer: Renderer, limit: int, extractor: str | None
@@ -349,15 +353,15 @@ class _Loader:
         self._sources, self._section, self._renderer = sources, section, renderer
         self._limit, self._extractor = limit, extractor
         self._seen: dict[str, str] = {}
-        """By prompt id, where it stands; of sources whose ids may repeat."""
+        """Maps each prompt ID to its row location, for sources that could contain duplicate IDs."""
         self._texts: set[int] = set()
-        """Hashes of those kept."""
+        """Hashes of the prompt texts that were kept."""
         self._dropped: list[int] = []
-        """Lengths."""
+        """Token counts of the prompts that were dropped as too long."""
         self._parts: list[Part] = []
 
     def batches(self, identities: Sequence[str]) -> Iterator[pa.RecordBatch]:
-        """Prompts of all sources as SCHEMA has them. Raises DataError as `load_prompts`."""
+        """Yield the prompts of all sources as batches that follow `SCHEMA`. Raises DataError like `load_prompts`."""
         for given, identity in zip(self._sources, identities, strict=True):
             there = columns_of(given)
             source = found_columns(given, there)
@@ -414,7 +418,10 @@ class _Loader:
             )
 
     def _fits(self, row: Row, lengths: Sequence[int]) -> bool:
-        """Whether none of a row's prompts is too long. Raises DataError where one may not be, or has no tokens."""
+        """Return whether all prompts of a row are within the token limit.
+
+        Raises DataError if a prompt has no tokens, or is too long and `data.on_long_prompt` is `error`.
+        """
         if not min(lengths):
             raise DataError(f"{row.where}: the prompt has no tokens after rendering")
         if (longest := max(lengths)) <= self._limit:
@@ -428,7 +435,7 @@ class _Loader:
         return False
 
     def facts(self) -> PromptFacts:
-        """What was found, after the last row. Raises DataError where no prompt is left."""
+        """Return the collected statistics after the last row is read. Raises DataError if no prompt is left."""
         if not self._texts:
             files = ", ".join(source.path for source in self._sources)
             raise DataError(
@@ -449,43 +456,46 @@ class _Loader:
 def _check_text_alone(row: Row) -> None:
     for name in PICTURE_COLUMNS & row.values.keys():
         value = row.values[name]
-        if value not in (None, "", []) and value == value:  # NaN is nothing, too
+        if value not in (None, "", []) and value == value:  # NaN also counts as empty
             raise DataError(
-                f"{row.where}: column {name!r} is not empty, and a text model is not shown it; leave such rows out, or "
-                "the column where the text says it all"
+                f"{row.where}: column {name!r} is not empty, but only text is supported. Remove such rows, or remove "
+                "the column if the text is sufficient."
             )
 
 
-# ---- The first prompt exactly as the model gets it, and what ends an answer: to look at before a run is paid for.
+# ---- Preview of the first prompt and the stop conditions, for checking before an expensive run
 
 TOKENS_SHOWN = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PromptSample:
-    """What a run asks its model."""
+    """A preview of the first prompt exactly as the model receives it, with the conditions that end a completion."""
 
     text: str
-    """The first prompt's tokens as text, special ones included."""
+    """The decoded tokens of the first prompt, including special tokens."""
     num_tokens: int
     last_tokens: tuple[tuple[int, str], ...]
-    """(id, text) of the prompt's last ones."""
+    """The prompt's last tokens, as (ID, text) pairs."""
     end_tokens: tuple[tuple[int, str], ...]
-    """Each of them ends an answer."""
+    """The tokens that end a completion, as (ID, text) pairs."""
     stop: tuple[str, ...]
-    """Strings that end one, too."""
+    """Stop strings that also end a completion."""
     sources: tuple[tuple[str, int], ...]
-    """(path, prompts) of each data source."""
+    """One (path, number of prompts) pair per data source."""
     asks_for: tuple[str, ...] = ()
-    """Forms of answer that the prompt asks for."""
+    """Names of the answer formats that the prompt requests."""
     is_read: bool | None = None
-    """Whether the vote reads one of them, or what a model answers that is asked for none; None: nobody has looked."""
+    """Whether the answer extractor supports a requested format, or free-form answers if none is requested.
+
+    None means that this has not been checked.
+    """
 
 
 def sample_of(
     prompts: PromptSet, sources: Sequence[DataSource], model: ModelSection, tokenizer: Any, stop: Sequence[str]
 ) -> PromptSample:
-    """Describe the first prompt of a set that comes from `sources`, and what ends an answer to it."""
+    """Build a preview of the first prompt and its stop conditions. `prompts` must have been loaded from `sources`."""
     first = prompts.prompts[0]
     ids = first.token_ids.tolist()
     ends = dict.fromkeys([*_own_ends(model, tokenizer), *first.end_token_ids])
@@ -502,10 +512,10 @@ def sample_of(
 
 
 def _own_ends(model: ModelSection, tokenizer: Any) -> list[int]:
-    """Tokens that end a text by the model's own files, as vLLM takes them."""
+    """Return the EOS token IDs from the model's tokenizer and configuration files, as vLLM determines them."""
     from transformers import AutoConfig, GenerationConfig
 
-    told: Any = None  # where the files say nothing the tokenizer's own is left
+    told: Any = None  # if the files name no EOS token, only the tokenizer's is used
     try:
         told = GenerationConfig.from_pretrained(model.path, revision=model.revision).eos_token_id
     except (OSError, ValueError):
@@ -518,20 +528,20 @@ def _own_ends(model: ModelSection, tokenizer: Any) -> list[int]:
 
 
 def tokens_shown(tokens: Sequence[tuple[int, str]]) -> str:
-    """Tokens with their ids, on one line."""
+    """Format tokens with their IDs on one line."""
     return ", ".join(f"{text!r} ({token})" for token, text in tokens)
 
 
 def ends_shown(sample: PromptSample) -> str:
-    """What ends an answer before its limit."""
+    """Format the stop tokens and stop strings on one line."""
     return " or ".join([*(tokens_shown([one]) for one in sample.end_tokens), *map(repr, sample.stop)])
 
 
 def asked_shown(sample: PromptSample) -> str:
-    """What form of answer the prompt asks for, and whether the vote reads it."""
-    asked = " and ".join(sample.asks_for) or "no form of answer"
+    """Describe the answer format that the prompt requests, and whether the answer extractor supports it."""
+    asked = " and ".join(sample.asks_for) or "no particular answer format"
     if sample.is_read is None:
         return asked
     if sample.is_read:
-        return f"{asked}, and the vote reads {'it' if sample.asks_for else 'any'}"
-    return f"{asked}, and voting.extractor {'does not read it' if sample.asks_for else 'reads certain ones alone'}"
+        return f"{asked}, and voting.extractor reads {'it' if sample.asks_for else 'any format'}"
+    return f"{asked}, but voting.extractor {'does not read it' if sample.asks_for else 'reads only certain formats'}"

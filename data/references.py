@@ -1,6 +1,7 @@
-"""The hidden answers: read apart from the prompts, used by evaluation and audit, and by a run that is told to use them.
+"""Loads ground-truth answers ("references") separately from the prompts.
 
-A label leaves this module in one way: the `Dispenser` issues it as a `RevealedLabel`.
+Evaluation and the audit score against them. Training sees an answer only if the run is configured to use labels, and
+only as a `RevealedLabel` issued by `Dispenser`.
 """
 
 from __future__ import annotations
@@ -20,24 +21,24 @@ from quorum.errors import DataError
 from quorum.types import RevealedLabel
 
 LABEL_COLUMNS = ("prompt_id", "label", "agreement")
-"""Of a table of labels, as `quorum label` writes it."""
+"""Required columns of a label table written by `quorum label`."""
 REVEAL = "reveal"
-"""Purpose of the draw that says whose label is revealed."""
+"""Hash salt for the random choice of prompts whose label is revealed to training."""
 
 
 class References:
-    """Reference answer of each prompt id. Picklable, so that the audit process can be given it."""
+    """Ground-truth answers by prompt ID. Instances can be pickled and sent to the audit process."""
 
     def __init__(self, answers: Mapping[str, str | tuple[str, ...]]) -> None:
-        """Args: answers: by prompt id; of several that are accepted the first stands for all."""
+        """Store answers by prompt ID. If a prompt has several accepted answers, the first is the canonical one."""
         self._answers = {key: (one,) if isinstance(one, str) else one for key, one in answers.items()}
 
     def get(self, prompt_id: str) -> str | None:
-        """The answer, or None where the data has none."""
+        """Return a prompt's canonical answer, or None if it has none."""
         return next(iter(self.accepted(prompt_id)), None)
 
     def accepted(self, prompt_id: str) -> tuple[str, ...]:
-        """All answers that count as right; empty where the data has none."""
+        """Return all answers that count as correct for a prompt, or an empty tuple if it has none."""
         return self._answers.get(prompt_id, ())
 
     def __len__(self) -> int:
@@ -48,7 +49,7 @@ class References:
 
 
 class Dispenser:
-    """The one place that issues labels, for the prompts it was told to and no others."""
+    """The only provider of labels for training. It reveals answers only for an explicit list of prompts."""
 
     def __init__(
         self,
@@ -60,16 +61,16 @@ class Dispenser:
         seed: int = 0,
         share: Ramp | None = None,
     ) -> None:
-        """Keep the answers of the prompts that may be revealed; all others are forgotten here.
+        """Keep the answers of the allowed prompts and discard all others.
 
         Args:
-            references: answers.
-            prompt_ids: prompts whose answers may leave.
-            provenance: stored with every label.
-            noise: share of them whose answer is replaced by that of another one of them.
-            seed: decides which.
-            share: of all prompts, drawn by seed, whose label is revealed in a step; None: all that are allowed. What
-                a smaller share reveals, a greater one does too.
+            references: The answers to choose from.
+            prompt_ids: Prompts whose answers may be revealed.
+            provenance: Origin of the labels, stored with each one.
+            noise: Fraction of the labels that are replaced by a different answer from another allowed prompt.
+            seed: Random seed for `noise` and `share`.
+            share: Fraction of the prompts whose label is revealed, as a function of the step. None reveals all allowed
+                labels. A larger fraction includes every prompt that a smaller one does.
         """
         answers = {one: answer for one in sorted(set(prompt_ids)) if (answer := references.get(one)) is not None}
         self._answers = _with_noise(answers, noise, seed) if noise else answers
@@ -77,11 +78,11 @@ class Dispenser:
 
     @property
     def num_allowed(self) -> int:
-        """Prompts whose label may be revealed."""
+        """Number of prompts whose label may be revealed."""
         return len(self._answers)
 
     def reveal(self, prompt_id: str, step: int = 0) -> RevealedLabel | None:
-        """The label of a prompt, or None when it may not be given out in a step or the data has none."""
+        """Return a prompt's label, or None if it has no answer or its label may not be revealed at this step."""
         answer = self._answers.get(prompt_id)
         if answer is None or (
             self._share is not None and not is_drawn(prompt_id, self._share.at(step), self._seed, REVEAL)
@@ -91,13 +92,13 @@ class Dispenser:
 
 
 def is_drawn(prompt_id: str, share: float, seed: int, purpose: str) -> bool:
-    """Whether a prompt is among a random `share` of all, by seed and purpose and nothing else."""
+    """Return whether a prompt is in a random fraction `share` of all prompts, determined by `seed` and `purpose`."""
     digest = hashlib.blake2b(f"{purpose}/{seed}/{prompt_id}".encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") < share * 2**64
 
 
 def _with_noise(answers: dict[str, str], noise: float, seed: int) -> dict[str, str]:
-    """The answers, a share of them replaced by the next prompt's that differs (in a drawn order)."""
+    """Replace a fraction `noise` of the answers with the next different answer in a seeded random order."""
     drawn = sorted(answers, key=lambda prompt_id: hashlib.blake2b(f"{seed}/{prompt_id}".encode()).digest())
     ring, noisy = [answers[prompt_id] for prompt_id in drawn], dict(answers)
     for place, prompt_id in enumerate(drawn):
@@ -107,20 +108,23 @@ def _with_noise(answers: dict[str, str], noise: float, seed: int) -> dict[str, s
 
 
 def next_other(answers: Sequence[str], place: int) -> str | None:
-    """The next answer in the ring that differs from the one in this place; None where all are equal."""
+    """Return the next answer after index `place` that differs from it, wrapping around.
+
+    Return None if all are equal.
+    """
     others = (answers[(place + step) % len(answers)] for step in range(1, len(answers)))
     return next((answer for answer in others if answer != answers[place]), None)
 
 
 def load_references(sources: Sequence[DataSource]) -> References:
-    """Read the answers of all sources, from the files, apart from the prompts. A paraphrase has its prompt's answer.
+    """Read the ground-truth answers of all sources. A paraphrase gets the answer of its original prompt.
 
-    Where a source names a file of references they are read from there, by the id column. Without `columns.answer` the
-    names of `ANSWER_COLUMNS` are tried, and rows without any have no reference.
+    If a source names a separate `references` file, answers are joined from it by the ID column. If `columns.answer` is
+    unset, the names in `ANSWER_COLUMNS` are tried, and rows with none of them have no answer.
 
     Raises:
-        DataError: a source cannot be read, or no row has a configured answer column, or anything in it; references in a
-            file of their own without a configured id column.
+        DataError: A source cannot be read, the configured answer column is missing or empty in every row, or a separate
+            `references` file is used without an ID column.
     """
     answers: dict[str, tuple[str, ...]] = {}
     for given, identity in zip(sources, source_identities(sources), strict=True):
@@ -138,41 +142,43 @@ def load_references(sources: Sequence[DataSource]) -> References:
 
 
 def _answers_of(source: DataSource) -> DataSource:
-    """Where the answers of a source are: in a file of their own, or the source itself."""
+    """Return the source that holds the answers: the separate `references` file if set, otherwise `source` itself."""
     if source.references is None:
         return source
     if source.columns.id is None:
         raise DataError(
-            f"{source.path}: references in a file of their own ({source.references}) are joined by id; name the id "
-            "column of both files (columns.id)"
+            f"{source.path}: the separate references file {source.references} is joined to the prompts by ID. Set "
+            "columns.id to the ID column that both files share."
         )
     columns = source.columns.model_copy(update={"answer": source.columns.answer or ANSWER_COLUMN})
     return DataSource(path=source.references, columns=columns)
 
 
 def first_answer(values: Mapping[str, Any], names: Sequence[str]) -> Any:
-    """Of the first of these columns that has one; None where none has."""
+    """Return the first answer found in the columns `names`, or None if none of them holds one."""
     found = (lookup(values, name) for name in names)
     return next((value for value in found if value is not MISSING and not is_no_answer(value)), None)
 
 
 def load_label_table(path: str, min_agreement: float = 0.0) -> References:
-    """Labels by prompt id of a table that `quorum label` made, without those of lower agreement. Raises DataError."""
+    """Load the labels written by `quorum label`, skipping those below `min_agreement`. Raises DataError on failure."""
     rows = read_label_rows(path)
     elected = (row for row in rows if row["label"] is not None and (row["agreement"] or 0.0) >= min_agreement)
     return References({row["prompt_id"]: row["label"] for row in elected})
 
 
 def load_agreements(path: str) -> dict[str, float]:
-    """Agreement by prompt id of a table that `quorum label` made; 0 where nobody was elected. Raises DataError."""
+    """Load each prompt's agreement from a `quorum label` table, using 0 if it is null. Raises DataError on failure."""
     return {row["prompt_id"]: float(row["agreement"] or 0.0) for row in read_label_rows(path)}
 
 
 def read_label_rows(
     path: str, columns: Sequence[str] = LABEL_COLUMNS, name: str = "labels.parquet"
 ) -> list[dict[str, Any]]:
-    """Some columns of a table that `quorum label` made; `name` says which of its files has them. Raises DataError where
-    it cannot be read or lacks one."""
+    """Read `columns` from a table written by `quorum label`. `name` is the expected file name, for error messages.
+
+    Raises DataError if the file cannot be read or lacks a column.
+    """
     import pyarrow
     from pyarrow import parquet
 
@@ -180,10 +186,10 @@ def read_label_rows(
         there = parquet.read_schema(path).names
         if missing := [column for column in columns if column not in there]:
             raise DataError(
-                f"{path}: needs columns {', '.join(columns)}, as {name} of `quorum label` has, and lacks "
-                f"{', '.join(missing)} (it has {', '.join(there)})"
+                f"{path}: expected the columns {', '.join(columns)}, as in {name} from `quorum label`. The file lacks "
+                f"{', '.join(missing)} (it has {', '.join(there)})."
             )
         rows: list[dict[str, Any]] = parquet.read_table(path, columns=list(columns)).to_pylist()
     except (OSError, pyarrow.ArrowException) as error:
-        raise DataError(f"{path}: cannot be read as a Parquet table, as `quorum label` makes it: {error}") from error
+        raise DataError(f"{path}: cannot be read as a Parquet table from `quorum label`: {error}") from error
     return rows

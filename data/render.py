@@ -1,4 +1,4 @@
-"""From a question to the text and tokens a model is given, through its chat template."""
+"""Renders a prompt into the text and tokens that the model receives, using its chat template."""
 
 from __future__ import annotations
 
@@ -23,10 +23,12 @@ from quorum.text_files import read_text
 from quorum.types import Int32Array, Message
 
 TEMPLATE_DATE = datetime(2024, 7, 26)
-"""What templates that print today's date are told, always: a run that goes on tomorrow has the same prompts. It is
-Llama 3.1's own default."""
+"""Fixed date for chat templates that print today's date, so that a run resumed on another day has the same prompts.
+
+The value is Llama 3.1's default.
+"""
 _ASKED, _ANSWERED, _ASKED_AGAIN = "quorumasks", "quorumanswers", "quorumasksagain"
-"""Contents of turns by whose places in the rendered text the template's signs are found."""
+"""Placeholder turn contents. Their positions in the rendered text reveal the template's delimiters."""
 _SIGN = re.compile(r"[<\[｜|#]")
 _FOREIGN = re.compile(
     r"<\|im_start\|>|<\|start_header_id\|>|<\|header_start\|>|<start_of_turn>|\[INST\]|<\|user\|>|<｜User｜>|<\|start\|>|"
@@ -34,57 +36,60 @@ _FOREIGN = re.compile(
     r"(?:ASSISTANT|Assistant):",
     re.DOTALL,
 )
-"""How the templates of known model families begin a user's turn."""
+"""Matches the start of a user turn in the chat templates of common model families."""
 
 
 class Signs(NamedTuple):
-    """What a template writes around the turns; empty where it writes nothing, or refuses such a chat."""
+    """The delimiters that a chat template puts around turns.
+
+    A field is empty if absent or if it cannot be determined.
+    """
 
     before_user: str = ""
     after_user: str = ""
     header: str = ""
-    """Begins the answer."""
+    """The generation prompt, which starts the assistant's turn."""
     after_answer: str = ""
     lacks_header: bool = False
-    """Whether answers have a header that the template leaves out where one is about to begin."""
+    """Whether assistant turns have a header that the template fails to add as a generation prompt."""
 
 
 class ChatTemplate:
-    """Chat turns as the one text that the model reads."""
+    """Applies a chat template to turns, and inspects the template for delimiters and likely problems."""
 
     def __init__(self, tokenizer: Any, section: DataSection) -> None:
-        """Raises DataError where `data.chat_template` is neither a template nor a file with one."""
+        """Select the configured or the tokenizer's template. Raises DataError if `data.chat_template` is invalid."""
         self._tokenizer = tokenizer
         self._arguments: dict[str, Any] = dict(section.chat_template_kwargs)
         if (template := own_template(section)) is not None:
             self._arguments["chat_template"] = template
         elif isinstance(template := tokenizer.chat_template, dict):
-            template = template.get("default", "")  # of several by name transformers takes this one
+            template = template.get("default", "")  # transformers picks this one from several named templates
         self.text = str(template)
         if "strftime_now" in self.text:
             self._arguments["strftime_now"] = TEMPLATE_DATE.strftime
 
     def notes(self) -> list[str]:
-        """What is probably wrong with it, in a line each."""
+        """Return one-line warnings about likely problems with the template."""
         known = [name for name in self._arguments if name not in ("chat_template", "strftime_now")]
         notes = [
-            f"the chat template reads no argument {name!r} (data.chat_template_kwargs)"
+            f"the chat template does not use the argument {name!r} (data.chat_template_kwargs)"
             for name in known
             if not re.search(rf"\b{re.escape(name)}\b", self.text)
         ]
         asked = self._tried([Message(role="user", content=_ASKED)])
         if asked and _ASKED not in asked:
-            notes.append("the chat template leaves the question out: it stands in messages[-1].content")
+            notes.append("the chat template omits the question; it must render messages[-1].content")
         end = self.signs.after_answer.strip()
         if end and _SIGN.search(end) and self.end_token is None:
             notes.append(
-                f"the chat template ends an answer with {end.split()[0]!r}, which is no special token of this model; "
-                "name it in rollout.stop, or answers run on"
+                f"the chat template ends an answer with {end.split()[0]!r}, which is not a special token of this "
+                "model; add it to rollout.stop, or generation will not stop there"
             )
         return notes
 
     def render(self, messages: Sequence[Message], *, with_header: bool = True) -> str:
-        """The text of a chat, up to where the answer begins. Raises whatever the template does."""
+        """Render a chat, followed by the generation prompt if `with_header` is set. Template errors propagate."""
         turns = [{"role": message.role, "content": message.content} for message in messages]
         return str(
             self._tokenizer.apply_chat_template(
@@ -94,7 +99,7 @@ class ChatTemplate:
 
     @cached_property
     def signs(self) -> Signs:
-        """Found by rendering chats of one to three turns."""
+        """The template's delimiters, found by rendering test chats of one to three turns."""
         ask, answer = Message(role="user", content=_ASKED), Message(role="assistant", content=_ANSWERED)
         again = Message(role="user", content=_ASKED_AGAIN)
         question, with_header = self._tried([ask]), self._tried([ask], with_header=True)
@@ -113,30 +118,33 @@ class ChatTemplate:
     def _tried(self, messages: Sequence[Message], *, with_header: bool = False) -> str:
         try:
             return self.render(messages, with_header=with_header)
-        except Exception:  # noqa: BLE001 - a template may refuse such a chat in its own way: then it has no such sign
+        except Exception:  # noqa: BLE001 - templates raise arbitrary errors for chats that they do not support
             return ""
 
     def parted(self, text: str) -> tuple[str, str] | None:
-        """A text that has turns of this template already, in two: up to the end of its last question, and on to where
-        the answer begins. None for other texts."""
+        """Split an already templated text at the end of its last user message, dropping any finished answer.
+
+        Returns (text through the user message, text up to the start of the answer), or None if the text does not use
+        this template.
+        """
         signs = self.signs
         before, header, end = signs.before_user.strip(), signs.header.strip(), signs.after_answer.strip()
         if not before or not (before in text if _SIGN.search(before) else text.lstrip().startswith(before)):
             return None
         place = text.find(signs.after_user.strip() or "\0", text.rfind(before))
         question, rest = (text, "") if place < 0 else (text[:place], text[place:])
-        if header and end and end in rest.partition(header)[2]:  # an answer that was finished
+        if header and end and end in rest.partition(header)[2]:  # the text includes a finished answer
             rest = rest.partition(header)[0] + signs.header
         return question, rest
 
     @cached_property
     def end_token(self) -> int | None:
-        """The token that ends an assistant's turn; None where ordinary text does, or nothing."""
+        """The special token that ends an assistant turn, or None if the template uses ordinary text or nothing."""
         return special_token(self._tokenizer, self.signs.after_answer.strip(), at_start=True)
 
 
 def special_token(tokenizer: Any, text: str, *, at_start: bool = False) -> int | None:
-    """The special token that a text is, or begins with; None where it is ordinary text."""
+    """Return the ID of the special token that `text` is (or starts with, if `at_start`), or None for ordinary text."""
     if not text:
         return None
     ids = tokenizer([text], add_special_tokens=False)["input_ids"][0]
@@ -147,8 +155,10 @@ def special_token(tokenizer: Any, text: str, *, at_start: bool = False) -> int |
 
 
 def own_template(section: DataSection) -> str | None:
-    """The template that `data.chat_template` gives, as text or as a file; None where it says `auto` or `never`. Raises
-    DataError where it is neither."""
+    """Return the custom template that `data.chat_template` gives inline or as a file, or None for `auto` and `never`.
+
+    Raises DataError if the setting is none of these.
+    """
     given = section.chat_template
     if section.is_template_named:
         return None
@@ -160,13 +170,13 @@ def own_template(section: DataSection) -> str | None:
         return str(json.loads(text)["chat_template"]) if path.suffix == ".json" else text
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise DataError(
-            f"data.chat_template: {given!r} is neither auto, never, the text of a Jinja template, nor a file with one "
+            f"data.chat_template must be auto, never, a Jinja template or a file that contains one; got {given!r} "
             f"({one_line(error)})"
         ) from error
 
 
 class Remark(StrEnum):
-    """What is probably wrong with a prompt, or was set right."""
+    """A likely problem with a prompt, or an automatic correction made during rendering."""
 
     CARRIES_TEMPLATE = "carries_template"
     CARRIES_ANOTHER = "carries_another"
@@ -178,22 +188,22 @@ class Remark(StrEnum):
 
 
 class RenderedText(NamedTuple):
-    """A prompt as text, and the chat turns it came from (none for plain text)."""
+    """A rendered prompt and the chat turns it was built from. `messages` is empty for plain text."""
 
     text: str
     messages: tuple[Message, ...]
     is_whole: bool = False
-    """Whether it has its special tokens: the tokenizer adds none."""
+    """Whether the text already includes its special tokens, so the tokenizer must not add any."""
 
 
 class Renderer:
-    """Renders and tokenizes the prompts of one configuration, and counts what is odd about them."""
+    """Renders and tokenizes the prompts of one configuration, and counts likely problems in `remarks`."""
 
     def __init__(self, tokenizer: Any, section: DataSection, stop: Sequence[str] = ()) -> None:
-        """Args: stop: strings that end an answer (`rollout.stop`); those that are special tokens act as such.
+        """Create a renderer. Stop strings in `stop` (`rollout.stop`) that are special tokens become stop token IDs.
 
         Raises:
-            DataError: `data.chat_template` is no template.
+            DataError: `data.chat_template` is invalid.
         """
         self._tokenizer = tokenizer
         self.template = ChatTemplate(tokenizer, section) if uses_chat_template(tokenizer, section) else None
@@ -207,22 +217,22 @@ class Renderer:
     def _ends(self, stop: Sequence[str]) -> tuple[int, ...]:
         found = [self.template.end_token] if self.template else []
         found += [special_token(self._tokenizer, text) for text in stop]
-        own = getattr(self._tokenizer, "eos_token_id", None)  # ends every answer
+        own = getattr(self._tokenizer, "eos_token_id", None)  # EOS always ends a completion
         return tuple(dict.fromkeys(one for one in found if one is not None and one != own))
 
     def render(self, asked: Asked, where: str, extractor: str | None = None) -> RenderedText:
-        """Render one prompt: suffix on the last user turn, then the chat template when there is one.
+        """Render one prompt: append the suffix to the last user turn, then apply the chat template if there is one.
 
-        Without a template chat turns become their contents, one blank line apart; a plain string stays as it is.
+        Without a template, the contents of the turns are joined with blank lines.
 
         Args:
-            asked: see `data.conversation.read_prompt`.
-            where: names the row in messages.
-            extractor: name of the one that reads the answers, so that no prompt is asked for two forms of them; None
-                appends the whole suffix to every prompt.
+            asked: The prompt, as parsed by `data.conversation.read_prompt`.
+            where: Location of the row, for error messages.
+            extractor: Name of the answer extractor, used to avoid requesting two answer formats in one prompt. None
+                always appends the full suffix.
 
         Raises:
-            DataError: it is no text that a model can be asked, or the chat template refuses it.
+            DataError: The prompt is not valid text, or the chat template rejects it.
         """
         self.remarks[Remark.ANSWER_LEFT_OUT] += asked.is_answer_left_out
         if not self._is_first:
@@ -241,8 +251,8 @@ class Renderer:
         self.remarks[Remark.NO_HEADER] += self.template.signs.lacks_header
         try:
             text = self.template.render(messages)
-        except Exception as exc:  # Jinja templates raise their own classes; all mean the same to the user.
-            raise DataError(f"{where}: the tokenizer's chat template refuses the prompt: {one_line(exc)}") from exc
+        except Exception as exc:  # Jinja templates can raise any exception class.
+            raise DataError(f"{where}: the tokenizer's chat template rejected the prompt: {one_line(exc)}") from exc
         return RenderedText(with_end(text, asked.begun), messages, is_whole=True)
 
     def _suffix_for(self, prompt: str, extractor: str | None) -> str:
@@ -251,7 +261,7 @@ class Renderer:
         return fitting
 
     def _carried(self, asked: Asked, extractor: str | None) -> RenderedText | None:
-        """A prompt that went through the template already, with the suffix in its last user turn."""
+        """Render an already templated prompt by adding the suffix to its last user turn. Return None for others."""
         if len(asked.messages) > 1:
             return None
         text = asked.messages[0].content if asked.messages else asked.text or ""
@@ -269,12 +279,11 @@ class Renderer:
         return RenderedText(with_end(question, self._suffix_for(question, extractor)) + rest, (), is_whole=True)
 
     def tokenize(self, texts: Sequence[RenderedText]) -> list[Int32Array]:
-        """Tokens of rendered prompts, [T] each.
+        """Tokenize rendered prompts, returning one array of shape [T] per prompt.
 
-        A chat template writes its own special tokens; plain text gets the ones that the tokenizer adds (a
-        beginning-of-text token, say).
+        A chat template inserts special tokens itself. For plain text, the tokenizer adds them (for example, BOS).
         """
-        is_fast = getattr(self._tokenizer, "is_fast", False)  # the others take no word of what to leave out
+        is_fast = getattr(self._tokenizer, "is_fast", False)  # slow tokenizers do not accept the options below
         left_out = {"return_attention_mask": False, "return_token_type_ids": False} if is_fast else {}
         tokens: list[Int32Array] = [np.empty(0, np.int32)] * len(texts)
         for is_whole in (True, False):
@@ -288,24 +297,28 @@ class Renderer:
 
 
 def uses_chat_template(tokenizer: Any, section: DataSection) -> bool:
-    """Whether prompts go through a chat template: the tokenizer's, or one that `data.chat_template` gives."""
+    """Return whether prompts use a chat template, either the tokenizer's or a custom `data.chat_template`."""
     has_own = section.chat_template.startswith("auto") and bool(getattr(tokenizer, "chat_template", None))
     return has_own or not section.is_template_named
 
 
 def with_end(text: str, end: str) -> str:
-    """A text with an end, once: prompts that other trainers prepared have their suffix already, and templates may begin
-    the answer themselves."""
+    """Append `end` to a text unless the text already ends with it.
+
+    Data prepared for other trainers may already have the suffix, and a template may already start the answer.
+    """
     return text if text.rstrip().endswith(end.strip()) else text + end
 
 
 def append_suffix(messages: tuple[Message, ...], suffix: str, where: str) -> tuple[Message, ...]:
-    """The turns with the suffix on the last one of the user. Raises DataError where there is none."""
+    """Return the turns with `suffix` appended to the last user turn. Raises DataError if there is no user turn."""
     if not suffix:
         return messages
     users = [index for index, message in enumerate(messages) if message.role == "user"]
     if not users:
-        raise DataError(f"{where}: data.prompt_suffix goes on the last user turn, but the prompt has none")
+        raise DataError(
+            f"{where}: data.prompt_suffix is appended to the last user turn, but the prompt has no user turn"
+        )
     last = messages[users[-1]]
     changed = Message(role=last.role, content=with_end(last.content, suffix))
     return (*messages[: users[-1]], changed, *messages[users[-1] + 1 :])

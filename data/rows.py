@@ -1,7 +1,7 @@
-"""Rows of a data source, whatever its format: JSON, CSV, Parquet, `datasets` directory, hub name, generated task.
+"""Reads rows from JSON, CSV, Parquet, a `datasets` directory, the Hugging Face Hub or a generated task.
 
-Reads files only; which column means what is `data.columns`' business. A file is taken as it is, whatever its name says:
-unpacked, and told apart by its first bytes. `datasets` and reasoning-gym are imported when used.
+`data.columns` interprets the columns. Compression and binary formats are detected from a file's first bytes, regardless
+of its name. `datasets` and reasoning-gym are imported lazily.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from quorum.data.reasoning_gym_source import PREFIX, generate_rows
 from quorum.errors import DataError, nearest, one_line
 from quorum.text_files import find_encoding
 
-# ---- Files as they are, whatever their names say
+# ---- Detecting compression and file type from the content
 
 
 def _open_zstd(path: Path, mode: str) -> BinaryIO:
@@ -49,7 +49,7 @@ _PACKED: dict[bytes, Callable[..., Any]] = {
     b"\x28\xb5\x2f\xfd": _open_zstd,
 }
 _TABLES = {b"PAR1": "parquet", b"ARROW1": "arrow", b"\xff\xff\xff\xff": "arrow stream"}
-"""The last is what `datasets` caches and saves."""
+"""Maps magic bytes to binary table formats. `datasets` caches and saves data as Arrow streams."""
 _REFUSED = {
     b"PK\x03\x04": "a ZIP archive or an Excel workbook; unpack it, or save the sheet as CSV (UTF-8)",
     b"\xd0\xcf\x11\xe0": "an old Excel workbook; save the sheet as CSV (UTF-8)",
@@ -59,19 +59,19 @@ _REFUSED = {
     b"<!doctype html": "a web page, not data; download the file itself (on a hub by its /resolve/ address)",
     b"<html": "a web page, not data; download the file itself (on a hub by its /resolve/ address)",
 }
-"""What people give by mistake, by its first bytes in lower case where they are letters."""
+"""Maps the first bytes of unsupported files that users commonly pass to an error hint. HTML keys are lowercase."""
 _HEAD_BYTES = 512
 
 
 def table_format(path: Path) -> str | None:
-    """Which binary table a file is, whatever it is called: parquet, arrow or arrow stream; None for text.
+    """Detect a file's binary table format from its content: "parquet", "arrow", "arrow stream", or None for text.
 
-    Raises OSError where it cannot be read, DataError where it is neither a table nor text.
+    Raises OSError if the file cannot be read, and DataError if it is a known unsupported type.
     """
     with _whole(path), unpacked(path) as file:
         head = file.read(_HEAD_BYTES)
     if head[257:262] == b"ustar":
-        raise DataError(f"{path}: an archive of files; unpack it, and name the file in it")
+        raise DataError(f"{path}: this is an archive of files; unpack it and pass the data file inside")
     for start, what in _REFUSED.items():
         if head.startswith(start) or head.lower().startswith(start):
             raise DataError(f"{path}: {what}")
@@ -79,7 +79,7 @@ def table_format(path: Path) -> str | None:
 
 
 def unpacked(path: Path) -> BinaryIO:
-    """A file opened for reading, decompressed where it is gzip, bzip2, xz or zstd. Raises OSError."""
+    """Open a file for binary reading, decompressing gzip, bzip2, xz or zstd. Raises OSError on failure."""
     with path.open("rb") as file:
         head = file.read(_HEAD_BYTES)
     opener = next((opener for start, opener in _PACKED.items() if head.startswith(start)), open)
@@ -88,9 +88,10 @@ def unpacked(path: Path) -> BinaryIO:
 
 @contextmanager
 def text_of(path: Path) -> Iterator[TextIO]:
-    """The text of a file, decompressed and decoded; line ends as they are.
+    """Open a file as text, decompressing it and detecting its encoding. Line endings are not translated.
 
-    Raises OSError, and from here and from the body DataError: damaged, cut short, or in an encoding that is not sure.
+    Raises OSError if the file cannot be opened. Raises DataError, possibly while the caller is reading, if the file is
+    damaged or truncated or its encoding is ambiguous.
     """
     with _whole(path):
         try:
@@ -103,32 +104,33 @@ def text_of(path: Path) -> Iterator[TextIO]:
 
 @contextmanager
 def _whole(path: Path) -> Iterator[None]:
-    """Turns what unpacking says of a damaged file into a DataError."""
+    """Convert decompression errors into a DataError."""
     try:
         yield
     except (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile) as error:
-        raise DataError(f"{path}: damaged or cut short: {one_line(error)}; fetch it again") from error
+        raise DataError(f"{path}: the file is damaged or truncated ({one_line(error)}). Download it again.") from error
 
 
-# ---- CSV as spreadsheets and scripts save it: any usual separator, with or without lines above the header.
+# ---- CSV with any common separator and optional lines above the header
 
 _SEPARATORS = ",;\t|"
 _NONE = "\x1f"
-"""Separator of a file with one column: a sign that no text has."""
+"""Separator used for single-column files. This control character does not occur in normal text."""
 _SAMPLE_LINES = 200
 _BLANK = " \t\r\n\ufeff"
-"""With the mark that joined files leave in their middle."""
+"""Characters stripped from cells: whitespace and the byte order mark, which concatenated files contain midway."""
 _RULER = re.compile(r":?-{3,}:?").fullmatch
 _NOTE = re.compile(r"#(?!\s*[,;\t|])|```|sep=|\s*$", re.IGNORECASE)
-"""Begins a line above a table that is no part of it. A column may be called "#"."""
+"""Matches a line above the table that is not part of it. A header whose first column is named "#" does not match."""
 _LONGEST_CELL = 1 << 24
 _KNOWN = frozenset(map(fold, (*PROMPT_COLUMNS, *ANSWER_COLUMNS, DATA_SOURCE_COLUMN, "id")))
 
 
 def csv_rows(text: TextIO, path: Path, wanted: frozenset[str]) -> Iterator[tuple[int, dict[str, str | None]]]:
-    """(line number, cells by column) of each row that has any; an empty cell is None. `wanted` tells the header.
+    """Yield (line number, cells by column name) for each non-empty row. Empty cells are None.
 
-    Raises DataError with the line whose cells do not fit the header, or whose quotes do not close.
+    The column names in `wanted` help to locate the header. Raises DataError if a row has more cells than the header or
+    has an unclosed quote.
     """
     csv.field_size_limit(_LONGEST_CELL)
     sample: list[str] = []
@@ -143,25 +145,25 @@ def csv_rows(text: TextIO, path: Path, wanted: frozenset[str]) -> Iterator[tuple
     names = [name.strip(_BLANK) for name in next(records)[1]]
     for number, cells in records:
         told = [cell.strip(_BLANK) for cell in cells if cell.strip(_BLANK)]
-        # No row: nothing, a ruler of a Markdown table, a closing fence, the header of a file that was appended.
+        # Skip empty lines, Markdown table rules, closing code fences and headers repeated by concatenating files.
         if all(map(_RULER, told)) or told in (["```"], [name for name in names if name]):
             continue
         if any(cell.strip() for cell in cells[len(names) :]):
             raise DataError(
-                f"{path} line {number}: {len(cells)} cells, and the header has {len(names)} columns; put texts that "
-                "hold a separator into quotes"
+                f"{path} line {number}: the row has {len(cells)} cells, but the header has {len(names)} columns. Put "
+                "quotes around text that contains the separator."
             )
         row: dict[str, str | None] = {}
         for name, cell in zip_longest(names, cells[: len(names)], fillvalue=""):
             if name:
-                row[name] = row.get(name) or cell.strip() or None  # the first of equal names that says something
+                row[name] = row.get(name) or cell.strip() or None  # of duplicate columns, the first non-empty one wins
         yield number, row
 
 
 def _layout(sample: Sequence[str], known: frozenset[str]) -> tuple[str, int] | None:
-    """The separator, and how many lines stand above the header: a title, notes, Excel's `sep=`.
+    """Detect the separator and the number of lines above the header (a title, comments or Excel's `sep=` line).
 
-    The header is the first record that names a known column, else the first full one.
+    The header is the first record that contains a known column name, or else the first record of full width.
     """
     told = next((line.strip()[4:5] for line in sample[:1] if line.lower().startswith("sep=")), "")
     first = next((place for place, line in enumerate(sample) if not _NOTE.match(line)), len(sample))
@@ -182,7 +184,7 @@ def _layout(sample: Sequence[str], known: frozenset[str]) -> tuple[str, int] | N
 def _records(
     lines: Iterable[str], separator: str, num_above: int, path: Path | None = None
 ) -> Iterator[tuple[int, list[str]]]:
-    """(line number, cells) of each record. What is no CSV ends a sample (`path` is None), and is an error in a file."""
+    """Yield (line number, cells) for each record. Invalid CSV raises DataError, or just stops if `path` is None."""
     reader = csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=path is not None)
     number = num_above + 1
     try:
@@ -192,22 +194,22 @@ def _records(
     except csv.Error as error:
         if path is not None:
             raise DataError(
-                f"{path} line {number}: not CSV ({error}); a text with quotes or separators stands in quotes, and a "
-                'quote inside it is written twice ("")'
+                f"{path} line {number}: not CSV ({error}). Put quotes around text that contains quotes or separators, "
+                'and double each quote inside it ("").'
             ) from error
 
 
-# ---- JSON in every layout that tools write: a row a line, a list, objects one after the other, columns.
+# ---- JSON in the common layouts: one row per line, a list, concatenated objects, or an object of columns
 
 _BETWEEN = re.compile(r"(?:[\s,\ufeff]+|//[^\n]*|#[^\n]*|```\w*)*")
-"""White space, commas, comment lines, and the fence of text that was copied from a page."""
+"""Matches filler between JSON values: whitespace, commas, comment lines and Markdown code fences."""
 _DECODER = json.JSONDecoder()
 
 
 def json_rows(text: TextIO, path: Path, split: str) -> Iterator[tuple[int, dict[str, Any]]]:
-    """(line number, columns) of each row; `split` says which list to take of an object that has several.
+    """Yield (line number, columns) for each row. `split` selects the list if the file is an object of several lists.
 
-    Raises DataError with the line that is no JSON, or no row.
+    Raises DataError, with the line number, for invalid JSON or a value that is not a row.
     """
     values = _values(text, path)
     head = list(islice(values, 2))
@@ -218,7 +220,7 @@ def json_rows(text: TextIO, path: Path, split: str) -> Iterator[tuple[int, dict[
         if isinstance(value, str) or is_conversation(value):
             yield line, {"prompt": value}
         elif isinstance(value, list) and is_conversation(value[:1]) and isinstance(value[-1], dict):
-            answer = value[-1].get("ground_truth")  # a last turn that has the reference and no text
+            answer = value[-1].get("ground_truth")  # a final entry that holds only the ground truth
             yield line, {"prompt": value[:-1]} | ({"answer": answer} if answer is not None else {})
         elif isinstance(value, dict):
             yield line, value
@@ -227,8 +229,10 @@ def json_rows(text: TextIO, path: Path, split: str) -> Iterator[tuple[int, dict[
 
 
 def _values(text: TextIO, path: Path) -> Iterator[tuple[int, Any]]:
-    """(line number, value) of all that stands there, or in the one list there is. Where the first value is a line, each
-    is, and no more than a line is in memory."""
+    """Yield (line number, value) for each top-level JSON value, or for each item of a top-level list.
+
+    If the first value fits on one line, the file is treated as JSONL and streamed line by line.
+    """
     is_first = True
     for number, line in enumerate(text, start=1):
         if not line.startswith("{") and _BETWEEN.fullmatch(line):
@@ -261,18 +265,18 @@ def _values_over_lines(text: str, line: int, path: Path) -> Iterator[tuple[int, 
         yield line, value
         place = _after(text, end)
     if is_list and place >= len(text):
-        raise DataError(f"{path}: the list of rows does not end; was the file cut short?")
+        raise DataError(f"{path}: the JSON list of rows is not closed. Check whether the file is truncated.")
 
 
 def _after(text: str, place: int) -> int:
-    """The next place that means something."""
+    """Return the index of the next character that is not whitespace, a comma or a comment."""
     found = _BETWEEN.match(text, place)
-    assert found is not None  # it matches nothing, too
+    assert found is not None  # the pattern also matches the empty string
     return found.end()
 
 
 def _begins_with_a_turn(text: str, place: int) -> bool:
-    """Whether a list is a conversation, and so a row itself."""
+    """Return whether the list at index `place` is a conversation, which makes it a single row."""
     try:
         return is_conversation([_DECODER.raw_decode(text, _after(text, place + 1))[0]])
     except json.JSONDecodeError:
@@ -280,20 +284,27 @@ def _begins_with_a_turn(text: str, place: int) -> bool:
 
 
 def _no_json(path: Path, line: int, error: json.JSONDecodeError) -> DataError:
-    return DataError(f"{path} line {line}: not JSON ({error.msg} at column {error.colno}); one object per line")
+    return DataError(
+        f"{path} line {line}: not JSON ({error.msg} at column {error.colno}); expected one object per line"
+    )
 
 
 def _held(holder: dict[str, Any], path: Path, split: str) -> Sequence[Any]:
-    """Rows of the one object of a file: {"data": [...]}, {"train": [...], "test": [...]}, {"id": {...}}, columns, or
-    the object itself."""
+    """Return the rows of a file that contains a single JSON object.
+
+    The supported layouts are {"data": [...]}, {"train": [...], "test": [...]}, {"id": {...}}, an object of columns, and
+    an object that is itself a row.
+    """
     if any(isinstance(one, str) and fold(key) in ("prompt", "problem", "question") for key, one in holder.items()):
-        return [holder]  # lists in it are its own: the choices, say
+        return [holder]  # a single row; any lists are its fields, such as choices
     lists = {key: one for key, one in holder.items() if _has_prompts(one)}
     if len(lists) > 1 and split not in lists:
-        raise DataError(f"{path}: it holds several lists ({', '.join(lists)}); choose one with split")
+        raise DataError(
+            f"{path}: the file holds several lists ({', '.join(lists)}); choose one with the `split` setting"
+        )
     if lists:
         rows = lists[split] if split in lists else next(iter(lists.values()))
-        return [row["row"] if isinstance(row.get("row"), dict) else row for row in rows]  # as the hub's viewer has them
+        return [row["row"] if isinstance(row.get("row"), dict) else row for row in rows]  # the Hub viewer's layout
     alone: Any = next(iter(holder.values())) if len(holder) == 1 else None
     if isinstance(alone, list) and all(isinstance(row, dict) for row in alone) and not is_conversation(alone):
         return alone
@@ -305,7 +316,7 @@ def _held(holder: dict[str, Any], path: Path, split: str) -> Sequence[Any]:
 
 
 def _has_prompts(value: Any) -> bool:
-    """Whether a value is a list of rows."""
+    """Return whether a value is a list of rows that have a prompt column."""
     if not isinstance(value, list) or not value or not isinstance(value[0], dict) or is_conversation(value):
         return False
     first = value[0]["row"] if isinstance(value[0].get("row"), dict) else value[0]
@@ -313,7 +324,10 @@ def _has_prompts(value: Any) -> bool:
 
 
 def _by_column(holder: Mapping[str, Any], path: Path) -> Sequence[dict[str, Any]]:
-    """Rows of an object with a list of each column, or values by row name, as pandas writes them; none of others."""
+    """Convert an object of columns to rows, or return an empty list for any other layout.
+
+    Each column is a list, or a mapping from row name to value as pandas writes it.
+    """
     own = next((value for key, value in holder.items() if fold(key) in PROMPT_COLUMNS), None)
     if isinstance(own, dict):
         has_names = len(holder) > 1 or all(str(key).isdigit() for key in own)
@@ -324,7 +338,7 @@ def _by_column(holder: Mapping[str, Any], path: Path) -> Sequence[dict[str, Any]
     columns = {key: list(one.values()) if isinstance(one, dict) else one for key, one in holder.items()}
     lengths = {len(column) for column in columns.values() if isinstance(column, list)}
     if len(lengths) > 1:
-        raise DataError(f"{path}: an object of columns that are not equally long ({sorted(lengths)} rows)")
+        raise DataError(f"{path}: the columns must have equal lengths, got {sorted(lengths)} rows")
     return [
         {key: column[row] if isinstance(column, list) else column for key, column in columns.items()}
         for row in range(lengths.pop())
@@ -338,24 +352,24 @@ SUFFIXES = {
     "parquet": (".parquet", ".pq", ".arrow", ".feather"),
     "csv": (".csv", ".tsv", ".tab"),
 }
-"""Of the names of files, by their format."""
+"""File name extensions of each format."""
 PACKED_SUFFIXES = (".gz", ".zst", ".bz2", ".xz")
 DATASETS_MARKERS = ("dataset_dict.json", "state.json")
-"""Any of these makes a directory one that `datasets` saved."""
+"""A directory that contains any of these files was saved by `datasets`."""
 BATCH_ROWS = 1024
 ROW_BYTES = 128
-"""Of a row whose file is not at hand."""
+"""Assumed size of a row, for estimating the size of Hub and generated data sets."""
 
 
 def read_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row]:
-    """Rows of a source in file order, at most `source.size` of them.
+    """Yield at most `source.size` rows of a source, in file order.
 
     Args:
-        source: Where and in which format.
-        wanted: Top-level columns to read; others are left out of `Row.values`. None reads all.
+        source: Location and format of the data.
+        wanted: Top-level columns to include in `Row.values`. None includes all.
 
     Raises:
-        DataError: the source is missing, unreadable, or has no rows.
+        DataError: The source is missing, unreadable or empty.
     """
     rows = islice(READERS[source_format(source)](source, wanted), source.size)
     if (first := next(rows, None)) is None:
@@ -365,13 +379,16 @@ def read_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row
 
 
 def columns_of(source: DataSource) -> tuple[str, ...]:
-    """Names of a source's columns. Raises DataError as `read_rows` does."""
+    """Return a source's column names. Raises DataError like `read_rows`."""
     return next(read_rows(changed(source, {"size": 1}), frozenset())).columns
 
 
 def content_of(source: DataSource) -> tuple[float, list[str]]:
-    """(bytes of a source's rows, about; what is equal for sources of equal content, wherever their files lie). What the
-    configuration says is in neither. Raises DataError as `read_rows` does."""
+    """Return (approximate size in bytes, content fingerprint) of a source.
+
+    The fingerprint depends on neither the location of the files nor the source's settings. Raises DataError like
+    `read_rows`.
+    """
     kind = source_format(source)
     if kind in ("hub", "reasoning_gym"):
         is_hub = kind == "hub"
@@ -386,8 +403,7 @@ def content_of(source: DataSource) -> tuple[float, list[str]]:
 
 
 def source_format(source: DataSource) -> str:
-    """Format of a source; `auto` goes by the path. Raises DataError where nothing is there, or nothing of a known
-    format."""
+    """Return a source's format, detecting it if it is `auto`. Raises DataError if it is missing or unrecognized."""
     if source.format != "auto":
         return source.format
     if source.path.startswith(PREFIX):
@@ -397,15 +413,15 @@ def source_format(source: DataSource) -> str:
         if any((path / marker).exists() for marker in DATASETS_MARKERS):
             return "datasets"
         raise DataError(
-            f"{source.path}: a directory that `datasets` did not save; for the files in it give a glob such as "
+            f"{source.path}: this directory was not saved by `datasets`. To read the files in it, use a glob such as "
             f"{source.path.rstrip('/')}/*.parquet"
         )
     if (known := format_of_name(path) or (_format_of_content(path) if path.is_file() else None)) is not None:
         return known
     if path.exists() or glob.has_magic(source.path):
         raise DataError(
-            f"{source.path}: cannot tell the format from the name; set format to jsonl, csv, parquet or datasets (a "
-            "list of prompts in plain text becomes a CSV file by a first line `prompt`)"
+            f"{source.path}: cannot tell the format from the name. Set format to jsonl, csv, parquet or datasets. For "
+            "a plain-text list of prompts, add the header line `prompt` to make it a CSV file."
         )
     if is_hub_name(source.path):
         return "hub"
@@ -413,7 +429,7 @@ def source_format(source: DataSource) -> str:
 
 
 def format_of_name(path: Path) -> str | None:
-    """What a file's name says of its format, in any case and with or without the ending of a packed file."""
+    """Return the format implied by a file's extension, ignoring case and compression suffixes, or None."""
     name = path.name.lower()
     for suffix in PACKED_SUFFIXES:
         name = name.removesuffix(suffix)
@@ -421,7 +437,10 @@ def format_of_name(path: Path) -> str | None:
 
 
 def _format_of_content(path: Path) -> str | None:
-    """A binary table, or text that begins as JSON or with a header does. Raises as `table_format` and `text_of`."""
+    """Detect a file's format from its first bytes, or return None.
+
+    Raises the errors of `table_format` and `text_of`.
+    """
     if table_format(path) is not None:
         return "parquet"
     with text_of(path) as text:
@@ -433,7 +452,7 @@ def _format_of_content(path: Path) -> str | None:
 
 
 def check_there(source: DataSource) -> None:
-    """Raise DataError where a source's files are missing or of no known format; reads and downloads nothing."""
+    """Raise DataError if a source's files are missing or have an unknown format. Loads and downloads no data."""
     if source_format(source) in SUFFIXES:
         _matching_files(source)
 
@@ -446,7 +465,7 @@ def _no_such_file(path: str) -> str:
     if name in CATALOG and path.endswith(".parquet"):
         return f"{path}: no such file; make it with `quorum data prepare {name} --out {parent}`"
     if how := how_to_make(Path(path)):
-        return f"{path} has not been made yet: {how}"
+        return f"{path} has not been created yet: {how}"
     if not parent.is_dir():
         return f"{path}: no such file; the directory {parent} does not exist either"
     near = nearest(Path(path).name, sorted(p.name for p in parent.iterdir()))
@@ -454,7 +473,7 @@ def _no_such_file(path: str) -> str:
 
 
 def _matching_files(source: DataSource) -> list[Path]:
-    """The file, or what its glob matches in sorted order."""
+    """Return the source's file, or the sorted matches of its glob pattern."""
     if not glob.has_magic(source.path) or Path(source.path).exists():
         path = Path(source.path)
         if not path.is_file():
@@ -467,13 +486,13 @@ def _matching_files(source: DataSource) -> list[Path]:
 
 
 def _name_inside(source: DataSource, path: Path) -> str:
-    """A file's path below the directory where its source's pattern begins, which may move."""
+    """Return a file's path relative to the fixed prefix of the source's glob, so that the data can be moved."""
     fixed = Path(*takewhile(lambda part: not glob.has_magic(part), Path(source.path).parts))
     return path.relative_to(fixed).as_posix()
 
 
 def _file_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row]:
-    """Rows of one or many files; with a glob each row's key starts with its file's name inside the source."""
+    """Yield the rows of one or more files. For a glob, each row key starts with the file's relative path."""
     is_glob = glob.has_magic(source.path)
     for path in _matching_files(source):
         name = _name_inside(source, path)
@@ -488,7 +507,7 @@ def _file_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Ro
 def _text_rows(source: DataSource, path: Path, wanted: frozenset[str] | None) -> Iterator[Row]:
     kind = source_format(source)
     if kind == "parquet":
-        raise DataError(f"{path}: not a readable Parquet file: its first bytes are another format's")
+        raise DataError(f"{path}: not a readable Parquet file: its content is in another format")
     with text_of(path) as text:
         rows = csv_rows(text, path, wanted or frozenset()) if kind == "csv" else json_rows(text, path, source.split)
         columns: tuple[str, ...] = ()
@@ -520,7 +539,7 @@ def _table_rows(path: Path, kind: str, wanted: frozenset[str] | None) -> Iterato
                 batches = (batch.select(list(kept)) for batch in read)
             for batch in batches:
                 rows = batch.rename_columns([kept[name] for name in batch.schema.names]).to_pylist()
-                # A batch without any column still counts its rows.
+                # A batch with no selected columns must still yield one row per record.
                 for values in rows or [{} for _ in range(batch.num_rows)]:
                     yield Row(f"{path} row {index}", str(index), values, columns)
                     index += 1
@@ -539,7 +558,7 @@ def _dataset_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator
 
 
 def _load_saved(path: str, split: str) -> Any:
-    """What `datasets` saved as a directory."""
+    """Load a split from a directory that `datasets` saved."""
     datasets = import_datasets(path)
     if not Path(path).is_dir():
         raise DataError(f"{path}: no such directory")
@@ -554,7 +573,7 @@ def _load_saved(path: str, split: str) -> Any:
 
 @lru_cache(maxsize=4)
 def _load_hub(path: str, split: str) -> Any:
-    """A data set by its hub name, or `NAME:CONFIGURATION` where it has several."""
+    """Load a split from the Hub. `path` is the data set's name, or `NAME:CONFIGURATION` to select a configuration."""
     check_name(path)
     datasets = import_datasets(path)
     name, _, configuration = path.partition(":")
@@ -562,25 +581,25 @@ def _load_hub(path: str, split: str) -> Any:
         return datasets.load_dataset(name, configuration or None, split=split)
     except (OSError, ValueError, RuntimeError, datasets.exceptions.DatasetsError) as exc:
         raise DataError(
-            f"{path}: neither a file here nor a data set that the hub gives out (split {split!r}): {one_line(exc)}"
-            + ("; here it is written NAME:CONFIGURATION" if "Config name" in str(exc) else "")
+            f"{path}: not a local file, and loading split {split!r} from the Hugging Face Hub failed: {one_line(exc)}"
+            + ("; write the path as NAME:CONFIGURATION" if "Config name" in str(exc) else "")
         ) from exc
 
 
 def import_datasets(name: str) -> Any:
-    """The package, for the data set of this name. Raises DataError where it is not installed."""
+    """Import and return `datasets`. If it is not installed, raise a DataError that names the data set `name`."""
     try:
         import datasets
     except ImportError as exc:
         raise DataError(
-            f"{name}: reading it needs the package `datasets` (`pip install datasets`; `quorum install` has it, too), "
-            "or a local copy as JSONL or Parquet"
+            f"{name}: reading this data set needs the package `datasets`. Run `pip install datasets` or `quorum "
+            "install`, or use a local JSONL or Parquet copy."
         ) from exc
     return datasets
 
 
 def _generated_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row]:
-    """Entries of a reasoning-gym task as columns `prompt` and `answer`; its metadata never leaves the generator."""
+    """Yield the entries of a reasoning-gym task with the columns `prompt` and `answer`, discarding their metadata."""
     if source.columns != ColumnNames():
         raise DataError(f"{source.path}: a generated task has no columns to name; remove `columns`")
     options = json.dumps(source.task_options, sort_keys=True)
@@ -596,4 +615,4 @@ READERS: dict[str, Callable[[DataSource, frozenset[str] | None], Iterator[Row]]]
     "hub": _dataset_rows,
     "reasoning_gym": _generated_rows,
 }
-"""Format -> reader(source, wanted columns) -> rows in order. The contract test runs over it."""
+"""Maps each format to its reader, which takes (source, wanted columns) and yields rows in order."""

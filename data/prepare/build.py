@@ -1,7 +1,7 @@
-"""Makes one set of the catalog: rows from the hub, a local copy or a generator; filtered, keyed, written.
+"""Builds a prepared data set from the Hugging Face Hub, a local copy or a task generator.
 
-References and prompts part here: `write_prepared` puts them into files of their own. Metadata of generated tasks, which
-gives answers away, is never read.
+Rows are filtered and given stable keys. `write_prepared` then stores the prompts and the ground-truth answers in
+separate files. The metadata of generated tasks can reveal answers and is never read.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ COLUMN_ROLES = ("prompt", "answer", "data_source")
 ENTRIES_AT_ONCE = 50
 MAX_LISTED_VALUES = 6
 SAY_SECONDS = 30.0
-"""Between two lines of progress."""
+"""Interval between progress messages."""
 SPLIT_WORDS = ("train", "training", "validation", "valid", "val", "dev", "test", "testing", "eval", "evaluation")
-"""A file whose name or folder has one of these is of that split, as on the hub: `data/test-00000-of-00001.parquet`."""
+"""Words that identify a split in a file or folder name, as in `data/test-00000-of-00001.parquet` on the Hub."""
 METADATA_FILES = ("dataset_infos.json", "dataset_info.json")
-"""Of hub repositories; they hold no rows."""
+"""Files in Hub repositories that hold metadata instead of rows."""
 _REVISION = re.compile(r"@([0-9a-f]{40})/")
 
 
@@ -57,26 +57,26 @@ def prepare(
     size: int | None = None,
     say: Callable[[str], None] | None = None,
 ) -> dict[str, Any]:
-    """Make a set and write it as `out` with its references and manifest beside it.
+    """Build a data set and write its prompts to `out`, with the answers and the manifest in the same directory.
 
     Args:
-        recipe: from the catalog.
-        out: `.../NAME.parquet`.
-        local: a local copy to take rows from instead of the hub.
-        columns: role (prompt, answer, data_source) -> column, where it is not the catalog's.
-        split: of the repository or local directory, where it is not the catalog's.
-        hub: another repository instead of the catalog's; its columns are found as a local copy's.
-        revision: of the repository.
-        suffix: appended to every prompt that has it not.
-        size: entries to generate, where it is not the catalog's.
-        say: called with a line of progress now and then while entries are generated, which may take minutes.
+        recipe: The catalog entry to build.
+        out: Path of the prompt file, `.../NAME.parquet`.
+        local: A local copy to read instead of the Hub.
+        columns: Overrides for the column names, keyed by role (prompt, answer, data_source).
+        split: Override for the split of the repository or local directory.
+        hub: Override for the Hub repository. Its columns are detected as for a local copy.
+        revision: Commit, branch or tag of the repository.
+        suffix: Text appended to every prompt that does not already end with it.
+        size: Override for the number of entries to generate.
+        say: Receives periodic progress messages during generation, which can take minutes.
 
     Returns:
         The manifest.
 
     Raises:
-        ConfigError: it would be written over the local copy.
-        DataError: the rows cannot be had, a column is missing, or no row is left.
+        ConfigError: The output would overwrite the local copy.
+        DataError: The rows cannot be loaded, a column is missing, or no row is left after filtering.
     """
     columns = columns or {}
     if local is not None:
@@ -89,7 +89,7 @@ def prepare(
         generated = recipe.generated if size is None else replace(recipe.generated, size=size)
         examples, provenance = _generate(recipe, generated, say or (lambda line: None))
     elif size is not None:
-        raise DataError(f"{recipe.name} is not generated: it has the rows that it has; leave out --size")
+        raise DataError(f"{recipe.name} is not generated, so its size is fixed; remove --size")
     elif unknown := sorted(columns.keys() - set(COLUMN_ROLES)):
         raise DataError(f"--columns {', '.join(unknown)}: expected {', '.join(COLUMN_ROLES)}")
     else:
@@ -107,26 +107,26 @@ def prepare(
     return write_prepared(out, examples, {"recipe": recipe.name, **provenance})
 
 
-# ---- Rows as they are, from the hub or a local copy
+# ---- Reading raw rows from the Hub or a local copy
 
 
 def read_hub(
     recipe: Recipe, split: str | None = None, hub: str | None = None, revision: str | None = None
 ) -> tuple[Origin | None, Rows, dict[str, Any]]:
-    """Rows of the first of a recipe's origins that the hub gives out, before any of their filters.
+    """Download the unfiltered rows of the first of a recipe's repositories that is available.
 
     Returns:
-        The origin that it was, None for a repository (`hub`) that the catalog does not know; its rows; and where they
-        come from: repository, configuration, split, commit.
+        A tuple (origin, rows, provenance). The origin is None if `hub` is not in the catalog. The provenance names the
+            repository, configuration, split and commit.
 
     Raises:
-        DataError: none of them can be had; says which were tried, why each failed, and how to pass a local copy.
+        DataError: No repository could be loaded. The message gives each failure and shows how to pass a local copy.
     """
     datasets = import_datasets(recipe.name)
     known = [origin for origin in recipe.origins if hub in (None, origin.hub)]
     origins = known or [replace(recipe.origins[0], hub=str(hub))]
     tried = []
-    for origin in origins[:1] if revision else origins:  # a revision is of one repository
+    for origin in origins[:1] if revision else origins:  # a revision belongs to one repository
         origin = replace(origin, split=split or origin.split)
         try:
             loaded = datasets.load_dataset(origin.hub, origin.configuration, split=origin.split, revision=revision)
@@ -138,17 +138,19 @@ def read_hub(
         provenance = {"kind": "hub", "hub": origin.hub, "configuration": origin.configuration, "split": origin.split}
         return origin if known else None, loaded.to_list(), provenance | {"revision": next(commits, revision)}
     raise DataError(
-        f"{recipe.name}: the hub gave none of what was tried: {'; '.join(tried)}. Without network, fetch one of them "
-        f"elsewhere and pass it: quorum data prepare {recipe.name} --from FILE_OR_DIRECTORY (JSON, JSONL, Parquet, "
-        "CSV; other column names with --columns prompt=...,answer=...)"
+        f"{recipe.name}: could not download from the Hugging Face Hub: {'; '.join(tried)}. Without network access, "
+        f"download one of these elsewhere and run: quorum data prepare {recipe.name} --from FILE_OR_DIRECTORY (JSON, "
+        "JSONL, Parquet or CSV; set other column names with --columns prompt=...,answer=...)"
     )
 
 
 def _read_local(path: Path, splits: Sequence[str]) -> tuple[Rows, dict[str, Any]]:
-    """All rows of a file, of a directory of files of one format (sorted by name), or of one that `datasets` saved; and
-    what they were read from: names and hashes, no directory, no date.
+    """Read a file, a directory of files in one format (sorted by name), or a directory saved by `datasets`.
 
-    Of a directory the first of the splits that it has is read; a file, and one that tells of no split, are read whole.
+    If a directory has splits, the first of `splits` that exists is read. Otherwise all rows are read.
+
+    Returns:
+        The rows and their provenance, which holds file names and hashes but no directory or date.
     """
     split, root = splits[0], path
     if path.is_file() or any((path / marker).exists() for marker in DATASETS_MARKERS):
@@ -166,10 +168,10 @@ def _read_local(path: Path, splits: Sequence[str]) -> tuple[Rows, dict[str, Any]
 
 
 def _files_in(path: Path, splits: Sequence[str]) -> list[Path]:
-    """Data files of the first split that is there, or all where no name tells of one."""
+    """Return the data files of the first of `splits` that exists, or all data files if no name indicates a split."""
     files = sorted(file for file in path.rglob("*") if format_of_name(file) is not None)
     if not files:
-        what = f"no file here ends in {', '.join(chain(*SUFFIXES.values()))}"
+        what = f"no file in this directory ends in {', '.join(chain(*SUFFIXES.values()))}"
         raise DataError(f"--from {path}: {what if path.exists() else 'no such file or directory'}")
     wanted = [split.lower() for split in splits]
     words = sorted({*SPLIT_WORDS, *wanted}, key=len, reverse=True)
@@ -177,18 +179,20 @@ def _files_in(path: Path, splits: Sequence[str]) -> list[Path]:
     found: dict[str, list[Path]] = {}
     for file in files:
         if named := pattern.findall(file.relative_to(path).as_posix().lower()):
-            found.setdefault(named[-1], []).append(file)  # the innermost says it: train_and_test/test.jsonl
+            found.setdefault(named[-1], []).append(file)  # the last word wins: train_and_test/test.jsonl
     if found:
         chosen = found[_choose_split(path, found, wanted)]
         others = (file for file in set(files).difference(*found.values()) if file.name not in METADATA_FILES)
         if names := sorted({file.name for file in others if format_of_name(file) == format_of_name(chosen[0])}):
             raise DataError(
-                f"--from {path}: other files are of a split by their name, {', '.join(names[:5])} of none; name one "
-                "file"
+                f"--from {path}: cannot infer the split of {', '.join(names[:5])} from the file names. Pass a single "
+                "file to --from."
             )
         files = chosen
     if len(formats := sorted({str(format_of_name(file)) for file in files})) > 1:
-        raise DataError(f"--from {path}: files of several formats ({', '.join(formats)}); name one file")
+        raise DataError(
+            f"--from {path}: the files have several formats ({', '.join(formats)}). Pass a single file to --from."
+        )
     return files
 
 
@@ -200,20 +204,20 @@ def _choose_split(path: Path, there: Collection[str], splits: Sequence[str]) -> 
     )
 
 
-# ---- Which rows and columns are meant
+# ---- Selecting rows and columns
 
 
 def _take(
     recipe: Recipe, origin: Origin, rows: Sequence[Mapping[str, Any]], columns: Mapping[str, str]
 ) -> tuple[list[Example], dict[str, Any]]:
-    """Examples of the rows that the recipe means, and what was chosen by."""
+    """Filter the rows and convert them to examples. Also return the columns and filters used, for the manifest."""
     kept = [row for row in rows if _is_meant(row, origin)]
     if not kept:
         wanted = {**origin.where, **{name: list(bounds) for name, bounds in origin.between.items()}}
         got = {name: _values(rows, name) for name in wanted}
         raise DataError(
-            f"{recipe.name}: none of {len(rows):,} rows is meant; wanted {wanted or 'any row'}, got {got}; a local "
-            "copy (--from) without such a column is taken whole"
+            f"{recipe.name}: none of the {len(rows):,} rows passes the filter; wanted {wanted or 'any row'}, got "
+            f"{got}. To use every row, pass a local copy (--from) without the filter columns."
         )
     names = {"prompt": columns.get("prompt", origin.prompt), "answer": columns.get("answer", origin.answer)}
     texts, answers, sources = [], [], []
@@ -242,10 +246,10 @@ def _take(
 
 
 def _origin_of(recipe: Recipe, rows: Sequence[Mapping[str, Any]], columns: Mapping[str, str]) -> Origin:
-    """Which of the recipe's origins a copy looks like, by its columns, with the filters that it has the columns of.
+    """Return the recipe's origin whose columns match the rows, with only the filters that apply to them.
 
-    A copy without the column of a filter may have been filtered already, and so may one whose rows are all of one set
-    that is not in the catalog: verl's files say `math_dapo` in every row.
+    A filter is skipped if the copy appears to be filtered already. That is the case if its column is missing, or has a
+    single value that the catalog does not know. For example, verl's files have `math_dapo` in every row.
     """
     there, plain = tuple(rows[0]) if rows else (), Origin("a local copy")
     origins = recipe.origins if any(one.choices for one in recipe.origins) else (*recipe.origins, plain)
@@ -267,8 +271,8 @@ def _origin_of(recipe: Recipe, rows: Sequence[Mapping[str, Any]], columns: Mappi
             return replace(origin, where=where, between=between)
     expected = "; ".join(f"{one} has {one.prompt} and {one.answer}" for one in recipe.origins)
     raise DataError(
-        f"{recipe.name}: the copy has columns {', '.join(sorted(there)) or 'none'}; {expected}. Name them: "
-        "--columns prompt=COLUMN,answer=COLUMN"
+        f"{recipe.name}: the copy has columns {', '.join(sorted(there)) or 'none'}, but {expected}. Select the "
+        "columns with --columns prompt=COLUMN,answer=COLUMN"
     )
 
 
@@ -278,7 +282,7 @@ def _is_one_unknown(values: set[str]) -> bool:
 
 
 def _values(rows: Sequence[Mapping[str, Any]], name: str) -> list[str]:
-    """Some of a column's, as a message shows them."""
+    """Return a few distinct values of a column, for an error message."""
     values = (lookup(row, name) for row in rows)
     return sorted({"no such column" if value is MISSING else str(value) for value in values})[:MAX_LISTED_VALUES]
 
@@ -289,21 +293,21 @@ def _is_meant(row: Mapping[str, Any], origin: Origin) -> bool:
     try:
         return all(low <= float(lookup(row, name)) <= high for name, (low, high) in origin.between.items())
     except (TypeError, ValueError):
-        return False  # no such figure for this row
+        return False  # the row has no numeric value in this column
 
 
 def _answer_column(there: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> str:
-    """The column that a run would take references from, by the first row that has one; "answer" where none has."""
+    """Return the answer column that a run would use for the first row that has an answer. Default to "answer"."""
     named = ((name, first_column(there, (name.partition(".")[0],))) for name in ANSWER_COLUMNS)
     tried = [".".join((top, *name.split(".")[1:])) for name, top in named if top is not None]
     return next((name for row in rows for name in tried if read_reference(lookup(row, name)) is not None), "answer")
 
 
-# ---- Prompts and answers as text that a run reads back as it reads the file itself
+# ---- Serializing prompts and answers so that a run reads them as it would read the original file
 
 
 def _as_text(asked: Asked, suffix: str = "") -> str:
-    """A question's text, or its chat as JSON where that has more than one turn, with a suffix on its last user turn."""
+    """Append `suffix` to a prompt and serialize it: as plain text for a single user turn, otherwise as JSON turns."""
     messages = append_suffix(asked.turns(), suffix, "the set")
     if asked.begun:
         messages = (*messages, Message(role="assistant", content=asked.begun))
@@ -313,14 +317,14 @@ def _as_text(asked: Asked, suffix: str = "") -> str:
 
 
 def suffixed(prompt: str, suffix: str) -> str:
-    """A prompt of a prepared set with a suffix, once."""
+    """Append `suffix` to a serialized prompt, unless the prompt already ends with it."""
     return _as_text(read_prompt(prompt, "the set"), suffix)
 
 
 def read_reference(value: Any, *, is_whole: bool = False) -> str | None:
-    """An answer as text; several that count as a list in JSON, None where there is none.
+    """Serialize a ground-truth cell as text, or as a JSON list of alternatives. Return None if it has no answer.
 
-    `is_whole`: a list is one answer that names several, and not alternatives.
+    With `is_whole`, a list is one answer with several parts, which are joined with commas.
     """
     if isinstance(value, str) and is_whole:
         return value.strip() or None
@@ -342,7 +346,7 @@ def _text(row: Mapping[str, Any], name: str, where: str) -> str:
 
 
 def _with_choices(question: str, right: str, wrong: Sequence[str]) -> tuple[str, str]:
-    """The question with lettered choices in an order drawn from its own text, and the letter of the right one."""
+    """Build a multiple-choice prompt, shuffled with the question as seed. Return it with the correct letter."""
     choices = [right, *wrong]
     seed = int.from_bytes(hashlib.blake2b(question.encode(), digest_size=8).digest(), "big")
     random.Random(seed).shuffle(choices)
@@ -354,14 +358,14 @@ def _with_choices(question: str, right: str, wrong: Sequence[str]) -> tuple[str,
 
 
 def _generate(recipe: Recipe, generated: Generated, say: Callable[[str], None]) -> tuple[list[Example], dict[str, Any]]:
-    """Entries without those that occur twice, or in the set that is to be avoided."""
+    """Generate examples, removing duplicates and questions that occur in the evaluation set (`generated.avoid`)."""
     entries = _entries(recipe.name, generated, say)
     avoided: set[str] = set()
     if (other := generated.avoid) is not None:
         if generated.seed < other.seed + other.size and other.seed < generated.seed + generated.size:
             raise DataError(
                 f"{recipe.name}: {generated.size:,} entries from seed {generated.seed:,} would share seeds with the "
-                f"evaluation set (from {other.seed:,}); generate fewer"
+                f"evaluation set, which starts at seed {other.seed:,}. Lower --size."
             )
         avoided = {normalized(entry["question"]) for entry in _entries(recipe.name, other, say)}
     texts = [normalized(entry["question"]) for entry in entries]
@@ -387,7 +391,7 @@ def _generate(recipe: Recipe, generated: Generated, say: Callable[[str], None]) 
 
 
 def _entries(name: str, generated: Generated, say: Callable[[str], None]) -> list[dict[str, Any]]:
-    """All entries, made some at a time: entry i depends on seed + i alone."""
+    """Generate all entries in chunks, reporting progress. Chunking is safe because entry i depends only on seed + i."""
     entries: list[dict[str, Any]] = []
     said = time.monotonic()
     while len(entries) < generated.size:

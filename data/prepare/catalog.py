@@ -1,6 +1,6 @@
-"""The training and test sets of arXiv 2505.21444 and 2504.16084: where each is, and which columns and rows are meant.
+"""Catalog of the training and test sets of arXiv 2505.21444 and 2504.16084, with their sources and filters.
 
-Nothing here reads data. Where an origin is not the authors' own publication its note says so.
+This module reads no data. A source that the papers' authors did not publish has a note that explains the choice.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from typing import Any, Literal
 from quorum.errors import DataError, nearest
 
 SUFFIX = " Let's think step by step and output the final answer within \\boxed{}."
-"""Of arXiv 2505.21444, appended to every question. Presets append it themselves (data.prompt_suffix)."""
+"""The text that arXiv 2505.21444 appends to every question. Presets append it through `data.prompt_suffix`."""
 TRAIN_SEED, EVAL_SEED = 0, 1_000_000_000
-"""Entry i of a task is made from seed + i: two sets share no seed while each has fewer entries than lie between."""
+"""First seeds of generated sets. Entry i uses seed + i, so the large gap keeps training and evaluation seeds apart."""
 TRAIN_SIZE, EVAL_SIZE = 10_000, 500
-"""Of generated sets: the paper's have 10,000 to 100,000 training prompts and fewer than 1,000 to evaluate on."""
+"""Default sizes of generated sets. The paper uses 10,000 to 100,000 training and under 1,000 evaluation prompts."""
 
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """One place on the hub that has a set."""
+    """A Hugging Face Hub repository that provides a data set, with the columns and row filters to use."""
 
     hub: str
     prompt: str = "prompt"
@@ -30,28 +30,28 @@ class Origin:
     split: str = "train"
     configuration: str | None = None
     where: Mapping[str, str] = field(default_factory=dict)
-    """Column -> value: only rows that have it."""
+    """Row filter that maps a column to its required value."""
     between: Mapping[str, tuple[float, float]] = field(default_factory=dict)
-    """Column -> lowest and highest value, both included."""
+    """Row filter that maps a column to an inclusive (minimum, maximum) range."""
     choices: tuple[str, ...] = ()
-    """Columns of wrong choices: the prompt then lists all choices in a drawn order, and the answer is a letter."""
+    """Columns that hold wrong choices. If set, the prompt lists all choices shuffled and the answer is a letter."""
     note: str = ""
 
     def __str__(self) -> str:
-        """Repository, configuration and split in one word."""
+        """Format the origin as REPOSITORY:CONFIGURATION[SPLIT]."""
         return f"{self.hub}{f':{self.configuration}' if self.configuration else ''}[{self.split}]"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Generated:
-    """A reasoning-gym task at one difficulty."""
+    """Parameters for generating a data set from a reasoning-gym task at one difficulty level."""
 
     task: str
     options: Mapping[str, Any]
     size: int
     seed: int
     avoid: Generated | None = None
-    """Another set whose questions are left out of this one, and whose seeds it may not share."""
+    """Another generated set whose questions are excluded from this one. Their seed ranges must not overlap."""
 
 
 Role = Literal["train", "test"]
@@ -59,19 +59,19 @@ Role = Literal["train", "test"]
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """One set by its name here."""
+    """A catalog entry, which describes how to download or generate one named data set."""
 
     name: str
     role: Role
     what: str
-    """One line."""
+    """One-line description of the data set."""
     origins: tuple[Origin, ...] = ()
-    """In the order in which they are tried."""
+    """Hub repositories that provide the data set, in the order they are tried."""
     generated: Generated | None = None
     rows: int | None = None
-    """Rows that the papers state; another number is told of."""
+    """Number of rows that the papers report. `quorum data prepare` prints a note if the actual number differs."""
     is_own: bool = False
-    """Not of the catalog; answers may be missing."""
+    """Whether this is user-supplied data outside the catalog, for which answers are optional."""
 
 
 def _set(name: str, what: str, *origins: Origin, rows: int | None = None, role: Role = "train") -> Recipe:
@@ -79,7 +79,10 @@ def _set(name: str, what: str, *origins: Origin, rows: int | None = None, role: 
 
 
 def _test(name: str, what: str, *others: Origin, rows: int | None = None) -> Recipe:
-    """Part of the authors' compiled test set, whose repository calls its one split "train"; else another's."""
+    """Define a test set that is read from the SRT authors' combined test repository, with `others` as fallbacks.
+
+    That repository has a single split, named "train".
+    """
     compiled = Origin("ftajwar/srt_test_dataset", "Problem", "Answer", where={"data_source": name})
     return _set(name, what, compiled, *others, rows=rows, role="test")
 
@@ -118,13 +121,13 @@ _HUB = (
         "Big-Math-RL-Verified with a pass rate of Llama-3.1-8B between 0.3 and 0.7",
         Origin(
             "self-label-zanette-lab/big_math_filtered_pass_rate_between_0.3_and_0.7",
-            note="named in public code of the authors; may be private",
+            note="named in the authors' public code; may be private",
         ),
         Origin(
             "SynthLabsAI/Big-Math-RL-Verified",
             "problem",
             between={"llama8b_solve_rate": (0.3, 0.7)},
-            note="the source, filtered here by its own column; asks for consent on the hub",
+            note="the original data, filtered by its pass rate column; gated, so accept its terms on the Hub",
         ),
     ),
     _test("aime24", "AIME 2024", Origin("Maxwell-Jia/AIME_2024", "Problem", "Answer"), rows=30),
@@ -136,7 +139,7 @@ _HUB = (
         Origin(
             "AI-MO/aimo-validation-amc",
             "problem",
-            note="TTRL states 83 problems and no repository; this one has as many",
+            note="TTRL reports 83 problems but names no repository; this one has 83",
         ),
         rows=83,
         role="test",
@@ -156,14 +159,14 @@ _HUB = (
     ),
     _set(
         "gpqa",
-        "GPQA diamond, choices in an order drawn from the question",
+        "GPQA diamond, with the choices shuffled reproducibly",
         Origin(
             "Idavidrein/gpqa",
             "Question",
             "Correct Answer",
             configuration="gpqa_diamond",
             choices=("Incorrect Answer 1", "Incorrect Answer 2", "Incorrect Answer 3"),
-            note="asks for consent on the hub",
+            note="gated, so accept its terms on the Hub",
         ),
         rows=198,
         role="test",
@@ -174,11 +177,11 @@ _TASKS = {
     "family": ("family_relationships", ("min_family_size", "max_family_size"), (4, 5)),
     "knights": ("knights_knaves", ("n_people",), (2, 3, 5, 7, 8, 9)),
 }
-"""Short name -> reasoning-gym's task, its options that are the level, and the levels."""
+"""Maps a short name to (reasoning-gym task, options that set the difficulty, difficulty levels)."""
 
 
 def _generated(short: str, level: int) -> list[Recipe]:
-    """Training and evaluation set of one level."""
+    """Return the recipes for the training and evaluation sets of one task at one difficulty level."""
     task, names, _ = _TASKS[short]
     options = dict.fromkeys(names, level)
     what = f"reasoning-gym {task}, {', '.join(f'{name}={value}' for name, value in options.items())}"
@@ -192,22 +195,25 @@ def _generated(short: str, level: int) -> list[Recipe]:
 
 _GENERATED = [one for short, (_, _, levels) in _TASKS.items() for level in levels for one in _generated(short, level)]
 CATALOG: Mapping[str, Recipe] = {one.name: one for one in (*_HUB, *_GENERATED)}
-"""Name -> recipe."""
+"""All built-in data sets by name."""
 
 
 def own_recipe(name: str) -> Recipe:
-    """For data of one's own, which need no answers. Raises DataError for a name that is no file's."""
+    """Return a recipe for user-supplied data, which needs no answers. Raises DataError if `name` is not a file name."""
     if not name or name != PurePath(name).name:
-        raise DataError(f"{name!r} is no name for a set: it becomes a file's; --out names the directory")
-    return Recipe(name, "train", "data of one's own", (Origin("a local copy"),), is_own=True)
+        raise DataError(
+            f"{name!r} is not a valid data set name. Use a plain file name, and set the directory with --out."
+        )
+    return Recipe(name, "train", "user-supplied data", (Origin("a local copy"),), is_own=True)
 
 
 def find_recipe(name: str) -> Recipe:
-    """The recipe of a name. Raises DataError for an unknown one, with the nearest."""
+    """Return the catalog entry for `name`. Raises DataError, suggesting the closest name, if there is none."""
     if name in CATALOG:
         return CATALOG[name]
     near = nearest(name, CATALOG, 0.5)
     hint = f"; did you mean {near}?" if near else ""
     raise DataError(
-        f"no data set is called {name!r}{hint} (`quorum data list` names them all; your own data come with --from FILE)"
+        f"unknown data set {name!r}{hint} (list the built-in sets with `quorum data list`, or pass your data with "
+        "--from FILE)"
     )

@@ -1,12 +1,12 @@
-"""Make the demo's base model: 0.75 M parameters that add five numbers well, but unreliably.
+"""Train the demo's base model, which has 0.75 M parameters and adds five numbers unreliably.
 
     python -m quorum.data.prepare.demo OUT_DIR [--seed 0]
 
-A Llama-shaped model with its own tokenizer learns running totals (`Calculate 4 + 7 + 9 + 2 + 10.` ->
-`11, 20, 22, \\boxed{32}`) by supervised learning: first on right traces, then on traces in which each total is
-wrong with some probability. The errors are symmetric, so the model samples the right answer about two times in
-three while the majority of 16 is nearly always right: what self-training can sharpen, and no more than that.
-Held-out prompts of the demo never occur in the training traces.
+A Llama-style model with a custom tokenizer learns running totals by supervised learning, for example `Calculate 4 + 7 +
+9 + 2 + 10.` -> `11, 20, 22, \\boxed{32}`. It trains first on correct traces, then on traces in which each total is
+wrong with some probability. The errors are symmetric, so about two in three samples are correct, while the majority of
+16 is almost always correct. Self-training can close that gap. The demo's held-out prompts never occur in the training
+traces.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from quorum.data.prepare.tiny_model import Stage, add_options, make_model
 from quorum.data.reasoning_gym_source import generate_rows
 
 ERRORS = (-10, -2, -1, 1, 2, 10)
-"""What a wrong total is off by."""
+"""Possible offsets of a wrong total from the correct one."""
 NUM_TERMS, MAX_TERM = 5, 10
-"""Of the preset's prompts: reasoning-gym draws one-digit terms from [0, 10]."""
+"""Number of terms and largest term in the demo's prompts. reasoning-gym samples "one-digit" terms from [0, 10]."""
 SKEWED_SHARE = 0.5
-"""Part of the traces whose terms are drawn as the larger, or as the smaller, of two."""
+"""Fraction of traces in which each term is the maximum, or each is the minimum, of two uniform samples."""
 STAGES = (
     Stage(num_steps=1500, learning_rate=2e-3, noise=0.1, clean_share=0.5),
     Stage(num_steps=400, learning_rate=1e-3, noise=0.085),
@@ -32,14 +32,14 @@ STAGES = (
 
 
 def render_prompt(terms: Sequence[int]) -> str:
-    """The prompt as reasoning-gym words it."""
+    """Format an addition prompt exactly as reasoning-gym does."""
     return f"Calculate {' + '.join(map(str, terms))}."
 
 
 def noisy_trace(terms: Sequence[int], rng: random.Random, noise: float) -> str:
-    """Running totals of `terms`, each wrong with probability `noise`, the last one in a box.
+    """Return the running totals of `terms` with the last one boxed. Each total is wrong with probability `noise`.
 
-    A wrong total is carried on, so errors look like slips of the pen and not like another method.
+    An error propagates to later totals, so it resembles an arithmetic slip.
     """
     total, totals = terms[0], []
     for term in terms[1:]:
@@ -51,10 +51,10 @@ def noisy_trace(terms: Sequence[int], rng: random.Random, noise: float) -> str:
 
 
 def sample_terms(rng: random.Random, held_out: frozenset[str]) -> list[int]:
-    """Numbers whose prompt is not held out; large and small totals more often than chance would have them.
+    """Sample the terms of a prompt that is not held out, oversampling very large and very small totals.
 
-    Totals near 0 and above 40 are rare among uniform terms. A model that hardly knows them answers them at random,
-    and self-training then settles on one wrong answer for all of them.
+    Uniform terms rarely sum to nearly 0 or above 40. A model that has seen few such totals guesses at them, and
+    self-training then converges to one wrong answer for all of them.
     """
     while True:
         skew = rng.random()
@@ -65,9 +65,7 @@ def sample_terms(rng: random.Random, held_out: frozenset[str]) -> list[int]:
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(
-        prog="python -m quorum.data.prepare.demo", description="Make the demo's base model."
-    )
+    parser = argparse.ArgumentParser(prog="Train the demo's base model.", description="Make the demo's base model.")
     add_options(parser, batch_size=128)
     options = parser.parse_args(argv)
     [source] = load_config("demo").evaluation.data

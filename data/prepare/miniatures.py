@@ -1,16 +1,15 @@
-"""Make a miniature: a base model of half a million parameters that does one small task unreliably, and its prompts.
+"""Create a miniature: a toy base model (0.5 M parameters) that solves one small task unreliably, and its prompts.
 
     python -m quorum.data.prepare.miniatures TASK OUT_DIR [--level 0 | --every-level] [--noise 0.1] [--seed 0]
 
-Writes `base/` (model and tokenizer), and `train.parquet` and `test.parquet` as `quorum data` writes sets: prompts, with
-the references in files apart. No prompt of the test set is in the training prompts or in the traces that the model
-learned from. The same arguments give the same files; the model's bits also depend on the number of threads. The presets
-`mini/TASK` train on what this makes.
+The command writes the model and tokenizer to `base/`. It writes `train.parquet` and `test.parquet` in the format of
+`quorum data`, with the answers in separate files. Test prompts occur neither in the training prompts nor in the model's
+supervised traces. The same arguments give the same files, although the exact weights also depend on the number of
+threads. The `mini/TASK` presets train on this output.
 
-A task has digits in, a few steps of reasoning, an answer in a box, and a way to get it wrong, all in the demo's
-characters, so that one tokenizer serves all. Errors are slips in a step, and are carried on. Their kind decides whether
-a majority of completions corrects them: symmetric ones cancel; those that always point the same way add up, until on
-the longer problems the majority is wrong.
+Each task takes digits as input and has a few reasoning steps, a boxed answer and an error model. All tasks share the
+demo's tokenizer. An error in one step propagates to later steps. A majority vote corrects symmetric errors, because
+they cancel. One-sided errors accumulate, so the majority is wrong on longer problems.
 """
 
 from __future__ import annotations
@@ -28,29 +27,29 @@ from quorum.data.prepare.write import Example, content_keys, write_prepared
 from quorum.errors import DataError
 
 MINIATURES = Path("runs/miniatures")
-"""Where the presets `mini/TASK` look for what this makes."""
+"""Directory in which the `mini/TASK` presets expect their models and prompts."""
 HELD_OUT_SHARE = 8
-"""One prompt in so many is held out; which ones, its own text decides."""
+"""One in this many prompts is held out for testing, chosen by a hash of its text."""
 NUM_LAYERS = 2
 NUM_STEPS = 600
 CLEAN_SHARE = 0.6
 LEARNING_RATE = 2e-3
 WARMUP_STEPS = 50
 MAX_FRUITLESS_DRAWS = 1000
-"""Draws in a row without a new prompt after which a task counts as used up."""
+"""Number of consecutive duplicate samples after which a task is considered to have no new prompts."""
 TRAIN_SEED_OFFSET, TEST_SEED_OFFSET = 1_000_000, 2_000_000
-"""Added to the seed: prompts are drawn apart from traces."""
+"""Offsets added to the seed, so that prompts and supervised traces use different random streams."""
 
 Digits = tuple[int, ...]
 Steps = Callable[[Digits, random.Random, float], list[str]]
-"""(problem, random numbers, probability of a slip per step) -> the trace's steps, the last of which is the answer."""
+"""A function that maps (problem, RNG, error probability per step) to reasoning steps. The last step is the answer."""
 
 
-# ---- Ways to slip
+# ---- Error models
 
 
 def swapped(digits: Sequence[int], rng: random.Random, noise: float) -> str:
-    """The digits as written by someone who, with probability `noise` each, takes a digit's neighbour instead."""
+    """Join the digits into a string, swapping each with its right neighbour with probability `noise`."""
     written = list(digits)
     for index in range(len(written) - 1):
         if rng.random() < noise:
@@ -59,12 +58,12 @@ def swapped(digits: Sequence[int], rng: random.Random, noise: float) -> str:
 
 
 def off_by_one(digits: Sequence[int], rng: random.Random, noise: float) -> str:
-    """The digits as written by someone who, with probability `noise` each, is off by one, modulo 10."""
+    """Join the digits into a string, changing each by one (modulo 10) with probability `noise`."""
     return _row([(digit + (rng.choice((-1, 1)) if rng.random() < noise else 0)) % 10 for digit in digits])
 
 
 def repeated(digits: Sequence[int], rng: random.Random, noise: float) -> str:
-    """The digits as written by someone who, with probability `noise` each, writes the one before it again."""
+    """Join the digits into a string, replacing each with the previous one with probability `noise`."""
     written: list[int] = []
     for digit in digits:
         written.append(written[-1] if written and rng.random() < noise else digit)
@@ -72,13 +71,13 @@ def repeated(digits: Sequence[int], rng: random.Random, noise: float) -> str:
 
 
 def count_steps(digits: Digits, rng: random.Random, noise: float) -> list[str]:
-    """Running count; a hit is missed with probability `noise`, so counts are never too high."""
+    """Return the running count of the first digit in the rest. Each occurrence is missed with probability `noise`."""
     wanted, *row = digits
     return list(map(str, accumulate(int(digit == wanted and rng.random() >= noise) for digit in row)))
 
 
 def maximum_steps(digits: Digits, rng: random.Random, noise: float) -> list[str]:
-    """Running maximum; a larger digit is overlooked with probability `noise`."""
+    """Return the running maximum. Each new maximum is missed with probability `noise`."""
     best, steps = digits[0], []
     for digit in digits[1:]:
         if digit > best and rng.random() >= noise:
@@ -88,7 +87,7 @@ def maximum_steps(digits: Digits, rng: random.Random, noise: float) -> list[str]
 
 
 def walk_steps(digits: Digits, rng: random.Random, noise: float) -> list[str]:
-    """Places on a ring of ten; with probability `noise` a move goes one too far up, or one too far down."""
+    """Return the positions of a walk modulo 10. Each move is off by one, up or down, with probability `noise`."""
     place, *moves = digits
     steps = []
     for index in moves:
@@ -106,7 +105,7 @@ def uniform_digits(rng: random.Random, length: int) -> Digits:
 
 
 def count_problem(rng: random.Random, length: int) -> Digits:
-    """The digit to count, then the row; the number of hits is uniform in [1, length]."""
+    """Sample a digit to count, followed by a row in which it occurs a uniform 1 to `length` times."""
     wanted, num_hits = rng.randint(0, 9), rng.randint(1, length)
     row = [wanted] * num_hits + [(wanted + rng.randint(1, 9)) % 10 for _ in range(length - num_hits)]
     rng.shuffle(row)
@@ -114,7 +113,7 @@ def count_problem(rng: random.Random, length: int) -> Digits:
 
 
 def walk_problem(rng: random.Random, length: int) -> Digits:
-    """Where one starts, then the moves, as indices into "+-="."""
+    """Sample a start position, followed by `length` moves encoded as indices into "+-="."""
     return rng.randint(0, 9), *(rng.randrange(3) for _ in range(length))
 
 
@@ -124,27 +123,27 @@ def _row(digits: Sequence[int]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """A kind of problem about a row of digits."""
+    """A toy task on a row of digits, with its prompt format and error model."""
 
     summary: str
-    """One line, for the command's help."""
+    """One-line description for the command's help."""
     lengths: tuple[int, ...]
-    """How many digits a problem has, by difficulty level."""
+    """Number of digits in a problem at each difficulty level."""
     noise: float
-    """Probability of a slip per step in the base model's traces."""
+    """Error probability per step in the base model's training traces."""
     render: Callable[[Digits], str]
-    """Problem -> prompt."""
+    """Formats a problem as a prompt."""
     steps: Steps
     draw: Callable[[random.Random, int], Digits] = uniform_digits
-    """(random numbers, number of digits) -> a problem."""
+    """Samples a problem, given an RNG and the number of digits."""
 
     def trace(self, digits: Digits, rng: random.Random, noise: float) -> str:
-        """Steps of one attempt, the answer in a box; without noise it is right."""
+        """Return the reasoning steps and boxed answer of one attempt. It is always correct if `noise` is 0."""
         *before, answer = self.steps(digits, rng, noise)
         return f"{''.join(before)}\\boxed{{{answer}}}"
 
     def answer(self, digits: Digits) -> str:
-        """The right answer."""
+        """Return the correct answer to a problem."""
         return self.steps(digits, random.Random(0), 0.0)[-1]
 
 
@@ -157,7 +156,7 @@ def _written(
     lengths: tuple[int, ...] = (5, 7),
     noise: float = 0.12,
 ) -> Task:
-    """A task whose answer is a row of digits, written at once."""
+    """Define a task whose answer is a row of digits, produced in a single step."""
 
     def steps(digits: Digits, rng: random.Random, noise: float) -> list[str]:
         return [slip(answer(digits), rng, noise)]
@@ -171,7 +170,7 @@ def _pairs_swapped(digits: Digits) -> list[int]:
 
 TASKS = {
     "count": Task(
-        "count a digit's occurrences; hits are missed, so the longer the row the wronger the majority",
+        "count a digit's occurrences; some are missed, so the majority is more often wrong on longer rows",
         (6, 8),
         0.3,
         lambda digits: f"Count {digits[0]}: {_row(digits[1:])}.",
@@ -239,12 +238,12 @@ TASKS = {
 
 
 def is_held_out(prompt: str) -> bool:
-    """Whether a prompt belongs to the test set; a property of its text, the same for every task, seed and size."""
+    """Return whether a prompt is in the test set. The result depends only on the prompt's text."""
     return hashlib.sha256(prompt.encode()).digest()[0] % HELD_OUT_SHARE == 0
 
 
 def draw_problem(task: Task, level: int, rng: random.Random, *, held_out: bool) -> tuple[Digits, str]:
-    """A problem and its prompt, from the test set or from everything else."""
+    """Sample a problem and its prompt from the test set if `held_out` is set, otherwise from the remaining prompts."""
     while True:
         digits = task.draw(rng, task.lengths[level])
         prompt = task.render(digits)
@@ -253,7 +252,7 @@ def draw_problem(task: Task, level: int, rng: random.Random, *, held_out: bool) 
 
 
 def trace_drawer(task: Task, levels: Sequence[int]) -> DrawTrace:
-    """What the base model learns from: traces about prompts that are not held out, of all levels alike."""
+    """Return a function that samples supervised traces for prompts outside the test set, uniformly over `levels`."""
 
     def draw(rng: random.Random, noise: float) -> tuple[str, str]:
         level = rng.choice(levels) if len(levels) > 1 else levels[0]
@@ -264,8 +263,7 @@ def trace_drawer(task: Task, levels: Sequence[int]) -> DrawTrace:
 
 
 def distinct_problems(task: Task, level: int, size: int, seed: int, *, held_out: bool) -> list[tuple[str, str]]:
-    """`size` different prompts with their answers, in the order in which they were drawn. Raises DataError where the
-    task has not so many."""
+    """Sample `size` distinct (prompt, answer) pairs. Raises DataError if the task has too few prompts."""
     rng = random.Random(seed)
     answers: dict[str, str] = {}
     num_fruitless = 0
@@ -275,37 +273,44 @@ def distinct_problems(task: Task, level: int, size: int, seed: int, *, held_out:
         if num_fruitless > MAX_FRUITLESS_DRAWS:
             kind = "held-out" if held_out else "training"
             raise DataError(
-                f"{size} {kind} prompts wanted, this level has about {len(answers)}; ask for fewer or a higher level"
+                f"{size} {kind} prompts requested, but this level has only about {len(answers)}; request fewer or use "
+                "a higher level"
             )
         answers[prompt] = task.answer(digits)
     return list(answers.items())
 
 
 def how_to_make(path: Path) -> str | None:
-    """What makes a miniature's model or prompts, in words; None where a path is none of them."""
+    """Return instructions for creating a missing toy model or its prompts, or None if `path` belongs to neither."""
     if MINIATURES not in path.parents:
         return None
     task = path.relative_to(MINIATURES).parts[0]
     if task in TASKS and path.stem in ("base", "train", "test"):
-        return f"`python -m quorum.data.prepare.miniatures {task} {MINIATURES / task}` makes this miniature"
-    return "the preset's or experiment's file begins with the commands that make it"
+        return f"create it with `python -m quorum.data.prepare.miniatures {task} {MINIATURES / task}`"
+    return "run the commands at the top of the preset or experiment file to create it"
 
 
 def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:
     tasks = "\n".join(f"  {name:9} {task.summary}" for name, task in TASKS.items())
     parser = argparse.ArgumentParser(
         prog="python -m quorum.data.prepare.miniatures",
-        description=f"Make a miniature's base model and prompts.\n\ntasks:\n{tasks}",
+        description=f"Create a toy base model and its prompts.\n\ntasks:\n{tasks}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("task", choices=list(TASKS))
     add_options(parser, batch_size=64)
-    parser.add_argument("--level", type=int, default=0, help="difficulty: how long the rows are")
+    parser.add_argument("--level", type=int, default=0, help="difficulty level, which sets the number of digits")
     parser.add_argument(
-        "--every-level", action="store_true", help="one model for all levels, and prompts of each in level-N"
+        "--every-level",
+        action="store_true",
+        help="train one model on all levels and write each level's prompts to level-N",
     )
-    parser.add_argument("--noise", type=float, help="probability of a slip per step in its traces; default: the task's")
-    parser.add_argument("--steps", type=int, default=NUM_STEPS, help="of supervised learning; 0 makes prompts alone")
+    parser.add_argument(
+        "--noise", type=float, help="error probability per step in the traces; the default depends on the task"
+    )
+    parser.add_argument(
+        "--steps", type=int, default=NUM_STEPS, help="supervised training steps; 0 writes only the prompts"
+    )
     parser.add_argument("--train-prompts", type=int, default=2048)
     parser.add_argument("--test-prompts", type=int, default=256)
     args = parser.parse_args(argv)
@@ -313,7 +318,7 @@ def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:
     if not 0 <= args.level < num_levels:
         parser.error(f"--level {args.level}: {args.task} has levels 0 to {num_levels - 1}")
     if args.noise is not None and not 0 <= args.noise < 1:
-        parser.error(f"--noise {args.noise:g}: want a probability below 1")
+        parser.error(f"--noise {args.noise:g}: expected a probability of at least 0 and below 1")
     return args
 
 

@@ -1,9 +1,9 @@
-"""What is in a training set twice, and what of it is in test sets: figures, matches, and the set without them.
+"""Finds duplicates in a training set and contamination with test sets, and can write the set without them.
 
-Texts are the same exactly, after normalisation, or nearly, by the n-grams of their words. Both are exact computations,
-no sketches. Contamination follows the field's rule (arXiv 2005.14165, appendix C): a training prompt is flagged where
-it shares an n-gram of 13 words with a test prompt, or the whole of a test prompt of 8 to 12 words; shorter ones can
-only be equal or near.
+Prompts match exactly if they are equal after normalization, and nearly if their word n-grams are similar. Similarity is
+computed exactly, without sketches such as MinHash. Contamination follows arXiv 2005.14165, appendix C: a training
+prompt is flagged if it shares 13 consecutive words with a test prompt, or contains a whole test prompt of 8 to 12
+words. Shorter test prompts can only be exact or near matches.
 """
 
 from __future__ import annotations
@@ -23,64 +23,64 @@ from quorum.data.prepare.write import Example, PreparedSet, read_prepared, write
 Kind = Literal["exact", "near", "ngram"]
 KINDS: tuple[Kind, ...] = ("exact", "near", "ngram")
 MIN_NGRAM = 8
-"""Words below which a test prompt's text is no sign of contamination."""
+"""Minimum length in words of a test prompt for the n-gram contamination check."""
 _WORDS = re.compile(r"\w+|[^\w\s]")
-"""Words and single signs: in mathematics a sign makes another problem."""
+"""Matches words and single symbols. Symbols count because changing one gives a different math problem."""
 _PLAIN_WORDS = re.compile(r"\w+")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OverlapOptions:
-    """What counts as the same."""
+    """Criteria for treating two prompts as duplicates."""
 
     kinds: tuple[Kind, ...] = KINDS
-    """What is looked for. Prompts made from one template share most n-grams: there exact alone says something."""
+    """Kinds of match to look for. Use only `exact` for prompts made from one template, which share most n-grams."""
     shingle: int = 3
-    """Words and signs of an n-gram whose sets are compared for near-duplicates."""
+    """Length, in words and symbols, of the n-grams used to find near-duplicates."""
     threshold: float = 0.9
-    """Jaccard similarity of those sets from which two prompts are near-duplicates."""
+    """Minimum Jaccard similarity between the n-gram sets of two near-duplicates."""
     ngram: int = 13
-    """Words (without signs) of an n-gram that a training and a test prompt may not share."""
+    """Number of consecutive words, ignoring symbols, that counts as contamination if shared with a test prompt."""
 
 
 @dataclass(frozen=True, slots=True)
 class Match:
-    """Two prompts that are too much alike."""
+    """A training prompt and another prompt that it duplicates or overlaps."""
 
     kind: Kind
     key: str
-    """Of the prompt that `--drop` removes."""
+    """Key of the training prompt, which `--drop` removes."""
     other_key: str
     other_set: str
-    """Name of the set that the other is in."""
+    """Name of the data set that contains the other prompt."""
     similarity: float
-    """Jaccard similarity of n-grams; for kind ngram the share of the other's n-grams that are in this prompt."""
+    """Jaccard similarity of the n-grams. For kind `ngram`, the fraction of the other prompt's n-grams in this one."""
     prompt: str
     other_prompt: str
 
 
 @dataclass(frozen=True, slots=True)
 class OverlapReport:
-    """Of one training set."""
+    """The duplicates within one training set (`inside`) and its matches with test sets (`between`)."""
 
     train: PreparedSet
     inside: tuple[Match, ...]
     between: dict[str, tuple[Match, ...]]
-    """By test set."""
+    """Matches with each test set, keyed by the test set's name."""
     options: OverlapOptions
 
     @property
     def dropped(self) -> set[str]:
-        """Keys of prompts that repeat an earlier one or are in a test set."""
+        """Keys of the prompts that duplicate an earlier prompt or match a test prompt."""
         return {match.key for matches in (self.inside, *self.between.values()) for match in matches}
 
     def counts(self) -> dict[str, dict[str, int]]:
-        """Matches by kind, inside the set ("inside") and with each test set."""
+        """Count the matches of each kind, within the training set (key "inside") and with each test set."""
         groups = {"inside": self.inside, **self.between}
         return {name: dict(sorted(Counter(one.kind for one in matches).items())) for name, matches in groups.items()}
 
     def as_json(self) -> dict[str, Any]:
-        """All of it as plain values; prompts' texts included, references never."""
+        """Return the report as JSON-compatible values. It includes prompt texts but never answers."""
 
         def plain(matches: Sequence[Match]) -> list[dict[str, Any]]:
             return [asdict(one) | {"similarity": round(one.similarity, 4)} for one in matches]
@@ -97,7 +97,7 @@ class OverlapReport:
 
 
 def make_report(train: Path, against: Sequence[Path], options: OverlapOptions) -> OverlapReport:
-    """Compare a prepared set with itself and with prepared test sets. Raises DataError for files that are none."""
+    """Compare a prepared set with itself and with test sets. Raises DataError if a file is not a prepared set."""
     ours = read_prepared(train)
     between: dict[str, tuple[Match, ...]] = {}
     names = Counter(path.name for path in against)
@@ -108,7 +108,7 @@ def make_report(train: Path, against: Sequence[Path], options: OverlapOptions) -
 
 
 def write_clean(report: OverlapReport, out: Path) -> dict[str, Any]:
-    """Write the training set without what the report found; ids stay those of the set. Returns the manifest."""
+    """Write the training set without the matched prompts, keeping the prompt IDs. Return the manifest."""
     dropped = report.dropped
     provenance = {
         "cleaned_from": {"name": report.train.name, "prompts_hash": report.train.manifest.get("prompts_hash")},
@@ -121,12 +121,12 @@ def write_clean(report: OverlapReport, out: Path) -> dict[str, Any]:
 
 
 def normalized(text: str) -> str:
-    """Unicode compatibility form, case folded, each run of white space one space: what exact comparison sees."""
+    """Normalize a text for comparison: apply Unicode NFKC, fold case and collapse whitespace."""
     return " ".join(unicodedata.normalize("NFKC", text).casefold().split())
 
 
 def duplicates(name: str, examples: Sequence[Example], options: OverlapOptions) -> list[Match]:
-    """Rows that repeat an earlier row of the same set, each reported once, against an earlier one that repeats none."""
+    """Find rows that duplicate an earlier row of the same set. Each is reported once, against an earlier original."""
     kind = next((kind for kind in ("exact", "near") if kind in options.kinds), None)
     if kind is None:
         return []
@@ -149,7 +149,7 @@ def duplicates(name: str, examples: Sequence[Example], options: OverlapOptions) 
 def overlaps(
     examples: Sequence[Example], name: str, against: Sequence[Example], options: OverlapOptions
 ) -> list[Match]:
-    """Training prompts that are in the test set `against`, each reported once, by the strongest reason there is."""
+    """Find training prompts that match the test set `against`. Each is reported once, with its strongest match."""
     theirs = [normalized(one.prompt) for one in against]
     exact = {text: number for number, text in reversed(list(enumerate(theirs)))}
     index = Alike([_shingles(text, options.shingle) for text in theirs], options.threshold)
@@ -171,17 +171,20 @@ def overlaps(
 
 
 class Alike:
-    """Texts by the rarest n-grams of each, to find the most similar one.
+    """An index for finding the most similar text by the Jaccard similarity of n-grams, stored as 64-bit hashes.
 
-    Two sets of n-grams that reach a threshold share one of their rarest (a prefix filter: Bayardo et al. 2007). So few
-    pairs are compared, and no similar one is missed. An n-gram is a hash of 64 bits.
+    It uses prefix filtering (Bayardo et al. 2007): two sets that reach the threshold must share one of their rarest
+    n-grams. Few pairs are therefore compared, and no match is missed.
     """
 
     _BUCKETS = 1 << 22
-    """Counters of how common n-grams are; several share one, which costs time alone."""
+    """Number of hash buckets for counting n-gram frequencies. Collisions affect speed but not results."""
 
     def __init__(self, sets: Sequence[array[int]], threshold: float) -> None:
-        """Args: sets: the different n-grams of each text that may be added; threshold: Jaccard similarity."""
+        """Create an empty index. `sets` holds the n-grams of every text that may be added later.
+
+        `threshold` is the minimum Jaccard similarity of a match.
+        """
         self.sets, self._threshold = sets, threshold
         self._counts = array("L", [0]) * self._BUCKETS
         for grams in sets:
@@ -190,13 +193,15 @@ class Alike:
         self._having: dict[int, list[int]] = {}
 
     def add(self, number: int) -> None:
-        """Have a text found from now on."""
+        """Add the text at index `number` of `sets`, so that `nearest` can find it."""
         for gram in self._rarest(self.sets[number]):
             self._having.setdefault(gram, []).append(number)
 
     def nearest(self, grams: array[int]) -> tuple[float, int] | None:
-        """(similarity, number) of the most similar text that was added, the first of equal ones; None below the
-        threshold."""
+        """Return (similarity, index) of the most similar added text, or None if none reaches the threshold.
+
+        Ties go to the lowest index.
+        """
         own = frozenset(grams)
 
         def similarity(number: int) -> float:
@@ -208,13 +213,13 @@ class Alike:
         return (highest, -place) if highest >= self._threshold else None
 
     def _rarest(self, grams: array[int]) -> list[int]:
-        num_shared = math.ceil(self._threshold * len(grams) - 1e-9)  # forgives the rounding of 0.9 * 10 and the like
+        num_shared = math.ceil(self._threshold * len(grams) - 1e-9)  # tolerates float rounding, as in 0.9 * 10
         ordered = sorted(grams, key=lambda gram: (self._counts[gram % self._BUCKETS], gram))
         return ordered[: len(grams) - num_shared + 1]
 
 
 class _Contamination:
-    """The n-grams of test prompts, each as long as its prompt where that is shorter."""
+    """An index of the word n-grams of test prompts. A prompt shorter than n words is indexed as one n-gram."""
 
     def __init__(self, texts: Sequence[str], n: int) -> None:
         self._owners: dict[str, list[int]] = {}
@@ -229,7 +234,7 @@ class _Contamination:
         self._sizes = Counter(number for numbers in self._owners.values() for number in numbers)
 
     def by(self, text: str) -> tuple[float, int] | None:
-        """(share, number) of the test prompt of whose n-grams a text has the largest share."""
+        """Return (fraction of n-grams shared, index) of the test prompt that `text` overlaps most, or None."""
         words = _PLAIN_WORDS.findall(text)
         grams = {gram for length in self._lengths if length <= len(words) for gram in _grams(words, length)}
         hits = Counter(number for gram in grams for number in self._owners.get(gram, ()))
@@ -242,7 +247,7 @@ def _match(kind: Kind, ours: Example, theirs: Example, other_set: str, similarit
 
 
 def _shingles(text: str, n: int) -> array[int]:
-    """Hashes of the n-grams of words and signs of a normalised text; a shorter text is one n-gram."""
+    """Hash the n-grams of words and symbols in a normalized text. A text shorter than n is a single n-gram."""
     return array("q", map(hash, _grams(_WORDS.findall(text), n)))
 
 

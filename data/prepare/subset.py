@@ -1,7 +1,7 @@
-"""Parts and variants of a prepared set: by agreement or pass rate, with wrong labels, with few labels.
+"""Creates subsets of a prepared data set by agreement or pass rate, and label tables with noisy or partial labels.
 
-Each is a function of the set, a seed and the prompt ids; neither order nor file names matter. References stay as they
-are, so that the audit knows the truth: wrong or few labels are a table for `voting.labels: table`.
+The selection depends only on the data, the seed and the prompt IDs, not on row order or file names. Ground-truth
+answers stay unchanged for the audit. Noisy or partial labels go into a separate table for `voting.labels: table`.
 """
 
 from __future__ import annotations
@@ -31,82 +31,84 @@ from quorum.types import prompt_id_of
 
 Measure = Literal["agreement", "pass_rate"]
 COLUMNS: dict[Measure, str] = {"agreement": "labels.parquet", "pass_rate": "audit/pass_rates.parquet"}
-"""Figure, which is a column's name too -> the file of `quorum label` that has it."""
+"""Maps each difficulty measure, which is also a column name, to the `quorum label` output file that contains it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SubsetOptions:
-    """What to take, and what to do to its references."""
+    """Options that select prompts and control the generated labels."""
 
     by: Measure | None = None
-    """Which figure of the table prompts are told apart by."""
+    """Column of the label table that ranks the prompts. A higher value means an easier prompt."""
     easiest: Fraction | None = None
-    """Share of the set that is taken, those with the highest figure."""
+    """Keep this fraction of the prompts, choosing those with the highest `by` value."""
     quantiles: tuple[float, float] | None = None
-    """Take prompts whose place in the order, lowest figure first, lies between these shares of the set."""
+    """Keep the prompts in this quantile range of the `by` value, where 0 is the lowest and 1 the highest."""
     values: tuple[float, float] | None = None
-    """Take prompts whose figure lies between these, both included."""
+    """Keep the prompts whose `by` value is in this inclusive range."""
     sort: bool = False
-    """Highest figure first; otherwise the order of the set."""
+    """Whether to sort by descending `by` value instead of keeping the original order."""
     share: float = 1.0
-    """Random share of the prompts, by seed and prompt id."""
+    """Keep this random fraction of the prompts, chosen by seed and prompt ID."""
     invert: bool = False
-    """Take what `share` leaves out."""
+    """Whether to keep the prompts that `share` would remove instead."""
     noise: float = 0.0
-    """Share of the labels that are made wrong."""
+    """Fraction of the labels that are deliberately corrupted."""
     noise_kind: Literal["swap", "plus_one"] = "swap"
-    """swap: another prompt's reference that differs; plus_one: the number plus 1."""
+    """How to corrupt a label: `swap` uses a different answer from another prompt, and `plus_one` adds 1."""
     labelled: float = 1.0
-    """Share of the prompts that have a label."""
+    """Fraction of the prompts that get a label."""
     seed: int = 0
 
     @property
     def has_labels(self) -> bool:
-        """Whether a table of labels is wanted besides."""
+        """Whether these options require writing a label table."""
         return self.noise > 0 or self.labelled < 1
 
     def problems(self) -> list[str]:
-        """What contradicts what."""
+        """Return an error message for each invalid or conflicting option."""
         found = []
         chosen = [name for name in ("easiest", "quantiles", "values") if getattr(self, name) is not None]
         if len(chosen) > 1:
-            found.append(f"--{' and --'.join(chosen)} are different choices; give one")
+            found.append(f"--{' and --'.join(chosen)} cannot be combined; pass only one")
         if (chosen or self.sort) and self.by is None:
-            found.append("say by which figure: --by agreement or --by pass_rate, with --table FILE")
+            found.append("ranking prompts needs --by agreement or --by pass_rate, with --table FILE")
         for name in ("share", "noise", "labelled"):
             if not 0 <= getattr(self, name) <= 1:
-                found.append(f"--{name} {getattr(self, name):g}: expected a share between 0 and 1")
+                found.append(f"--{name} {getattr(self, name):g}: expected a fraction between 0 and 1")
         if self.easiest is not None and not 0 < self.easiest <= 1:
-            found.append(f"--easiest {self.easiest}: expected a share above 0 and at most 1, as in 1/3")
+            found.append(f"--easiest {self.easiest}: expected a fraction above 0 and at most 1, such as 1/3")
         for name in ("quantiles", "values"):
             bounds = getattr(self, name)
             if bounds is not None and bounds[0] > bounds[1]:
-                found.append(f"--{name} {bounds[0]:g}..{bounds[1]:g}: the lower bound comes first")
+                found.append(f"--{name} {bounds[0]:g}..{bounds[1]:g}: the lower bound must come first")
         if self.quantiles is not None and not 0 <= self.quantiles[0] <= self.quantiles[1] <= 1:
-            found.append(f"--quantiles {self.quantiles[0]:g}..{self.quantiles[1]:g}: expected shares between 0 and 1")
+            found.append(
+                f"--quantiles {self.quantiles[0]:g}..{self.quantiles[1]:g}: expected fractions between 0 and 1"
+            )
         return found
 
 
 def make_subset(train: Path, out: Path, options: SubsetOptions, table: Path | None = None) -> dict[str, Any]:
-    """Write a part or variant of a prepared set. Its prompts keep their ids, so that label tables still fit.
+    """Write a subset of a prepared data set. Prompts keep their IDs, so existing label tables still match.
 
     Args:
-        train: the set.
-        out: `.../NAME.parquet`.
-        options: what to take.
-        table: of `quorum label`: labels.parquet for agreement, audit/pass_rates.parquet for pass rates.
+        train: Path of the prepared data set.
+        out: Output path, `.../NAME.parquet`.
+        options: Which prompts to keep and which labels to write.
+        table: Output of `quorum label`: labels.parquet for agreement, or audit/pass_rates.parquet for pass rates.
 
     Returns:
         The manifest.
 
     Raises:
-        ConfigError: options that contradict each other.
-        DataError: a file cannot be read, has no figure for any prompt, or nothing is left.
+        ConfigError: The options are invalid or conflict.
+        DataError: A file cannot be read, the table covers none of the prompts, or no prompt is left.
     """
     if problems := options.problems():
         raise ConfigError(problems)
     if (options.by is None) != (table is None):
-        raise ConfigError("--by and --table go together: the figure, and the file that holds it")
+        raise ConfigError("--by and --table must be used together: --by names a column of the --table file")
     check_apart([*prepared_paths(out), labels_path(out)], [train, table] if table else [train])
     ours = read_prepared(train)
     examples = ours.examples
@@ -120,8 +122,8 @@ def make_subset(train: Path, out: Path, options: SubsetOptions, table: Path | No
         known = {one.key: figures[pid] for one in examples if (pid := id_of(ours, one)) in figures}
         if not known:
             raise DataError(
-                f"{table}: no row belongs to a prompt of {train}; it must have been made from this set, or from one "
-                "that this set is a part of"
+                f"{table}: no row belongs to a prompt of {train}. Use a table made from this data set or from its "
+                "parent set."
             )
         provenance["table_hash"] = rows_hash([{"id": key, options.by: known[key]} for key in sorted(known)])
         provenance["num_without_figure"] = len(examples) - len(known)
@@ -135,18 +137,20 @@ def make_subset(train: Path, out: Path, options: SubsetOptions, table: Path | No
 
 
 def labels_path(out: Path) -> Path:
-    """Of the table of labels beside a subset."""
+    """Return the path of the label table that accompanies the subset `out`."""
     return out.with_suffix(".labels.parquet")
 
 
 def id_of(ours: PreparedSet, example: Example) -> str:
-    """prompt_id of a run that trains on the set."""
+    """Return the prompt ID that an example has in a run that trains on the set."""
     return prompt_id_of(ours.name, example.key)
 
 
 def choose(examples: Sequence[Example], figures: Mapping[str, float], options: SubsetOptions) -> Sequence[Example]:
-    """Those that are meant, of those that have a figure (by key); equal ones are ordered by seed and key, not by
-    place."""
+    """Select examples by their score in `figures`, which maps keys to agreement or pass rate.
+
+    Examples without a score are dropped. Ties are broken by seed and key, so row order has no effect.
+    """
     have = [one for one in examples if one.key in figures]
     ranked = sorted(have, key=lambda one: (figures[one.key], _lot(options.seed, one.key)))
     if options.easiest is not None:
@@ -164,13 +168,14 @@ def choose(examples: Sequence[Example], figures: Mapping[str, float], options: S
 
 
 def make_labels(ours: PreparedSet, examples: Sequence[Example], options: SubsetOptions) -> dict[str, str]:
-    """Label by key: the references of a share of the examples, of which a share is wrong.
+    """Return labels by example key, for a fraction `options.labelled` of the examples, with noise applied.
 
-    Raises DataError where there is no reference, one is no whole number (plus_one), or all are equal (swap).
+    Raises DataError if no example has an answer, an answer is not an integer (`plus_one`), or all answers are equal
+    (`swap`).
     """
     truth = _truth(examples)
     if not truth:
-        raise DataError("--noise and --labelled make labels of references, and no prompt has one")
+        raise DataError("--noise and --labelled need reference answers, but no prompt has one")
     ring = sorted(truth, key=lambda key: _lot(options.seed, key))
     answers = [truth[key] for key in ring]
     labels: dict[str, str] = {}
@@ -183,19 +188,19 @@ def make_labels(ours: PreparedSet, examples: Sequence[Example], options: SubsetO
         elif options.noise_kind == "plus_one":
             labels[key] = _plus_one(answer, key)
         elif (other := next_other(answers, place)) is None:
-            raise DataError("--noise: all references are equal, so that none can be swapped for another")
+            raise DataError("--noise: all references are equal, so swapping cannot produce a wrong label")
         else:
             labels[key] = other
     return labels
 
 
 def _truth(examples: Sequence[Example]) -> dict[str, str]:
-    """References by key; of several that count the first."""
+    """Map each example's key to its first accepted ground-truth answer."""
     return {one.key: accepted_answers(one.answer)[0] for one in examples if one.answer is not None}
 
 
 def _write_labels(path: Path, ours: PreparedSet, examples: Sequence[Example], options: SubsetOptions) -> dict[str, int]:
-    """A table as `quorum label` writes it; agreement 1, for these come from references. Returns how many there are."""
+    """Write labels in the format of `quorum label`, with agreement 1. Return the counts of all and of wrong labels."""
     labels, truth = make_labels(ours, examples, options), _truth(examples)
     if not labels:
         raise DataError(f"{path}: --labelled {options.labelled:g} leaves no label")

@@ -1,7 +1,8 @@
-"""Write arithmetic as prompts: `python -m quorum.data.prepare.tables [runs/tables]`.
+"""Write arithmetic prompt files: `python -m quorum.data.prepare.tables [runs/tables]`.
 
-Times tables in words go into the directory, equations to complete into `sums/` and `products/` below it. No pair of
-numbers of a `test.jsonl` is in the `train.jsonl` beside it, in either order; `other` is the question put otherwise.
+Times-table questions go into the given directory. Equations to complete go into its subdirectories `sums/` and
+`products/`. No pair of operands in a `test.jsonl` occurs in the matching `train.jsonl`, in either order. The column
+`other` holds a paraphrase of the prompt.
 """
 
 from __future__ import annotations
@@ -15,13 +16,13 @@ from itertools import combinations, combinations_with_replacement
 from pathlib import Path
 
 HELD_OUT = 16
-"""Pairs of the times tables."""
+"""Number of times-table operand pairs held out for testing."""
 NUM_TEST, NUM_TRAIN = 64, 96
-"""Equations."""
+"""Numbers of test and training equations for each operation."""
 
 
 def write_tables(directory: Path) -> None:
-    """Write all files; the same at every call."""
+    """Write all prompt files into `directory`. The output is deterministic."""
     pairs = list(combinations_with_replacement(range(2, 13), 2))
     random.Random(0).shuffle(pairs)
     for name, some in (("test", pairs[:HELD_OUT]), ("train", pairs[HELD_OUT:])):

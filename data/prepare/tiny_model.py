@@ -1,7 +1,7 @@
-"""Very small language models, made in minutes: tokenizer, architecture, supervised learning on traces, accuracy.
+"""Builds, trains and evaluates toy language models in minutes, using supervised learning on reasoning traces.
 
-What the traces say is the caller's business: `data.prepare.demo` adds numbers, `data.prepare.miniatures` has a family
-of tasks. One character tokenizer serves all of them. Heavy libraries are imported when used.
+The callers, `data.prepare.demo` and `data.prepare.miniatures`, supply the traces. All models share one character-level
+tokenizer. Heavy libraries are imported lazily.
 """
 
 from __future__ import annotations
@@ -22,31 +22,33 @@ WORDS = ("Calculate ", " + ", ", ", "\\boxed{")
 IGNORE = -100
 
 DrawTrace = Callable[[random.Random, float], tuple[str, str]]
-"""(random numbers, noise) -> a prompt and one attempt at it, whose steps are wrong with probability noise."""
+"""A function that maps (RNG, noise) to a prompt and a trace in which each step is wrong with probability noise."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stage:
-    """One round of training, with its own optimizer and cosine decay."""
+    """One stage of supervised training, with a fresh optimizer and cosine learning-rate decay."""
 
     num_steps: int
     learning_rate: float
-    """At the end of the warm-up."""
+    """Peak learning rate, before warm-up and decay are applied."""
     noise: float
     """Probability that a step of a trace is wrong."""
     clean_share: float = 0.0
-    """Share of the steps before noise sets in."""
+    """Fraction of the training steps, at the start of the stage, that use error-free traces."""
     warmup_steps: int = 100
-    """Steps of linear warm-up."""
+    """Number of linear warm-up steps."""
 
 
 def add_options(parser: argparse.ArgumentParser, *, batch_size: int) -> None:
-    """What `make_model` takes from a command line."""
+    """Add the command-line options that `make_model` reads."""
     parser.add_argument("out", type=Path, help="directory to write to")
-    parser.add_argument("--seed", type=int, default=0, help="of everything that is drawn")
+    parser.add_argument("--seed", type=int, default=0, help="seed for all random choices")
     parser.add_argument("--batch-size", type=int, default=batch_size, help="traces per step")
-    parser.add_argument("--eval-prompts", type=int, default=100, help="held-out prompts to measure on; 0 for none")
-    parser.add_argument("--threads", type=int, default=2, help="CPU threads; bits depend on it")
+    parser.add_argument(
+        "--eval-prompts", type=int, default=100, help="number of held-out prompts to evaluate on; 0 skips evaluation"
+    )
+    parser.add_argument("--threads", type=int, default=2, help="CPU threads; the exact weights depend on this")
 
 
 def make_model(
@@ -58,8 +60,10 @@ def make_model(
     *,
     num_layers: int = 3,
 ) -> None:
-    """Train a model on what `draw` gives, stage after stage, save it with its tokenizer, and print how often it is
-    right on the held-out prompts in `measured`. Options are those of `add_options`."""
+    """Train a model on traces from `draw`, save it with its tokenizer to `out`, and print its accuracy.
+
+    `measured` holds the held-out (prompt, answer) pairs. `options` holds the arguments defined by `add_options`.
+    """
     import torch
 
     torch.set_num_threads(options.threads)
@@ -77,8 +81,7 @@ def make_model(
 
 
 def build_tokenizer() -> Any:
-    """Character-level tokenizer over printable ASCII, with four frequent words as one token each, and no chat
-    template."""
+    """Build a character-level tokenizer for printable ASCII, with four multi-character tokens and no chat template."""
     from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers
     from transformers import PreTrainedTokenizerFast
 
@@ -98,9 +101,9 @@ def build_tokenizer() -> Any:
 
 
 def build_model(tokenizer: Any, num_layers: int = 3) -> Any:
-    """A Llama with tied embeddings, freshly initialised: 0.75 M parameters with three layers, 0.5 M with two.
+    """Build a randomly initialized Llama with tied embeddings (0.75 M parameters with 3 layers, 0.5 M with 2).
 
-    Not a Qwen2: for that name transformers 5 loads Qwen's own tokenizer in place of the one saved beside it.
+    Qwen2 is avoided because transformers 5 would load Qwen's tokenizer instead of the one saved with the model.
     """
     from transformers import LlamaConfig, LlamaForCausalLM
 
@@ -124,7 +127,7 @@ def build_model(tokenizer: Any, num_layers: int = 3) -> Any:
 
 
 def sample_batch(tokenizer: Any, draw: DrawTrace, rng: random.Random, size: int, noise: float) -> Any:
-    """Returns (input_ids, attention_mask, labels), each [size, T]; labels cover the trace and the end of text."""
+    """Sample a batch of (input_ids, attention_mask, labels), each [size, T]. Labels cover only the trace and EOS."""
     import torch
     from torch.nn.utils.rnn import pad_sequence
 
@@ -139,7 +142,7 @@ def sample_batch(tokenizer: Any, draw: DrawTrace, rng: random.Random, size: int,
 
 
 def train(model: Any, tokenizer: Any, draw: DrawTrace, stage: Stage, rng: random.Random, size: int) -> None:
-    """One stage of AdamW with warm-up and cosine decay on `size` freshly drawn traces per step."""
+    """Run one training stage with AdamW, sampling `size` new traces per step."""
     import torch
 
     optimizer = torch.optim.AdamW(model.parameters(), lr=stage.learning_rate, weight_decay=0.01, betas=(0.9, 0.98))
@@ -160,7 +163,7 @@ def train(model: Any, tokenizer: Any, draw: DrawTrace, stage: Stage, rng: random
 
 
 def evaluate(model: Any, tokenizer: Any, rows: Sequence[tuple[str, str]], num_completions: int) -> tuple[float, float]:
-    """(avg@n, maj@n): accuracy of single completions and of their majority, at temperature 1."""
+    """Return (avg@n, maj@n) at temperature 1: the mean accuracy of single completions, and majority-vote accuracy."""
     import torch
 
     num_right, num_majority_right = 0, 0

@@ -1,4 +1,4 @@
-"""Writes a prepared set and reads it back: prompts, references apart, and a manifest without dates."""
+"""Writes and reads prepared data sets, which consist of a prompt file, an answer file and a reproducible manifest."""
 
 from __future__ import annotations
 
@@ -24,28 +24,28 @@ class Example:
     """One row of a prepared set."""
 
     key: str
-    """Stable inside the set; see `content_keys`."""
+    """Stable key of the row within its set, from `content_keys`."""
     prompt: str
     data_source: str
     answer: str | None
-    """Reference; never written beside the prompt."""
+    """The ground-truth answer. It is never written to the prompt file."""
 
 
 @dataclass(frozen=True, slots=True)
 class PreparedSet:
-    """A set of files that `quorum data` wrote."""
+    """A data set written by `quorum data`, loaded into memory."""
 
     name: str
-    """Inside prompt ids."""
+    """The data set name used in prompt IDs."""
     examples: Sequence[Example]
     manifest: Mapping[str, Any]
-    """Of the file; empty where it is gone."""
+    """Contents of the manifest file, or an empty mapping if that file is missing."""
 
 
 def content_keys(prompts: Sequence[str]) -> list[str]:
-    """A key per prompt from its text alone (16 hex digits): the same whatever the order or the revision of the data.
+    """Return a key of 16 hex digits for each prompt. It hashes only the text, so it survives reordering the data.
 
-    Equal texts are told apart by how often they came before: `KEY`, `KEY.1`, ...
+    Repeated texts get a counter: `KEY`, `KEY.1` and so on.
     """
     seen: Counter[str] = Counter()
     keys = []
@@ -57,39 +57,39 @@ def content_keys(prompts: Sequence[str]) -> list[str]:
 
 
 def prepared_paths(path: Path) -> tuple[Path, Path, Path]:
-    """(prompts, references, manifest) that belong together. Raises DataError for a name that is no `.parquet`."""
+    """Return the (prompts, references, manifest) paths of a set. Raises DataError unless `path` ends in `.parquet`."""
     if path.suffix != ".parquet":
         raise DataError(f"{path}: prepared prompts are a Parquet file; give a name that ends in .parquet")
     return path, path.with_suffix(".references.parquet"), path.with_suffix(".manifest.json")
 
 
 def check_apart(outputs: Iterable[Path], inputs: Iterable[Path]) -> None:
-    """Refuse to write over what is read, or over what belongs to that. Raises ConfigError."""
+    """Raise ConfigError if an output would overwrite an input or one of its companion files."""
     read: set[Path] = set()
     for path in inputs:
         whole = path.rglob("*") if path.is_dir() else prepared_paths(path) if path.suffix == ".parquet" else (path,)
         read.update(one.resolve() for one in whole)
     if taken := [path for path in outputs if path.resolve() in read]:
-        raise ConfigError(f"{taken[0]} is the set itself, or a part of what is read; choose another name to write to")
+        raise ConfigError(f"writing {taken[0]} would overwrite an input file; choose another name for the output")
 
 
 def write_prepared(
     path: Path, examples: Sequence[Example], provenance: Mapping[str, Any], *, name: str | None = None
 ) -> dict[str, Any]:
-    """Write `NAME.parquet`, `NAME.references.parquet` (where there are references) and `NAME.manifest.json`.
+    """Write `NAME.parquet`, `NAME.manifest.json` and, if there are answers, `NAME.references.parquet`.
 
     Args:
-        path: of the prompts.
-        examples: rows in order.
-        provenance: where they come from; plain JSON values, no date.
-        name: of the set inside prompt ids; None: the file's name.
+        path: Path of the prompt file.
+        examples: The rows, in order.
+        provenance: JSON values that describe where the rows came from. They must not include a date.
+        name: Data set name used in prompt IDs. Defaults to the file name.
 
     Returns:
-        The manifest: provenance, rows and hashes of what the rows say (not of the files' bytes, which depend on the
-        version of pyarrow).
+        The manifest, with the provenance, row counts and hashes. The hashes cover row contents, because the file bytes
+            depend on the pyarrow version.
 
     Raises:
-        DataError: no rows, a key that occurs twice, or a place that cannot be written to.
+        DataError: There are no rows, a key is repeated, or the path is not writable.
     """
     prompts_path, references_path, manifest_path = prepared_paths(path)
     if not examples:
@@ -117,7 +117,7 @@ def write_prepared(
 
 
 def write_rows(path: Path, rows: Sequence[Mapping[str, Any]], metadata: Mapping[Any, Any] | None = None) -> None:
-    """Write a Parquet file, whole or not at all. Raises DataError."""
+    """Write rows to a Parquet file atomically. Raises DataError on failure."""
     import pyarrow as pa
     from pyarrow import parquet
 
@@ -131,7 +131,7 @@ def write_rows(path: Path, rows: Sequence[Mapping[str, Any]], metadata: Mapping[
 
 
 def rows_hash(rows: Iterable[Mapping[str, Any]]) -> str:
-    """blake2b-128 of rows in order, as JSON lines."""
+    """Return the 128-bit BLAKE2b hash of the rows, serialized in order as JSON lines."""
     digest = hashlib.blake2b(digest_size=16)
     for row in rows:
         digest.update(json.dumps(row, sort_keys=True, default=str).encode() + b"\n")
@@ -139,20 +139,21 @@ def rows_hash(rows: Iterable[Mapping[str, Any]]) -> str:
 
 
 def read_prepared(path: Path) -> PreparedSet:
-    """Read a prepared set back, references included where they are. For preparing more data, never for a run.
+    """Load a prepared set with its answers. This is for data preparation only; training runs must not call it.
 
-    Raises DataError where the file is missing, was not written by `quorum data`, or is damaged.
+    Raises DataError if the file is missing, damaged or was not written by `quorum data`.
     """
     import pyarrow
     from pyarrow import parquet
 
     manifest_path = prepared_paths(path)[2]
     if not path.is_file():
-        raise DataError(f"{path}: no such file; `quorum data prepare` makes one")
+        raise DataError(f"{path}: no such file; create it with `quorum data prepare`")
     note = read_note(path)
     if note is None:
         raise DataError(
-            f"{path}: not a file that `quorum data` wrote; take it in: quorum data prepare NAME --from {as_word(path)}"
+            f"{path}: this file was not written by `quorum data`. Convert it with: quorum data prepare NAME --from "
+            f"{as_word(path)}"
         )
 
     def read(file: Path, *names: str) -> list[list[Any]]:

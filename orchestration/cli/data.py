@@ -1,4 +1,4 @@
-"""`quorum data`: the papers' training and test sets, reports of what overlaps, parts and variants of a set."""
+"""The `quorum data` commands, which prepare data sets, report overlap between them and create subsets."""
 
 from __future__ import annotations
 
@@ -15,27 +15,32 @@ from quorum.terminal import tell
 
 app = typer.Typer(
     no_args_is_help=True,
-    help="Prepare the papers' data sets, report duplicates and overlap with test sets, make subsets and variants.",
+    help="Prepare data sets, report duplicates and test set contamination, and create subsets.",
 )
 
-_Out = Annotated[Path, typer.Option(help="Directory to write NAME.parquet and its companions to.")]
+_Out = Annotated[Path, typer.Option(help="Output directory for NAME.parquet and its related files.")]
 _From = Annotated[
     Path | None,
-    typer.Option("--from", metavar="FILE|DIR", help="A local copy: JSON, JSONL, Parquet or CSV; instead of the hub."),
+    typer.Option(
+        "--from", metavar="FILE|DIR", help="Read a local JSON, JSONL, Parquet or CSV copy instead of the Hub."
+    ),
 ]
 _Columns = Annotated[
     str | None,
-    typer.Option(metavar="ROLE=COLUMN,...", help="Columns of prompt, answer, data_source where they differ."),
+    typer.Option(metavar="ROLE=COLUMN,...", help="Column names for the roles prompt, answer and data_source."),
 ]
 _Table = Annotated[
     Path | None,
-    typer.Option(help="Of `quorum label`: labels.parquet for agreement, audit/pass_rates.parquet for pass_rate."),
+    typer.Option(
+        help="Table from `quorum label`: labels.parquet for --by agreement, or audit/pass_rates.parquet for --by "
+        "pass_rate."
+    ),
 ]
 
 
 @app.command("list")
 def list_sets() -> None:
-    """Name the sets, where each comes from and how many prompts the papers state.
+    """List the built-in data sets, their sources and the number of prompts that the papers report.
 
     \b
     Example:
@@ -59,24 +64,33 @@ def list_sets() -> None:
 @app.command("prepare")
 def prepare(
     names: Annotated[
-        list[str], typer.Argument(help="Sets by name (`quorum data list`), or `all`; any name with --from.")
+        list[str],
+        typer.Argument(help="Data set names from `quorum data list`, or `all`. With --from, any name is allowed."),
     ],
     out: _Out = Path("prepared"),
     local: _From = None,
     columns: _Columns = None,
-    split: Annotated[str | None, typer.Option(help="Another split than the catalog's.")] = None,
-    hub: Annotated[str | None, typer.Option(help="Another repository than the catalog's.")] = None,
+    split: Annotated[str | None, typer.Option(help="Split to read instead of the data set's default.")] = None,
+    hub: Annotated[str | None, typer.Option(help="Hub repository to read instead of the data set's default.")] = None,
     revision: Annotated[str | None, typer.Option(help="Commit, branch or tag of the repository.")] = None,
     suffix: Annotated[
-        str, typer.Option(help="Append to every prompt; `paper` is arXiv 2505.21444's. Presets append it themselves.")
+        str,
+        typer.Option(
+            help="Text to append to every prompt. `paper` uses the suffix of arXiv 2505.21444, which the presets "
+            "already append."
+        ),
     ] = "",
-    size: Annotated[int | None, typer.Option(min=1, help="Entries of a generated set.")] = None,
+    size: Annotated[
+        int | None, typer.Option(min=1, help="Number of entries to create for a generated data set.")
+    ] = None,
 ) -> None:
-    """Write OUT/NAME.parquet (prompts), OUT/NAME.references.parquet (answers, apart) and OUT/NAME.manifest.json.
+    """Download or convert data sets, storing prompts and ground-truth answers in separate files.
 
-    A run reads them by the first name alone: data.train.0.path=prepared/dapo.parquet. Sets on the hub are fetched
-    through the package `datasets`; without network pass a local copy. The manifest bears no date: the same data gives
-    the same one. Of several sets one that fails holds up no other: failures are listed at the end.
+    Writes OUT/NAME.parquet (prompts), OUT/NAME.references.parquet (answers) and OUT/NAME.manifest.json. A run needs
+    only the first path, as in data.train.0.path=prepared/dapo.parquet. The same data always gives the same manifest.
+
+    Downloads use the `datasets` package. Without network access, pass a local copy with --from. If one data set fails,
+    the others are still prepared and the failures are listed at the end.
 
     \b
     Examples:
@@ -96,7 +110,7 @@ def prepare(
     else:
         chosen = [find_recipe(name) for name in names]
     if len(chosen) > 1 and (local or columns or hub or revision or split):
-        raise ConfigError("--from, --columns, --split, --hub and --revision are about one set; name one")
+        raise ConfigError("--from, --columns, --split, --hub and --revision apply to one set only; pass a single name")
     roles = _pairs(columns)
     failures: list[DataError] = []
     for recipe in chosen:
@@ -117,35 +131,46 @@ def prepare(
         except DataError as error:
             failures.append(error)
             continue
-        tell(f"{path}: {manifest['num_prompts']:,} prompts, {manifest['num_references']:,} references apart")
+        tell(
+            f"{path}: {manifest['num_prompts']:,} prompts, {manifest['num_references']:,} references in a separate file"
+        )
         if recipe.rows not in (None, manifest["num_prompts"]):
             tell(f"note: the paper states {recipe.rows:,} prompts; this copy differs")
     if len(chosen) == 1 and failures:
         raise failures[0]
     if failures:
         lines = "".join(f"\n  - {error}" for error in failures)
-        raise DataError(f"{len(failures)} of {len(chosen)} sets could not be made:{lines}")
+        raise DataError(f"{len(failures)} of {len(chosen)} sets could not be prepared:{lines}")
 
 
 @app.command("report")
 def report(
-    train: Annotated[Path, typer.Argument(help="A prepared set.")],
-    against: Annotated[list[Path] | None, typer.Option(help="A prepared test set; repeat for several.")] = None,
-    kinds: Annotated[str, typer.Option(help="What to look for: exact, near, ngram.")] = "exact,near,ngram",
+    train: Annotated[Path, typer.Argument(help="A training set from `quorum data prepare`.")],
+    against: Annotated[list[Path] | None, typer.Option(help="A prepared test set. Repeat to pass several.")] = None,
+    kinds: Annotated[
+        str, typer.Option(help="Comma-separated kinds of match: exact, near, ngram.")
+    ] = "exact,near,ngram",
     threshold: Annotated[
-        float, typer.Option(min=0.5, max=1.0, help="Jaccard similarity of word 3-grams of near-duplicates.")
+        float, typer.Option(min=0.5, max=1.0, help="Minimum Jaccard similarity of word 3-grams for a near-duplicate.")
     ] = 0.9,
-    ngram: Annotated[int, typer.Option(min=1, help="Words of an n-gram that training and test may not share.")] = 13,
-    drop: Annotated[Path | None, typer.Option(metavar="FILE", help="Write the set without them.")] = None,
-    out: Annotated[Path | None, typer.Option(help="The report.  [default: TRAIN with .overlap.json]")] = None,
-    show: Annotated[int, typer.Option(min=0, help="Matches printed of each kind.")] = 3,
+    ngram: Annotated[
+        int, typer.Option(min=1, help="Number of consecutive shared words that counts as contamination.")
+    ] = 13,
+    drop: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Write the training set without the matched prompts to this file."),
+    ] = None,
+    out: Annotated[
+        Path | None, typer.Option(help="Path of the JSON report.  [default: TRAIN with .overlap.json]")
+    ] = None,
+    show: Annotated[int, typer.Option(min=0, help="Number of matches to print for each kind.")] = 3,
 ) -> None:
-    """Find prompts that occur twice in TRAIN, and prompts of it that are in test sets; print and write JSON.
+    """Find duplicate prompts in TRAIN and prompts that also occur in test sets. Print a summary and write JSON.
 
-    Texts are compared in Unicode compatibility form, case folded, white space joined. exact: equal. near: the sets of
-    their 3-grams of words and signs have the given similarity; two problems that differ in a number may be among them.
-    ngram (with test sets alone): 13 words in a row in common, or the whole of a test prompt of 8 to 12 words. Sets
-    generated from one template need --kinds exact.
+    Texts are compared after normalizing Unicode, case and whitespace. An `exact` match has equal text. A `near` match
+    has similar 3-grams of words and symbols, which can include problems that differ only in a number. An `ngram` match
+    shares 13 consecutive words with a test prompt, or contains a whole test prompt of 8 to 12 words. Use --kinds exact
+    for data generated from one template.
 
     \b
     Examples:
@@ -158,7 +183,7 @@ def report(
 
     wanted = tuple(kind for kind in KINDS if kind in kinds.split(","))
     if not wanted or set(kinds.split(",")) - set(KINDS):
-        raise ConfigError(f"--kinds {kinds}: expected some of {', '.join(KINDS)}, with commas")
+        raise ConfigError(f"--kinds {kinds}: expected a comma-separated list of {', '.join(KINDS)}")
     where = out or train.with_suffix(".overlap.json")
     check_apart([where, *(prepared_paths(drop) if drop else ())], [train, *(against or [])])
     made = make_report(train, against or [], OverlapOptions(kinds=wanted, threshold=threshold, ngram=ngram))
@@ -178,28 +203,40 @@ def report(
 
 @app.command("subset")
 def subset(
-    train: Annotated[Path, typer.Argument(help="A prepared set.")],
-    out: Annotated[Path, typer.Option(help="NAME.parquet to write.")],
-    by: Annotated[str | None, typer.Option(help="agreement or pass_rate, from --table.")] = None,
-    table: _Table = None,
-    easiest: Annotated[str | None, typer.Option(metavar="SHARE", help="The easiest share, as in 1/3.")] = None,
-    quantiles: Annotated[
-        str | None, typer.Option(metavar="A..B", help="By place in the order, hardest at 0, easiest at 1.")
+    train: Annotated[Path, typer.Argument(help="A data set from `quorum data prepare`.")],
+    out: Annotated[Path, typer.Option(help="Output file, NAME.parquet.")],
+    by: Annotated[
+        str | None, typer.Option(help="Column of --table that ranks prompts: agreement or pass_rate.")
     ] = None,
-    values: Annotated[str | None, typer.Option(metavar="A..B", help="By the figure itself.")] = None,
-    sort: Annotated[bool, typer.Option("--sort", help="Easiest first; train with data.shuffle=false.")] = False,
-    share: Annotated[float, typer.Option(help="A random share of the prompts.")] = 1.0,
-    invert: Annotated[bool, typer.Option("--invert", help="What --share leaves out.")] = False,
-    noise: Annotated[float, typer.Option(help="Write labels of which this share is wrong.")] = 0.0,
-    noise_kind: Annotated[str, typer.Option(help="swap (another prompt's) or plus_one.")] = "swap",
-    labelled: Annotated[float, typer.Option(help="Write labels for this share of the prompts.")] = 1.0,
-    seed: Annotated[int, typer.Option(min=0, help="Of everything that is drawn.")] = 0,
+    table: _Table = None,
+    easiest: Annotated[
+        str | None, typer.Option(metavar="SHARE", help="Keep this fraction of the prompts, easiest first, such as 1/3.")
+    ] = None,
+    quantiles: Annotated[
+        str | None,
+        typer.Option(metavar="A..B", help="Keep this quantile range, where 0 is the hardest and 1 the easiest."),
+    ] = None,
+    values: Annotated[
+        str | None, typer.Option(metavar="A..B", help="Keep prompts whose --by value is in this range.")
+    ] = None,
+    sort: Annotated[
+        bool,
+        typer.Option("--sort", help="Sort the easiest prompts first. Train with data.shuffle=false to keep the order."),
+    ] = False,
+    share: Annotated[float, typer.Option(help="Keep this random fraction of the prompts.")] = 1.0,
+    invert: Annotated[bool, typer.Option("--invert", help="Keep the prompts that --share would remove.")] = False,
+    noise: Annotated[float, typer.Option(help="Write a label table in which this fraction of labels is wrong.")] = 0.0,
+    noise_kind: Annotated[
+        str, typer.Option(help="How to corrupt a label: swap (use another prompt's answer) or plus_one.")
+    ] = "swap",
+    labelled: Annotated[float, typer.Option(help="Write a label table for this fraction of the prompts.")] = 1.0,
+    seed: Annotated[int, typer.Option(min=0, help="Seed for all random choices.")] = 0,
 ) -> None:
-    """Take a part of a set, or a variant of its labels. Prompts keep their ids: tables of labels still fit.
+    """Create a subset of a data set, optionally with noisy or partial labels.
 
-    What is drawn depends on the seed and the prompt ids alone. The manifest says what was done. --noise and --labelled
-    write OUT with .labels.parquet besides, for voting.labels=table; references stay true, so that the audit tells how
-    many labels are wrong.
+    Prompts keep their IDs, so existing label tables still match. Random choices depend only on the seed and the prompt
+    IDs, and the manifest records the options. --noise and --labelled also write NAME.labels.parquet for use with
+    voting.labels=table. The ground-truth answers stay unchanged, so the audit can measure how many labels are wrong.
 
     \b
     Examples:
@@ -232,7 +269,7 @@ def subset(
         seed=seed,
     )
     manifest = make_subset(train, out, options, table)
-    tell(f"{out}: {manifest['num_prompts']:,} prompts, {manifest['num_references']:,} references apart")
+    tell(f"{out}: {manifest['num_prompts']:,} prompts, {manifest['num_references']:,} references in a separate file")
     if options.has_labels:
         counts = f"{manifest['num_labels']:,} labels, {manifest['num_wrong_labels']:,} of them wrong on purpose"
         tell(f"{labels_path(out)}: {counts}")
@@ -253,7 +290,7 @@ def _fraction(text: str | None) -> Fraction | None:
     try:
         return Fraction(text)
     except (ValueError, ZeroDivisionError) as error:
-        raise ConfigError(f"--easiest {text}: expected a share as in 1/3 or 0.25") from error
+        raise ConfigError(f"--easiest {text}: expected a fraction such as 1/3 or 0.25") from error
 
 
 def _range(option: str, text: str | None) -> tuple[float, float] | None:
