@@ -1,4 +1,4 @@
-"""Configurations: their sections, checks and presets."""
+"""Configuration schema, loading, validation and presets."""
 
 from quorum.old_names import settle
 

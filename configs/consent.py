@@ -1,9 +1,9 @@
-"""What a stored run would have this user execute, fetch or write elsewhere, and whether they agreed to it.
+"""Requires the user's approval before a stored run executes code, downloads files or writes outside its directory.
 
-People send each other run directories, so what stands in one is data. Model code, modules that lie in the run, names on
-the hub and links that lead out of the run need a consent, kept outside of it: in `consent_file`, a line for each thing
-agreed to, and for processes without such a file in the environment. Whoever begins a run agrees to what it names;
-`quorum trust RUN` does for somebody else's.
+Run directories are shared between people, so their contents are untrusted. Approval is needed for remote model code,
+modules inside a run directory, Hub downloads, remote copies and symlinks that point outside the run. Approvals are
+stored outside the run, one per line in `consent_file`, and are passed to other processes in an environment variable.
+Starting a run approves what its configuration names. `quorum trust RUN` approves a run from another person.
 """
 
 from __future__ import annotations
@@ -24,50 +24,50 @@ from quorum.errors import ConfigError, DataError
 from quorum.terminal import as_word
 
 TRUSTED = "QUORUM_TRUSTED"
-"""Environment variable: keys of what is agreed to, separated by spaces, or `all`."""
+"""Environment variable that holds the space-separated keys of approved actions, or `all`."""
 EVERYTHING = "all"
 _RUN_FILES = ("run.json", "config.yaml")
 _FILE_SUFFIX = re.compile(r"\.[A-Za-z]\w*$")
-"""Hub names have dots too, before a number."""
+"""Matches a file extension. It must start with a letter, because Hub names contain dots before digits."""
 _GENERATED = "reasoning_gym:"
 PLACEHOLDER = "model"
-"""`model.path` of presets whose model comes from a command."""
+"""Placeholder value of `model.path` in presets whose model is supplied by a command."""
 _LOGIN = re.compile(r"//[^/\s]*@")
-"""Of a URL: no file is to hold a password."""
+"""Matches the credentials in a URL, which are removed before an approval is written to disk."""
 _MODEL_FILES = ("*.py", "config.json", "tokenizer_config.json")
-"""That say which code a model brings, or where it is fetched from."""
+"""Files that contain a model's custom code or specify where it is downloaded from."""
 
 _withheld: dict[str, Path] = {}
-"""Names of stored runs that were read in this process and that nobody agreed to, with their run."""
+"""Maps unapproved model and data set names, from stored runs read by this process, to their run directory."""
 
 
 @dataclass(frozen=True, slots=True)
 class Need:
-    """One thing that takes a consent."""
+    """One action that requires the user's approval."""
 
     subject: str
-    """As the run names it."""
+    """The model, data set, file or URL involved, as the run names it."""
     text: str
-    """What would happen."""
+    """Description of the action. It is hashed into `key`, so rewording it invalidates stored approvals."""
     version: str = ""
-    """Hash of the code: changed code needs another consent."""
+    """Hash of the code to be executed, so that changed code needs a new approval."""
     cache: str = ""
-    """Its folder in the hub's cache: what lies there this user has fetched before."""
+    """Name of the download's folder in the Hub cache. A download that is already cached needs no approval."""
 
     @property
     def key(self) -> str:
-        """Under which the consent is kept."""
+        """The hash under which an approval of this action is stored."""
         return hashlib.blake2b(f"{self.text}\0{self.version}".encode(), digest_size=8).hexdigest()
 
 
 def consent_file() -> Path:
-    """Where this user's consents are kept."""
+    """Return the path of the file that stores this user's approvals."""
     base = os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config"
     return Path(base) / "quorum" / "trusted"
 
 
 def needs(config: RunConfig, home: Path | None = None) -> list[Need]:
-    """What takes a consent in a run's configuration, and of the run directory `home` the links that lead out of it."""
+    """List the actions that need approval in a configuration, including symlinks out of the run directory `home`."""
     return list(dict.fromkeys([*_needs(config), *(_links_out_of(home) if home is not None else ())]))
 
 
@@ -98,14 +98,16 @@ def _links_out_of(home: Path) -> Iterator[Need]:
 
 
 def missing(wanted: Iterable[Need]) -> list[Need]:
-    """Those that this user has not agreed to."""
+    """Return the actions in `wanted` that still need this user's approval."""
     held = _held()
     return [] if EVERYTHING in held else [need for need in wanted if need.key not in held and not _is_at_hand(need)]
 
 
 def agree(wanted: Sequence[Need]) -> bool:
-    """Keep consents, for this process and those that it starts also where the file cannot be written. Returns whether
-    the file has them."""
+    """Record approvals in the environment and in the approvals file. Return False if the file cannot be written.
+
+    This process and its children keep the approvals even in that case.
+    """
     held = _held()
     new = [need for need in wanted if need.key not in held]
     for need in wanted:
@@ -124,16 +126,22 @@ def agree(wanted: Sequence[Need]) -> bool:
 
 
 def consents() -> str:
-    """All that this user agreed to, as the value of `TRUSTED` for processes elsewhere."""
+    """Return all of this user's approvals as a value for `TRUSTED`, to pass to processes on other machines."""
     return " ".join(sorted(_held()))
 
 
 def ask(config: RunConfig, source: str | Path | None, words: Sequence[str], *, is_used: bool) -> None:
-    """What a user writes they agree to; what a stored run says takes a consent before it is acted on.
+    """Approve a configuration that the user supplied, or check that a stored run's configuration is approved.
 
-    What `words` name, the overrides, is the user's own wish. Of a stored configuration that is only looked at (not
-    `is_used`) nothing is fetched from the hub, and no model's code loaded. Raises ConfigError with everything that
-    nobody agreed to, and the way on.
+    Args:
+        config: The loaded configuration.
+        source: The file or preset that it came from. A run directory's config.yaml is untrusted.
+        words: Command-line overrides. Anything that they name is approved.
+        is_used: Whether the configuration will be run. If it is only inspected, unapproved names are recorded instead,
+            and `check_name` blocks later attempts to load them.
+
+    Raises:
+        ConfigError: A stored run needs approvals. The message lists them and shows how to give them.
     """
     path = Path(source or "")
     home = path.parent.absolute() if path.name == "config.yaml" and _is_run(path.parent) else None
@@ -148,31 +156,32 @@ def ask(config: RunConfig, source: str | Path | None, words: Sequence[str], *, i
 
 
 def _refuse(home: Path, refused: Sequence[Need]) -> None:
-    """Raise ConfigError where something of a run is not done, with the way on."""
+    """Raise ConfigError if `refused` is not empty, listing the unapproved actions and the command to approve them."""
     if refused:
         listed = "; it ".join(need.text for need in refused)
         raise ConfigError(
-            f"{home} was not begun here, or has changed since: it {listed}. If you trust whoever made it, `quorum "
-            f"trust {as_word(home)}` allows that, once"
+            f"{home} was not started on this machine, or has changed since, and needs your approval: it {listed}. If "
+            f"you trust its author, run `quorum trust {as_word(home)}` once."
         )
 
 
 def check_name(name: str) -> None:
-    """Raise DataError for a model or data set that only a stored run names, and nobody agreed to fetch or execute."""
+    """Raise DataError if a model or data set comes from a stored run and the user has not approved loading it."""
     if (home := _withheld.get(name)) is not None:
         raise DataError(
-            f"{name} is not fetched or executed because {home} says so; `quorum trust {as_word(home)}` allows it"
+            f"{name} is named by the untrusted run {home} and will not be downloaded or executed. To allow it, run "
+            f"`quorum trust {as_word(home)}`."
         )
 
 
 def check_module(module: str) -> None:
-    """Raise ConfigError for a module that lies in a run directory, unless this user agreed to it."""
+    """Raise ConfigError if a module is inside a run directory and the user has not approved executing it."""
     if refused := missing(code_in_a_run(module)):
         _refuse(next(folder for folder in Path(refused[0].subject).parents if _is_run(folder)), refused)
 
 
 def is_hub_name(path: str) -> bool:
-    """Whether a path that is no file or directory can be the name of something on the hub."""
+    """Return whether a string could be a Hugging Face Hub name and is not a local path or a glob."""
     if path.startswith((".", "/", "~", _GENERATED)) or path.count("/") > 1 or _FILE_SUFFIX.search(path):
         return False
     return not Path(path).exists() and not any(mark in path for mark in "*?[")
@@ -186,7 +195,7 @@ def _held() -> set[str]:
 
 
 def _modules_in(options: Any) -> Iterator[str]:
-    """Texts of an engine's options that could name a module: vLLM takes classes of the user's by name."""
+    """Yield the strings in engine options that could be module names, because vLLM imports custom classes by name."""
     if isinstance(options, dict):
         options = list(options.values())
     if isinstance(options, list | tuple):
@@ -201,7 +210,7 @@ def _in_cache(kind: str, name: str) -> str:
 
 
 def _is_at_hand(need: Need) -> bool:
-    """Whether this user has fetched it before, or fetches nothing at all."""
+    """Return whether an action is a Hub download that needs no approval, because it is cached or the Hub is offline."""
     if not need.cache:
         return False
     if os.environ.get("HF_HUB_OFFLINE", "").lower() in ("1", "true", "yes", "on"):
@@ -211,13 +220,16 @@ def _is_at_hand(need: Need) -> bool:
 
 
 def with_here(folders: Sequence[str]) -> list[str]:
-    """Where plug-in modules are found: the working directory comes first, as for a script in it."""
+    """Return the module search path `folders` with the working directory prepended, unless it is already included."""
     here = str(Path.cwd())
     return list(folders) if here in folders or "" in folders else [here, *folders]
 
 
 def code_in_a_run(module: str) -> list[Need]:
-    """Files of a module and its packages that lie in a run directory, found without importing anything."""
+    """Return an approval request for each file of a module or its parent packages that is inside a run directory.
+
+    Nothing is imported.
+    """
     found: list[Need] = []
     folders = with_here(sys.path)
     for part in module.split("."):
@@ -238,7 +250,7 @@ def _is_run(folder: Path) -> bool:
 
 
 def _hash_of(folder: Path, patterns: Sequence[str]) -> str:
-    """Of the files in a folder that match; empty where there is no such folder."""
+    """Hash the files in a folder that match the patterns. Return an empty string if the folder does not exist."""
     if not folder.is_dir():
         return ""
     digest = hashlib.blake2b(digest_size=16)

@@ -1,4 +1,4 @@
-"""The file of an experiment: arms and seeds on top of one base, and the manifest by which all of them are measured."""
+"""Schema and loader for experiment files, which compare variants (arms) of one base configuration over seeds."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ from quorum.registry import Registry
 EXPERIMENT_DIR = Path(__file__).parent / "experiments"
 _ARM = re.compile(r"[a-z0-9][a-z0-9_-]*")
 BASE = "base"
-"""What the model that all arms begin with is called in tables."""
+"""Name of the untrained base model in result tables."""
 _OWNED = {
     "run.dir": "--out DIRECTORY",
     "run.seed": "`first_seed` and `seeds` of the experiment's file, or --seeds N",
     "evaluation.": "the section `evaluation` of the experiment's file",
 }
-"""Fields that the experiment sets, and how: an override of one arm would measure it by another rule."""
+"""Maps each setting that the experiment controls to the place where it is set. Arms may not override these."""
 
 
 class BaseSection(Section):
-    """What all arms have in common, the base model above all. A plain name is taken as its preset."""
+    """The configuration that all arms share, including the base model. A plain string is read as `preset`."""
 
     preset: str
-    """Preset name or YAML file."""
+    """Name of a preset, or path of a YAML file."""
     overrides: tuple[str, ...] = ()
-    """`section.field=value`, as on the command line."""
+    """Overrides in the form `section.field=value`, as on the command line."""
 
     @model_validator(mode="before")
     @classmethod
@@ -45,23 +45,23 @@ class BaseSection(Section):
 
 
 class DistillSection(Section):
-    """Offline training on groups that the frozen base drew, as many as the other arms draw: see `quorum distill`."""
+    """Offline training, as in `quorum distill`, on as many groups from the frozen base model as other arms generate."""
 
     method: Literal["sft", "dpo", "scpo"]
-    """How."""
+    """The offline training objective."""
     learning_rate: PositiveFloat = 1e-5
-    """Constant."""
+    """Constant learning rate."""
 
 
 class ArmSection(Section):
-    """In what one arm differs. A plain list, or a single word, is taken as its overrides."""
+    """One variant in an experiment. A plain list or a single string is read as `overrides`."""
 
     preset: str | None = None
-    """Preset or YAML file of its own, such as another task; None takes the base's."""
+    """A different preset or YAML file for this arm, such as another task. None uses the base preset."""
     overrides: tuple[str, ...] = ()
-    """`section.field=value`, after the base's."""
+    """Overrides in the form `section.field=value`, applied after the base overrides."""
     distill: DistillSection | None = None
-    """Learn so, instead of by reinforcement learning."""
+    """If set, the arm uses offline training instead of reinforcement learning."""
 
     @model_validator(mode="before")
     @classmethod
@@ -71,61 +71,66 @@ class ArmSection(Section):
 
 
 class ManifestSection(Section):
-    """How every arm is measured: the same data, temperatures, completions and seeds for all of them."""
+    """Evaluation settings, which are the same for every arm."""
 
     data: tuple[DataSource, ...] = ()
-    """Evaluation sets with reference answers; empty takes the base's."""
+    """Evaluation sets with ground-truth answers. Empty uses those of the base configuration."""
     completions: PositiveInt = 16
-    """n of avg@n and maj@n."""
+    """Number of completions per prompt, which is the n in avg@n and maj@n."""
     temperatures: Annotated[tuple[EvalTemperature, ...], Field(min_length=1)] = (1.0,)
-    """The first is used while training too; the final models are measured at the others afterwards. 0 is greedy."""
+    """Sampling temperatures; 0 is greedy. The first is used during training, the others only for the final models."""
     every_steps: NonNegativeInt = 0
-    """Evaluate every N steps; 0 only before the first and after the last step."""
+    """Evaluate every N steps. 0 evaluates only before the first step and after the last."""
     on_warning: bool = False
-    """As of a run's `evaluation`."""
+    """The value of `evaluation.on_warning` for every run."""
 
 
 class ExperimentConfig(Section):
-    """A comparison."""
+    """An experiment that compares several training configurations (arms) under the same evaluation."""
 
     title: str
-    """Of figure and table."""
+    """Title of the result plot and table."""
     source: str = ""
-    """What it repeats, such as a figure of a paper."""
+    """The published result that the experiment reproduces, such as a figure in a paper."""
     base: BaseSection
-    """Of all arms."""
+    """The configuration that all arms share."""
     arms: Annotated[dict[str, ArmSection], Field(min_length=1)]
-    """Each arm by its name."""
+    """The variants to compare, keyed by name."""
     seeds: PositiveInt = 1
-    """Runs of each arm, with run.seed `first_seed`, `first_seed` + 1, ..."""
+    """Number of runs per arm. They use `run.seed` values `first_seed`, `first_seed` + 1 and so on."""
     first_seed: NonNegativeInt = 0
-    """For a comparison on seeds that an earlier one has not had."""
+    """Seed of each arm's first run. Set it to use seeds that an earlier experiment did not."""
     evaluation: ManifestSection = ManifestSection()
-    """How every arm is measured."""
+    """Evaluation settings for all arms."""
     figures: dict[str, Plugin] = {}
-    """Numbers that it decides, by name: a function of `orchestration.experiments.figures` and its options."""
+    """Summary metrics to report, by name. Each is a function from `orchestration.experiments.figures` with options."""
 
     @model_validator(mode="after")
     def _check_arms(self) -> ExperimentConfig:
         problems = [
-            f"arms: {name!r} names a directory: use small letters, digits, - and _"
+            (
+                f"arms: the name {name!r} is used as a directory, so it may contain only lowercase letters, digits, - and "
+                "_"
+            )
             for name in self.arms
             if not _ARM.fullmatch(name)
         ]
         if BASE in self.arms:
-            problems.append(f"arms: {BASE!r} is what the untrained model is called in tables: take another name")
+            problems.append(
+                f"arms: the name {BASE!r} is reserved for the untrained model in tables; choose another name"
+            )
         lists = {"base.overrides": self.base.overrides}
         lists |= {f"arms.{name}": arm.overrides for name, arm in self.arms.items()}
         for place, words in lists.items():
             problems += [
-                f"{place}: {word!r}: it is the same for all arms, and set by {how}"
+                f"{place}: {word!r} cannot be overridden here, because the experiment sets it for all arms; use {how}"
                 for word in words
                 if (how := _owner(word))
             ]
         if len(self.evaluation.temperatures) > 1 and any(arm.preset for arm in self.arms.values()):
             problems.append(
-                "evaluation.temperatures: final models are measured beside the one base of all arms, and some have a "
-                "preset of their own; give one temperature"
+                "evaluation.temperatures: several temperatures require all arms to share the base preset, but some "
+                "arms set another; give one temperature"
             )
         for name, figure in self.figures.items():
             values = [value for key, value in figure.options.items() if key in ("arm", "of", "than")]
@@ -141,20 +146,20 @@ class ExperimentConfig(Section):
 
     @property
     def run_seeds(self) -> range:
-        """run.seed of each of an arm's runs."""
+        """The `run.seed` values of each arm's runs."""
         return range(self.first_seed, self.first_seed + self.seeds)
 
     @property
     def needs_models(self) -> bool:
-        """Whether its results take more than the runs' curves: offline learning, or further temperatures."""
+        """Whether the results need saved models as well as metrics, for offline training or extra temperatures."""
         return len(self.evaluation.temperatures) > 1 or any(arm.distill for arm in self.arms.values())
 
     def preset_of(self, arm: str) -> str:
-        """What an arm's overrides are laid over."""
+        """Return the preset that an arm's overrides apply to."""
         return self.arms[arm].preset or self.base.preset
 
     def overrides_of(self, arm: str, seed: int, run_dir: Path) -> list[str]:
-        """All words of one run on top of the preset, in the order in which they apply."""
+        """Return all overrides for one run, in the order in which they are applied to the arm's preset."""
         manifest = self.evaluation
         words = [f"run.dir={json.dumps(str(run_dir))}", f"run.seed={seed}"]
         if manifest.data:
@@ -172,8 +177,7 @@ class ExperimentConfig(Section):
     def config_of(
         self, arm: str, seed: int, run_dir: Path, registries: Mapping[str, Registry] | None = None
     ) -> RunConfig:
-        """The configuration of one run, its plug-ins checked as `load_config` does. Raises ConfigError with the arm
-        named."""
+        """Load the configuration of one run with `load_config`. Raises ConfigError with the arm's name as a prefix."""
         try:
             return load_config(self.preset_of(arm), self.overrides_of(arm, seed, run_dir), registries=registries)
         except ConfigError as error:
@@ -181,17 +185,25 @@ class ExperimentConfig(Section):
 
 
 def experiment_names() -> list[str]:
-    """Names of the shipped experiments, sorted."""
+    """Return the sorted names of the built-in experiments."""
     return preset_names(EXPERIMENT_DIR)
 
 
 def load_experiment(
     source: str | Path, figures: Registry, *, overrides: Sequence[str] = (), seeds: int | None = None
 ) -> tuple[str, ExperimentConfig]:
-    """(name, experiment) of a shipped one or a YAML file, all of it checked but the runs' own configurations.
+    """Load and validate a built-in experiment or a YAML file, and return (name, experiment).
 
-    `overrides` are those of every arm, after the base's; none may be of a field that an arm sets itself. `seeds` are
-    runs of each arm, instead of the file's. Raises ConfigError with every problem found.
+    The configurations of the individual runs are not validated here.
+
+    Args:
+        source: Name of a built-in experiment, or path of a YAML file.
+        figures: Registry of the available summary metrics.
+        overrides: Applied to every arm after the base overrides. They may not change a setting that an arm sets.
+        seeds: Number of runs per arm, replacing the value in the file.
+
+    Raises:
+        ConfigError: The experiment is invalid. The error lists all problems found.
     """
     path = find_file(source, EXPERIMENT_DIR, "experiment")
     tree, malformed = read_tree(path)
@@ -212,12 +224,12 @@ def load_experiment(
 
 
 def _hidden(word: str, arms: Mapping[str, ArmSection]) -> list[str]:
-    """Why an override of all arms would not reach some of them."""
+    """Return an error message if an override for all arms targets a setting that some arms set themselves."""
     field = _field(word)
     own = [name for name, arm in arms.items() if any(_field(other) == field for other in arm.overrides)]
     if not own:
         return []
-    return [f"{word!r}: {field} is what {', '.join(own)} set{'s' * (len(own) == 1)}; change it in a copy of the file"]
+    return [f"{word!r}: {field} is already set by these arms: {', '.join(own)}; change it in a copy of the file"]
 
 
 def _field(word: str) -> str:

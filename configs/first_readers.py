@@ -1,4 +1,7 @@
-"""Runs of earlier releases go on reading answers and rendering prompts as they began: by names that end in _1."""
+"""Keeps runs from earlier releases on their original answer extraction and prompt rendering.
+
+The legacy implementations are selected by names that end in `_1`.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +12,13 @@ from quorum.configs.schema import DataSource, Plugin, RunConfig
 from quorum.configs.sections import changed
 
 READERS = 4
-"""How new runs read answers and render prompts, as run.json says; 1 where it says nothing. Runs below 2 read answers as
-the first release did, those below 3 render prompts so, those below ONE_FORM append the whole suffix to every prompt."""
+"""Current version of answer extraction and prompt rendering. run.json stores it, and a missing value means 1.
+
+Runs below version 2 extract answers as the first release did, and runs below version 3 render prompts as it did. Runs
+below `ONE_FORM` append the full suffix to every prompt.
+"""
 ONE_FORM = 4
-"""From here on a prompt that asks for a form of answer is not asked for another by `data.prompt_suffix`."""
+"""First version in which `data.prompt_suffix` adds no format instruction to a prompt that already has one."""
 _EXTRACTORS = frozenset(
     ("answer_tags", "boxed", "chain", "choice", "final_answer", "json_field", "last_number", "reasoning_gym")
 )
@@ -21,9 +27,9 @@ _EQUIVALENCES = frozenset(("exact", "math_verify", "numeric", "reasoning_gym"))
 
 
 def as_begun(config: RunConfig, readers: int, overrides: Sequence[str] = ()) -> RunConfig:
-    """The same configuration by the readers and the rendering of a run that began with `readers` (of its run.json).
+    """Return the configuration with the legacy components that a run of version `readers` (from run.json) used.
 
-    An extractor or equivalence that `overrides` name stays: somebody asked for it now.
+    An extractor or equivalence that is set explicitly in `overrides` is left unchanged.
     """
     named = [text.partition("=")[0].strip() for text in overrides]
     kept = {field for field in ("voting.extractor", "voting.equivalence") if any(n.startswith(field) for n in named)}
@@ -31,7 +37,7 @@ def as_begun(config: RunConfig, readers: int, overrides: Sequence[str] = ()) -> 
 
 
 def as_written(config: RunConfig, readers: int) -> RunConfig:
-    """`as_begun` undone, for what is stored and shown: the names under which the run began."""
+    """Undo `as_begun` by removing the `_1` suffixes, so that stored and displayed names are the original ones."""
     return _renamed(config, readers, lambda name, known: one if (one := name.removesuffix("_1")) in known else name)
 
 
@@ -39,7 +45,7 @@ def _renamed(
     config: RunConfig, readers: int, rename: Callable[[str, frozenset[str]], str], kept: Collection[str] = ()
 ) -> RunConfig:
     def extractor(plugin: Plugin) -> Plugin:
-        """With the members of a chain, which may be chains."""
+        """Rename an extractor and, recursively, the members of a `chain` extractor."""
         options = plugin.options
         if plugin.name.removesuffix("_1") == "chain" and "of" in options:
             members = [extractor(Plugin.model_validate(member)).model_dump() for member in options["of"]]

@@ -1,4 +1,4 @@
-"""Which settings make a run's history what it is: resume refuses to change them, and only them."""
+"""Separates the settings that define a run's identity, which a resume may not change, from operational settings."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _BIT_AFFECTING = (
     "voting.service.cpu_seconds",
     "voting.service.group_seconds",
 )
-"""Operational fields after whose change the same run goes on, but no longer with the same bits."""
+"""Operational settings that a resume may change, but whose change ends bitwise reproducibility."""
 
 _OPERATIONAL = (
     *_BIT_AFFECTING,
@@ -53,10 +53,10 @@ _OPERATIONAL = (
     "deadlines",
     "report",
 )
-"""Fields and sections that a resumed run may change. Whatever is not named here is identity: a new field is safe."""
+"""Settings and sections that a resume may change. All others, including any new setting, are part of the identity."""
 
 _MEASURED = ("run.num_steps", "evaluation", "guard")
-"""Operational fields that results follow from all the same."""
+"""Operational settings that nevertheless affect a run's reported results."""
 
 _PATHS = (
     "model.path",
@@ -71,58 +71,63 @@ _PATHS = (
     "evaluation.data.*.path",
     "evaluation.data.*.references",
 )
-"""Compared by their last part: a directory may move, `Qwen2.5-Math-7B` may not become another model."""
+"""Path settings. Only their last component is compared, so files may move but a model cannot be swapped."""
 
 
 def config_identity(config: RunConfig) -> dict[str, Any]:
-    """The identity fields by dotted name, with plain JSON values."""
+    """Return the settings that define a run's identity, as JSON values keyed by dotted name."""
     fields = flattened(config.model_dump(mode="json"))
     kept = {name: value for name, value in fields if not _is_under(name, _OPERATIONAL)}
-    if not config.learner.kl.coefficient:  # what weighs nothing is estimated in no way
+    if not config.learner.kl.coefficient:  # the estimator has no effect without a KL penalty
         del kept["learner.kl.estimator"]
     return {name: _last_part(value) if value and _is_path(name) else value for name, value in kept.items()}
 
 
 def config_identity_hash(config: RunConfig) -> str:
-    """Hash (32 hex digits) of what changes the history: model, data, seed, algorithm, k, prompts per step, sampling,
-    voting, learning rate and the like. Equal for runs that differ only in operation (samplers, steps, paths)."""
+    """Hash the settings that determine training, such as the model, data, seed and algorithm, to 32 hex digits.
+
+    The hash ignores operational settings, such as the number of samplers, the number of steps and directories.
+    """
     return _hash(config_identity(config))
 
 
 def identity_differences(old: RunConfig, new: RunConfig) -> list[str]:
-    """Dotted names of identity fields that differ, sorted: empty exactly when the identity hashes are equal."""
+    """Return the sorted dotted names of identity settings that differ. It is empty exactly if the hashes are equal."""
     return _differing(config_identity(old), config_identity(new))
 
 
 def bit_differences(old: RunConfig, new: RunConfig) -> list[str]:
-    """Dotted names of changed fields that a resume allows but after which bit equality with the old run ends."""
+    """Return the dotted names of changed settings that a resume allows but that end bitwise reproducibility."""
     before, after = (dict(flattened(config.model_dump(mode="json"))) for config in (old, new))
     return [name for name in _differing(before, after) if _is_under(name, _BIT_AFFECTING)]
 
 
 def result_hash(config: RunConfig) -> str:
-    """Hash (32 hex digits) of what a run's results follow from: its identity, length, evaluation and guard.
+    """Hash the settings that determine a run's results (identity, length, evaluation and guard) to 32 hex digits.
 
-    Equal for runs that may stand for one another in a comparison. Paths count by their last two parts: in an experiment
-    `reverse/base` and `sort/base` are two models.
+    Runs with equal hashes are interchangeable in an experiment. Paths are compared by their last two components, so
+    `reverse/base` and `sort/base` count as different models.
     """
     return _hash(result_fields(config))
 
 
 def result_differences(old: RunConfig, new: RunConfig) -> list[str]:
-    """Dotted names of fields that differ, sorted: empty exactly when the result hashes are equal."""
+    """Return the sorted dotted names of result settings that differ. It is empty exactly if the hashes are equal."""
     return _differing(result_fields(old), result_fields(new))
 
 
 def has_result_fields(config: RunConfig, stored: Mapping[str, Any]) -> bool:
-    """Whether `stored` are its `result_fields`, perhaps of an earlier version: what that lacked has its default."""
+    """Return whether `stored` matches the configuration's `result_fields`.
+
+    `stored` may come from an earlier release. A setting that it lacks matches if the configuration uses the default.
+    """
     fields = result_fields(config)
     given = dict(flattened(config.model_dump(mode="json", exclude_defaults=True)))
     return all(fields.get(name) == stored.get(name) for name in stored.keys() | (fields.keys() & given.keys()))
 
 
 def result_fields(config: RunConfig) -> dict[str, Any]:
-    """What `result_hash` is made of, by dotted name, with plain JSON values."""
+    """Return the settings that `result_hash` covers, as JSON values keyed by dotted name."""
     fields = dict(flattened(config.model_dump(mode="json")))
     measured = {name: value for name, value in fields.items() if _is_under(name, _MEASURED)}
     paths = {name: _last_part(value, 2) for name, value in fields.items() if value and _is_path(name)}

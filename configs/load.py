@@ -1,4 +1,4 @@
-"""Loads a run's configuration: preset or YAML file, then dotted overrides, then every check at once."""
+"""Loads a run's configuration from a preset or YAML file, applies dotted overrides and validates the result."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from quorum.errors import ConfigError, nearest
 from quorum.registry import Registry
 from quorum.text_files import read_text
 
-# ---- Reads and writes configuration YAML: safe types only, no key twice, `1e-6` is a number.
+# ---- Reading and writing YAML, with safe types only, no duplicate keys and YAML 1.2 scalars
 
 _FLOAT = re.compile(
     r"""^[-+]?(?:[0-9][0-9_]*\.[0-9_]*(?:[eE][-+]?[0-9]+)?
@@ -35,15 +35,15 @@ _FLOAT = re.compile(
     |^\.(?:nan|NaN|NAN)$""",
     re.VERBOSE,
 )
-"""YAML 1.2 floats: 1.1 would read `1e-6` as a string."""
+"""Matches YAML 1.2 floats. YAML 1.1 would read `1e-6` as a string."""
 _INT = re.compile(r"^(?:[-+]?[0-9][0-9_]*|0o[0-7]+|0x[0-9a-fA-F_]+)$")
-"""YAML 1.2 integers: 1.1 would read `0042` as 34 and `1:30` as 90."""
+"""Matches YAML 1.2 integers. YAML 1.1 would read `0042` as 34 and `1:30` as 90."""
 _BOOL = re.compile(r"^(?:true|True|TRUE|false|False|FALSE)$")
-"""YAML 1.2 booleans: 1.1 would read `off` as one, as in importance.mode."""
+"""Matches YAML 1.2 booleans. YAML 1.1 would read the value `off` of `learner.importance.mode` as false."""
 
 
 class _Loader(yaml.SafeLoader):
-    """Safe loader that notes keys written twice in `duplicates`."""
+    """A safe YAML loader that records duplicate keys in `duplicates`."""
 
     def __init__(self, stream: str) -> None:
         super().__init__(stream)
@@ -64,14 +64,14 @@ class _Loader(yaml.SafeLoader):
 
 
 class _Dumper(yaml.SafeDumper):
-    """Safe dumper that quotes whatever `_Loader` would not read back as a string."""
+    """A safe YAML dumper that quotes any string that `_Loader` would read back as another type."""
 
 
 _Loader.yaml_implicit_resolvers = {
     first: [(tag, pattern) for tag, pattern in resolvers if not tag.endswith((":int", ":float", ":timestamp", ":bool"))]
     for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
 }
-for _class in (_Loader, _Dumper):  # the dumper keeps the old ones, too: it quotes what any reader takes for a number
+for _class in (_Loader, _Dumper):  # the dumper also keeps the YAML 1.1 rules, so its output is safe for both
     _class.add_implicit_resolver("tag:yaml.org,2002:float", _FLOAT, list("-+0123456789."))
     _class.add_implicit_resolver("tag:yaml.org,2002:int", _INT, list("-+0123456789."))
 _Loader.add_implicit_resolver("tag:yaml.org,2002:bool", _BOOL, list("tTfF"))
@@ -79,7 +79,7 @@ _Loader.add_constructor("tag:yaml.org,2002:int", _Loader.construct_yaml_int)
 
 
 class YamlError(ValueError):
-    """The text is not one YAML document of plain values with unique keys. Holds every problem found."""
+    """The text is not a single YAML document with plain values and unique keys. `problems` lists what is wrong."""
 
     def __init__(self, problems: list[str]) -> None:
         super().__init__(problems)
@@ -87,8 +87,7 @@ class YamlError(ValueError):
 
 
 def read_yaml(text: str) -> Any:
-    """Parse one YAML document. Raises YamlError for a syntax error (with its line), an unsafe tag, or all duplicate
-    keys."""
+    """Parse one YAML document. Raises YamlError for a syntax error, an unsafe tag or duplicate keys."""
     loader = _Loader(_with_spaces(text))
     try:
         value = loader.get_single_data()
@@ -105,10 +104,10 @@ def read_yaml(text: str) -> Any:
 
 
 def _with_spaces(text: str) -> str:
-    """Text whose every indented line begins with tabs alone, with two spaces for each; other text as it is.
+    """Convert tab indentation, which YAML forbids, to two spaces per tab.
 
-    YAML forbids tabs there, and where both are used nobody knows how wide one is. No-break spaces, as pages have them,
-    count as spaces.
+    Text that mixes tabs and spaces keeps its tabs, because their width is unknown. Non-breaking spaces in indentation
+    or after a colon, as copied from web pages, become normal spaces.
     """
     text = re.sub(r"^[ \xa0]+|(?<=:)\xa0", lambda found: " " * len(found.group()), text, flags=re.MULTILINE)
     indents = set(re.findall(r"^[ \t]+(?=[^\s#])", text, re.MULTILINE))
@@ -118,24 +117,24 @@ def _with_spaces(text: str) -> str:
 
 
 def write_yaml(value: Any) -> str:
-    """YAML text that `read_yaml` reads back to an equal value; keys keep their order."""
+    """Serialize a value as YAML that `read_yaml` reads back unchanged, preserving key order."""
     return yaml.dump(value, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=120)
 
 
-# ---- A whole configuration
+# ---- Loading a complete configuration
 
 PRESET_DIR = Path(__file__).parent / "presets"
 ONE_VIEW = "evaluation.data.0.columns.paraphrase=null"
-"""Override for commands that draw `evaluation.data`: each question once, though a source has it in other words too."""
+"""Override that disables paraphrases, so that commands that sample `evaluation.data` use each question only once."""
 _SHIPPED_ROOT = PRESET_DIR.parent.parent
-"""Where a preset's relative paths are looked for when they do not exist below the working directory."""
+"""Fallback directory for a preset's relative paths that do not exist under the working directory."""
 _DEMO = "data/demo/"
-"""Of the shipped files whose place a run can have stored."""
+"""Path prefix of the packaged demo files. It is used to find them again from a path stored by another installation."""
 _OF_USE = ("size", "seed", "share")
-"""Fields of a data source that say how much of it is taken, and not how it is read."""
+"""Data source fields that control how much data is used, as opposed to how it is read."""
 _COMMENT = re.compile(r"\s#")
 _NEEDED: dict[str, Any] = {"run": {"dir": "-"}, "model": {"path": "-"}, "data": {"train": [{"path": "-"}]}}
-"""The least that is a whole configuration."""
+"""The smallest valid configuration, with placeholders for the required settings."""
 
 
 def load_config(
@@ -143,24 +142,25 @@ def load_config(
     overrides: Sequence[str] = (),
     registries: Mapping[str, Registry] | None = None,
 ) -> RunConfig:
-    """Read a configuration and check all of it.
+    """Load and validate a run's configuration.
 
     Args:
-        source: a YAML file, or the name of a preset in `configs/presets` ("demo", "paper/qwen2.5-math-7b-dapo"). A file
-            may say `extends: NAME`, another preset or a file beside it, and then holds only what differs. Also a
-            configuration as it was loaded. None: the overrides say everything.
-        overrides: `section.field=value`, applied in order; the value is YAML, an empty one the empty string, and
-            list items go by index (`data.train.0.path=prompts.jsonl`; the next free index appends).
-        registries: plug-in registries by the dotted name of their field ("voting.rule"), see `plugin_fields`. The
-            modules of `run.plugins` are imported before plug-ins are looked up. None leaves plug-ins unchecked.
+        source: A YAML file, a preset name such as "demo" or "paper/qwen2.5-math-7b-dapo", or a loaded configuration. A
+            file can inherit from a preset or another file with `extends: NAME`. If None, the overrides must supply
+            every required setting.
+        overrides: Strings of the form `section.field=value`, applied in order. Values are parsed as YAML, and an empty
+            value is the empty string. List items are addressed by index, as in `data.train.0.path=prompts.jsonl`, and
+            the next free index appends.
+        registries: Plug-in registries keyed by the dotted name of their setting, such as "voting.rule". The modules in
+            `run.plugins` are imported before lookup. If None, plug-ins are not validated.
 
     Returns:
-        The frozen configuration.
+        The immutable configuration.
 
     Raises:
-        ConfigError: holds every problem found: unreadable or malformed file, duplicate keys, unknown keys (with the
-            nearest right one), wrong types and ranges, contradictions, unknown plug-ins and wrong options; or a run's
-            stored configuration would execute or fetch what nobody agreed to (`configs.consent`).
+        ConfigError: The file is unreadable or malformed, a setting is unknown or invalid, settings conflict, or a
+            stored run needs approval (see `configs.consent`). The error lists all problems found. Plug-in names and
+            options are checked only after the other settings are valid.
     """
     tree, problems = _read_source(source) if source is not None else ({"run": {}, "model": {}, "data": {}}, [])
     for override in overrides:
@@ -170,7 +170,7 @@ def load_config(
     config, found = _validate(tree)
     problems.extend(found)
     if config is not None:
-        if not isinstance(source, RunConfig):  # about what it names its user was asked when it was read
+        if not isinstance(source, RunConfig):  # a loaded configuration was already checked for approval
             consent.ask(config, source, overrides, is_used=registries is not None)
         problems.extend(_check_plugins(config, registries) if registries is not None else [])
     if problems or config is None:
@@ -179,16 +179,16 @@ def load_config(
 
 
 def source_like(source: str | Path, path: str, *, is_evaluated: bool = False) -> str:
-    """A data source for `path`, as the value of an override: read as a configuration reads it that names it too.
+    """Return a data source for `path` as an override value, reusing the read options from an existing configuration.
 
     Args:
-        source: preset name or YAML file, as of `load_config`. Of its source with this path columns, split, references
-            and the like are taken; not `size`, `seed` and `share`.
-        path: anything `data.train.N.path` takes.
-        is_evaluated: where it both trains and evaluates on the path (other splits of it), read it as for evaluation.
+        source: Preset name or YAML file. If it has a data source with this path, its options (such as columns, split
+            and references) are copied, except for `size`, `seed` and `share`.
+        path: Any value that `data.train.N.path` accepts.
+        is_evaluated: Prefer the evaluation source if the configuration both trains and evaluates on this path.
 
     Raises:
-        ConfigError: there is no such preset or file.
+        ConfigError: The preset or file does not exist.
     """
     tree, _ = _read_source(source)
     named = [*_sources(tree, "data", "train"), *_sources(tree, "evaluation", "data")]
@@ -198,14 +198,14 @@ def source_like(source: str | Path, path: str, *, is_evaluated: bool = False) ->
 
 
 def dump_config(config: RunConfig) -> str:
-    """The whole configuration as YAML that `load_config` reads back to an equal object."""
+    """Serialize the full configuration as YAML that `load_config` reads back to an equal object."""
     return write_yaml(config.model_dump(mode="json"))
 
 
 def plugin_fields(section: BaseModel, prefix: str = "") -> Iterator[tuple[str, Plugin]]:
-    """Every plug-in of a configuration with the dotted name of its field ("rollout.engine", "voting.rule", ...).
+    """Yield (dotted setting name, plug-in) for every plug-in in a configuration, such as "voting.rule".
 
-    One of a list is named with its index ("report.sinks.0").
+    The name of a plug-in in a list includes its index, as in "report.sinks.0".
     """
     for name in type(section).model_fields:
         value = getattr(section, name)
@@ -218,10 +218,9 @@ def plugin_fields(section: BaseModel, prefix: str = "") -> Iterator[tuple[str, P
 
 
 def import_plugins(modules: Sequence[str]) -> None:
-    """Import the user's plug-in modules; each adds its entries to the registries as it is imported.
+    """Import the user's plug-in modules, which register their entries on import. The working directory is searched.
 
-    The working directory is where they are looked for first, as it would be for a script in it. Raises ConfigError with
-    all that cannot be imported, or where one lies in a run and nobody agreed to it.
+    Raises ConfigError if any module cannot be imported, or if one is inside a run directory and is not approved.
     """
     if modules:
         sys.path[:] = consent.with_here(sys.path)
@@ -230,7 +229,7 @@ def import_plugins(modules: Sequence[str]) -> None:
         consent.check_module(module)
         try:
             importlib.import_module(module)
-        except Exception as error:  # noqa: BLE001 - whatever a user's module does as it is imported
+        except Exception as error:  # noqa: BLE001 - a user's module can raise anything on import
             problems.append(f"run.plugins: module {module!r} cannot be imported: {_why(module, error)}")
     if problems:
         raise ConfigError(problems)
@@ -238,7 +237,7 @@ def import_plugins(modules: Sequence[str]) -> None:
 
 def _why(module: str, error: Exception) -> str:
     if module.endswith(".py") or "/" in module:
-        return f"name it as Python does, {module.removesuffix('.py').strip('./').replace('/', '.')!r}"
+        return f"use the module name instead of a path: {module.removesuffix('.py').strip('./').replace('/', '.')!r}"
     if isinstance(error, ImportError):
         return str(error)
     last = traceback.extract_tb(error.__traceback__)[-1]
@@ -265,17 +264,19 @@ def _check_plugins(config: RunConfig, registries: Mapping[str, Registry]) -> lis
     return problems
 
 
-# ---- Files: presets by name, YAML by path, each laid over what it extends
+# ---- Finding and reading presets and YAML files, including `extends`
 
 
 def preset_names(folder: Path = PRESET_DIR) -> list[str]:
-    """Names of the shipped presets, sorted; those in a subfolder by `FOLDER/NAME`."""
+    """Return the sorted names of the built-in presets. A preset in a subfolder is named `FOLDER/NAME`."""
     return sorted(path.relative_to(folder).with_suffix("").as_posix() for path in folder.rglob("*.yaml"))
 
 
 def find_file(source: str | Path, folder: Path = PRESET_DIR, kind: str = "preset") -> Path:
-    """The file of a configuration's name: one that is shipped in `folder`, or a path. Raises ConfigError, with the
-    nearest, where nothing is called so."""
+    """Resolve a preset name in `folder`, or a path, to a YAML file.
+
+    Raises ConfigError, suggesting the closest name, if there is no such file.
+    """
     path, names = Path(source), preset_names(folder)
     if isinstance(source, str) and source in names:
         return folder / f"{source}.yaml"
@@ -290,11 +291,16 @@ def find_file(source: str | Path, folder: Path = PRESET_DIR, kind: str = "preset
     shipped = ", ".join(dict.fromkeys(f"{name.partition('/')[0]}/..." if "/" in name else name for name in names))
     if is_path:
         raise ConfigError(f"configuration {path}: no such file{hint} ({kind}s: {shipped})")
-    raise ConfigError(f"no {kind} is called {source!r}{hint} ({kind}s: {shipped}; a file's name ends in .yaml)")
+    raise ConfigError(
+        f"no {kind} is called {source!r}{hint} ({kind}s: {shipped}; a configuration file must end in .yaml)"
+    )
 
 
 def read_tree(path: Path) -> tuple[dict[str, Any], list[str]]:
-    """A file, and problems of malformed YAML. Raises ConfigError where it cannot be read or has no sections."""
+    """Read a YAML file and return (its sections as nested dicts, messages for any YAML errors).
+
+    Raises ConfigError if the file cannot be read or its top level is not a mapping.
+    """
     try:
         tree = read_yaml(read_text(path))
     except OSError as error:
@@ -319,13 +325,13 @@ def _read_source(source: str | Path | RunConfig) -> tuple[dict[str, Any], list[s
 
 
 def _read_chain(path: Path, chain: tuple[Path, ...] = ()) -> tuple[dict[str, Any], list[str]]:
-    """A file's tree, laid over the tree of what it `extends`: another preset, or a file beside it.
+    """Read a configuration file and merge it over the preset or file that it `extends`. Return (tree, problems).
 
-    `chain` has the files that extend this one, so that a circle is found.
+    `chain` lists the files that extend this one, to detect cycles.
     """
     if path.resolve() in chain:
         names = " -> ".join(one.name for one in (*chain, path))
-        raise ConfigError(f"configuration {path}: `extends` goes in a circle: {names}")
+        raise ConfigError(f"configuration {path}: `extends` forms a cycle: {names}")
     tree, problems = read_tree(path)
     problems += with_own_names(tree)
     if "extends" not in tree or problems:
@@ -335,13 +341,15 @@ def _read_chain(path: Path, chain: tuple[Path, ...] = ()) -> tuple[dict[str, Any
         raise ConfigError(f"configuration {path}: extends: expected the name of a preset or a file, got {parent!r}")
     is_file = Path(parent).suffix in (".yaml", ".yml")
     if is_file and not (path.parent / parent).is_file():
-        raise ConfigError(f"configuration {path}: extends {parent}: no such file beside it")
+        raise ConfigError(
+            f"configuration {path}: extends {parent}: no such file relative to the configuration's directory"
+        )
     base, problems = _read_chain(path.parent / parent if is_file else find_file(parent), (*chain, path.resolve()))
     return _laid_over(base, tree), problems
 
 
 def _laid_over(base: dict[str, Any], tree: dict[str, Any]) -> dict[str, Any]:
-    """Mappings are merged, all else replaced: lists whole, and a plug-in of another name with its options."""
+    """Merge `tree` over `base` recursively. Lists are replaced, and so is a plug-in whose name changes."""
     merged = dict(base)
     for key, value in tree.items():
         old = merged.get(key)
@@ -357,8 +365,10 @@ def _laid_over(base: dict[str, Any], tree: dict[str, Any]) -> dict[str, Any]:
 
 
 def _anchor_shipped_paths(tree: dict[str, Any]) -> None:
-    """Point paths, a preset's above all, to the files shipped here where the working directory does not have them, or
-    where a run of the demo was made by an installation that is gone."""
+    """Redirect model and data paths that do not exist to the matching packaged files, modifying `tree` in place.
+
+    This handles presets used from another working directory, and demo runs created by a removed installation.
+    """
     holders = [tree.get("model"), *_sources(tree, "data", "train"), *_sources(tree, "evaluation", "data")]
     for holder in holders:
         path = holder.get("path") if isinstance(holder, dict) else None
@@ -378,11 +388,10 @@ def _sources(tree: dict[str, Any], section: str, key: str) -> list[Any]:
 
 
 def check_overrides(overrides: Sequence[str]) -> None:
-    """Refuse overrides that no configuration takes: unknown fields, wrong types, values out of range. Raises
-    ConfigError.
+    """Validate overrides without a base configuration. Raises ConfigError for unknown settings or invalid values.
 
-    For where the configuration that they change is not seen: what depends on it (items of lists, contradictions, what a
-    resume cannot change) is left to whoever reads it.
+    Checks that need the base configuration happen when it is loaded. They cover list items, conflicts between settings,
+    and settings that a resume may not change.
     """
     problems: list[str] = []
     for override in overrides:
@@ -402,7 +411,7 @@ def check_overrides(overrides: Sequence[str]) -> None:
 
 
 def _is_of(keys: tuple[str, ...], detail: Mapping[str, Any]) -> bool:
-    """Whether an error is of the field that `keys` name, or of a section on the way to it that does not exist."""
+    """Return whether a pydantic error concerns the setting at `keys`, or an unknown section that contains it."""
     location: tuple[Any, ...] = detail["loc"]
     is_below = location[: len(keys)] == keys
     is_on_the_way = keys[: len(location)] == location
@@ -410,7 +419,7 @@ def _is_of(keys: tuple[str, ...], detail: Mapping[str, Any]) -> bool:
 
 
 def apply_override(tree: dict[str, Any], override: str) -> list[str]:
-    """Lay one over a tree, in place. Returns what is wrong with it."""
+    """Apply one `section.field=value` override to a configuration tree in place. Return any error messages."""
     name, equals, text = override.partition("=")
     keys = own_name(name.strip()).split(".")
     if name[:1] in "+-" and (said := way_to_write(override)):
@@ -418,7 +427,7 @@ def apply_override(tree: dict[str, Any], override: str) -> list[str]:
     if not equals or not all(keys):
         return [f"override {override!r}: expected section.field=value"]
     try:
-        # What follows a "#" is a comment in a file, and part of the value on a command line.
+        # A "#" starts a comment in a YAML file, but on the command line it is part of the value.
         value = text if _COMMENT.search(text) and text[0] not in "\"'[{" else read_yaml(text) if text else ""
         _put(tree, keys, 0, value)
     except YamlError as error:
@@ -429,8 +438,11 @@ def apply_override(tree: dict[str, Any], override: str) -> list[str]:
 
 
 def _put(node: Any, keys: Sequence[str], depth: int, value: Any) -> Any:
-    """What stands at `keys[:depth]` with a value where the other keys lead: what is missing is made, a plug-in that is
-    given by its name alone becomes a mapping. Raises LookupError."""
+    """Set `value` at the path `keys[depth:]` below `node`, and return the updated node.
+
+    Missing containers are created, and a plug-in given as a bare name becomes a mapping. Raises LookupError if the path
+    does not fit the tree.
+    """
     if depth == len(keys):
         return value
     name, key = ".".join(keys[:depth]), keys[depth]
@@ -465,10 +477,10 @@ def _validate(tree: dict[str, Any]) -> tuple[RunConfig | None, list[str]]:
 
 
 def _contradictions(tree: dict[str, Any], error: ValidationError) -> list[str]:
-    """Contradictions between fields of a tree that also has wrong fields, which pydantic would report only later.
+    """Report conflicts between settings in a tree that also has invalid fields, which would hide them from pydantic.
 
-    The wrong values are left out; a contradiction that speaks of one of their sections is not reported, for it may
-    come from the default that took the wrong value's place.
+    The invalid values are replaced by defaults. Conflicts that mention those fields are skipped, because the defaults
+    may have caused them.
     """
     known = RunConfig.model_fields
     sections = {name: dict(value) for name, value in tree.items() if name in known and isinstance(value, dict)}

@@ -1,4 +1,4 @@
-"""Other names of settings: those that may be written instead of ours, and what other trainers call them."""
+"""Accepted aliases of settings, and a table that maps other trainers' setting names to Quorum's for error hints."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ALIASES = {
     "voting.batch.max_rounds": "max_resample_rounds",
     "voting.batch.no_signal": "filter_zero_advantage",
 }
-"""Setting -> what it may be called as well, in its section. What is stored and shown says the setting's own name."""
+"""Maps a setting to an alias that is accepted in the same section. Stored configurations use the canonical name."""
 _THEIRS = {
     "checkpoint.every_steps": "ckpt.interval save_freq save_steps",
     "checkpoint.keep": "keep_last",
@@ -73,12 +73,15 @@ _THEIRS = {
     "voting.batch.no_signal": "dynamic_filtering filter_groups online_difficulty_filtering",
     "voting.rule": "custom_reward_function remote_rm_url reward_funcs",
 }
-"""Ours -> theirs (docs/coming-from.md): the last part of a name, or as many as tell it from others."""
+"""Maps a Quorum setting to its space-separated equivalents in other trainers.
+
+Each equivalent is the shortest unambiguous suffix of its dotted name.
+"""
 HERE = {theirs: ours for ours, names in _THEIRS.items() for theirs in names.split()}
 
 
 def own_name(name: str) -> str:
-    """A setting's own name, where a part of the dotted one is an alias.
+    """Return the canonical form of a dotted setting name that may contain an alias.
 
     Example:
         >>> own_name("learner.advantage_estimator.options.x")
@@ -92,7 +95,10 @@ def own_name(name: str) -> str:
 
 
 def with_own_names(tree: dict[str, Any]) -> list[str]:
-    """Give a configuration's settings their own names, in place. Returns problems: settings that are there twice."""
+    """Replace aliases with canonical names in place.
+
+    Return an error message for each setting given under both names.
+    """
     problems = []
     for ours, alias in ALIASES.items():
         *sections, own = ours.split(".")
@@ -108,13 +114,13 @@ def with_own_names(tree: dict[str, Any]) -> list[str]:
 
 
 def our_name(name: str) -> str | None:
-    """Where a setting that another trainer calls `name` (dotted) is here; None if there is nothing of that name."""
+    """Return the Quorum setting that corresponds to another trainer's dotted setting `name`, or None."""
     parts = name.split(".")
     return next((HERE[end] for first in range(len(parts)) if (end := ".".join(parts[first:])) in HERE), None)
 
 
 def leaves(name: str, value: object) -> Iterator[str]:
-    """Dotted names of the settings in a section that is not ours."""
+    """Yield the dotted names of all leaf values in a nested section called `name`."""
     if isinstance(value, dict) and value:
         for key, inner in value.items():
             yield from leaves(f"{name}.{key}", inner)

@@ -1,4 +1,4 @@
-"""Says what is wrong with a configuration in the user's own words: dotted names, nearest right key, what was got."""
+"""Turns validation errors into messages that give the dotted setting name, the invalid value and a suggested fix."""
 
 from __future__ import annotations
 
@@ -14,18 +14,21 @@ from quorum.errors import ConfigError, nearest
 from quorum.registry import Options, Registry
 
 _MAX_SHOWN = 60
-"""Characters of a wrong value that an error quotes."""
+"""Maximum number of characters of an invalid value that an error message quotes."""
 _SAME_NAME = 0.8
-"""Likeness of a field's name to one of another section that is meant, mistyped or not."""
+"""Minimum name similarity for suggesting a setting from a different section."""
 
 
 def dotted(location: Iterable[str | int]) -> str:
-    """`("data", "train", 0, "path")` -> `data.train.0.path`."""
+    """Join a location with dots, so that `("data", "train", 0, "path")` becomes `data.train.0.path`."""
     return ".".join(str(part) for part in location)
 
 
 def field_names(model: type[BaseModel] = RunConfig, prefix: str = "") -> Iterator[str]:
-    """Every field of the schema by dotted name, sections before their fields; list items appear as `0`."""
+    """Yield the dotted name of every field in the schema, each section before its fields.
+
+    List indices appear as `0`.
+    """
     for name, field in model.model_fields.items():
         yield prefix + name
         section, is_list = _section_of(field.annotation)
@@ -34,9 +37,9 @@ def field_names(model: type[BaseModel] = RunConfig, prefix: str = "") -> Iterato
 
 
 def section_at(location: Sequence[str | int], root: type[BaseModel] = RunConfig) -> type[BaseModel] | None:
-    """The section model at a location of the configuration, or of `root`; None inside free-form options."""
+    """Return the pydantic model of the section at `location` within `root`, or None if that is not a section."""
     model = root
-    is_key = False  # of a list or mapping of sections
+    is_key = False  # whether the next part is a list index or a mapping key
     for part in location:
         if isinstance(part, int) or is_key:
             is_key = False
@@ -56,13 +59,13 @@ def describe(
     root: type[BaseModel] | None = RunConfig,
     only: Callable[[Any], bool] = lambda detail: True,
 ) -> list[str]:
-    """Each error of a validation as one line that names the field, what was got and what to do.
+    """Convert a pydantic validation error into one-line messages that name the setting, the value and the fix.
 
     Args:
-        error: what pydantic raised.
-        prefix: where the validated value stands in the configuration.
-        root: the model that was validated; None when it is not known (its keys are then not listed).
-        only: which of pydantic's errors are described.
+        error: The error that pydantic raised.
+        prefix: Location of the validated value within the configuration.
+        root: The model that was validated, used to suggest valid keys. None if it is unknown.
+        only: A filter that selects which of pydantic's error details to describe.
     """
     lines: list[str] = []
     for detail in filter(only, error.errors(include_url=False)):
@@ -84,7 +87,7 @@ def describe(
 
 
 def check_plugin(plugin: Plugin, registry: Registry, location: str) -> list[str]:
-    """Problems of a plug-in's name and options against its registry; empty when it can be used."""
+    """Validate a plug-in's name and options against its registry. Return the error messages, if any."""
     entry = registry.get(plugin.name)
     if entry is None:
         return [f"{location}.name: {unknown_name(plugin.name, registry)}"]
@@ -96,14 +99,14 @@ def check_plugin(plugin: Plugin, registry: Registry, location: str) -> list[str]
 
 
 def unknown_name(name: str, registry: Mapping[str, object]) -> str:
-    """What to say of a name that a registry does not hold."""
+    """Return an error message for an unknown plug-in name, with the closest name and a list of valid ones."""
     guess = nearest(name, registry)
     hint = f"; did you mean {guess!r}?" if guess else ""
     return f"no plug-in is called {name!r}{hint} (known: {', '.join(sorted(registry))})"
 
 
 def _section_of(annotation: Any) -> tuple[type[BaseModel] | None, bool]:
-    """(section model, whether it stands in a list) of a field's annotation."""
+    """Return (section model or None, whether the field is a collection of sections) for a type annotation."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return annotation, False
     for argument in typing.get_args(annotation):
@@ -114,18 +117,18 @@ def _section_of(annotation: Any) -> tuple[type[BaseModel] | None, bool]:
 
 
 _NO_SETTINGS = {
-    "config": "the file's name alone",
-    "config_file": "the file's name alone",
+    "config": "only the file name, without an option",
+    "config_file": "only the file name, without an option",
     "resume_from_checkpoint": "--resume RUN",
     "load_checkpoint": "--resume RUN",
 }
-"""Options of other trainers for what is no setting here."""
+"""Maps other trainers' command-line options that are not settings in Quorum to what the user should write instead."""
 
 
 def way_to_write(word: str) -> str:
-    """What to write instead of a setting typed as an option (`--learner.lr=1e-6`) or as for Hydra (`+learner.lr=1e-6`).
+    """Suggest the correct syntax for a setting typed as an option (`--learner.lr=1e-6`) or for Hydra (`+a.b=1`).
 
-    Empty where no setting is called so, here or by another trainer.
+    Returns an empty string if neither Quorum nor another known trainer has such a setting.
     """
     typed, equals, value = word.lstrip("+-").partition("=")
     name = typed.replace("-", "_")
@@ -136,14 +139,14 @@ def way_to_write(word: str) -> str:
 
 
 def _meant(name: str) -> str | None:
-    """Our field for a setting of another trainer, or one of ours without its section or in another."""
+    """Return the Quorum setting meant by another trainer's name, or by a name with a missing or wrong section."""
     leaf = name.rpartition(".")[2]
     own = (field for field in field_names() if field.count(".") == 1 and field.endswith(f".{leaf}"))
     return our_name(name) or next(own, None)
 
 
 def _translated(name: str, value: object) -> list[str]:
-    """A line for each setting in a section of another trainer that has one of ours; none: it is no such section."""
+    """Suggest Quorum equivalents for the settings in another trainer's section. Return an empty list if none match."""
     if not isinstance(value, dict):
         return []
     inside = list(leaves(name, value))
@@ -182,17 +185,17 @@ def _meaning(location: Sequence[str | int]) -> str:
 
 
 def _shape(location: Sequence[str | int], detail: Any) -> str:
-    """What should stand at a place of the configuration where one value stands."""
+    """Describe the list or mapping that was expected at a location where a single value was given."""
     section = section_at(location)
     fields = list(section.model_fields) if section else []
     if detail["type"] in ("tuple_type", "list_type"):
         one = str(detail["input"])
         return f"a list, as in [{{{fields[0]}: {one}}}]" if fields else f"a list, as in [{one}]"
-    return "fields of its own" + (f" ({', '.join(fields)})" if fields else "")
+    return "fields of its own" + ("a section with fields" if fields else "")
 
 
 def _is_echo(detail: Any, error: ValidationError) -> bool:
-    """Whether a list only counts as too short because its items were wrong, which is reported by itself."""
+    """Return whether a "list too short" error is only a side effect of invalid items, which are reported separately."""
     location = detail["loc"]
     return detail["type"] == "too_short" and any(
         len(other["loc"]) > len(location) and other["loc"][: len(location)] == location for other in error.errors()
@@ -205,8 +208,10 @@ def _shown(value: object) -> str:
 
 
 def choose(registry: Registry, plugin: Plugin, location: str) -> tuple[Any, Options]:
-    """The target of a configured plug-in and its validated options. Raises ConfigError for an unknown name, with the
-    nearest, or wrong options; `location` is the dotted name of its field."""
+    """Look up a configured plug-in and return (its implementation, its validated options).
+
+    Raises ConfigError for an unknown name or invalid options. `location` is the dotted setting name for the message.
+    """
     problems = check_plugin(plugin, registry, location)
     if problems:
         raise ConfigError(problems)

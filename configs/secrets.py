@@ -1,4 +1,4 @@
-"""Secrets do not belong in a configuration: it is written to the run directory, shown in logs and sent as arguments."""
+"""Rejects secrets in a configuration, which is saved in the run directory, logged and passed as arguments."""
 
 from __future__ import annotations
 
@@ -14,25 +14,29 @@ _KNOWN = re.compile(
     r"\b(hf_[A-Za-z0-9]{20,}|gh[pousr]_[A-Za-z0-9]{20,}|github_pat_\w{20,}|sk-(?:[a-z0-9]+-)*(?=[A-Za-z]*\d)[A-Za-z0-9]{20,}|AKIA[A-Z0-9]{16}"
     r"|wandb_v\d_\w{20,}|xox[abp]-[\w-]{10,}|eyJ[\w-]{10,}\.eyJ[\w-]{10,}\.[\w-]{10,})"
 )
-"""Tokens that say by their form what they are: Hugging Face, GitHub, OpenAI, AWS, Weights & Biases, Slack, JWT."""
+"""Matches token formats of Hugging Face, GitHub, OpenAI, AWS, Weights & Biases and Slack, and JWTs."""
 _PASSWORD_IN_URL = re.compile(r"[a-z][a-z0-9+.-]*://[^/\s:@]*:[^/\s@]+@", re.IGNORECASE)
 _SECRET_NAME = re.compile(r"(TOKEN(?!IZ)|API_?KEY|SECRET|PASSWORD|PASSWD|CREDENTIAL|ACCESS_KEY)", re.IGNORECASE)
 _NO_SECRET_NAME = ("_PATH", "_FILE", "_DIR", "_URL")
 _RANDOM = re.compile(r"(?![/~.])(?=.*\d)(?=.*[A-Za-z]).{16,}", re.DOTALL)
-"""Of an environment variable's value to count: words, paths, numbers and short values occur in configurations by
-chance."""
+"""Matches an environment variable value that looks random enough to be a secret.
+
+Words, paths, numbers and short values are excluded, because they can occur in a configuration by chance.
+"""
 
 
 def refuse_secrets(values: Mapping[str, Any], environment: Mapping[str, str] | None = None) -> None:
-    """Refuse values that hold a secret: one of a known form, a URL's password, or a secret of the environment.
+    """Raise ConfigError if a value contains a known token format, a URL password or a secret from the environment.
 
-    Those are of variables named like ..._TOKEN or ..._API_KEY, of this process where no environment is given. Raises
-    ConfigError, which names the fields and never the secret.
+    Environment secrets are the values of variables with names like `..._TOKEN` or `..._API_KEY`. `environment` defaults
+    to that of this process. The error names the setting but never shows the secret.
     """
     known = secrets_of(os.environ if environment is None else environment)
     problems = [
-        f"{name} holds {what}: secrets come from the environment of the cluster's nodes and nowhere else "
-        "(see docs/cluster.md); take it out and revoke it if it was ever stored"
+        (
+            f"{name} holds {what}. Pass secrets only through environment variables on the cluster's nodes (see "
+            "docs/cluster.md). Remove it from the configuration, and revoke it if it was ever stored."
+        )
         for name, value in flattened(values)
         if isinstance(value, str) and (what := _secret_in(value, known))
     ]
@@ -41,7 +45,7 @@ def refuse_secrets(values: Mapping[str, Any], environment: Mapping[str, str] | N
 
 
 def secrets_of(environment: Mapping[str, str]) -> dict[str, str]:
-    """Values of the environment's variables that are named and look like secrets, by the variable."""
+    """Return the environment variables whose name and value both look like a secret."""
     return {
         name: value
         for name, value in environment.items()
@@ -50,7 +54,7 @@ def secrets_of(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def _secret_in(text: str, known: Mapping[str, str]) -> str | None:
-    """What kind of secret a text holds."""
+    """Describe the kind of secret that a text contains, or return None if it contains none."""
     if _KNOWN.search(text):
         return "what looks like an access token"
     if _PASSWORD_IN_URL.search(text):

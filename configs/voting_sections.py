@@ -1,4 +1,4 @@
-"""The configuration of the vote: who is elected, which groups and completions are trained on, which processes vote."""
+"""Settings for voting: pseudo-label selection, filtering of groups and completions, and the voting workers."""
 
 from __future__ import annotations
 
@@ -21,59 +21,68 @@ from quorum.configs.sections import (
 
 
 class ElectionSection(Section):
-    """Who is elected."""
+    """Settings for selecting a group's pseudo-label from its votes."""
 
     denominator: Literal["all", "parsed"] = "all"
-    """What agreement is a share of: all voters, or only those whose answer could be read."""
+    """Denominator of the agreement: `all` counts every voter, and `parsed` only those with an extracted answer."""
     tie: Literal["nobody", "first", "seeded"] = "nobody"
-    """Who wins when the leading answers have equally many votes. first depends on the order of completions."""
+    """How to break a tie for the most votes. `nobody` selects no label, `first` takes the answer that appears first
+    among the completions, and `seeded` picks one at random.
+    """
     tie_seed: int = 0
-    """Seed of a seeded tie-break; with the group id and the answers it decides, never the order."""
+    """Random seed for `tie: seeded`. The choice also depends on the group ID and the answers, but not their order."""
     min_agreement: Share = 0.0
-    """Agreement a winner must reach."""
+    """Minimum fraction of the votes that an answer needs to become the pseudo-label."""
     min_margin: Share = 0.0
-    """How far the winner must be ahead of the runner-up, as a share."""
+    """Minimum lead of the winning answer over the runner-up, as a fraction of the votes."""
 
 
 class BatchSection(Section):
-    """Which of the step's groups are trained on."""
+    """Settings that filter the groups of a step before training."""
 
     unlabeled: Literal["drop", "zero_reward"] = "drop"
-    """What becomes of a group that elected nobody: drop leaves the batch, and the loss is normalised without it;
-    zero_reward keeps its tokens in the batch with reward 0 and without KL penalty."""
+    """How to treat a group without a pseudo-label. `drop` removes it from the batch and from the loss normalization.
+    `zero_reward` keeps its tokens in the batch, with reward 0 and no KL penalty.
+    """
     no_signal: Literal["keep", "drop"] = "keep"
-    """What becomes of a group whose rewards are all equal: it has no advantage to learn from."""
+    """Whether to keep or drop groups with zero advantage, in which all rewards are equal."""
     keep_fraction: Annotated[float, Field(gt=0, le=1)] = 1.0
-    """Train only on this fraction of the step's groups, those with the highest agreement."""
+    """Train only on this fraction of each step's groups, choosing those with the highest agreement."""
     max_rounds: PositiveInt = 1
-    """Dynamic sampling: further prompts are drawn for those dropped, in at most so many rounds of drawing in all."""
+    """Maximum number of generation rounds per step. Above 1, dropped groups are replaced by sampling more prompts
+    (dynamic sampling).
+    """
 
 
 class TrainSubsetSection(Section):
-    """Which of a group's completions are trained on; all of them vote."""
+    """Settings for training on only some completions of each group. All completions still vote."""
 
     num_completions: PositiveInt | None = None
-    """Completions per group to train on; None takes all."""
+    """Number of completions per group to train on. None uses all of them."""
     choose: Literal["first", "random", "stratified"] = "first"
-    """first by index (as TTRL does); random and stratified (in proportion to the answers) by seed, not by order."""
+    """How to choose the completions. `first` takes the lowest indices, as TTRL does. `random` samples uniformly, and
+    `stratified` samples in proportion to the answer counts.
+    """
     seed: int = 0
-    """With the group id decides a random or stratified choice."""
+    """Random seed for `random` and `stratified`. It is combined with the group ID."""
     entropy_iqr: NonNegativeFloat | None = None
-    """Leave out those chosen whose mean token entropy is below Q1 - entropy_iqr * (Q3 - Q1) of the group
-    (M-GRPO, arXiv 2512.13070: 0.75). Costs one forward pass of the learner; None leaves out none."""
+    """Exclude chosen completions whose mean token entropy is below Q1 - entropy_iqr * (Q3 - Q1), where Q1 and Q3 are
+    the group's quartiles. M-GRPO (arXiv 2512.13070) uses 0.75. This costs one extra forward pass in the learner. None
+    disables the filter.
+    """
 
 
 class GateSection(Section):
-    """Train only on groups of medium agreement: neither too ambiguous nor too easy (arXiv 2505.21444, I.7).
+    """An agreement filter that drops groups that are too ambiguous or too easy (arXiv 2505.21444, appendix I.7).
 
-    Acts after the election, on the agreement of those who were elected; the label stays on record. Groups whose label
-    was revealed pass. A number, or a schedule `{start, end, steps, begin, shape}` over the run's steps.
+    It applies after the pseudo-label is selected, and the label is still recorded. Groups with a ground-truth label
+    always pass. Each bound is a number or a schedule `{start, end, steps, begin, shape}` over the training steps.
     """
 
     min_agreement: Ramp = Ramp.constant(0.0)
-    """Groups of lower agreement leave the batch as dropped:below_threshold; 0 drops none."""
+    """Drop groups with lower agreement, recording them as `dropped:below_threshold`. 0 drops none."""
     max_agreement: Ramp = Ramp.constant(1.0)
-    """Groups of higher agreement leave the batch as dropped:above_threshold; 1 drops none."""
+    """Drop groups with higher agreement, recording them as `dropped:above_threshold`. 1 drops none."""
 
     @property
     def is_open(self) -> bool:
@@ -81,147 +90,161 @@ class GateSection(Section):
         return self.min_agreement.greatest == 0 and self.max_agreement.least == 1
 
     def problems(self) -> Iterator[str]:
-        """What does not fit together, in a line each."""
+        """Yield an error message if the bounds conflict."""
         low, high = self.min_agreement.greatest, self.max_agreement.least
         if low > high:
             yield (
-                f"voting.gate: min_agreement reaches {low:g} and max_agreement {high:g}: no group is within; keep "
+                f"voting.gate: min_agreement reaches {low:g} and max_agreement {high:g}, so no group could pass; keep "
                 "min_agreement below max_agreement over the whole run"
             )
 
 
 class FlipSection(Section):
-    """Weigh prompts by how often their label changes from visit to visit (TTRL-Guard, arXiv 2605.19444).
+    """Down-weights prompts whose pseudo-label changes between occurrences (TTRL-Guard, arXiv 2605.19444).
 
-    A visit is a step in which a prompt had a label; the flip rate is the share of the last `window` visits, this one
-    included, whose label was another than at the visit before. Prompts seen for the first time weigh 1.
+    An occurrence is a step in which the prompt got a label. The flip rate is the fraction of the last `window`
+    occurrences, including the current one, whose label differed from the previous one. A new prompt has weight 1.
     """
 
     window: PositiveInt = 5
-    """Visits that the flip rate is a share of, and over which agreement is averaged."""
+    """Number of a prompt's recent occurrences over which its label flip rate and mean agreement are computed."""
     threshold: Share = 0.3
-    """Flip rate above which a prompt counts as flipping."""
+    """A prompt counts as flipping if its pseudo-label changed in more than this fraction of its recent occurrences."""
     discount: Share = 0.5
-    """A group weighs 1 - discount * flip rate."""
+    """Strength of the down-weighting. A group's weight is 1 - discount * flip rate."""
     confident_discount: Share = 0.3
-    """A flipping prompt whose agreement is above `confident` weighs 1 - confident_discount of that."""
+    """If a flipping prompt has agreement above `confident`, its weight is also multiplied by 1 - confident_discount."""
     confident: Share = 0.6
-    """Agreement above which a flip contradicts the vote."""
+    """Agreement above which a flipping prompt counts as overconfident and gets `confident_discount`."""
     minority_share: Share = 0.3
-    """Share of a flipping prompt's reward that goes to its minority answers, each its part by votes; 0 pays none."""
+    """Fraction of a flipping prompt's reward that is divided among its minority answers by votes. 0 disables this."""
     minority_votes: Share = 0.25
-    """Share of the completions that an answer needs to be such a minority."""
+    """Minimum fraction of the completions that a minority answer needs to receive part of `minority_share`."""
     skip_share: Share = 0.7
-    """Share of re-locked prompts, by lot, that leave the batch as dropped:relocked: their label changed once, does not
-    any more, and mean agreement over a full window is above `locked`. 0 skips none."""
+    """Probability of dropping a prompt whose label has become stable again after a flip, with mean agreement above
+    `locked` over a full window. Such groups are recorded as `dropped:relocked`. 0 disables skipping.
+    """
     skip_at_most: Share = 0.25
-    """Share of a round's groups that may be skipped so, at least one."""
+    """Maximum fraction of the groups in a generation round that `skip_share` may drop. One group is always allowed."""
     locked: Share = 0.7
-    """Mean agreement above which a prompt counts as locked."""
+    """Mean agreement above which a prompt's pseudo-label counts as stable, for `skip_share`."""
     seed: NonNegativeInt = 0
-    """With the group id draws the lots."""
+    """Random seed for choosing which prompts to skip. It is combined with the group ID."""
 
     @property
     def memory(self) -> int:
-        """Visits of a prompt that are remembered."""
+        """Number of past occurrences that are stored for each prompt."""
         return max(20, 3 * self.window)
 
 
 class PromptSection(Section):
-    """What is known of a prompt beyond the step's votes, and becomes the weight of its groups in the loss."""
+    """Settings that weight a group's loss using information about its prompt from outside the current step."""
 
     table: UserPath | None = None
-    """Table of labels that `quorum label` made with the model that the run starts from: each group weighs
-    exp(-(1 - agreement)^2 / (2 sigma^2)) by its prompt's agreement there (RESTRAIN's u_x, arXiv 2510.02172). Prompts
-    that the table lacks weigh 1; None weighs none."""
+    """Path of a table that `quorum label` made with the run's initial model. Each group gets the weight exp(-(1 -
+    agreement)^2 / (2 sigma^2)), using its prompt's agreement in that table (u_x in RESTRAIN, arXiv 2510.02172). Prompts
+    missing from the table have weight 1. None disables this weighting.
+    """
     sigma: PositiveFloat = 0.5
-    """How fast the weight falls with agreement, in shares."""
+    """Width of the Gaussian weighting by `table`. Smaller values down-weight low-agreement prompts more."""
     flips: FlipSection | None = None
-    """Weigh by the prompt's own past; None keeps no past."""
+    """Weight prompts by how often their pseudo-label changes (TTRL-Guard). None disables this weighting."""
 
 
 class VotingServiceSection(Section):
-    """The processes that vote."""
+    """Settings for the voting workers, which extract and compare answers and compute rewards."""
 
     num_replicas: PositiveInt = 1
-    """Ray actors that tally."""
+    """Number of voting workers (Ray actors)."""
     max_replicas: PositiveInt | None = None
-    """Replicas are added up to so many while groups wait, and retired when idle; None keeps num_replicas."""
+    """Autoscaling limit for voting workers, which are added while groups wait and removed when idle. None keeps
+    `num_replicas` fixed.
+    """
     max_open_groups: PositiveInt = 64
-    """Groups one replica works on at a time; more wait in the driver."""
+    """Maximum number of groups that one voting worker processes concurrently. Others wait in the driver."""
     num_workers: PositiveInt = 1
-    """Killable worker processes per replica and lane, for what cannot be trusted to end."""
+    """Number of subprocesses per voting worker and job queue. They run parsing and comparisons that might hang, and are
+    killed on timeout.
+    """
     cpu_seconds: PositiveFloat = 2.0
-    """CPU time one comparison or parse may take in its worker process."""
+    """CPU time limit for parsing one answer or comparing two answers in a subprocess."""
     group_seconds: PositiveFloat = 60.0
-    """Time that workers may spend on the answers of one group, without its waits for them; the rest has timed out."""
+    """Time limit for the subprocess work on one group, excluding queueing.
+
+    Answers left after that count as timed out.
+    """
 
 
 class AlarmSection(Section):
-    """Shares of completions above which the run sounds an alarm: an event, and the metric vote/num_alarms."""
+    """Thresholds for alarms about answer extraction.
+
+    An alarm is logged as an event and counted in `vote/num_alarms`.
+    """
 
     unparsed: Share = 0.5
-    """No answer found in the text."""
+    """Raise an alarm if more than this fraction of completions has no extractable answer."""
     truncated: Share = 0.5
-    """Cut at the length limit."""
+    """Raise an alarm if more than this fraction of completions is truncated at the token limit."""
     timed_out: Share = 0.01
-    """Answer not read or compared in time."""
+    """Raise an alarm if answer extraction or comparison times out for more than this fraction of completions."""
     error: Share = 0.01
-    """Answer not read or compared for an error."""
+    """Raise an alarm if answer extraction or comparison fails for more than this fraction of completions."""
     doubtful: Share = 0.3
-    """Of prompts, not completions: the most common answer cannot be one, or was cut out of a longer expression."""
+    """Raise an alarm if the most common answer was probably misextracted for more than this fraction of prompts. That
+    means it is implausible or part of a longer expression.
+    """
 
 
 class VotingSection(Section):
-    """How k completions become a reward."""
+    """Settings for majority voting, which turns the completions of a prompt into a pseudo-label and rewards."""
 
     extractor: Plugin = Plugin(name="auto")
-    """How an answer is read from a completion; auto reads whatever form a model gives it."""
+    """The answer extractor, which finds the final answer in a completion. `auto` accepts any common answer format."""
     truncated: Literal["abstain", "vote"] = "abstain"
-    """What a completion cut at the limit does."""
+    """Whether a completion that was truncated at the token limit abstains or votes."""
     equivalence: Plugin = Plugin(name="exact")
-    """When two answers are the same."""
+    """The check that decides whether two answers are equivalent."""
     labels: Plugin = Plugin(name="vote")
-    """Whose answers make the label: the group's own vote, a teacher's, a table's, the references'."""
+    """Source of the labels, such as the group's majority vote, a teacher model, a label table or the ground truth."""
     rule: Plugin = Plugin(name="majority")
-    """How votes are weighed and what agreement with the label pays."""
+    """The vote rule, which weights the votes and computes rewards from agreement with the label."""
     elect: ElectionSection = ElectionSection()
-    """Ties, denominators, thresholds."""
+    """Tie-breaking and thresholds for selecting the pseudo-label."""
     batch: BatchSection = BatchSection()
-    """Groups that are dropped, and drawn again."""
+    """Filtering and resampling of groups."""
     gate: GateSection = GateSection()
-    """Groups of too little or too much agreement, by a schedule."""
+    """A scheduled filter that drops groups with too little or too much agreement."""
     prompts: PromptSection = PromptSection()
-    """Groups weighed by what is known of their prompt."""
+    """Per-prompt weights for the loss."""
     train: TrainSubsetSection = TrainSubsetSection()
-    """Votes from all completions, training on some."""
+    """Training on a subset of the completions that vote."""
     service: VotingServiceSection = VotingServiceSection()
-    """Replicas, worker processes, limits."""
+    """Number of voting workers and their time limits."""
     alarms: AlarmSection = AlarmSection()
-    """When unread answers are too many."""
+    """Alarm thresholds for failed answer extraction."""
 
     def problems(self, k: int, *, vote_seconds: float, stop_decided: bool = False) -> Iterator[str]:
-        """What does not fit together where k completions of a prompt vote, in a line each."""
+        """Yield an error message for each conflict between settings, given `k` completions per prompt."""
         batch, service, flips = self.batch, self.service, self.prompts.flips
         if self.train.num_completions is not None and not 2 <= self.train.num_completions <= k:
             yield (
-                f"voting.train.num_completions is {self.train.num_completions}: of the {k} completions that vote "
-                "(rollout.completions_per_prompt) at least 2 and at most all can be trained on"
+                f"voting.train.num_completions is {self.train.num_completions}, but it must be between 2 and {k} "
+                "(rollout.completions_per_prompt)"
             )
         if service.group_seconds >= vote_seconds:
             yield (
                 f"voting.service.group_seconds {service.group_seconds:g} must be below deadlines.vote_seconds "
-                f"{vote_seconds:g}: a group would count as lost before its own deadline"
+                f"{vote_seconds:g}; otherwise the vote would time out before the group reaches its time limit"
             )
         if batch.keep_fraction < 1 and batch.max_rounds > 1:
             yield (
-                "voting.batch: keep_fraction drops groups that max_rounds would draw again; use one of the two "
+                "voting.batch: keep_fraction drops groups that max_rounds would replace; use one of the two "
                 "(elect.min_agreement with max_rounds, or keep_fraction with more prompts per step)"
             )
         if batch.unlabeled == "zero_reward" and (batch.no_signal == "drop" or batch.max_rounds > 1):
             yield (
-                "voting.batch.unlabeled=zero_reward keeps groups without a label, which no_signal=drop and max_rounds "
-                "would drop and draw again; use unlabeled=drop with those"
+                "voting.batch.unlabeled=zero_reward keeps groups without a label, which no_signal=drop and "
+                "max_rounds would drop and replace; use unlabeled=drop with those settings"
             )
         if service.max_replicas is not None and service.max_replicas < service.num_replicas:
             yield f"voting.service.max_replicas {service.max_replicas} is below num_replicas {service.num_replicas}"
@@ -232,36 +255,49 @@ class VotingSection(Section):
             )
         if flips is not None and flips.skip_share and flips.skip_at_most < 1 and batch.max_rounds > 1:
             yield (
-                "voting.prompts.flips.skip_at_most bounds a batch that is not filled up again, and "
-                "voting.batch.max_rounds draws for what is skipped; set skip_at_most=1, or skip_share=0"
+                "voting.prompts.flips.skip_at_most limits skipping in a batch that is not refilled, but "
+                "voting.batch.max_rounds replaces skipped groups; set skip_at_most=1 or skip_share=0"
             )
         yield from self.gate.problems()
         yield from self._stop_problems(k) if stop_decided else ()
 
     def _stop_problems(self, k: int) -> list[str]:
-        """Why completions cannot stop once the vote is decided; what rule and equivalence can is theirs to say."""
+        """Return an error message for each setting that conflicts with `rollout.stop_decided`.
+
+        The vote rule and the equivalence check are validated separately.
+        """
         m = self.train.num_completions
         unfit = {
             f"voting.train.num_completions={m} trains on all {k} completions, and those are never stopped; set it to "
             f"fewer than rollout.completions_per_prompt": m is None or m >= k,
-            "voting.train.choose=stratified chooses by what was answered; use first or random": (
+            "voting.train.choose=stratified needs the answers of all completions; use first or random": (
                 self.train.choose == "stratified"
             ),
-            f"voting.elect.min_agreement={self.elect.min_agreement:g} asks for the agreement, of which only a lower "
-            "bound is then known; set it to 0": self.elect.min_agreement > 0,
-            f"voting.elect.min_margin={self.elect.min_margin:g} asks for the margin, of which only a lower bound is "
-            "then known; set it to 0": self.elect.min_margin > 0,
-            f"voting.batch.keep_fraction={self.batch.keep_fraction:g} ranks groups by their agreement, of which only a "
-            "lower bound is then known; set it to 1": self.batch.keep_fraction < 1,
-            "voting.gate asks for the agreement, of which only a lower bound is then known; leave it open": (
+            (
+                f"voting.elect.min_agreement={self.elect.min_agreement:g} needs the exact agreement, but early stopping "
+                "gives only a lower bound; set it to 0"
+            ): self.elect.min_agreement > 0,
+            (
+                f"voting.elect.min_margin={self.elect.min_margin:g} needs the exact margin, but early stopping gives only "
+                "a lower bound; set it to 0"
+            ): self.elect.min_margin > 0,
+            (
+                f"voting.batch.keep_fraction={self.batch.keep_fraction:g} ranks groups by agreement, but early stopping "
+                "gives only a lower bound; set it to 1"
+            ): self.batch.keep_fraction < 1,
+            "voting.gate needs the exact agreement, but early stopping gives only a lower bound; remove it": (
                 not self.gate.is_open
             ),
-            "voting.prompts.flips asks for the agreement, of which only a lower bound is then known; leave it out": (
+            "voting.prompts.flips needs the exact agreement, but early stopping gives only a lower bound; remove it": (
                 self.prompts.flips is not None
             ),
-            "voting.train.entropy_iqr compares the entropies of all completions, and which are stopped depends on "
-            "time; leave it out": self.train.entropy_iqr is not None,
-            f"voting.labels={self.labels.name} takes labels from others than the group, whose own vote then decides "
-            "nothing; use labels=vote": self.labels.name != "vote",
+            (
+                "voting.train.entropy_iqr needs the entropies of all completions, but early stopping aborts some "
+                "depending on timing; remove it"
+            ): self.train.entropy_iqr is not None,
+            (
+                f"voting.labels={self.labels.name} takes labels from an external source, so the group's vote does not "
+                "decide them; use labels=vote"
+            ): self.labels.name != "vote",
         }
         return [f"rollout.stop_decided: {why}, or set stop_decided=false" for why, is_so in unfit.items() if is_so]

@@ -1,10 +1,10 @@
-"""The `quorum` command, which `python -m quorum` is too."""
+"""Entry point of the `quorum` command and of `python -m quorum`."""
 
 from quorum.signals import nothing_begun
 
 
 def run() -> None:
-    """Load the command line, and run it. Exits with the command's code."""
+    """Import and run the command-line interface, then exit with the command's exit code."""
     with nothing_begun():
         from quorum.orchestration.cli.main import run as run_command
     run_command()

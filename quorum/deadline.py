@@ -1,4 +1,4 @@
-"""Waits that end on time although what they wait for has no deadline of its own."""
+"""Timeouts for blocking calls and conditions that do not support a timeout themselves."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ T = TypeVar("T")
 
 
 def run_within(seconds: float, call: Callable[[], T], what: str) -> T:
-    """Make a blocking call in a thread of its own and give up on it after `seconds`.
+    """Run a blocking call in a daemon thread and return its result, waiting at most `seconds`.
 
-    The thread of a call given up on lives until the call returns by itself; what it returns then is dropped.
+    After a timeout, the thread keeps running and its result is discarded. `what` names the call in the error message.
 
     Raises:
-        TimeoutError: the call did not return in time.
-        Exception: what the call raised.
+        TimeoutError: The call did not return in time.
+        Exception: Any exception that the call raised.
     """
     results: list[T] = []
     errors: list[BaseException] = []
@@ -46,10 +46,12 @@ def poll(
     every: float = 0.001,
     meanwhile: Callable[[], None] = lambda: None,
 ) -> None:
-    """Ask every `every` seconds until the answer is yes, and call `meanwhile` as often, which may raise.
+    """Check `is_done` every `every` seconds until it returns True.
+
+    `meanwhile` is called after each failed check and may raise to abort the wait. `what` names the wait in the error.
 
     Raises:
-        TimeoutError: it was not within `seconds`.
+        TimeoutError: The condition did not become true within `seconds`.
     """
     deadline = time.monotonic() + seconds
     while not is_done():

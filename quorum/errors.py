@@ -1,27 +1,27 @@
-"""Every error Quorum raises on purpose, split by who must act.
+"""Quorum's exception hierarchy, its exit codes, and helpers that format errors and translate Ray's exceptions.
 
     QuorumError
-    |-- ConfigError            the user: configuration or command line (exit 2)
-    |-- DataError              the user: prompts, model directory, references (exit 3)
-    |   `-- NothingToLearn       a run's first completions have no answers that its vote reads
-    |-- ResourceError          the user or the cluster: CPUs, GPUs, disk, ports, a start that cannot succeed (exit 4)
-    |-- StageError             a stage failed while the run was going (exit 5, checkpoint kept)
+    |-- ConfigError            invalid configuration or command line (exit 2)
+    |-- DataError              unusable prompts, model directory or ground-truth answers (exit 3)
+    |   `-- NothingToLearn       almost no answers could be extracted from a run's first completions
+    |-- ResourceError          too few CPUs, GPUs, disk space or ports, or another startup failure (exit 4)
+    |-- StageError             a pipeline stage failed during the run (exit 5, checkpoint kept)
     |   |-- RolloutError
-    |   |   |-- EngineTimeout      no progress within the deadline
-    |   |   `-- EngineDied         the engine or its actor is gone
+    |   |   |-- EngineTimeout      a sampler made no progress within its timeout
+    |   |   `-- EngineDied         a sampler's engine or actor died
     |   |-- VotingError
     |   |-- WeightSyncError
     |   |   `-- StaleSamplerError
     |   |-- LearnerError
     |   |   |-- NonFiniteLoss
-    |   |   |-- RankFailure        a rank died, failed or stalled: all of them can be started again
-    |   |   `-- LearnerOutOfMemory an update did not fit: with a smaller micro-batch it may
-    |   `-- StorageError           a write failed (disk full): what was written before is kept
-    |-- StoppedByGuard         the policy collapses and the guard was told to end it (exit 6, checkpoint saved)
+    |   |   |-- RankFailure        a learner rank died, failed or stalled; the ranks can be restarted
+    |   |   `-- LearnerOutOfMemory an update ran out of memory; a smaller micro-batch may fit
+    |   `-- StorageError           a write failed, for example on a full disk; earlier writes are kept
+    |-- StoppedByGuard         the collapse guard stopped the run (exit 6, checkpoint saved)
     `-- Interrupted            Ctrl-C or SIGTERM (exit 130 / 143, checkpoint saved)
 
-Messages say what was got, what was wanted and what to do next. Every class survives pickling: its
-constructor's arguments are its `args`. What Ray raises is translated here, once.
+Each message states the problem, the offending value and the fix. Every class can be pickled, because it passes its
+constructor's arguments on as `args`.
 """
 
 from __future__ import annotations
@@ -32,36 +32,39 @@ import signal
 from collections.abc import Iterable, Sequence
 
 KILLED_FOR_MEMORY = "killed for memory"
-"""In what `first_line` and `last_line` say of a process that Ray ended because its machine had none left."""
+"""Marker that `first_line` and `last_line` include when Ray killed a process because its node ran out of memory."""
 _USED = re.compile(r"running low on memory.*? was ([\d.]+)GB used / ([\d.]+)GB", re.DOTALL)
 _USER = re.compile(r"^\d+\t([\d.]+)\t(?:ray::)?(\S+)", re.MULTILINE)
 _NUM_USERS = 4
 
 
 def _memory_death(error: BaseException | None) -> str | None:
-    """Ray's report on a process that it killed for memory, which has dozens of lines, in one; None for other errors."""
+    """Condense Ray's long report of an out-of-memory kill into one line. Return None for any other error."""
     text = str(error)
     if (used := _USED.search(text)) is None:
         return None
     users = ", ".join(f"{name} {size}" for size, name in _USER.findall(text)[:_NUM_USERS])
-    return f"{KILLED_FOR_MEMORY}: {used[1]} of {used[2]} GiB were in use, most by {users or 'processes unknown'}"
+    return f"{KILLED_FOR_MEMORY}: {used[1]} of {used[2]} GiB were in use, most by {users or 'unknown processes'}"
 
 
 _BORN_DEAD = "error raised in its creation task"
-"""In what Ray says of an actor that never came to life."""
+"""Text in Ray's error message for an actor whose constructor failed."""
 
 
 def first_line(error: BaseException) -> str:
-    """What an exception says, on one line; its type where it says nothing."""
+    """Return the first non-empty line of an exception's message, or the exception's type name if it has no message."""
     if (death := _memory_death(error)) is not None:
         return death
-    if _BORN_DEAD in str(error):  # the traceback of what its constructor raised
+    if _BORN_DEAD in str(error):  # the constructor's traceback follows, with the cause on its last line
         return last_line(error)
     return next((line.strip() for line in str(error).splitlines() if line.strip()), type(error).__name__)
 
 
 def last_line(error: BaseException | None) -> str:
-    """What an exception says at its end: with Ray's, which begin with a traceback, what happened."""
+    """Return the last line of an exception's message.
+
+    For Ray's errors, this is the cause that follows the traceback.
+    """
     if (death := _memory_death(error)) is not None:
         return death
     lines = [line.strip() for line in str(error).splitlines() if line.strip()]
@@ -69,30 +72,30 @@ def last_line(error: BaseException | None) -> str:
 
 
 def one_line(error: BaseException) -> str:
-    """All that an exception says, on one line; its type where it says nothing."""
+    """Return an exception's full message on one line, or the exception's type name if it has no message."""
     return " ".join(str(error).split()) or type(error).__name__
 
 
 def listed(names: Sequence[str], most: int = 8) -> str:
-    """The first few names, and how many more there are: a line stays one that is read."""
+    """Join up to `most` names with commas, adding "and N more" for the rest."""
     more = f" and {len(names) - most:,} more" if len(names) > most else ""
     return f"{', '.join(names[:most])}{more}"
 
 
 def nearest(name: str, candidates: Iterable[str], cutoff: float = 0.6) -> str | None:
-    """The candidate that a typing error most likely meant; None when nothing is close."""
+    """Return the candidate most similar to a mistyped name, or None if no similarity reaches `cutoff`."""
     matches = difflib.get_close_matches(name, list(candidates), n=1, cutoff=cutoff)
     return matches[0] if matches else None
 
 
 class QuorumError(Exception):
-    """Base of all errors raised on purpose."""
+    """Base class of all errors that Quorum raises deliberately."""
 
     exit_code = 1
 
 
 class ConfigError(QuorumError):
-    """The configuration is wrong. Holds every problem found, not just the first."""
+    """The configuration or command line is invalid. `problems` lists all problems that were found."""
 
     exit_code = 2
 
@@ -107,49 +110,49 @@ class ConfigError(QuorumError):
 
 
 class DataError(QuorumError):
-    """Prompts, references or a model directory cannot be used."""
+    """The prompts, the ground-truth answers or the model directory cannot be used."""
 
     exit_code = 3
 
 
 class NothingToLearn(DataError):
-    """Of what the model answered next to nothing can be read: the run ended before more was drawn."""
+    """The run stopped early because almost no answers could be extracted from the model's first completions."""
 
 
 class ResourceError(QuorumError):
-    """The machine or cluster cannot hold the plan, or a start cannot succeed."""
+    """The machine or cluster lacks the resources for the run, or a component cannot start."""
 
     exit_code = 4
 
 
 class StageError(QuorumError):
-    """A stage failed while the run was going; finished groups and the last checkpoint are kept."""
+    """A pipeline stage failed during the run. Finished groups and the last checkpoint are kept."""
 
     exit_code = 5
 
 
 class RolloutError(StageError):
-    """Samplers could not produce a group."""
+    """The samplers (rollout workers) could not generate a group of completions."""
 
 
 class EngineTimeout(RolloutError):
-    """A sampler made no progress within its deadline."""
+    """A sampler made no progress within its timeout."""
 
 
 class EngineDied(RolloutError):
-    """A sampler's engine or actor is gone."""
+    """A sampler's inference engine or Ray actor died."""
 
 
 class VotingError(StageError):
-    """A voting replica failed."""
+    """A voting worker failed."""
 
 
 class WeightSyncError(StageError):
-    """A published version did not reach every sampler."""
+    """New policy weights did not reach every sampler."""
 
 
 class StaleSamplerError(WeightSyncError):
-    """A sampler still holds another policy version than the request requires."""
+    """A sampler holds a different policy version than a generation request requires."""
 
     def __init__(self, sampler_id: str, held: int, required: int) -> None:
         super().__init__(sampler_id, held, required)
@@ -167,28 +170,31 @@ class LearnerError(StageError):
 
 
 class NonFiniteLoss(LearnerError):
-    """The loss or the gradient is not finite; the optimizer was not stepped."""
+    """The loss or gradient is NaN or infinite, so the optimizer step was skipped."""
 
 
 class RankFailure(LearnerError):
-    """A rank died, failed unforeseen or stalled. The ranks can be started again from the last checkpoint."""
+    """A learner rank died, stalled or failed unexpectedly. The ranks can be restarted from the last checkpoint."""
 
 
 class LearnerOutOfMemory(LearnerError):
-    """An update did not fit into a rank's memory. With a smaller `learner.max_tokens_per_micro_batch` it may."""
+    """A learner rank ran out of memory during an update. A smaller `learner.max_tokens_per_micro_batch` may fit."""
 
 
 class StorageError(StageError):
-    """A write to the run directory failed; earlier writes are kept."""
+    """A write to the run directory failed. Earlier writes are kept."""
 
 
 class StoppedByGuard(QuorumError):
-    """The collapse guard ended the run after a checkpoint was saved."""
+    """The collapse guard saved a checkpoint and stopped the run."""
 
     exit_code = 6
 
     def __init__(self, message: str, best_step: int) -> None:
-        """`best_step`: steps done in the healthiest checkpoint; 0 is the base model."""
+        """Create the error.
+
+        `best_step` is the step of the best checkpoint by estimated accuracy; 0 is the base model.
+        """
         super().__init__(message, best_step)
         self.message, self.best_step = message, best_step
 
@@ -197,10 +203,13 @@ class StoppedByGuard(QuorumError):
 
 
 class Interrupted(QuorumError):
-    """A signal ended the run after a checkpoint was saved."""
+    """A signal such as Ctrl-C or SIGTERM stopped the run. A checkpoint is saved first if any step has finished."""
 
     def __init__(self, signum: int, way_on: str | None = None, *, has_saved: bool = True) -> None:
-        """`way_on` is the command that continues the run, if there is one; `has_saved`: there is a checkpoint."""
+        """Create the error.
+
+        `way_on` is the command that resumes the run; `has_saved` is whether a checkpoint exists.
+        """
         super().__init__(signum, way_on)
         self.signum, self.way_on, self.has_saved = signum, way_on, has_saved
 
@@ -210,15 +219,15 @@ class Interrupted(QuorumError):
 
     def __str__(self) -> str:
         way_on = f"; continue with `{self.way_on}`" if self.way_on else ""
-        when = "" if self.has_saved else " before its first step was done: there was nothing to save"
+        when = "" if self.has_saved else " before the first step finished, so there was nothing to save"
         return f"stopped by {signal.Signals(self.signum).name}{when}{way_on}"
 
 
 def translate(exc: BaseException, who: str, default: type[QuorumError]) -> QuorumError:
-    """The error to raise for a Ray exception that a call to `who` ended with.
+    """Convert a Ray exception from a remote call into a Quorum error. `who` names the actor in the message.
 
-    A Quorum error that the actor raised keeps its class, a stage's with `who` in front; a dead actor or node becomes
-    EngineDied; anything else becomes `default`.
+    A Quorum error raised by the actor keeps its class, and a `StageError` is prefixed with `who`. A dead actor or node
+    becomes `EngineDied`. Any other failure becomes `default`.
     """
     cause = getattr(exc, "cause", None)
     if isinstance(cause, StaleSamplerError):
@@ -233,13 +242,13 @@ def translate(exc: BaseException, who: str, default: type[QuorumError]) -> Quoru
 
 
 def storage_error(exc: BaseException, what: str) -> StorageError:
-    """The error to raise for a Ray exception of a call that was to do something with the durable log: `what`."""
+    """Convert a Ray exception from a write-ahead log call into a StorageError. `what` describes the operation."""
     cause = getattr(exc, "cause", None)
     return cause if isinstance(cause, StorageError) else StorageError(f"could not {what}: {last_line(exc)}")
 
 
 def is_death(exc: BaseException) -> bool:
-    """Whether a call ended because its actor, its node or an object it needed is gone."""
+    """Return whether a Ray call failed because its actor or node died, or an object that it needed was lost."""
     from ray import exceptions
 
     gone = (
@@ -247,18 +256,18 @@ def is_death(exc: BaseException) -> bool:
         exceptions.ObjectLostError,
         exceptions.NodeDiedError,
         exceptions.LocalRayletDiedError,
-        exceptions.OutOfMemoryError,  # Ray's memory monitor killed it
+        exceptions.OutOfMemoryError,  # killed by Ray's memory monitor
     )
     return isinstance(exc, gone)
 
 
 def lacks_argument(exc: BaseException) -> bool:
-    """Whether a call was not made because an object that it was to get is gone."""
+    """Return whether a Ray call never ran because one of its argument objects was lost."""
     from ray import exceptions
 
     return isinstance(exc, exceptions.RayTaskError) and isinstance(exc, exceptions.ObjectLostError)
 
 
 def reason(exc: BaseException) -> str:
-    """Why a call failed, in one line: of an error that the actor raised its own text, not Ray's header above it."""
+    """Return the cause of a failed Ray call on one line, using the actor's exception instead of Ray's wrapper."""
     return first_line(getattr(exc, "cause", None) or exc)

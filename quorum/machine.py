@@ -1,4 +1,4 @@
-"""What a process knows of its machine and takes of it: memory, threads, its address on the way to others."""
+"""Utilities for the local process and machine: memory limits, allocator and thread tuning, and network addresses."""
 
 from __future__ import annotations
 
@@ -15,22 +15,29 @@ from itertools import product
 from pathlib import Path
 
 FRESH_MEMORY = {"THP_MEM_ALLOC_ENABLE": "1"}
-"""Set before torch is imported: it asks for huge pages for large tensors on the host, whose first touch is then several
-times faster."""
+"""Environment that makes torch use transparent huge pages for large CPU tensors. Set it before importing torch.
+
+Huge pages make the first access to new memory several times faster.
+"""
 
 KEPT_MEMORY = {
     "MALLOC_ARENA_MAX": "1",
     "MALLOC_MMAP_THRESHOLD_": str(1 << 32),
     "MALLOC_TRIM_THRESHOLD_": str(1 << 40),
 }
-"""Of a learner, set before its process starts: glibc keeps what a step has freed for the next one. By default it gives
-every large tensor back at once, and the kernel has to clear new pages: a quarter of an update's time on a CPU."""
+"""Environment that makes glibc keep freed memory for the next step. Set it before a learner process starts.
+
+By default, glibc returns every large tensor to the kernel, which must then zero new pages. On a CPU, that takes a
+quarter of an update's time.
+"""
 
 
 @contextmanager
 def without_collecting() -> Iterator[None]:
-    """For the start of a process: Python looks for garbage a fifth of the time in which vLLM's modules load, and finds
-    none. What is there afterwards is never looked at again."""
+    """Disable garbage collection during process startup, then freeze the existing objects so they are never scanned.
+
+    Otherwise the collector takes a fifth of vLLM's import time without finding any garbage.
+    """
     gc.disable()
     try:
         yield
@@ -40,12 +47,14 @@ def without_collecting() -> Iterator[None]:
 
 
 _LIMITS = (("memory.max", "memory.current"), ("memory.limit_in_bytes", "memory.usage_in_bytes"))
-"""Files of a control group with what it may take and what it has, in their second version and in the first."""
+"""Names of the (limit, usage) memory files in cgroup v2 and cgroup v1."""
 
 
 def memory_bytes(root: Path = Path("/")) -> tuple[int, int]:
-    """(total, available) memory, the limits of the container, of Slurm's job or of a service taken into account: those
-    of all control groups that this process is in. `root` is the file system's."""
+    """Return (total, available) memory in bytes, respecting the limits of every cgroup that this process is in.
+
+    This covers containers, Slurm jobs and systemd services. `root` is the root of the file system to read.
+    """
     lines = dict(line.split(":", 1) for line in (root / "proc/meminfo").read_text().splitlines())
     total, available = (int(lines[key].split()[0]) * 1024 for key in ("MemTotal", "MemAvailable"))
     groups = [line.split(":", 2)[1:] for line in (root / "proc/self/cgroup").read_text().splitlines()]
@@ -56,21 +65,23 @@ def memory_bytes(root: Path = Path("/")) -> tuple[int, int]:
             held = dict(line.split() for line in (folder / "memory.stat").read_text().splitlines())
         except (OSError, ValueError):
             continue
-        used -= int(held.get("total_inactive_file", held.get("inactive_file", 0)))  # goes when memory is asked for
+        used -= int(held.get("total_inactive_file", held.get("inactive_file", 0)))  # reclaimable page cache
         total, available = min(total, limit), min(available, limit - used)
     return total, available
 
 
 def trim_heap() -> None:
-    """Hand back what this process has freed and its allocator kept, where that is glibc's."""
+    """Return freed heap memory to the operating system. Does nothing unless the allocator is glibc's."""
     libc = ctypes.CDLL(None)
     if hasattr(libc, "malloc_trim"):
         libc.malloc_trim(0)
 
 
 def give_back(address: int, num_bytes: int) -> None:
-    """Let the kernel have the whole pages of private memory again; who reads them later finds zeros. It may refuse, as
-    for locked memory: then they stay as they are."""
+    """Release the whole pages in a range of private memory to the kernel. Later reads of those pages return zeros.
+
+    The kernel may refuse, for example for locked memory. The pages are then unchanged.
+    """
     first = -(-address // mmap.PAGESIZE) * mmap.PAGESIZE
     size = (address + num_bytes) // mmap.PAGESIZE * mmap.PAGESIZE - first
     if size > 0:
@@ -78,29 +89,33 @@ def give_back(address: int, num_bytes: int) -> None:
 
 
 SPINS = "3000000"
-"""How threads that compute together wait for each other, which GNU's OpenMP in torch and vLLM reads once: turns of
-waiting awake, 0.05 to 0.2 s, before a thread sleeps. With its own default of a tenth of that, GNU's threads sleep
-between the layers of a token; a virtual machine then gives its processor back and waits until the host has one again,
-which makes generation on a busy host take twice as long."""
+"""Value of GOMP_SPINCOUNT, which makes OpenMP threads in torch and vLLM spin for 0.05 to 0.2 s before sleeping.
+
+With GNU's default of one tenth of this, threads sleep between the layers of a forward pass. A virtual machine then
+yields its CPU and must wait to get it back, which doubles generation time on a busy host.
+"""
 _LOOKS, _PAUSE_SECONDS = 5, 0.01
 
 
 def stay_awake(environ: MutableMapping[str, str]) -> None:
-    """Set it before torch is imported, unless it has been said how threads wait."""
+    """Make OpenMP threads spin while waiting, unless a wait policy is already set. Call this before importing torch."""
     if "OMP_WAIT_POLICY" not in environ:
         environ.setdefault("GOMP_SPINCOUNT", SPINS)
 
 
 def sleep_where_busy(environ: MutableMapping[str, str]) -> None:
-    """Have threads sleep while they wait where other programs want all processors: awake, they would take the time in
-    which those they wait for could run. For the driver, before it starts anything; what it starts inherits it."""
+    """Make waiting OpenMP threads sleep if other programs occupy all CPUs and no wait policy is set.
+
+    On a busy machine, spinning threads take CPU time from the threads that they wait for. The driver calls this before
+    starting other processes, so that they inherit the setting.
+    """
     if not {"OMP_WAIT_POLICY", "GOMP_SPINCOUNT"} & environ.keys() and _is_busy():
         environ["OMP_WAIT_POLICY"] = "passive"
 
 
 @cache
 def _is_busy() -> bool:
-    """Whether as many threads of others want to run as there are processors, at every look."""
+    """Return whether other runnable threads occupied all CPUs in each of several samples."""
     return min(_look() for _ in range(_LOOKS)) >= (os.cpu_count() or 1)
 
 
@@ -108,15 +123,14 @@ def _look() -> int:
     time.sleep(_PAUSE_SECONDS)
     try:
         with open("/proc/loadavg", encoding="ascii") as file:
-            return int(file.read().split()[3].partition("/")[0]) - 1  # this one is running too
+            return int(file.read().split()[3].partition("/")[0]) - 1  # exclude this thread
     except (OSError, ValueError, IndexError):
         return 0
 
 
 @contextmanager
 def one_thread() -> Iterator[None]:
-    """Have torch compute with one thread in the body, where another process has work meanwhile: threads that wait awake
-    would take its time."""
+    """Limit torch to one thread within the context, so that spinning threads do not slow down another busy process."""
     import torch
 
     usual = torch.get_num_threads()
@@ -128,12 +142,10 @@ def one_thread() -> Iterator[None]:
 
 
 def own_address(host: str) -> str:
-    """This machine's own address on the way to `host`; loopback for a process on the same machine that listens there.
+    """Return the local IP address that this machine uses to reach `host`, which is a host name or an address.
 
-    The machine's name is no help: Debian resolves it to 127.0.1.1.
-
-    Args:
-        host: name or address.
+    The result is a loopback address if `host` is one. Resolving the machine's name would not work, because Debian maps
+    it to 127.0.1.1.
 
     Example:
         >>> own_address("127.0.0.1")
@@ -146,7 +158,7 @@ def own_address(host: str) -> str:
 
 
 def interface_of(address: str) -> str | None:
-    """Name of the network interface that has an address; None where no interface has it, as behind a translation."""
+    """Return the name of the network interface that has `address`, or None if there is none (as behind NAT)."""
     import psutil
 
     there = psutil.net_if_addrs().items()
@@ -154,4 +166,4 @@ def interface_of(address: str) -> str | None:
 
 
 SUBMITTED_AS = "QUORUM_SUBMITTED_AS"
-"""Variable that tells a driver under which name its run is resumed."""
+"""Environment variable that gives the driver its submitted job name, which is the name used to resume the run."""

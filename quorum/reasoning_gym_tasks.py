@@ -1,4 +1,4 @@
-"""The way into the package reasoning-gym: its tasks by name, with or without the compiled package pycosat."""
+"""Imports the reasoning-gym package and lists its tasks, even if the compiled dependency pycosat is missing."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from typing import Any
 
 
 def load_tasks() -> dict[str, tuple[type[Any], type[Any]]]:
-    """Import reasoning-gym (about 2 s) and return its registry.
+    """Import reasoning-gym, which takes about 2 s, and return its task registry.
 
-    reasoning-gym imports pycosat at once although one task alone uses it. Where pycosat is absent an empty module
-    stands in for it, for the rest of the process.
+    reasoning-gym always imports pycosat, although only one task uses it. If pycosat is missing, an empty stub module
+    replaces it for the rest of the process.
 
     Returns:
-        Task name -> (data set class, configuration class).
+        A mapping from task name to (data set class, configuration class).
 
     Raises:
-        ImportError: reasoning-gym is not installed, or something else that it needs is not.
+        ImportError: reasoning-gym or another of its dependencies is not installed.
     """
     if not has_pycosat():
         sys.modules.setdefault("pycosat", types.ModuleType("pycosat"))
@@ -29,7 +29,7 @@ def load_tasks() -> dict[str, tuple[type[Any], type[Any]]]:
 
 
 def has_pycosat() -> bool:
-    """Whether the real pycosat is there; the stand-in is an empty module without `itersolve`."""
+    """Return whether the real pycosat is installed, as opposed to the empty stub module."""
     try:
         return hasattr(importlib.import_module("pycosat"), "itersolve")
     except ImportError:

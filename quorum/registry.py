@@ -1,4 +1,4 @@
-"""Plug-in points: a plain dict of name -> Entry, each entry carrying its own options model."""
+"""Building blocks for plug-in registries. A registry is a plain dict that maps names to `Entry` objects."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ T = TypeVar("T")
 
 
 class Options(BaseModel):
-    """Base of every plug-in's options: strict and frozen."""
+    """Base class of plug-in options. Instances are immutable and reject unknown fields."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, use_attribute_docstrings=True)
 
 
 @dataclass(frozen=True, slots=True)
 class Entry(Generic[T]):
-    """One plug-in: what to call, and the model its options are validated against.
+    """A registered plug-in: its implementation and the pydantic model that validates its options.
 
-    `target` is called as the registry's docstring says, with the validated options as its last argument.
+    Each registry documents the signature of `target`. The validated options are passed as its last argument.
     """
 
     target: T

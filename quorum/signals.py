@@ -1,5 +1,4 @@
-"""Ctrl-C, SIGTERM and a closed terminal: during start they end the run at once; inside the loop they wait for a safe
-point."""
+"""Handles Ctrl-C, SIGTERM and SIGHUP. A run stops immediately during startup, and at a safe point during training."""
 
 from __future__ import annotations
 
@@ -17,12 +16,12 @@ from quorum.errors import Interrupted
 
 HANDLED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _FAREWELL = "quorum: error: stopped by {}\n"
-_HEARD = b"\nquorum: stops at the next safe point, and saves; a second signal ends it at once, without a checkpoint\n"
+_HEARD = b"\nquorum: stopping at the next safe point to save a checkpoint; a second signal stops now without saving\n"
 
 
 @contextmanager
 def _handled_by(handler: Any) -> Iterator[None]:
-    """Signals that come in the body go to a handler. `nohup` has SIGHUP ignored, and so it stays."""
+    """Install a handler for the stop signals within the context. SIGHUP stays ignored if `nohup` ignored it."""
     is_deaf = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     heard = [number for number in HANDLED if number != signal.SIGHUP or not is_deaf]
     before = {number: signal.signal(number, handler) for number in heard}
@@ -35,8 +34,11 @@ def _handled_by(handler: Any) -> Iterator[None]:
 
 @contextmanager
 def nothing_begun() -> Iterator[None]:
-    """While a command loads its modules a signal ends it at once: nothing is there to save or to end, and out of a
-    half imported library an exception comes as another one, or as a traceback."""
+    """Exit immediately on a stop signal within the context. This is used while a command imports its modules.
+
+    There is nothing to save or clean up at that point. Raising an exception inside a half-imported library would
+    produce a misleading error or a traceback.
+    """
     owner = os.getpid()
 
     def end(signum: int, frame: FrameType | None) -> None:
@@ -51,7 +53,7 @@ def nothing_begun() -> Iterator[None]:
 
 @contextmanager
 def held_back() -> Iterator[None]:
-    """Have signals that come in the body, even a second one, handled right after it, by the handlers of before."""
+    """Postpone all stop signals, including repeated ones, until the context exits. Then call the previous handlers."""
     came: list[int] = []
 
     def handle() -> None:
@@ -62,7 +64,7 @@ def held_back() -> Iterator[None]:
         with _handled_by(lambda signum, _: came.append(signum)):
             yield
     except BaseException:
-        with contextlib.suppress(Interrupted):  # the failure is the one to tell of
+        with contextlib.suppress(Interrupted):  # report the original failure, not the signal
             handle()
         raise
     handle()
@@ -70,10 +72,10 @@ def held_back() -> Iterator[None]:
 
 @contextmanager
 def deaf_children() -> Iterator[None]:
-    """Processes started in the body, and theirs, do not hear what stops a run: systemd, `timeout` and Slurm tell every
-    process of it, and the driver, which saves a checkpoint, needs the others for that. Only SIGKILL ends them.
+    """Block stop signals in processes started within the context, and in their descendants. Only SIGKILL ends them.
 
-    Signals for this thread wait for the end of the body.
+    systemd, `timeout` and Slurm signal every process of a run, but the driver needs its workers to save a checkpoint.
+    Signals sent to the calling thread are delayed until the context exits.
     """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, HANDLED)
     try:
@@ -83,23 +85,27 @@ def deaf_children() -> Iterator[None]:
 
 
 ECHO_SECONDS = 5.0
-"""A second SIGTERM so soon is the same order: somebody told every process of a run, and its supervisor passes it on."""
+"""A second SIGTERM within this interval is ignored as a duplicate.
+
+Duplicates occur when every process of a run is signalled and the supervisor also forwards the signal.
+"""
 
 
 class StopSignals:
-    """Turns signals into `Interrupted`, raised at once or, inside `deferred`, at the next `check`.
+    """A context manager that raises `Interrupted` on a stop signal: immediately, or within `deferred` at `check`.
 
-    A second signal is deferred only while ranks write a checkpoint: a user who presses Ctrl-C twice wants out.
+    A second signal is raised immediately even within `deferred`, so pressing Ctrl-C twice forces a stop. The exception
+    is while the learner ranks write a checkpoint.
     """
 
     def __init__(self) -> None:
         self.signum: int | None = None
         self._deferring = False
         self._was_raised = False
-        """Whether the last signal was raised at once, in whatever code it came."""
+        """Whether the last signal raised `Interrupted` immediately, in whichever code was running."""
         self._installed = _handled_by(self._handle)
         self._heard_at = -math.inf
-        """SIGTERM, last."""
+        """Monotonic time of the last SIGTERM that was handled."""
 
     def __enter__(self) -> StopSignals:
         self._installed.__enter__()
@@ -111,8 +117,10 @@ class StopSignals:
 
     @contextmanager
     def told(self) -> Iterator[None]:
-        """Raise `Interrupted` where a library, in which a signal came, made an error of its own of that: an import that
-        fails, a SystemError out of compiled code. Leaving this object does it too."""
+        """Raise `Interrupted` if a library converted a stop signal into another exception, such as an ImportError.
+
+        Exiting the `StopSignals` context does the same.
+        """
         try:
             yield
         except Exception as exc:
@@ -135,16 +143,16 @@ class StopSignals:
         if self._was_raised:
             raise Interrupted(signum)
         with contextlib.suppress(OSError):
-            os.write(2, _HEARD)  # sys.stderr may be in the middle of a line, and must not be entered twice
+            os.write(2, _HEARD)  # sys.stderr is not reentrant, and the signal may have interrupted a write to it
 
     def check(self) -> None:
-        """Raise `Interrupted` when a signal has come. Called at safe points of the loop."""
+        """Raise `Interrupted` if a stop signal has arrived. The training loop calls this at safe points."""
         if self.signum is not None:
             raise Interrupted(self.signum)
 
     @contextmanager
     def deferred(self) -> Iterator[None]:
-        """Hold signals back until `check`; the body calls it where stopping loses nothing."""
+        """Defer a stop signal until `check`, which the caller invokes at points where stopping loses no work."""
         self._deferring = True
         try:
             yield
@@ -152,5 +160,5 @@ class StopSignals:
             self._deferring = False
 
     def ignored(self) -> AbstractContextManager[None]:
-        """Let nothing interrupt the body: saving and shutting down after a first signal."""
+        """Return a context that ignores stop signals, for saving and shutting down after the first signal."""
         return _handled_by(signal.SIG_IGN)

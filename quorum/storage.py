@@ -1,4 +1,4 @@
-"""Durable writes: one translation of failed writes into StorageError, and the fsync a rename needs."""
+"""Atomic and durable file writes, with failures reported as StorageError."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def storage_errors(path: Path) -> Iterator[None]:
 
 @contextmanager
 def replacing(path: Path) -> Iterator[Path]:
-    """Where to write what takes the place of `path` once it is whole and durable. Raises StorageError.
+    """Yield a temporary path that atomically and durably replaces `path` on exit. Raises StorageError on failure.
 
     Example:
         >>> with replacing(Path("labels.parquet")) as beside:  # doctest: +SKIP
@@ -40,7 +40,7 @@ def replacing(path: Path) -> Iterator[Path]:
     """
     beside = path.with_name(f".{path.name}.tmp")
     with storage_errors(path):
-        beside.unlink(missing_ok=True)  # a link there would lead the write elsewhere
+        beside.unlink(missing_ok=True)  # a leftover symlink would redirect the write
         try:
             yield beside
             with open(beside, "rb+") as file:
@@ -52,16 +52,16 @@ def replacing(path: Path) -> Iterator[Path]:
 
 
 def write_atomic(path: Path, text: str) -> None:
-    """Write a whole text file, or leave the old one. Raises StorageError."""
+    """Write a text file atomically. On failure, keep the old file and raise StorageError."""
     with replacing(path) as beside:
         beside.write_text(text, encoding="utf-8")
 
 
 def append(file: FileIO, data: bytes) -> None:
-    """Write at the end of an unbuffered file, durable on return; what cannot be written whole is cut off again.
+    """Append to an unbuffered file and fsync it. A partial write is rolled back by truncating the file.
 
     Raises:
-        OSError: the write failed; the file is as it was.
+        OSError: The write failed, and the file is unchanged.
     """
     end = file.seek(0, os.SEEK_END)
     try:
@@ -75,12 +75,12 @@ def append(file: FileIO, data: bytes) -> None:
 
 
 def nearest_folder(path: Path) -> Path:
-    """`path`, or its nearest directory there is: of the file system that it stands on, or will."""
+    """Return `path` if it exists, otherwise its nearest existing ancestor. The result identifies the file system."""
     return next(folder for folder in (path, *path.parents) if folder.exists())
 
 
 def fsync_dir(path: Path) -> None:
-    """Make renames and new names in `path` durable."""
+    """Flush a directory to disk, so that files created or renamed in it survive a crash."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)

@@ -1,4 +1,4 @@
-"""Other people's text in a terminal: what would act there is shown, and does nothing."""
+"""Prints untrusted text safely by escaping terminal control characters."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import unicodedata
 from typing import TextIO
 
 _ACTING = frozenset(("Cc", "Cf", "Zl", "Zp", "Cs"))
-"""Categories of characters that move the cursor, turn the direction of text, or hide."""
+"""Unicode categories of characters that can move the cursor, reverse the text direction or hide text."""
 _HARMLESS = frozenset("\n\t\u200c\u200d")
-"""The joiners are part of words and emoji."""
+"""Characters that are not escaped. Zero-width joiners and non-joiners are needed in some words and emoji."""
 
 
 def inert(text: str) -> str:
-    """Text whose control and formatting characters are written out (`\\x1b`); line breaks and tabs stay.
+    """Escape control and formatting characters (as in `\\x1b`), except for newlines and tabs.
 
     Example:
         >>> inert("red: \\x1b[31m")
@@ -26,7 +26,7 @@ def inert(text: str) -> str:
 
 
 def as_word(path: object) -> str:
-    """A path as one word of a command that is shown to be pasted.
+    """Shell-quote a path for a command that the user may copy and paste.
 
     Example:
         >>> as_word("my runs/a")
@@ -36,7 +36,7 @@ def as_word(path: object) -> str:
 
 
 def tell(text: object = "", *, file: TextIO | None = None, flush: bool = False) -> None:
-    """`print` for commands: what they say may hold text of prompts, answers, files and runs of others'."""
+    """Print a line with control characters escaped. Commands use this because their output can hold untrusted text."""
     stream = file or sys.stdout
     stream.write(inert(f"{text}") + "\n")
     if flush:

@@ -1,4 +1,4 @@
-"""Text files as people save them: UTF-8 and UTF-16 with or without a byte-order mark, Windows-1252 where it is sure."""
+"""Detects the encoding of text files: UTF-8, UTF-16, UTF-32 with a byte order mark, or unambiguous Windows-1252."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _MARKS = (
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-"""UTF-32's little-endian mark begins with UTF-16's, so it is looked for first."""
+"""Byte order marks and their encodings. UTF-32 comes first, because its little-endian mark starts with UTF-16's."""
 _WESTERN = (
     "äöüßéèàêç",  # German with its loan words
     "àâæçéèêëîïôœùûüÿ",  # French
@@ -27,41 +27,43 @@ _WESTERN = (
     "åäöéàü",  # Swedish, Finnish
     "áéèëêïíóöúü",  # Dutch
 )
-"""Letters beyond ASCII of the languages that Windows-1252 is for. Text of another code page, read as if it were this
-one, mixes them."""
+"""The non-ASCII letters of each language that Windows-1252 covers.
+
+Text in another code page that is misread as Windows-1252 usually mixes letters from several of these sets.
+"""
 _CENTRAL = ("ąćęłńóśźż", "áčďéěíňóřšťúůýž", "áäčďéíĺľňóôŕšťúýž", "áéíóöőúüű", "ăâîșțşţ", "čćđšž", "äöüß")
 _TURKISH = ("çğıöşüâîû",)
 _RIVALS = (("cp1250", _CENTRAL), ("cp1254", _TURKISH), ("cp850", _WESTERN))
-"""Code pages whose bytes may read as Western words too, with the languages that they are for."""
+"""Other code pages whose text can be mistaken for Windows-1252, each with the alphabets of its languages."""
 _INSIDE_A_WORD = re.compile(r"(?<=[^\W\d_])(?:[^\w\s\x00-\x7f’‘·]|[ªº¹²³¼½¾])(?=[^\W\d_])")
-"""A sign between two letters: "z³oty" is Polish in the wrong code page."""
+"""Matches a symbol between two letters, which indicates a wrong code page. For example, "z³oty" is misread Polish."""
 _HEIGHT_INSIDE = re.compile(r"[a-zß-ÿ][À-ÖØ-Þ]")
-"""A capital after a small letter: "ÚtÚ" is "été" in the wrong code page."""
+"""Matches an accented capital after a lowercase letter, which indicates a wrong code page ("ÚtÚ" for "été")."""
 _NO_TEXT = re.compile(r"[¨¯¸\u02c0-\u02dd\u2500-\u259f]")
-"""Accents that stand alone, and pieces of boxes."""
+"""Matches standalone accents and box-drawing characters, which indicate a wrong code page."""
 _LONG_RUN = re.compile(r"[^\x00-\x7f]{4}")
 _SAMPLE = 4096
 _CHUNK = 1 << 20
 
 
 def read_text(path: Path) -> str:
-    """The text of a file, without its byte-order mark.
+    """Read a text file in its detected encoding, dropping any byte order mark.
 
     Raises:
-        OSError: it cannot be read.
-        ValueError: its encoding is not sure; says where, and what to do.
+        OSError: The file cannot be read.
+        ValueError: The encoding cannot be determined. The message gives the line and the fix.
     """
     return path.read_bytes().decode(find_encoding(lambda: path.open("rb")))
 
 
 def find_encoding(opened: Callable[[], BinaryIO]) -> str:
-    """Name of a text's encoding, from all of its bytes.
+    """Detect the encoding of a byte stream and return its Python codec name. This may read the whole stream.
 
     Args:
-        opened: opens the text anew at each call.
+        opened: A function that opens the stream from the start each time it is called.
 
     Raises:
-        ValueError: it is neither Unicode nor surely Windows-1252.
+        ValueError: The text is neither Unicode nor unambiguous Windows-1252.
     """
     with opened() as stream:
         chunk = stream.read(_SAMPLE)
@@ -82,13 +84,13 @@ def find_encoding(opened: Callable[[], BinaryIO]) -> str:
         if _is_western(stream.read()):
             return "cp1252"
     raise ValueError(
-        f"line {line}: not UTF-8 text, and its code page is not sure; save the file as UTF-8, or convert it: "
+        f"line {line}: not UTF-8 text, and its encoding cannot be determined; save the file as UTF-8, or convert it: "
         "iconv -f CODE_PAGE -t UTF-8 FILE"
     )
 
 
 def _unmarked_utf16(head: bytes) -> str | None:
-    """Text mostly of ASCII letters, each beside a zero byte."""
+    """Detect UTF-16 without a byte order mark from the zero byte next to each ASCII character, or return None."""
     even, odd = head[::2], head[1::2]
     if odd.count(0) > 0.6 * len(odd) and not even.count(0):
         return "utf-16-le"
@@ -98,7 +100,7 @@ def _unmarked_utf16(head: bytes) -> str | None:
 
 
 def _is_western(data: bytes) -> bool:
-    """Whether bytes are text in Windows-1252, and in no other code page that would read otherwise."""
+    """Return whether the bytes are plausible Windows-1252 text, with no different plausible reading in another page."""
     if (text := _plausible(data, "cp1252", _WESTERN)) is None:
         return False
     others = (_plausible(data, page, alphabets) for page, alphabets in _RIVALS)
@@ -106,7 +108,7 @@ def _is_western(data: bytes) -> bool:
 
 
 def _plausible(data: bytes, page: str, alphabets: Sequence[str]) -> str | None:
-    """Bytes as text in a code page; None where no language of its would be written so."""
+    """Decode bytes with a code page. Return None if the result is implausible for all of the given alphabets."""
     try:
         text = data.decode(page)
     except UnicodeDecodeError:

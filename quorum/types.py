@@ -1,9 +1,10 @@
-"""The objects that flow between Quorum's stages. Immutable; one class per arrow of the flow.
+"""Immutable data types that are passed between Quorum's pipeline stages.
 
     Prompt -> [rollout] RolloutGroup -> [voting] Tally -> Resolution -> ScoreReceipt
     -> [learner] TrainingBatch -> UpdateStats
 
-Shapes: k = completions of one prompt (one group), T = tokens. Imports numpy only.
+A group is the set of completions sampled for one prompt. In shape annotations, k is the number of completions in a
+group, T the number of tokens and C the number of answer clusters. numpy is the only third-party import.
 """
 
 from __future__ import annotations
@@ -21,74 +22,74 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-# ---- What learner and samplers tell each other about a weight transfer: who takes part, what comes, what arrived.
+# ---- Weight sync messages between the learner and the samplers
 
 
 _ITEM_BYTES = {"float64": 8, "float32": 4, "bfloat16": 2, "float16": 2, "int64": 8, "int32": 4, "uint8": 1, "int8": 1}
 
 
 class TensorMeta(NamedTuple):
-    """One tensor of a published snapshot."""
+    """Name, dtype and shape of one tensor in a weight sync."""
 
     name: str
     dtype: str
-    """torch dtype without the prefix: "bfloat16", "float32"."""
+    """Name of the torch dtype without the `torch.` prefix, such as "bfloat16" or "float32"."""
     shape: tuple[int, ...]
 
     @property
     def num_bytes(self) -> int:
-        """Its size on the wire. Raises ValueError for a dtype that no transport sends."""
+        """Size of the tensor in bytes. Raises ValueError if weight sync does not support its dtype."""
         if self.dtype not in _ITEM_BYTES:
             raise ValueError(f"tensor {self.name} has dtype {self.dtype!r}, expected one of {', '.join(_ITEM_BYTES)}")
         return math.prod(self.shape) * _ITEM_BYTES[self.dtype]
 
 
 class AdapterMerge(NamedTuple):
-    """A whole weight that receivers make themselves: what they read from the model directory, plus an adapter."""
+    """Describes how a sampler rebuilds one weight from the base model on disk and a LoRA adapter that it receives."""
 
     weight: TensorMeta
-    """As it is loaded, in the samplers' type."""
+    """The merged weight as the sampler loads it, in the sampler's dtype."""
     base_dtype: str
-    """Type in which the learner holds the weight without its adapter: what was read is rounded to it first."""
+    """The dtype of the base weight in the learner. The sampler rounds its copy to this dtype before merging."""
     scale: float | None
-    """alpha / rank; None for a weight without an adapter."""
+    """LoRA scale, alpha / rank, or None if the weight has no adapter."""
     is_transposed: bool
-    """Whether the weight is kept as [inputs, outputs]."""
+    """Whether the weight is stored with shape [inputs, outputs]."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransferInit:
-    """How one receiver process group is joined. Rank 0 is the learner; sampler workers follow.
+    """Parameters with which a sampler joins the weight sync process group. Rank 0 is the learner.
 
-    The wire format between learner and samplers: buckets are sent in `WeightManifest` order, each one a
-    flat uint8 tensor of its tensors' bytes in order, by broadcast from rank 0.
+    Rank 0 broadcasts the buckets in `WeightManifest` order. Each bucket is a flat uint8 tensor that concatenates the
+    bytes of its tensors.
     """
 
     backend: str
-    """"gloo", "nccl" or "ipc"."""
+    """Transport to use: "gloo", "nccl" or "ipc"."""
     epoch: int
-    """Membership number: who joins, returns or leaves starts a new one."""
+    """Membership generation of the process group. It increases whenever a sampler joins, rejoins or leaves."""
     host: str
     port: int
     world_size: int
-    """1 + workers of all samplers."""
+    """Number of ranks in the group: the learner plus the tensor-parallel workers of all samplers."""
     rank_offset: int
     """Rank of this sampler's first tensor-parallel worker; worker w has rank_offset + w."""
     timeout_seconds: float
     options: Mapping[str, Any] = field(default_factory=dict)
-    """What the learner's engine tells vLLM's engine of the same name."""
+    """Options that the learner's weight transfer engine passes to the matching engine in vLLM."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WeightManifest:
-    """What a published version consists of, bucket by bucket."""
+    """The list of tensors that make up one version of the policy weights, grouped into transfer buckets."""
 
     version: int
     incarnation: int
     buckets: tuple[tuple[TensorMeta, ...], ...]
-    """Tensors of each bucket, in sending order."""
+    """The tensors of each bucket, in sending order."""
     merges: tuple[AdapterMerge, ...] = ()
-    """Where adapters travel alone: all weights of the model, in loading order. Empty: the buckets hold the weights."""
+    """If only LoRA adapters are sent, how to rebuild each model weight, in loading order. Otherwise empty."""
 
     @property
     def tensors(self) -> tuple[TensorMeta, ...]:
@@ -101,45 +102,45 @@ class WeightManifest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WeightUpdate:
-    """One sampler's orders for one weight update."""
+    """A request for one sampler to receive and load a new version of the weights."""
 
     manifest: WeightManifest
     epoch: int
     verify: bool
-    """Whether to hash every received tensor."""
+    """Whether to compute a checksum of every received tensor."""
     timeout_seconds: float
-    """Without a bucket arriving."""
+    """Maximum time to wait for the next bucket."""
     keeps_requests: bool = False
-    """Whether completions may be running: they are paused, kept, and go on with the new weights."""
+    """Whether running completions are paused during the update and then continued with the new weights."""
     kv_cache: Literal["recompute", "keep"] = "recompute"
-    """What becomes of their KV cache."""
+    """Whether the KV cache of paused completions is recomputed with the new weights or kept."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WeightReceipt:
-    """A sampler's proof of what it loaded."""
+    """A sampler's acknowledgement that it has loaded a version of the weights."""
 
     sampler_id: str
     version: int
     checksums: Mapping[str, str]
-    """`quorum.wire.checksum` of each tensor as received in the engine process, by name; empty unless asked for."""
+    """`quorum.wire.checksum` of each tensor that the engine received, by name. Empty unless `verify` was set."""
     num_drafted: int = 0
-    """Tokens that its engine guessed since the last update, from earlier answers."""
+    """Number of draft tokens that speculative decoding proposed since the last weight update."""
     num_accepted: int = 0
-    """Of these, right ones."""
+    """Number of those draft tokens that were accepted."""
 
 
-# ---- The objects of the flow
+# ---- Objects that pass through the pipeline
 
 Int32Array = NDArray[np.int32]
 Float32Array = NDArray[np.float32]
 
 COMPLETION_INDEX_BITS = 20
-"""Low bits of a group's seed left for the completion index: completion i samples with seed + i."""
+"""Number of low bits in a group's seed that are reserved for the completion index. Completion i uses seed + i."""
 
 
 class Role(StrEnum):
-    """What a group is for. Group ids count per (branch, role)."""
+    """The purpose for which a group is generated. Group IDs are numbered separately for each (branch, role)."""
 
     TRAIN = "train"
     EVAL = "eval"
@@ -149,7 +150,7 @@ class Role(StrEnum):
 
 
 class Outcome(StrEnum):
-    """What became of one completion's answer in the vote."""
+    """The result of extracting an answer from one completion for the vote."""
 
     ANSWERED = "answered"
     UNPARSED = "unparsed"
@@ -157,11 +158,11 @@ class Outcome(StrEnum):
     TIMED_OUT = "timed_out"
     ERROR = "error"
     STOPPED = "stopped"
-    """Ended before it answered, once the vote was decided without it; its agreement is unknown and counts as none."""
+    """The completion was aborted because the vote was already decided. It counts as not agreeing."""
 
 
 class EndState(StrEnum):
-    """How a training group ended. Every admitted group ends exactly once."""
+    """The final state of a training group: trained on, or the reason it was dropped. Each group gets exactly one."""
 
     TRAINED = "trained"
     NO_LABEL = "dropped:no_label"
@@ -179,11 +180,11 @@ class EndState(StrEnum):
 FinishReason = Literal["stop", "length", "abort"]
 Device = Literal["cpu", "cuda"]
 WeightBackend = Literal["gloo", "nccl", "ipc"]
-"""How weights reach an engine: `ipc` on a GPU that it shares with a learner rank."""
+"""Transport for weight sync. `ipc` is for a sampler that is colocated with a learner rank on the same GPU."""
 
 
 class GroupKey(NamedTuple):
-    """Durable identity of a group: survives restarts, rollbacks and resumes."""
+    """Identifies a group across restarts, rollbacks and resumes. `branch` is the number of rollbacks before it."""
 
     branch: int
     role: Role
@@ -191,22 +192,22 @@ class GroupKey(NamedTuple):
 
 
 class VersionSpan(NamedTuple):
-    """Tokens of a completion from `start` on were sampled by policy `version`."""
+    """Records that policy `version` sampled a completion's tokens from index `start` until the next span."""
 
     version: int
     start: int
 
 
 def prompt_id_of(source: str, row_key: str) -> str:
-    """blake2b-128 of (source, row key) as 32 hex digits: stable across resumes and row order."""
+    """Return a stable prompt ID: the 128-bit BLAKE2b hash of the source name and row key, as 32 hex digits."""
     return hashlib.blake2b(f"{source}\0{row_key}".encode(), digest_size=16).hexdigest()
 
 
 def group_seed(run_seed: int, key: GroupKey) -> int:
-    """Seed of a group's completion 0; completion i uses `group_seed + i`.
+    """Return the sampling seed of a group's first completion. Completion i uses `group_seed + i`.
 
-    Depends on the run's seed and the group's identity alone: never on time, position or sampler.
-    The low COMPLETION_INDEX_BITS bits are zero, so neighbouring groups share no stream.
+    The seed depends only on the run's seed and the group's key, never on timing or on which sampler runs the group. The
+    low `COMPLETION_INDEX_BITS` bits are zero, so the seed ranges of different groups do not partly overlap.
 
     Returns:
         A seed in [0, 2**63).
@@ -226,108 +227,112 @@ class Message:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Prompt:
-    """One unlabeled prompt. It has no answer field: reference answers live in `data.references`.
+    """One unlabeled prompt, created by `data.prompts` and sent to the samplers.
 
-    Produced by `data.prompts`, consumed by samplers.
+    It deliberately has no answer field. Ground-truth answers are kept in `data.references`.
     """
 
     prompt_id: str
-    """32 hex digits, see `prompt_id_of`."""
+    """Stable ID of 32 hex digits, from `prompt_id_of`."""
     data_source: str
     """Name of the data set; metrics and evaluation are reported per data source."""
     token_ids: Int32Array
-    """[T] rendered prompt, chat template and suffix applied."""
+    """[T] Tokens of the rendered prompt, including the chat template and the suffix."""
     text: str
     """The rendered prompt as text."""
     messages: tuple[Message, ...] = ()
-    """The chat turns it was rendered from; empty for a plain-text prompt."""
+    """The chat turns that the prompt was rendered from. Empty for a plain-text prompt."""
     extractor: str | None = None
     """Name of the answer extractor for this prompt; None uses the configured one."""
     other_view: str | None = None
-    """prompt_id of its paraphrase, or of what it paraphrases."""
+    """ID of this prompt's paraphrase, or of the original if this prompt is the paraphrase. None if unpaired."""
     end_token_ids: tuple[int, ...] = ()
-    """Tokens that end an answer to it, besides those that the model's own files name."""
+    """Token IDs that end a completion, in addition to the model's configured EOS tokens."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SamplingSettings:
-    """How a group's completions are drawn."""
+    """Sampling parameters for the completions of a group."""
 
     num_completions: int
     temperature: float
     top_p: float
     max_completion_tokens: int
     top_k: int = 0
-    """0 turns top-k off."""
+    """Number of most likely tokens to sample from. 0 disables top-k sampling."""
     stop: tuple[str, ...] = ()
-    """Stop strings besides the end-of-text token; they stay out of the text."""
+    """Strings that end a completion, in addition to the EOS token. They are excluded from the completion's text."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupRequest:
-    """One group to generate: the unit of dispatch, retry and resume."""
+    """A request to generate one group of completions. It is the unit of dispatch, retry and resume."""
 
     key: GroupKey
     prompt: Prompt
     sampling: SamplingSettings
     seed: int
-    """Completion i samples with `seed + i`; see `group_seed`."""
+    """Sampling seed from `group_seed`. Completion i uses `seed + i`."""
     required_version: int
     """The policy version that the sampler must hold."""
     allows_newer: bool = False
-    """Whether a sampler that holds a later version may draw it too, and weights may be swapped while it runs."""
+    """Whether a later policy version may generate the group, including by a weight update during generation."""
     attempt: int = 0
-    """How often a sampler was lost with it before."""
+    """Number of earlier attempts that failed because the sampler was lost."""
     indices: tuple[int, ...] | None = None
-    """Completions to draw, of the `sampling.num_completions` that the group has; None draws all. A part of a split
-    group: its RolloutGroup holds these completions alone, with their indices in the whole group."""
+    """Indices of the completions to generate if the group is split across samplers. None generates all of them.
+
+    The resulting `RolloutGroup` holds only these completions, with their indices in the full group.
+    """
     vote_only: tuple[int, ...] = ()
-    """Completions that may be stopped once the vote is decided; empty stops none."""
+    """Indices of the completions that may be aborted once the vote is decided. Empty disables early stopping."""
     voter: Any = None
-    """Handle of a voting replica whose `decided` says so; None where none is asked."""
+    """Handle of the voting worker whose `decided` method reports when the vote is decided. None if not needed."""
     past: tuple[Any, ...] = ()
-    """Earlier answers to the prompt, from which tokens may be drafted: references to groups on their way to a sampler,
-    tokens of completions for its engine."""
+    """Earlier completions of this prompt, used as drafts for speculative decoding.
+
+    The driver sends Ray references to groups. The sampler replaces them with token arrays for its engine.
+    """
 
     @property
     def drawn(self) -> tuple[int, ...]:
-        """Indices of the completions to draw."""
+        """Indices of the completions that this request generates."""
         return tuple(range(self.sampling.num_completions)) if self.indices is None else self.indices
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Completion:
-    """One answer of the model, token for token as sampled.
+    """One sampled response of the model, with its exact tokens and their log-probabilities.
 
-    `token_ids` includes the end-of-text token when the model produced it (finish_reason "stop"), and the
-    loss covers it; `text` leaves special tokens out. A completion cut at the limit has finish_reason "length".
+    `token_ids` includes the EOS token if the model produced it (finish reason "stop"), and the loss covers that token.
+    `text` omits special tokens. A completion truncated at the token limit has finish reason "length".
     """
 
     index: int
     token_ids: Int32Array
-    """[T]"""
+    """[T] The sampled token IDs."""
     text: str
     rollout_logprobs: Float32Array
-    """[T] log-probability of each token under the distribution it was sampled from (after temperature and top-p)."""
+    """[T] Log-probability of each token under its sampling distribution, after temperature and top-p."""
     finish_reason: FinishReason
-    """abort: stopped before its end, because its vote could no longer change anything; never trained on."""
+    """Why generation ended. "abort" means that the vote was already decided; such completions are not trained on."""
     spans: tuple[VersionSpan, ...]
-    """Policy versions by token; starts at token 0."""
+    """The policy version that sampled each range of tokens. The first span starts at token 0."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupScores:
-    """What the policy itself makes of a group's completions, beyond the log-probabilities of their tokens."""
+    """Confidence scores that the policy assigns to a group's completions, from its full token distributions."""
 
     entropies: tuple[float, ...]
-    """[k] entropy of the token distributions, mean over a completion's tokens, nats"""
+    """[k] Entropy of the next-token distribution in nats, averaged over each completion's tokens."""
     self_certainties: tuple[float, ...]
-    """[k] KL(uniform || token distribution), mean over a completion's tokens, nats (arXiv 2502.18581)"""
+    """[k] KL(uniform || next-token distribution) in nats, averaged over each completion (arXiv 2502.18581)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RolloutGroup:
-    """All completions of one prompt. Produced by a sampler; one object from birth to gradient."""
+    """All completions of one prompt. A sampler creates it, and it stays one object through voting and training."""
 
     group_id: int
     prompt_id: str
@@ -337,22 +342,25 @@ class RolloutGroup:
     prompt_token_ids: Int32Array
     prompt_text: str
     completions: tuple[Completion, ...]
-    """[k] in index order"""
+    """[k] The completions, in index order."""
     attempts: int = 1
     scores: GroupScores | None = None
-    """Only while a vote rule that asks for them weighs its votes; not carried along."""
+    """Confidence scores, attached only while a vote rule that needs them weights the votes."""
 
     @property
     def key(self) -> GroupKey:
         return GroupKey(self.branch, self.role, self.group_id)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickled with the arrays of all completions as two: a group crosses three processes on its way, and each of
-        its 2 k arrays would cost more than its numbers do."""
+        """Pickle the group with its 2k small arrays concatenated into two.
+
+        A group passes through three processes, and the overhead of pickling each array would exceed the cost of its
+        data.
+        """
         return _unpacked_group, _packed_group(self)
 
     def content_hash(self) -> str:
-        """Hash of tokens and logprobs of all completions (16 hex digits): equal hashes, equal groups."""
+        """Hash the tokens and log-probabilities of all completions to 16 hex digits, for comparing groups."""
         digest = hashlib.blake2b(digest_size=8)
         for completion in self.completions:
             digest.update(np.int64(len(completion.token_ids)).tobytes())
@@ -363,27 +371,27 @@ class RolloutGroup:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Receipt:
-    """What the driver learns of a finished group: scalars only, never tokens."""
+    """Metadata that a sampler returns to the driver about a finished group. It contains no tokens."""
 
     group_id: int
     sampler_id: str
     finish_counts: Mapping[str, int]
-    """Completions by finish reason."""
+    """Number of completions with each finish reason."""
     num_tokens: int
-    """Completion tokens of the whole group."""
+    """Total number of completion tokens in the group."""
     num_prompt_tokens: int
-    """Of the prompt, counted once."""
+    """Length of the prompt in tokens, counted once for the group."""
     num_prefilled_tokens: int
-    """Prompt tokens really computed for this group: k prompts less what the prefix cache held."""
+    """Number of prompt tokens actually computed: k copies of the prompt, minus prefix cache hits."""
     versions: tuple[int, ...]
-    """Policy versions that sampled it."""
+    """The policy versions that sampled the group's tokens."""
     seconds: float
-    """From the call until the last completion."""
+    """Time from the request until the last completion finished."""
     content_hash: str
 
     @classmethod
     def of(cls, group: RolloutGroup, *, sampler_id: str, num_prefilled_tokens: int, seconds: float) -> Receipt:
-        """The receipt of a finished group."""
+        """Summarize a finished group."""
         completions = group.completions
         return cls(
             group_id=group.group_id,
@@ -400,87 +408,100 @@ class Receipt:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RevealedLabel:
-    """A label from outside the vote that the configuration allowed out. Only `data.references` makes one."""
+    """An external label that the configuration allows training to use. Only `data.references` creates these."""
 
     prompt_id: str
     answer: str
     provenance: str
-    """Where it came from: "ground_truth", "table"."""
+    """Origin of the label: "ground_truth" or "table"."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tally:
-    """The first phase of a vote: answers of one group, clustered. Pays no reward.
+    """The result of the first voting phase: one group's extracted answers, clustered by equivalence and counted.
 
-    A jury's answers (a teacher's, those to a paraphrase, a revealed label) are clustered together with the group's own,
-    so that agreement with the jury is membership of a cluster too.
+    External votes, called the jury, come from sources such as a teacher model, a paraphrase or a ground-truth label.
+    They are clustered together with the group's answers, so agreeing with them also means sharing a cluster.
     """
 
     group_id: int
     answers: tuple[str | None, ...]
-    """[k] canonical answer of each completion; None abstains."""
+    """[k] Canonical answer of each completion, or None if the completion abstains."""
     outcomes: tuple[Outcome, ...]
-    """[k]"""
+    """[k] Result of answer extraction for each completion."""
     cluster: tuple[int, ...]
-    """[k] index into `sizes` and `representatives`; -1 where the completion abstained."""
+    """[k] Cluster of each completion, as an index into `sizes` and `representatives`. -1 means it abstained."""
     sizes: tuple[int, ...]
-    """[C] own completions per cluster, in order of first appearance; 0 where only the jury answered so."""
+    """[C] Number of the group's completions in each cluster, in order of first appearance.
+
+    A cluster that contains only external votes has size 0.
+    """
     representatives: tuple[str, ...]
-    """[C] one answer per cluster, independent of the order of completions."""
+    """[C] One representative answer per cluster, chosen independently of the order of the completions."""
     num_intransitive_merges: int = 0
-    """Pairs put into one cluster though the equivalence did not hold between them directly."""
+    """Number of answer pairs that share a cluster through transitivity, although they did not compare as equal."""
     num_undecided_pairs: int = 0
-    """Comparisons of two readable answers that failed or did not end; they count as unequal."""
+    """Number of answer comparisons that failed or timed out. Those pairs count as unequal."""
     is_doubtful: bool = False
-    """Whether the most common answer cannot be one, or was cut out of a longer expression."""
+    """Whether the most common answer was probably misextracted: it is implausible or part of a longer expression."""
     weights: tuple[float, ...] = ()
-    """[k] weight of each completion's vote; empty: 1 each."""
+    """[k] Weight of each completion's vote. Empty means that every vote has weight 1."""
     jury: tuple[int, ...] = ()
-    """[j] cluster of each juror's answer; -1 abstains."""
+    """Cluster of each external vote. -1 means that the external voter abstained."""
     jury_provenance: str = ""
-    """Who the jury is; empty without one."""
+    """Source of the external votes, or an empty string if there are none."""
     entropies: tuple[float, ...] = ()
-    """[k] see `GroupScores`; empty unless the vote rule asks for them."""
+    """[k] Mean token entropy of each completion (see `GroupScores`). Empty unless the vote rule needs it."""
     self_certainties: tuple[float, ...] = ()
-    """[k] likewise"""
+    """[k] Self-certainty of each completion (see `GroupScores`). Empty unless the vote rule needs it."""
 
     @property
     def num_stopped(self) -> int:
-        """Completions that were stopped because the vote was decided; agreement and margin are then lower bounds."""
+        """Number of completions aborted after the vote was decided.
+
+        If any were, agreement and margin are lower bounds.
+        """
         return self.outcomes.count(Outcome.STOPPED)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Resolution:
-    """The second phase: what one group's vote decided. Made in one place, in group order."""
+    """The result of the second voting phase: one group's pseudo-label, and whether and how the group is trained on.
+
+    The driver computes these for all groups of a step together, in group order.
+    """
 
     group_id: int
     label_cluster: int
-    """Winning cluster; -1 when nobody was elected."""
+    """Index of the winning cluster, or -1 if no pseudo-label was selected."""
     pseudo_label: str | None
     provenance: str
-    """Where the label came from: "majority" of the group itself, or who else gave it."""
+    """Origin of the label: "majority" for the group's vote, or the name of the external source."""
     agreement: float
-    """Winner's share of the configured denominator, in [0, 1]; 0 without a winner. A lower bound where completions were
-    stopped: they count as not agreeing."""
+    """Fraction of the votes that the winner received, relative to `voting.elect.denominator`. 0 without a winner.
+
+    Aborted completions count as not agreeing, which makes this a lower bound.
+    """
     margin: float
-    """Winner's share minus the runner-up's, which those stopped count for."""
+    """The winner's vote fraction minus the runner-up's. Aborted completions are counted for the runner-up."""
     end_state: EndState | None
-    """Why the group leaves the batch; None keeps it."""
+    """The reason for dropping the group from the batch, or None to keep it."""
     is_paid: bool = True
-    """Whether rewards are paid; a group kept without (rewards 0) is not penalised for its KL either."""
+    """Whether rewards are computed. If False, the group stays in the batch with zero rewards and no KL penalty."""
     weight: float = 1.0
-    """What the group's advantages are multiplied by."""
+    """Factor by which the group's advantages are multiplied."""
     penalty: float = 0.0
-    """What is taken off every advantage of the group before it is weighed."""
+    """Amount subtracted from each of the group's advantages before `weight` is applied."""
     minority: tuple[float, ...] = ()
-    """[C] what members of each cluster are paid besides the rule's reward, of which only 1 - sum(minority) is left;
-    empty: nothing."""
+    """[C] Extra reward for the members of each cluster. Empty means none.
+
+    The vote rule's reward is scaled by 1 - sum(minority) before this is added.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScoredGroup:
-    """A group with its vote and rewards."""
+    """A group of completions together with its vote result and rewards."""
 
     group: RolloutGroup
     tally: Tally
@@ -489,42 +510,42 @@ class ScoredGroup:
     agreement: float
     margin: float
     rewards: Float32Array
-    """[k]"""
+    """[k] Reward of each completion."""
     train_mask: NDArray[np.bool_]
-    """[k] which completions are trained on"""
+    """[k] Whether each completion is trained on."""
     kl_mask: bool
     """Whether the KL penalty applies to this group."""
     num_unjudged: int = 0
-    """Completions paid 0 because the rule's own comparison did not end in time."""
+    """Number of completions that got reward 0 because the vote rule's comparison timed out."""
     weight: float = 1.0
-    """See `Resolution`."""
+    """Factor by which the group's advantages are multiplied."""
     penalty: float = 0.0
-    """See `Resolution`."""
+    """Amount subtracted from each of the group's advantages before `weight` is applied."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScoreReceipt:
-    """Scalars about a scored group, enough to plan micro-batches without its tokens."""
+    """Lengths and rewards of a scored group, which are enough to plan micro-batches without loading its tokens."""
 
     group_id: int
     prompt_tokens: int
     completion_tokens: tuple[int, ...]
-    """[k]"""
+    """[k] Length of each completion in tokens."""
     trained: tuple[bool, ...]
-    """[k]"""
+    """[k] Whether each completion is trained on."""
     truncated: tuple[bool, ...]
-    """[k] which completions were cut at the limit"""
+    """[k] Whether each completion was truncated at the token limit."""
     rewards: tuple[float, ...]
-    """[k]"""
+    """[k] Reward of each completion."""
     reward_hash: str
-    """Hash of rewards and train mask (16 hex digits)."""
+    """Hash of the rewards and the training mask, as 16 hex digits."""
     kl_mask: bool = True
     """Whether the KL penalty applies to the group."""
     num_unjudged: int = 0
     weight: float = 1.0
-    """See `Resolution`."""
+    """Factor by which the group's advantages are multiplied."""
     penalty: float = 0.0
-    """See `Resolution`."""
+    """Amount subtracted from each of the group's advantages before `weight` is applied."""
 
     @property
     def reward_sum(self) -> float:
@@ -533,14 +554,17 @@ class ScoreReceipt:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainingBatch:
-    """What a step learns from, in group order. `groups` are RolloutGroups, or on the driver references to them; rewards
-    and weights are in the receipts."""
+    """The groups that one step trains on, in group order.
+
+    `groups` holds `RolloutGroup` objects, or Ray references to them in the driver. `receipts` holds the rewards and
+    weights.
+    """
 
     step: int
     branch: int
     groups: tuple[Any, ...]
     receipts: tuple[ScoreReceipt, ...]
-    """[len(groups)] same order"""
+    """One receipt per group, in the same order as `groups`."""
 
     @property
     def num_completions(self) -> int:
@@ -548,45 +572,45 @@ class TrainingBatch:
 
     @property
     def num_tokens(self) -> int:
-        """Completion tokens of all trained completions: the token-mean denominator."""
+        """Total tokens in the completions that are trained on. This is the denominator of a token-mean loss."""
         return sum(n for r in self.receipts for n, used in zip(r.completion_tokens, r.trained, strict=True) if used)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpdateStats:
-    """What one step did to the policy; 0 where there was no update. Equal on every rank (global sums)."""
+    """Training statistics of one step, reduced over all learner ranks. Values are 0 if the step made no update."""
 
     step: int
     version: int
     """Policy version after the step."""
     num_updates: int = 0
-    """Optimizer calls."""
+    """Number of optimizer steps."""
     loss: float = 0.0
-    """Token mean over the batch."""
+    """The loss, averaged over the tokens of the batch."""
     grad_norm: float = 0.0
-    """Before clipping."""
+    """Gradient norm before clipping."""
     kl: float = 0.0
-    """Mean per-token KL to the base model; 0.0 where it was not computed."""
+    """Mean per-token KL divergence from the reference model (`learner.kl.reference`), or 0.0 if not computed."""
     entropy: float = 0.0
     """Mean token entropy of the policy in nats."""
     logprob_gap: float = 0.0
-    """Mean |learner - sampler| log-probability over trained tokens, before the update."""
+    """Mean absolute difference between learner and sampler log-probabilities of trained tokens, before the update."""
     clip_share: float = 0.0
     num_tokens: int = 0
     seconds: float = 0.0
     left_out: tuple[int, ...] = ()
-    """Places in the batch of groups whose every update was skipped, as something in it was not finite."""
+    """Batch indices of the groups whose updates were all skipped because of NaN or infinite values."""
     extra: Mapping[str, float] = field(default_factory=dict)
-    """Further learn/* metrics by full name."""
+    """Additional `learn/*` metrics, keyed by their full names."""
 
 
-# ---- Groups, and requests for them, on their way between processes. Bits are kept.
+# ---- Compact, lossless serialization of groups and requests for transfer between processes
 
 _HEAD = tuple(name for name in RolloutGroup.__dataclass_fields__ if name != "completions")
 
 
 def _packed_group(group: RolloutGroup) -> tuple[Any, ...]:
-    """(what is no completion's, scalars of each completion, tokens and logprobs of all of them one after the other)"""
+    """Flatten a group into (group fields, scalars per completion, concatenated tokens, concatenated logprobs)."""
     head, completions = {name: getattr(group, name) for name in _HEAD}, group.completions
     scalars = [
         (c.index, c.text, c.finish_reason, [tuple(span) for span in c.spans], len(c.token_ids), len(c.rollout_logprobs))
@@ -626,21 +650,21 @@ _REQUEST_VALUES, _PROMPT_VALUES, _SAMPLING_VALUES = (attrgetter(*names) for name
 
 
 def packed_request(request: GroupRequest) -> GroupRequest | bytes:
-    """What `Sampler.draw` is called with; earlier answers are arguments of their own.
+    """Serialize a request for a remote call to a sampler, omitting `past`, which is passed as separate arguments.
 
-    Ray's pickler calls Python for every object in a request: it travels as bytes, pickled from plain values. Handles of
-    Ray have to go through that pickler.
+    Ray's pickler calls into Python for every object, so the request is pre-pickled from plain values. A request that
+    holds a Ray actor handle needs Ray's pickler and is returned as an object.
     """
     if request.voter is not None:
         return replace(request, past=())
     tokens = np.ascontiguousarray(request.prompt.token_ids, np.int32).tobytes()
-    branch, role, group_id = request.key  # as plain values: pickle finds a class again by its name, each time
+    branch, role, group_id = request.key  # plain values avoid a class lookup by name on every pickle
     parts = _REQUEST_VALUES(request), _SAMPLING_VALUES(request.sampling), _PROMPT_VALUES(request.prompt), tokens
     return pickle.dumps((branch, role.value, group_id, *parts), pickle.HIGHEST_PROTOCOL)
 
 
 def unpacked_request(packed: GroupRequest | bytes) -> GroupRequest:
-    """The request again."""
+    """Restore a request that `packed_request` serialized."""
     if isinstance(packed, GroupRequest):
         return packed
     branch, role, group_id, request, sampling, prompt, tokens = pickle.loads(packed)
