@@ -1,6 +1,6 @@
-"""The learner's part of the configuration: the objective, ZeRO, and what they share.
+"""Settings for the learner: the training objective, the optimizer and DeepSpeed ZeRO.
 
-Advantage estimators and policy losses are plug-ins with options of their own; what every one of them needs stands here.
+Advantage estimators and policy losses are plug-ins with separate options. Settings common to all of them are here.
 """
 
 from __future__ import annotations
@@ -22,96 +22,118 @@ from quorum.configs.sections import (
 
 
 class KLSection(Section):
-    """KL penalty towards a reference model. Coefficient 0 loads no reference unless told to."""
+    """KL penalty against a reference model. With coefficient 0, the reference is loaded only if `measure` is set."""
 
     coefficient: NonNegativeFloat = 0.0
-    """Weight of the penalty; SRT's paper uses 0.001."""
+    """Weight of the KL penalty. 0 disables it. The SRT paper uses 0.001."""
     place: Literal["reward", "loss"] = "reward"
-    """reward: each completion's summed KL lowers its reward, as in SRT; loss: a term of its own, as in GRPO."""
+    """Where the KL penalty is applied. `reward` subtracts each completion's summed KL from its reward, as in SRT.
+    `loss` adds a separate loss term, as in GRPO.
+    """
     estimator: Literal["k1", "k2", "k3"] | None = None
-    """Per-token estimator (Schulman) of the penalty, with d = ref - policy: k1 = -d, k2 = d^2 / 2, k3 = exp(d) - d - 1.
-    None: k1 in the reward and k3 in the loss. All three have the KL's value, but in the reward only k1 has its gradient
-    too, and in the loss only k2 and k3. SRT's scripts have k3 in the reward."""
+    """Schulman's per-token KL estimator. With d = reference logprob - policy logprob, k1 = -d, k2 = d^2 / 2 and k3 =
+    exp(d) - d - 1. k1 and k3 are unbiased estimates of the KL's value, while k2 is biased. In the reward, only k1 gives
+    the gradient of KL(policy || reference). In the loss, k2 gives that gradient per token, k3 gives the gradient of
+    KL(reference || policy), and k1 has zero expected gradient. None uses k1 in the reward and k3 in the loss. The SRT
+    scripts use k3 in the reward.
+    """
     reference: UserPath = "base"
-    """base: the model that training began with; average: the policy's moving average (learner.average_decay); otherwise
-    the Hugging Face directory or hub name of another model with the same vocabulary, an exported checkpoint say."""
+    """Reference model for the KL penalty. `base` is the initial model, and `average` is an exponential moving average
+    of the policy (see `learner.average_decay`). Any other value is the directory or Hub name of a model with the same
+    vocabulary, such as an exported checkpoint.
+    """
     target: PositiveFloat | None = None
-    """Nats per token that an adaptive coefficient steers for (arXiv 1909.08593); None keeps the coefficient fixed."""
+    """Target KL in nats per token for an adaptive KL coefficient (arXiv 1909.08593).
+
+    None keeps the coefficient fixed.
+    """
     horizon: PositiveInt = 10000
-    """Completions over which an adaptive coefficient answers to the target."""
+    """Horizon of the adaptive KL coefficient, in completions. Larger values adapt more slowly."""
     measure: bool = False
-    """Load the reference to log the KL to it although the coefficient is 0: costs its memory and a forward pass."""
+    """Log the KL to the reference even if the coefficient is 0. This costs the reference's memory and a
+    forward pass.
+    """
 
     @property
     def is_in_reward(self) -> bool:
-        """Whether it lowers rewards."""
+        """Whether a KL penalty is subtracted from the rewards."""
         return self.coefficient > 0 and self.place == "reward"
 
 
 class ImportanceSection(Section):
-    """Weights that correct for samplers whose log-probabilities differ from the learner's (other kernels).
+    """Importance sampling correction for differences between the samplers' and the learner's log-probabilities.
 
-    A token's weight is learner / sampler probability before the update.
+    A token's weight is its probability under the learner before the update, divided by that under the sampler.
     """
 
     mode: Literal["off", "truncate", "mask"] = "off"
-    """truncate: weights above `high` become `high` (TIS); mask: tokens outside [low, high] are not trained on."""
+    """Importance sampling correction for off-policy tokens and training-inference mismatch. `truncate` caps the weights
+    at `high` (TIS). `mask` excludes tokens whose weight is outside [low, high]. The section can also be written as
+    `rollout_correction`.
+    """
     level: Literal["token", "sequence"] = "token"
-    """sequence: one weight per completion, the product over its tokens."""
+    """`token` gives each token an importance weight. `sequence` gives each completion one weight, the product over its
+    tokens.
+    """
     low: NonNegativeFloat = 0.0
-    """Below it `mask` leaves tokens out."""
+    """With `mode: mask`, tokens whose importance weight is below this are excluded."""
     high: PositiveFloat = 2.0
-    """Largest weight."""
+    """Maximum importance weight. Larger weights are capped by `truncate` and excluded by `mask`."""
 
 
 class CovarianceSection(Section):
-    """Entropy kept up by holding back the tokens whose log-probability and advantage rise together most
-    (arXiv 2505.22617)."""
+    """Clip-Cov and KL-Cov (arXiv 2505.22617), which counter entropy collapse.
+
+    They restrain the tokens with the highest covariance between log-probability and advantage.
+    """
 
     mode: Literal["off", "clip", "kl"] = "off"
-    """clip (Clip-Cov): those tokens get no gradient; kl (KL-Cov): their distance to the old policy is penalised."""
+    """Counter entropy collapse by restraining tokens with high covariance between log-probability and advantage. `clip`
+    (Clip-Cov) removes their gradient. `kl` (KL-Cov) penalizes their distance from the old policy.
+    """
     share: Annotated[float, Field(gt=0, le=1)] = 0.0002
-    """Share of the update's tokens that is held back."""
+    """Fraction of an update's tokens that Clip-Cov or KL-Cov selects."""
     low: float = 1.0
-    """clip draws among tokens whose covariance is at least this."""
+    """Minimum covariance of the tokens from which Clip-Cov samples."""
     high: float = 5.0
-    """clip draws among tokens whose covariance is at most this."""
+    """Maximum covariance of the tokens from which Clip-Cov samples."""
     coefficient: PositiveFloat = 1.0
-    """kl: weight of |logprobs - old_logprobs| on the chosen tokens."""
+    """Weight of KL-Cov's penalty, |logprobs - old_logprobs|, on the selected tokens."""
 
 
 class OverlongSection(Section):
-    """Completions cut at rollout.max_completion_tokens, or close to it (DAPO, arXiv 2503.14476)."""
+    """Handling of completions that reach or approach `rollout.max_completion_tokens` (DAPO, arXiv 2503.14476)."""
 
     mask: bool = False
-    """Leave cut completions out of training."""
+    """Whether to exclude truncated completions from training (DAPO's overlong filtering)."""
     penalty_tokens: NonNegativeInt = 0
-    """The reward falls linearly over the last so many tokens before the limit, by `penalty` at it; 0 turns that off."""
+    """Length penalty: over this many tokens before the length limit, the reward falls linearly by up to `penalty`. 0
+    disables it.
+    """
     penalty: PositiveFloat = 1.0
-    """Reward taken off at the limit."""
+    """Amount subtracted from the reward of a completion that reaches the length limit, if `penalty_tokens` is set."""
 
 
 class CriticSection(Section):
-    """The value model of algorithms that need one (ppo): the base model with a value head, under a ZeRO engine of its
-    own."""
+    """The critic (value model) for `ppo`. It is a language model with a value head, in a separate ZeRO engine."""
 
     learning_rate: NonNegativeFloat = 1e-5
-    """Of the critic, with the policy's schedule."""
+    """Peak learning rate of the critic. It follows the same schedule as the policy's."""
     clip: PositiveFloat | None = 0.2
-    """Values move at most so far from the old ones before their loss is clipped; None: no clipping."""
+    """Clipping range for the change in value predictions in the critic's loss. None disables clipping."""
     model: UserPath | None = None
-    """Hugging Face directory or hub name to start from; None takes the policy's."""
+    """Directory or Hub name of the model that initializes the critic. None uses `model.path`."""
 
 
 class LoraSection(Section):
-    """Low-rank adapters (peft) instead of all weights. Samplers get them merged in, or alone: see `sync.lora`."""
+    """LoRA training with PEFT instead of full fine-tuning. `sync.lora` controls how adapters reach the samplers."""
 
     rank: NonNegativeInt = 0
-    """Rank of the adapters; 0 trains all weights."""
+    """Rank of the LoRA adapters. 0 disables LoRA and trains all weights."""
     alpha: PositiveFloat = 32.0
-    """Scale: the adapter counts alpha / rank."""
+    """LoRA scaling parameter. The adapter's output is multiplied by alpha / rank."""
     target_modules: tuple[str, ...] = ()
-    """Names of the linear layers that get one; empty: all but the output layer."""
+    """Names of the linear layers that get LoRA adapters. Empty selects all linear layers except the output layer."""
 
 
 _OF_MICRO_BATCHES = "Quorum (learner.max_tokens_per_micro_batch and learner.updates_per_step)"
@@ -133,101 +155,130 @@ DEEPSPEED_OWNED = {
     "zero_optimization.offload_optimizer": "learner.offload",
     "zero_optimization.offload_param": "learner.offload",
 }
-"""DeepSpeed's settings that Quorum makes itself -> where the value comes from."""
+"""Maps each DeepSpeed option that Quorum sets to the Quorum setting that controls it."""
 
 
 class LearnerSection(Section):
-    """ZeRO learner: how the policy is updated."""
+    """The learner, which updates the policy with DeepSpeed ZeRO."""
 
     num_ranks: PositiveInt = 1
-    """Ray actors in one process group. Left out: see `rollout.num_samplers`."""
+    """Number of learner ranks, each a Ray actor in one process group. If unset, GPU runs choose it automatically; see
+    `rollout.num_samplers`.
+    """
     zero_stage: Annotated[int, Field(ge=0, le=3)] = 2
-    """DeepSpeed ZeRO stage. One rank with float32 weights partitions nothing, whatever this says."""
+    """DeepSpeed ZeRO stage. A single float32 rank without offloading always uses stage 0."""
     offload: Literal["none", "optimizer", "all"] = "none"
-    """Keep in host memory: the optimizer's state (stages 1 to 3), or with `all` the parameters too (stage 3)."""
+    """CPU offload. `optimizer` keeps the optimizer state in host memory (ZeRO stages 1 to 3). `all` also offloads the
+    parameters (stage 3).
+    """
     sequence_parallel_size: PositiveInt = 1
-    """Ranks that share each sequence (DeepSpeed-Ulysses); divides num_ranks and the model's attention heads."""
+    """Sequence parallelism (DeepSpeed-Ulysses): the number of ranks that each sequence is split across. It must divide
+    `num_ranks` and the model's number of attention heads.
+    """
     algorithm: Plugin = Plugin(name="rloo")
-    """Advantage estimator."""
+    """The advantage estimator, such as RLOO or GRPO. Alias: `advantage_estimator`."""
     loss: Plugin = Plugin(name="ppo_clip")
-    """Policy loss. With one update per step every ratio is exactly 1 and nothing is clipped."""
+    """The policy loss. With one update per step and `old_logprobs: auto`, every ratio is exactly 1 and nothing is
+    clipped.
+    """
     aggregation: Literal["token_mean", "sequence_mean", "sequence_constant"] = "token_mean"
-    """Mean of the token losses over an update: of all tokens; of each completion, then over completions; or their sum
-    per completion over `aggregation_length`, then over completions (Dr. GRPO)."""
+    """How token losses are averaged in an update. `token_mean` averages over all tokens. `sequence_mean` averages
+    within each completion, then over completions. `sequence_constant` divides each completion's sum by
+    `aggregation_length`, then averages over completions (Dr. GRPO). Alias: `loss_aggregation`.
+    """
     aggregation_length: PositiveInt | None = None
-    """Tokens that sequence_constant divides by; None takes rollout.max_completion_tokens."""
+    """Constant length by which `sequence_constant` divides. None uses `rollout.max_completion_tokens`."""
     updates_per_step: PositiveInt = 1
-    """Optimizer calls on one step's groups, which are split evenly in group order (SRT: 1, TTRL: 8)."""
+    """Number of optimizer updates (mini-batches) per step. The step's groups are split evenly, in order. SRT uses 1 and
+    TTRL uses 8.
+    """
     epochs_per_step: PositiveInt = 1
-    """Passes over the step's groups; divides updates_per_step."""
+    """Number of passes over a step's groups (PPO epochs). It must divide `updates_per_step`."""
     old_logprobs: Literal["auto", "current", "rollout", "recompute"] = "auto"
-    """What the ratio compares with: the current ones, detached (one update per step only: the ratio is 1, no pass is
-    spent); the samplers'; or a pass before the first update, whose numbers a KL in the reward then takes too. auto:
-    current where it may be, else rollout."""
+    """Source of the old log-probabilities in the policy ratio. `current` detaches the current ones, so the ratio is 1;
+    it requires one update per step. `rollout` uses the samplers' values. `recompute` runs an extra forward pass before
+    the first update, which a KL penalty in the reward also uses. `auto` is `current` with one update per step, and
+    `rollout` otherwise.
+    """
     importance: ImportanceSection = ImportanceSection()
-    """Correction for the samplers' log-probabilities."""
+    """Importance sampling correction. Alias: `rollout_correction`."""
     kl: KLSection = KLSection()
-    """KL penalty."""
+    """KL penalty against a reference model."""
     average_decay: Annotated[float, Field(gt=0, lt=1)] = 0.99
-    """Share of the old average kept at each step where the policy's moving average is used (kept in float32)."""
+    """Per-step decay of the policy's exponential moving average (EMA), if a KL reference or a teacher uses it. The
+    average is kept in float32. Alias: `ema_decay`.
+    """
     entropy_coefficient: float = 0.0
-    """Weight of the mean token entropy in the objective; above 0 it speeds up collapse (arXiv 2505.21444)."""
+    """Weight of the entropy bonus, the mean token entropy. Positive values speed up collapse (arXiv 2505.21444)."""
     covariance: CovarianceSection = CovarianceSection()
-    """KL-Cov and Clip-Cov."""
+    """KL-Cov and Clip-Cov, which counter entropy collapse."""
     overlong: OverlongSection = OverlongSection()
-    """Completions that reach the limit."""
+    """Handling of completions that reach the length limit."""
     critic: CriticSection = CriticSection()
-    """Value model of ppo."""
+    """The value model for `ppo`."""
     learning_rate: NonNegativeFloat = 1e-6
-    """Peak of the schedule. Left out, it is 5e-6 for a run on CPUs, which can hold small models only."""
+    """Peak learning rate. If unset, CPU runs use 5e-6, because they train only small models."""
     schedule: Literal["constant", "linear", "cosine"] = "constant"
-    """How the learning rate falls after warm-up; linear and cosine reach `min_learning_rate` after decay_updates."""
+    """Learning rate schedule after warm-up. `linear` and `cosine` decay to `min_learning_rate` over `decay_updates`.
+    Alias: `lr_schedule`.
+    """
     warmup_steps: NonNegativeInt = 0
-    """Updates of linear warm-up: optimizer calls, of which a step has `updates_per_step`."""
+    """Length of the linear learning rate warm-up, in optimizer updates (each step has `updates_per_step`). Alias:
+    `warmup_updates`.
+    """
     decay_updates: PositiveInt | None = None
-    """Updates, warm-up included, until the schedule has reached its end; linear and cosine need it."""
+    """Number of optimizer updates, including warm-up, at which the decay ends. Required for `linear` and `cosine`."""
     min_learning_rate: NonNegativeFloat = 0.0
-    """Where linear and cosine end."""
+    """Final learning rate of the `linear` and `cosine` schedules."""
     weight_decay: NonNegativeFloat = 0.01
     """AdamW weight decay."""
     betas: tuple[float, float] = (0.9, 0.95)
     """AdamW betas."""
     max_grad_norm: PositiveFloat = 1.0
-    """Gradient clipping."""
+    """Maximum gradient norm for gradient clipping."""
     non_finite: Literal["stop", "skip"] = "stop"
-    """A loss or gradient that is not finite on any rank ends the run, or skips the update on all of them."""
+    """What to do if the loss or gradient is NaN or infinite on any rank: stop the run, or skip the
+    update on all ranks.
+    """
     max_restarts: NonNegativeInt = 3
-    """How often the ranks start again from one and the same checkpoint after one died, failed, stalled or ran out of
-    memory; 0 ends the run at the first time."""
+    """Maximum number of learner restarts from the same checkpoint after a rank dies, fails, stalls or runs out of
+    memory. 0 ends the run at the first failure.
+    """
     max_tokens_per_micro_batch: PositiveInt = 16384
-    """Prompt and completion tokens packed into one forward pass; a longer sequence goes alone. A CPU takes at most 2048
-    at once, which is faster there."""
+    """Micro-batch size: the maximum number of prompt and completion tokens packed into one forward pass. A longer
+    sequence gets a micro-batch to itself. On CPUs, the limit is capped at 2048, which is faster.
+    """
     precision: Literal["float32", "bfloat16"] = "bfloat16"
-    """bfloat16 keeps float32 master weights. Left out, it is float32 for a run on CPUs that only emulate bfloat16."""
+    """Training precision. `bfloat16` is mixed precision with float32 master weights. If unset, runs on CPUs without
+    native bfloat16 use float32. Alias: `dtype`.
+    """
     gradient_checkpointing: bool = False
-    """Recompute activations in the backward pass."""
+    """Whether to save memory by recomputing activations in the backward pass (activation checkpointing)."""
     lora: LoraSection = LoraSection()
-    """Adapters."""
+    """LoRA adapters."""
     deepspeed: dict[str, Any] = {}
-    """DeepSpeed's own configuration, as in its JSON file, over what Quorum says there: {zero_optimization:
-    {zero_hpz_partition_size: 8}} keeps a copy of the weights on each node of 8 GPUs."""
+    """Additional DeepSpeed configuration, in the format of its JSON file, merged over Quorum's. For example,
+    `{zero_optimization: {zero_hpz_partition_size: 8}}` keeps a copy of the weights on each node of 8 GPUs.
+    """
 
     @property
     def stage(self) -> int:
-        """ZeRO stage that is used: a single rank has nobody to share with, and would only keep its float32 weights and
-        gradients a second time."""
+        """The effective ZeRO stage. It is 0 for a single float32 rank without offloading.
+
+        In that case, partitioning would only duplicate the weights and gradients.
+        """
         is_alone = self.num_ranks == 1 and self.precision == "float32" and self.offload == "none"
         return 0 if is_alone else self.zero_stage
 
     @property
     def old_source(self) -> Literal["current", "rollout", "recompute"]:
-        """`old_logprobs` with auto decided."""
+        """The value of `old_logprobs`, with `auto` resolved."""
         if self.old_logprobs != "auto":
             return self.old_logprobs
         return "current" if self.updates_per_step == 1 else "rollout"
 
     def problems(self, *, top_p: float, num_steps: int = 0) -> list[str]:
-        """What contradicts what, in sentences that say what to do."""
+        """Return an error message for each conflict between the learner's settings, `top_p` and `num_steps`."""
         objective = [*self._schedule_problems(num_steps), *self._objective_problems()]
         return [*objective, *self._ratio_problems(top_p), *self._layout_problems(), *self._deepspeed_problems()]
 
@@ -238,25 +289,26 @@ class LearnerSection(Section):
         if until <= self.warmup_steps:
             yield (
                 f"learner.schedule={self.schedule} needs learner.decay_updates above learner.warmup_steps "
-                f"({self.warmup_steps}): the updates until the learning rate has fallen"
+                f"({self.warmup_steps}); set it to the number of updates at which the decay ends"
             )
         elif until < total and not self.min_learning_rate:
             yield (
-                f"the learning rate is 0 after learner.decay_updates={until} updates, and the run makes up to {total} "
-                "(run.num_steps x learner.updates_per_step): set decay_updates to that, or learner.min_learning_rate "
-                "above 0; a run that was planned for fewer steps ends there, and another one goes on from its export"
+                f"the learning rate is 0 after learner.decay_updates={until} updates, but the run makes up to {total} "
+                "(run.num_steps x learner.updates_per_step); set decay_updates to that, or learner.min_learning_rate "
+                "above 0. To train beyond a finished schedule, start a new run from the exported model."
             )
 
     def _objective_problems(self) -> Iterator[str]:
         if self.updates_per_step % self.epochs_per_step:
             yield (
                 f"learner.epochs_per_step {self.epochs_per_step} does not divide learner.updates_per_step "
-                f"{self.updates_per_step}: each epoch takes as many updates"
+                f"{self.updates_per_step}; every epoch needs the same number of updates"
             )
         if self.aggregation_length is not None and self.aggregation != "sequence_constant":
             yield (
-                f"learner.aggregation_length {self.aggregation_length} counts under learner.aggregation="
-                f"sequence_constant alone, and that is {self.aggregation}; leave one of them out"
+                f"learner.aggregation_length {self.aggregation_length} applies only to "
+                f"learner.aggregation=sequence_constant, got {self.aggregation}; change the aggregation or remove the "
+                "length"
             )
         if self.kl.reference != "base" and not (self.kl.coefficient or self.kl.measure):
             yield (
@@ -265,22 +317,22 @@ class LearnerSection(Section):
             )
         if self.algorithm.name == "grpo" and self.kl.coefficient and self.kl.place == "reward":
             yield (
-                "learner.algorithm=grpo divides by the spread of a group's rewards, which in a unanimous group is that "
-                "of the KL alone: set learner.kl.place=loss, or use rloo or dr_grpo"
+                "learner.algorithm=grpo divides by the standard deviation of a group's rewards, which amplifies a KL "
+                "penalty in the reward when all answers agree; set learner.kl.place=loss, or use rloo or dr_grpo"
             )
         if self.kl.coefficient and self.kl.place == "loss" and self.kl.estimator == "k1":
             yield (
-                "learner.kl.estimator=k1 in the loss has a gradient of 0 in the mean, so it penalises nothing: use "
-                "k2 or k3, or learner.kl.place=reward"
+                "learner.kl.estimator=k1 in the loss has an expected gradient of 0, so it has no effect; use k2 or "
+                "k3, or learner.kl.place=reward"
             )
         if self.kl.target is not None and self.kl.coefficient == 0:
-            yield "learner.kl.target adapts learner.kl.coefficient, which is 0 and would stay so: start above 0"
+            yield "learner.kl.target scales learner.kl.coefficient, which is 0 and would stay 0; set it above 0"
 
     def _ratio_problems(self, top_p: float) -> Iterator[str]:
         if self.old_logprobs == "current" and self.updates_per_step > 1:
             yield (
-                f"learner.old_logprobs=current with {self.updates_per_step} updates per step: from the second one on "
-                "the current ones are no longer those that sampled; use rollout or recompute"
+                f"learner.old_logprobs=current with {self.updates_per_step} updates per step is wrong after the first "
+                "update, when the policy has changed; use rollout or recompute"
             )
         if self.covariance.mode != "off" and self.old_source == "current":
             yield (
@@ -289,26 +341,25 @@ class LearnerSection(Section):
             )
         if self.covariance.mode == "kl" and self.updates_per_step == 1:
             yield (
-                "learner.covariance.mode=kl penalises the distance to the old policy, which is 0 in the first "
-                "update of a step and has no gradient there: set learner.updates_per_step above 1, or use mode=clip"
+                "learner.covariance.mode=kl penalizes the distance to the old policy, which is 0 in a step's first "
+                "update; set learner.updates_per_step above 1, or use mode=clip"
             )
         if self.importance.mode == "truncate" and self.importance.low:
             yield (
-                f"learner.importance.low {self.importance.low:g} counts under mode=mask alone, and that is truncate; "
-                "leave one of them out"
+                f"learner.importance.low {self.importance.low:g} applies only to mode=mask, got truncate; change the "
+                "mode or remove low"
             )
         if top_p < 1 and (self.importance.mode != "off" or self.old_source == "rollout"):
             setting = "learner.importance.mode" if self.importance.mode != "off" else "learner.old_logprobs=rollout"
             yield (
-                f"rollout.top_p {top_p:g} with {setting}: samplers then report log-probabilities of the cut and "
-                "rescaled distribution, the learner knows the whole one, so their ratio is wrong by a different factor "
-                "at each token; set rollout.top_p to 1, or learner.importance.mode=off with "
-                "learner.old_logprobs=recompute"
+                f"rollout.top_p {top_p:g} with {setting} gives wrong probability ratios, because the samplers report "
+                "log-probabilities after top-p and the learner does not; set rollout.top_p to 1, or "
+                "learner.importance.mode=off with learner.old_logprobs=recompute"
             )
         if self.importance.mode != "off" and self.old_source == "rollout":
             yield (
-                "learner.importance weighs tokens by old over samplers' log-probabilities, and learner.old_logprobs="
-                "rollout makes them the same; set learner.old_logprobs=recompute, or importance.mode=off"
+                "learner.importance weights tokens by the ratio of old to sampler probabilities, which is always 1 "
+                "with learner.old_logprobs=rollout; set learner.old_logprobs=recompute, or importance.mode=off"
             )
         if self.importance.low >= self.importance.high:
             yield f"learner.importance.low {self.importance.low:g} must be below high {self.importance.high:g}"
@@ -320,7 +371,7 @@ class LearnerSection(Section):
             return
         given = {*self.deepspeed, *(f"zero_optimization.{name}" for name in zero)}
         for name in sorted(given & DEEPSPEED_OWNED.keys()):
-            yield f"learner.deepspeed.{name} is set by {DEEPSPEED_OWNED[name]}; leave it out"
+            yield f"learner.deepspeed.{name} is set by {DEEPSPEED_OWNED[name]}; remove it from learner.deepspeed"
 
     def _layout_problems(self) -> Iterator[str]:
         if "num_ranks" in self.model_fields_set and self.num_ranks % self.sequence_parallel_size:
@@ -329,6 +380,9 @@ class LearnerSection(Section):
                 f"{self.num_ranks}"
             )
         if self.offload == "all" and self.zero_stage != 3:
-            yield f"learner.offload=all needs learner.zero_stage 3, got {self.zero_stage}; use optimizer"
+            yield (
+                f"learner.offload=all needs learner.zero_stage 3, got {self.zero_stage}; set zero_stage=3 or "
+                "offload=optimizer"
+            )
         if self.offload == "optimizer" and self.zero_stage == 0:
-            yield "learner.offload=optimizer needs learner.zero_stage 1 or more: at 0 nothing is partitioned"
+            yield "learner.offload=optimizer needs learner.zero_stage 1 or more, got 0"

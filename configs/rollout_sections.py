@@ -1,4 +1,4 @@
-"""The configuration of the samplers: what is drawn, on how many of them, how far ahead of the learner."""
+"""Settings for the samplers (rollout workers): sampling parameters, scaling and asynchronous generation."""
 
 from __future__ import annotations
 
@@ -19,134 +19,150 @@ from quorum.configs.sections import (
 
 
 class DispatchSection(Section):
-    """Which sampler draws what, and when. None of it changes a token."""
+    """Settings for assigning groups to samplers. They do not affect the sampled tokens."""
 
     max_completions_per_sampler: PositiveInt = 1024
-    """Completions handed to one sampler at a time; more wait in the driver, for whoever is free first."""
+    """Maximum number of concurrent completions per sampler. Others wait in the driver for the first free sampler."""
     order: Literal["admitted", "longest_first"] = "admitted"
-    """longest_first: within a step, prompts whose earlier completions were long go first."""
+    """Order in which a step's groups are dispatched. `admitted` keeps the prompt order. `longest_first` starts with
+    prompts whose earlier completions were long.
+    """
     split_groups: Literal["never", "tail"] = "never"
-    """tail: when samplers would idle, a group's completions are shared out among them, prefix computed on each."""
+    """With `tail`, a group's completions are split across samplers that would otherwise be idle. Each of them computes
+    the prompt prefix.
+    """
 
 
 class RestartSection(Section):
-    """Samplers that died or hang are replaced."""
+    """Settings for replacing samplers that crash or hang."""
 
     max_restarts: NonNegativeInt = 100
-    """Replacements within one hour, over all samplers; after that a sampler that dies stays dead."""
+    """Maximum number of sampler restarts per hour, over all samplers. Beyond it, failed samplers are not replaced."""
     backoff_seconds: NonNegativeFloat = 1.0
-    """Before a sampler's second replacement in a row that did no work; doubles each time."""
+    """Delay before restarting a sampler whose previous replacement failed without doing any work. It doubles with each
+    further failure.
+    """
     max_backoff_seconds: PositiveFloat = 60.0
-    """Longest back-off."""
+    """Maximum delay before restarting a sampler."""
 
 
 class AutoscaleSection(Section):
-    """The number of samplers follows the measured waits of learner and samplers."""
+    """Autoscaling of the number of samplers, based on how long the learner and the samplers wait for each other."""
 
     min_samplers: PositiveInt = 1
-    """Never fewer."""
+    """Minimum number of samplers that autoscaling keeps."""
     max_samplers: PositiveInt
-    """Never more."""
+    """Maximum number of samplers that autoscaling starts."""
     target_wait_ratio: Annotated[float, Field(gt=0, lt=1)] = 0.1
-    """Share of a step that the learner may wait for samplers. Above it samplers are added; they are removed when the
-    samplers idle for more than this share and the learner waits for less than half of it."""
+    """Add samplers when the learner waits for them for more than this fraction of a step. Remove samplers when they are
+    idle for more than this fraction and the learner waits for less than half of it.
+    """
     interval_steps: PositiveInt = 2
-    """Steps whose waits are averaged before the number changes again."""
+    """Number of steps over which waiting times are averaged before each scaling decision."""
     step_samplers: PositiveInt = 1
-    """Samplers added or removed at a time."""
+    """Number of samplers added or removed in one scaling decision."""
 
 
 class FleetSection(Section):
-    """Samplers of one kind, where not all are alike."""
+    """One kind of sampler in a heterogeneous set of samplers."""
 
     num_samplers: PositiveInt
-    """How many of this kind."""
+    """Number of samplers of this kind."""
     tensor_parallel_size: PositiveInt = 1
-    """Workers of each."""
+    """Tensor-parallel size of each sampler of this kind."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
-    """auto: the run's."""
+    """Device for these samplers. `auto` uses the run's device."""
 
 
 class RolloutSection(Section):
-    """Samplers: how completions are drawn."""
+    """Generation of completions by the samplers, which are the rollout workers."""
 
     engine: Plugin = Plugin(name="vllm")
-    """vllm, or fake for tests without an engine. Options of vllm are any further engine arguments."""
+    """Inference engine: `vllm`, or `fake` for tests. The options of `vllm` are passed on as vLLM engine arguments."""
     num_samplers: PositiveInt = 1
-    """Ray actors, each hosting one engine. `quorum scale` changes it in a live run. Left out, with learner.num_ranks, a
-    run on GPUs takes all that are there, up to 8: a sampler and a rank take turns on each, or, where they cannot, the
-    samplers have a quarter of them."""
+    """Number of samplers. Each is a Ray actor that runs one inference engine. `quorum scale` changes the number during
+    a run. If this and `learner.num_ranks` are unset, a GPU run uses all GPUs, up to 8. It colocates a sampler and a
+    rank on each GPU if possible, and otherwise gives the samplers a quarter of the GPUs.
+    """
     min_samplers: PositiveInt = 1
-    """With fewer samplers alive and no replacement to come the run saves a checkpoint and ends."""
+    """If fewer samplers are alive and no restart is pending, the run saves a checkpoint and stops."""
     tensor_parallel_size: PositiveInt = 1
-    """Workers per sampler."""
+    """Tensor-parallel size, which is the number of workers (GPUs) per sampler."""
     fleet: tuple[FleetSection, ...] = ()
-    """Samplers of several kinds; empty: num_samplers of tensor_parallel_size workers."""
+    """Heterogeneous samplers, as a list of kinds. If empty, the run has `num_samplers` identical samplers."""
     prompts_per_step: PositiveInt = 16
-    """Groups per step (P). Left out, it is 8 for a run on CPUs."""
+    """Batch size in prompts per step. Each prompt gives one group of completions. If unset, CPU runs use 8."""
     completions_per_prompt: PositiveInt = 16
-    """Completions per group (k). Left out, it is 8 for a run on CPUs."""
+    """Group size: the number of completions sampled for each prompt, which vote together. If unset, CPU runs use 8."""
     max_off_policy_steps: NonNegativeInt = 0
-    """Steps that a trained token may be older than the policy it trains. 0: generate, vote, learn, broadcast in turn.
-    1 or more: samplers go on while the learner works, and new weights are swapped in under running completions."""
+    """Maximum staleness of a trained token, in steps. 0 is synchronous, on-policy training. 1 or more enables
+    asynchronous training: the samplers keep generating during the learner's update and load new weights in flight.
+    """
     carried_groups: NonNegativeInt = 0
-    """Slow groups that a step may leave to a later one: it takes those that finished first, and samplers draw the rest
-    on under newer weights, never beyond max_off_policy_steps. So many slots fewer are in use. Gives up
-    reproducibility; 0 keeps the order of admission."""
+    """In asynchronous training, the number of slow groups that a step may defer to a later step, within
+    `max_off_policy_steps`. The step trains on the groups that finish first, and the buffer holds this many fewer
+    groups. Values above 0 make the run non-reproducible. Alias: `max_deferred_groups`.
+    """
     stop_decided: bool = False
-    """Completions that vote and are not trained on (voting.train.num_completions) stop once the winner is certain;
-    agreement is then a lower bound."""
+    """Early stopping: once the vote's winner is certain, abort the completions that vote but are not trained on (see
+    `voting.train.num_completions`). The reported agreement is then a lower bound.
+    """
     speculate: Literal["auto", True, False] = False
-    """On CPUs, draft tokens from earlier answers to a prompt and keep those that the seed draws anyway: the same
-    completions in fewer steps of the engine. auto, which earlier runs have, is as false."""
+    """Speculative decoding on CPUs, with earlier completions of the same prompt as drafts. It gives the same
+    completions in fewer engine steps. `auto` is accepted for older runs and means false.
+    """
     max_completion_tokens: PositiveInt = 1024
-    """Completions are cut here. Left out, it is 256 for a run on CPUs."""
+    """Maximum completion length in tokens. Longer completions are truncated. If unset, CPU runs use 256."""
     temperature: Temperature = 1.0
-    """Sampling temperature."""
+    """Sampling temperature for training completions."""
     top_p: Annotated[float, Field(gt=0, le=1)] = 1.0
-    """Nucleus sampling; 1 turns it off. Below 1 sampler and learner differ in logprobs: the learner knows no top-p."""
+    """Top-p (nucleus) sampling threshold; 1 disables it. Below 1, the sampler's and the learner's log-probabilities
+    differ, because the learner does not apply top-p.
+    """
     stop: tuple[str, ...] = ()
-    """Stop strings besides the end-of-text token."""
+    """Strings that end a completion, in addition to the EOS token."""
     dtype: Literal["bfloat16", "float16", "float32"] = "bfloat16"
-    """Precision of the samplers. Left out, it is float32 for a run on CPUs that only emulate bfloat16."""
+    """Floating-point type of the samplers' weights. If unset, runs on CPUs without native bfloat16 use float32."""
     max_model_len: PositiveInt | None = None
-    """Context of the engine; None takes max_prompt_tokens + max_completion_tokens."""
+    """Context length of the inference engine. None uses `data.max_prompt_tokens` + `max_completion_tokens`."""
     dispatch: DispatchSection = DispatchSection()
-    """How groups are handed to samplers."""
+    """How groups are assigned to samplers."""
     restart: RestartSection = RestartSection()
-    """How lost samplers are replaced."""
+    """How failed samplers are replaced."""
     autoscale: AutoscaleSection | None = None
-    """None keeps the number of samplers until `quorum scale` changes it."""
+    """Autoscaling of the samplers. None keeps their number fixed unless `quorum scale` changes it."""
 
     def others_tokens(self) -> Iterator[str]:
-        """Why the trained tokens are not drawn by the policy that they train."""
+        """Yield a description of each setting that makes the training tokens off-policy."""
         if self.max_off_policy_steps:
             yield f"rollout.max_off_policy_steps {self.max_off_policy_steps} trains on tokens of older policies"
         if any(self.engine.options.get(name) for name in ("quantization", "quantization_config")):
-            yield "rollout.engine.options.quantization trains on tokens of coarser weights"
+            yield "rollout.engine.options.quantization trains on tokens sampled with quantized weights"
 
     @property
     def num_started(self) -> int:
-        """Samplers at the start."""
+        """Number of samplers at the start of the run."""
         return sum(kind.num_samplers for kind in self.fleet) if self.fleet else self.num_samplers
 
     def problems(self) -> Iterator[str]:
-        """What does not fit together, in a line each."""
+        """Yield an error message for each conflict between these settings."""
         most = max(0, self.max_off_policy_steps * self.prompts_per_step - 1)
         if self.carried_groups > most:
             yield (
-                f"rollout.carried_groups {self.carried_groups}: with max_off_policy_steps {self.max_off_policy_steps} "
-                f"and prompts_per_step {self.prompts_per_step} at most {most} groups can be carried over"
+                f"rollout.carried_groups {self.carried_groups} is too high: with max_off_policy_steps "
+                f"{self.max_off_policy_steps} and prompts_per_step {self.prompts_per_step}, at most {most} groups can "
+                "be deferred"
             )
         if not self.fleet and "num_samplers" not in self.model_fields_set:
             return
         if self.min_samplers > self.num_started:
             yield (
-                f"rollout.min_samplers {self.min_samplers} is above the {self.num_started} samplers that the run starts"
+                f"rollout.min_samplers {self.min_samplers} is above the {self.num_started} samplers that the run "
+                "starts; lower it or add samplers"
             )
         scale = self.autoscale
         if scale is not None and not scale.min_samplers <= self.num_started <= scale.max_samplers:
             yield (
-                f"rollout.autoscale keeps between {scale.min_samplers} and {scale.max_samplers} samplers, the run "
-                f"starts with {self.num_started}"
+                f"rollout.autoscale keeps between {scale.min_samplers} and {scale.max_samplers} samplers, but the run "
+                f"starts with {self.num_started}; set rollout.num_samplers within that range"
             )

@@ -1,7 +1,7 @@
-"""The configuration of a run: strict, frozen, typed. Imports no stage and no heavy library.
+"""The typed, immutable configuration of a run. This module imports no pipeline stage and no heavy library.
 
-Each fact stands once; what follows from others is a property. Checks that need the model, the data or the cluster are
-in `orchestration.driver.checks`.
+Derived values are properties instead of separate settings. Checks that need the model, the data or the cluster run in
+the driver before training starts.
 """
 
 from __future__ import annotations
@@ -29,112 +29,134 @@ from quorum.configs.voting_sections import VotingSection
 
 
 class RunSection(Section):
-    """The run itself."""
+    """General settings of the run."""
 
     dir: UserPath
-    """Run directory: a local path. Must not exist unless the run is resumed."""
+    """Local directory for the run's output. It must not exist yet, unless the run is resumed."""
     mode: Literal["train", "rollout_only", "train_only"] = "train"
-    """rollout_only: samplers and voting without a learner: the weights never change, groups end as dropped:vote_only.
-    train_only: the learner without samplers: votes again on the stored groups of `data.groups` and learns from them."""
+    """`train` generates, votes and learns. `rollout_only` generates and votes without a learner, so the weights never
+    change and groups are recorded as `dropped:vote_only`. `train_only` runs no samplers; it votes on and learns from
+    the stored groups in `data.groups`.
+    """
     seed: NonNegativeInt = 0
-    """Seeds prompt order and every sampled token."""
+    """Random seed for the prompt order and for all sampling."""
     num_steps: PositiveInt = 100
-    """Steps to train; one step is one batch of groups and one published policy version."""
+    """Number of training steps. Each step trains on one batch of groups and produces one new policy version."""
     plugins: tuple[str, ...] = ()
-    """Python modules imported in driver, samplers, voters, ranks and audit before plug-ins are looked up."""
+    """Python modules that register custom plug-ins. They are imported in the driver, the samplers, the voting workers,
+    the learner ranks and the audit process.
+    """
     max_empty_steps: PositiveInt = 5
-    """Steps in a row without any trainable group before the run ends with an error; above num_steps it never does."""
+    """End the run with an error after this many consecutive steps without a trainable group. A value above `num_steps`
+    disables the check.
+    """
     copy_to: str = ""
-    """URL in an object store, `s3://BUCKET/PREFIX`, to which the run directory is copied while the run goes on;
-    `quorum train --resume URL` continues from there. Empty: nowhere."""
+    """Object store URL, such as `s3://BUCKET/PREFIX`, to which the run directory is uploaded during training. `quorum
+    train --resume URL` resumes from that copy. Empty disables uploading.
+    """
 
 
 class ModelSection(Section):
-    """The base model: any Hugging Face causal language model."""
+    """The base model, which is a Hugging Face causal language model."""
 
     path: UserPath
-    """Directory or hub name, with weights and tokenizer."""
+    """Local directory or Hugging Face Hub name of the model and its tokenizer."""
     revision: str | None = None
-    """Hub revision; None takes the default branch."""
+    """Branch, tag or commit on the Hub. None uses the default branch."""
     trust_remote_code: bool = False
-    """Run code that ships with the model."""
+    """Whether to run custom Python code that ships with the model."""
 
 
 class ColumnNames(Section):
-    """Which columns of the data hold what. Dots reach into nested records (`reward_model.ground_truth`)."""
+    """Names of a data set's columns. A dotted name selects a nested field, as in `reward_model.ground_truth`."""
 
     prompt: str = "prompt"
-    """A string, or a list of chat messages with role and content. Where there is no column `prompt`, one of `problem`,
-    `question`, `messages`, `conversations`, `query`, `instruction` or `text`."""
+    """Column that holds the prompt, as a string or a list of chat messages with role and content. If the data has no
+    `prompt` column, Quorum tries `problem`, `question`, `messages`, `conversations`, `conversation`, `query`,
+    `instruction` and `text`.
+    """
     answer: str | None = None
-    """Reference answer for evaluation and audit; None tries `answer`, `reward_model.ground_truth`,
-    `ground_truth` and `solution`. Of a worked solution the answer in the box, or after a last "####", is taken."""
+    """Column that holds the ground-truth answer for evaluation and the audit. None tries common names such as `answer`,
+    `reward_model.ground_truth`, `ground_truth` and `solution`. For a worked solution, the final answer is extracted,
+    for example from the last box or after a closing "####".
+    """
     paraphrase: str | None = None
-    """The same question in other words: each row then gives two prompts, for `voting.labels: cross_view`."""
+    """Column that holds a paraphrase of the prompt, for `voting.labels: cross_view`.
+
+    Each row then gives two prompts.
+    """
     id: str | None = None
-    """Stable row key; None uses the row's index."""
+    """Column that holds a unique, stable ID for each row. None uses the row index."""
     data_source: str | None = None
-    """Column naming the data set; None tries `data_source`, then the path's name."""
+    """Column that names the data set a row belongs to. None tries `data_source`, then uses the file name."""
 
 
 class DataSource(Section):
     """One data set of prompts."""
 
     path: UserPath
-    """JSON, CSV or Parquet file or glob, `datasets` directory, hub name, or `reasoning_gym:TASK`."""
+    """A JSON, CSV or Parquet file or glob, a `datasets` directory, a Hub name, or `reasoning_gym:TASK`."""
     format: Literal["auto", "jsonl", "csv", "parquet", "datasets", "hub", "reasoning_gym"] = "auto"
-    """auto goes by the path. jsonl is JSON in any layout."""
+    """Format of the data. `auto` detects it from the path. `jsonl` also reads other JSON layouts, such as a list."""
     share: Annotated[float, Field(gt=0, le=1)] | None = None
-    """Share of the training prompts that are drawn from here; None: as much as the source is large."""
+    """Fraction of the training prompts to take from this source. None mixes sources in proportion to their sizes."""
     split: str = "train"
-    """Split of a `datasets` directory or hub name."""
+    """Split to read from a `datasets` directory or a Hub data set."""
     columns: ColumnNames = ColumnNames()
-    """Column names."""
+    """Names of the columns that hold the prompt, the answer and other fields."""
     references: UserPath | None = None
-    """File with the reference answers, apart from the prompts (Parquet or JSONL, joined by the id column). None: the
-    file that the prompts name, as those of `quorum data` do, else the prompts' own answer column."""
+    """Separate Parquet or JSONL file with the ground-truth answers, joined by the ID column. None uses the answer file
+    that `quorum data` wrote with the prompts, if there is one, and otherwise the answer column.
+    """
     task_options: dict[str, Any] = {}
-    """Parameters of a reasoning-gym task (its own names)."""
+    """Options of a reasoning-gym task, under the names that reasoning-gym uses."""
     size: PositiveInt | None = None
-    """Rows to take from the front, or to generate for reasoning_gym (needed there)."""
+    """Use only this many rows from the start. For a reasoning-gym task, it is the required number of prompts to
+    generate.
+    """
     seed: NonNegativeInt = 0
-    """Seed of a generated task."""
+    """Random seed for generating a reasoning-gym task."""
     extractor: str | None = None
-    """Answer extractor for these prompts; None uses voting.extractor."""
+    """Name of the answer extractor for this data set. None uses `voting.extractor`."""
 
 
 class DataSection(Section):
-    """Prompts to train on, and how they are rendered."""
+    """The training prompts and how they are rendered."""
 
     train: tuple[DataSource, ...] = Field(min_length=1)
-    """Data sets, concatenated."""
+    """The data sets to train on. They are concatenated."""
     groups: UserPath | None = None
-    """Run (directory, or name under runs/) whose stored groups `run.mode: train_only` trains on, in their order."""
+    """For `run.mode: train_only`, the run whose stored groups are trained on, in their original order. Give a directory
+    or a name under `runs/`.
+    """
     shuffle: bool = True
-    """Shuffle each epoch by the run's seed; otherwise file order."""
+    """Whether to shuffle the prompts in each epoch, using `run.seed`. If false, they are used in file order."""
     chat_template: str = "auto"
-    """auto uses the tokenizer's chat template when it has one; never renders without. Otherwise a Jinja template, as
-    text or as a file. auto_1 and never_1 render as the first release did."""
+    """`auto` uses the tokenizer's chat template if it has one, and `never` uses plain text. Any other value is a Jinja
+    template or the path of one. `auto_1` and `never_1` reproduce the rendering of the first release.
+    """
     chat_template_kwargs: dict[str, Any] = {}
-    """Arguments of the chat template, such as {enable_thinking: false}."""
+    """Keyword arguments for the chat template, such as `{enable_thinking: false}`."""
     system_prompt: str = ""
-    """First turn of every chat that brings no system turn of its own."""
+    """System prompt for every prompt that does not already have one."""
     prompt_suffix: str = ""
-    """Appended to the last user turn, such as " Let's think step by step and output the final answer within
-    \\\\boxed{}.": never twice, and without a request for a form of answer where the prompt makes one itself."""
+    """Text appended to the last user turn, such as "Think step by step and put the final answer in a box." It is not
+    appended if the prompt already ends with it. If the prompt already requests an answer format, the suffix's format
+    instruction is omitted.
+    """
     max_prompt_tokens: PositiveInt = 1024
-    """Longer prompts are handled by on_long_prompt."""
+    """Maximum prompt length in tokens. `on_long_prompt` decides what happens to longer prompts."""
     on_long_prompt: Literal["drop", "error"] = "drop"
-    """drop leaves the prompt out and counts it; error refuses the data."""
+    """How to handle a prompt longer than `max_prompt_tokens`. `drop` skips and counts it, and `error` stops the run."""
 
     @property
     def is_template_named(self) -> bool:
-        """Whether `chat_template` is a word, and no template."""
+        """Whether `chat_template` is a keyword such as `auto`, as opposed to a template or a path."""
         return self.chat_template in ("auto", "never", "auto_1", "never_1")
 
     @property
     def renders_as_first(self) -> bool:
-        """Whether prompts are rendered, and answers end, as in the first release."""
+        """Whether the first release's prompt rendering and stop tokens are used."""
         return self.is_template_named and self.chat_template.endswith("_1")
 
     @field_validator("chat_template_kwargs")
@@ -142,7 +164,10 @@ class DataSection(Section):
     def _check_arguments(cls, arguments: dict[str, Any]) -> dict[str, Any]:
         for name, value in arguments.items():
             if isinstance(value, str) and value.lower() in ("on", "off", "yes", "no", "true", "false"):
-                raise ValueError(f"{name}: {value!r} is a text, which a template takes for true; write true or false")
+                raise ValueError(
+                    f"{name}: {value!r} is a string, which a template always treats as true; write true or false "
+                    "without quotes"
+                )
         return arguments
 
     @model_validator(mode="after")
@@ -150,7 +175,9 @@ class DataSection(Section):
         shares = [source.share for source in self.train]
         total = sum(share or 0.0 for share in shares)
         if None not in shares and abs(total - 1) > 1e-6:
-            raise ValueError(f"the shares of data.train add up to {total:g}, not 1; leave one source's out")
+            raise ValueError(
+                f"the shares of data.train add up to {total:g}, not 1; correct them, or remove the share of one source"
+            )
         if None in shares and total >= 1:
             raise ValueError(
                 f"the shares of data.train add up to {total:g}, which leaves nothing for the other sources"
@@ -159,123 +186,149 @@ class DataSection(Section):
 
 
 class SyncSection(Section):
-    """Weight transfer from learner to samplers."""
+    """Weight sync from the learner to the samplers. The section can also be written as `weight_sync`."""
 
     backend: Literal["auto", "gloo", "nccl", "ipc"] = "auto"
-    """auto: gloo to samplers on CPUs, ipc to those that share their GPU with the learner, else nccl."""
+    """Transport for the weights. `auto` uses gloo for CPU samplers, CUDA IPC for samplers that are colocated with the
+    learner, and NCCL otherwise.
+    """
     bucket_mib: PositiveInt = 256
-    """Size of one packed bucket in MiB; on CPUs at most 32, so that sending overlaps with loading."""
+    """Size in MiB of the buckets in which weights are sent. On CPUs it is capped at 32, so that sending overlaps with
+    loading.
+    """
     port: Annotated[int, Field(ge=0, le=65535)] = 0
-    """Port the learner listens on for samplers to join, in turn with the next one; with `rollout.fleet` samplers on
-    CPUs join at the two after these. 0 takes any free ones."""
+    """First port on which the learner accepts samplers for weight sync. It alternates between this port and the next.
+    CPU samplers in a `rollout.fleet` use the two ports after those. 0 picks free ports.
+    """
     verify_every: NonNegativeInt = 1
-    """Compare checksums of learner and samplers every N published versions, the first among them; 0 never. They take
-    0.1 s per GB on a core."""
+    """Compare the learner's and the samplers' weight checksums every N syncs, starting with the first. 0 disables the
+    check, which takes about 0.1 s per GB on one core.
+    """
     kv_cache: Literal["recompute", "keep"] = "recompute"
-    """What becomes of the KV cache of completions that run while weights are swapped. recompute: it is computed again
-    with the new weights. keep: old keys and values stay, and what follows is neither policy's distribution."""
+    """In asynchronous training, how to treat the KV cache of completions that are running during a weight update.
+    `recompute` rebuilds it with the new weights. `keep` reuses it, so later tokens follow neither the old nor the new
+    policy exactly.
+    """
     lora: Literal["merged", "adapters"] = "merged"
-    """What travels with `learner.lora`. merged: whole weights. adapters: the low-rank matrices alone; samplers add them
-    to base weights that they read from the model directory each time. The same bits, far fewer bytes on the wire."""
+    """What to send when training with LoRA. `merged` sends full weights with the adapters merged in. `adapters` sends
+    only the low-rank matrices, which samplers merge into base weights that they read from disk at each sync. Both give
+    identical weights, but `adapters` transfers far less data.
+    """
     join_seconds: PositiveFloat = 30
-    """For all members of a transfer to connect."""
+    """Timeout for all participants to connect to the weight sync process group."""
 
 
 class EvaluationSection(Section):
-    """Evaluation on held-out prompts while training; its answers never reach the vote."""
+    """Evaluation on held-out prompts during training. Evaluation completions are never trained on."""
 
     data: tuple[DataSource, ...] = ()
-    """Held-out prompts; reference answers are optional and add accuracy. Empty turns evaluation off."""
+    """Held-out data sets. Accuracy is reported for those that have ground-truth answers. Empty disables evaluation."""
     every_steps: NonNegativeInt = 0
-    """Evaluate every N steps; 0 only before the first and after the last step."""
+    """Evaluate every N steps. 0 evaluates only before the first step and after the last."""
     on_warning: bool = False
-    """Evaluate also while the guard warns, or after a step whose KL jumped (`learner.kl`), at most every
-    guard.patience_steps: so that a decline which training's own metrics hint at is seen before the next turn."""
+    """Also evaluate while the collapse guard warns, or after a step in which the KL jumped, at most once every
+    `guard.patience_steps`. This reveals a decline before the next scheduled evaluation.
+    """
     completions_per_prompt: PositiveInt = 16
-    """n of avg@n and maj@n."""
+    """Number of completions per evaluation prompt, which is the n in avg@n and maj@n."""
     temperature: EvalTemperature = 1.0
-    """0 is greedy."""
+    """Sampling temperature for evaluation. 0 is greedy decoding."""
     top_p: Annotated[float, Field(gt=0, le=1)] = 1.0
-    """Nucleus sampling."""
+    """Top-p (nucleus) sampling threshold for evaluation. 1 disables it."""
     second_temperature: EvalTemperature | None = None
-    """Draw the prompts again at this temperature while training, for eval/consistency_share: whether the majority is
-    the same at both. None draws once."""
+    """Repeat each evaluation at this temperature to compute `eval/consistency_share`, the fraction of prompts with the
+    same majority answer at both temperatures. None evaluates once.
+    """
 
 
 class CheckpointSection(Section):
-    """What is saved to resume from."""
+    """Checkpoints for resuming a run and for keeping the best model."""
 
     every_steps: NonNegativeInt = 50
-    """Save every N steps; 0 only at the end and on signals."""
+    """Save a checkpoint every N steps. 0 saves only at the end and when the run is stopped by a signal."""
     keep: PositiveInt = 2
-    """Newest checkpoints kept."""
+    """Number of most recent checkpoints to keep."""
     keep_best: NonNegativeInt = 0
-    """Checkpoints kept besides for doing best in evaluation; one that is among the best N is saved at once."""
+    """Number of additional checkpoints to keep for the best `best_metric` values. A checkpoint is saved as soon as an
+    evaluation ranks among them.
+    """
     best_metric: Literal[
         "eval/health", "eval/agreement_mean", "eval/average_accuracy", "eval/majority_accuracy", "eval/pass_accuracy"
     ] = "eval/health"
-    """What tells the best. eval/health and eval/agreement_mean use no label, but agreement is best in a collapse; the
-    others choose by reference answers, through the audit."""
+    """Metric that ranks checkpoints for `keep_best`. `eval/health` (estimated accuracy) and `eval/agreement_mean` need
+    no labels, but agreement is highest after a collapse. The accuracy metrics need ground-truth answers and
+    `report.audit`.
+    """
 
 
 GuardAction = Literal["lower_lr", "raise_kl", "switch_vote", "rollback", "stop"]
-"""What the guard may do besides saying what it sees."""
+"""An action that the collapse guard can take in addition to logging a warning or alarm."""
 
 
 class GuardSection(Section):
-    """Watches a run for collapse without any label (docs/guard.md). Its alarms are always logged."""
+    """The collapse guard, which detects training collapse without labels. Its alarms are always logged."""
 
     detectors: tuple[Plugin, ...] = ()
-    """Which detectors watch, with options of your own; empty: all of them, as they ship."""
+    """Collapse detectors to run, with their options. Empty runs all built-in detectors with default options."""
     warn_at: Annotated[float, Field(gt=0, le=1)] = 0.5
-    """Score from which it warns."""
+    """Combined detector score, from 0 to 1, at which the guard issues a warning."""
     alarm_at: Annotated[float, Field(gt=0, le=1)] = 1.0
-    """Score from which it raises an alarm: one strong detector, or two weak ones that watch different metrics."""
+    """Combined detector score at which the guard raises an alarm. Reaching 1 takes one strong detector, or two weak
+    ones that watch different metrics.
+    """
     on_warning: tuple[GuardAction, ...] = ()
-    """What a warning does. lower_lr: learning rate times learning_rate_factor; raise_kl: weight of the KL penalty times
-    kl_factor, both for the rest of the run; switch_vote: labels come from safe_labels after the rollback that goes with
-    it; rollback: go on from the healthiest checkpoint on a new branch, with other
-    seeds; stop: end with exit code 6. Several are done together."""
+    """Actions to take on a warning; several can be combined. `lower_lr` multiplies the learning rate by
+    `learning_rate_factor`, and `raise_kl` multiplies the KL coefficient by `kl_factor`, both for the rest of the run.
+    `rollback` resumes with new seeds from the checkpoint with the best estimated accuracy. `switch_vote` takes labels
+    from `safe_labels` and requires `rollback`. `stop` ends the run with exit code 6.
+    """
     on_alarm: tuple[GuardAction, ...] = ()
-    """What an alarm does; it only speaks where this is empty."""
+    """Actions to take on an alarm, as for `on_warning`. If empty, the alarm is only logged."""
     patience_steps: PositiveInt = 20
-    """Steps after which a warning or alarm that still stands acts again."""
+    """Number of steps after which a warning or alarm that is still active triggers its actions again."""
     max_rollbacks: NonNegativeInt = 2
-    """Rollbacks of the whole run, counted outside its checkpoints."""
+    """Maximum number of rollbacks in the whole run. Rolling back does not reset the count."""
     when_spent: Literal["stop", "log"] = "stop"
-    """What a rollback does instead when none is left."""
+    """What to do instead of a rollback once `max_rollbacks` is reached: stop the run, or only log it."""
     learning_rate_factor: Annotated[float, Field(gt=0, lt=1)] = 0.5
-    """Of lower_lr, each time."""
+    """Factor by which each `lower_lr` action multiplies the learning rate."""
     safe_labels: Plugin = Plugin(name="anchored")
-    """Whose answers make the label after switch_vote: an entry of voting.labels with a teacher. Its samplers start with
-    the run and wait."""
+    """Label source to use after `switch_vote`. It must be a `voting.labels` source that uses a teacher model. The
+    teacher's samplers start with the run and stay idle until needed.
+    """
     kl_factor: Annotated[float, Field(gt=1)] = 2.0
-    """Of raise_kl, each time."""
+    """Factor by which each `raise_kl` action multiplies the KL coefficient."""
 
     @property
     def actions(self) -> frozenset[str]:
-        """Everything that it may do."""
+        """All actions that are configured for warnings or alarms."""
         return frozenset((*self.on_warning, *self.on_alarm))
 
 
 class ClusterSection(Section):
-    """Where the actors run."""
+    """The Ray cluster, and the placement and resources of the actors."""
 
     address: str = "local"
-    """local starts Ray on this machine; otherwise an existing cluster ("auto", "HOST:PORT")."""
+    """`local` starts Ray on this machine. `auto` or `HOST:PORT` connects to an existing Ray cluster."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
-    """auto takes cuda when the cluster has GPUs."""
+    """Device to train and generate on. `auto` uses CUDA if the cluster has GPUs."""
     cpus_per_sampler: PositiveInt = 1
-    """Logical CPUs of a sampler per tensor-parallel worker; on CPU also its threads. Left out, samplers that take turns
-    with the learner on this machine share all its cores."""
+    """Logical CPUs per tensor-parallel worker of a sampler. On CPUs, this is also its thread count. If unset, samplers
+    that alternate with the learner on the local machine share all of its cores.
+    """
     cpus_per_rank: PositiveInt = 1
-    """Logical CPUs of a learner rank; on CPU also its threads. Left out, as for samplers."""
+    """Logical CPUs per learner rank. On CPUs, this is also its thread count. If unset, ranks that alternate with the
+    samplers on the local machine share all of its cores.
+    """
     colocate: bool = False
-    """Samplers and ranks take turns on the same GPUs (weights go by CUDA IPC): as many ranks as samplers have workers.
-    Left out: see `rollout.num_samplers`."""
+    """Whether samplers and learner ranks are colocated on the same GPUs, alternating between generation and training.
+    Weights are synced by CUDA IPC. The number of ranks must equal the total number of sampler workers. If unset, it is
+    chosen automatically; see `rollout.num_samplers`.
+    """
     can_grow: bool = False
-    """Whether an existing cluster adds nodes when they are asked for: what it lacks is then waited for, up to
-    `deadlines.start_seconds`, and not refused. `device` must be named."""
+    """Set this for an autoscaling cluster. The run then waits up to `deadlines.start_seconds` for missing resources
+    instead of failing. `device` must be set explicitly.
+    """
     sampler_labels: LabelSelector = {}
     """Ray node labels that a node needs to host samplers or teachers, for example `{quorum-role: sampler}`. A condition
     is `VALUE`, `"!VALUE"`, `"in(A,B)"` or `"!in(A,B)"`. Empty allows every node. Ignored when `address` is local."""
@@ -285,51 +338,60 @@ class ClusterSection(Section):
     voter_labels: LabelSelector = {}
     """Ray node labels that a node needs to host voting workers, written like `sampler_labels`."""
     kv_cache_gib: PositiveFloat = 1.0
-    """KV cache per CPU sampler in GiB."""
+    """KV cache size in GiB for each sampler that runs on CPUs."""
 
 
 class DeadlineSection(Section):
-    """Every wait ends. Seconds without progress before a wait is given up."""
+    """Timeouts in seconds. Those for long operations measure the time without progress. The section can also be written
+    as `timeouts`.
+    """
 
     start_seconds: PositiveFloat = 600
-    """Until an actor is placed and its engine or rank is ready."""
+    """Timeout for an actor to be scheduled and for its inference engine or learner rank to start."""
     rollout_seconds: PositiveFloat = 300
-    """Without a new token from a busy sampler; then it counts as hung and is replaced."""
+    """Timeout for a busy sampler to produce a new token. After it, the sampler counts as hung and is replaced."""
     probe_seconds: PositiveFloat = 15
-    """For the engine process of an idle sampler to answer; asked as often."""
+    """Timeout for an idle sampler's engine to answer a health check. It is also the interval between checks."""
     vote_seconds: PositiveFloat = 120
-    """For the tallies and rewards of one group, and for the audit to score an evaluation."""
+    """Timeout for voting on one group and computing its rewards, and for the audit to score an evaluation."""
     learn_seconds: PositiveFloat = 1800
-    """Without a finished micro-batch in an update."""
+    """Timeout for the learner to finish one micro-batch."""
     sync_seconds: PositiveFloat = 300
-    """For one weight transfer."""
+    """Timeout for one weight sync."""
     save_seconds: PositiveFloat = 600
-    """For each record of the group log; for a checkpoint or an export, in which it does not grow."""
+    """Timeout for writing one record to the group log, and for a checkpoint or export that has stopped growing."""
     stop_seconds: PositiveFloat = 30
-    """For actors to end after the run; then they are killed."""
+    """Timeout for actors to shut down at the end of the run. After it, they are killed."""
 
 
 class ReportSection(Section):
-    """What is shown and written beside the groups."""
+    """Logging, experiment trackers and progress output."""
 
     tensorboard: bool = True
-    """Write TensorBoard events."""
+    """Whether to write TensorBoard event files in the run directory."""
     sinks: tuple[Plugin, ...] = ()
-    """Where metrics go besides: wandb, mlflow, prometheus, tensorboard (in a directory of your own). One that fails
-    is tried again and gets what it missed; the run goes on."""
+    """Additional experiment trackers that receive the metrics: `wandb`, `mlflow`, `prometheus`, or `tensorboard` with a
+    custom directory. A failing tracker never stops the run; it is retried and receives the metrics it missed. Alias:
+    `trackers`.
+    """
     trace: NonNegativeInt = 0
-    """Write a timeline of every Nth step to trace/, for Perfetto; 0 writes none."""
+    """Write a Perfetto timeline of every Nth step to `trace/` for profiling. 0 disables tracing."""
     audit: bool = True
-    """Score pseudo-labels and evaluations against reference answers, where the data has them, in a process of its own;
-    false draws evaluations without scoring them."""
+    """Whether to score pseudo-labels and evaluations against the ground truth, if the data has it. The scoring runs in
+    a separate process. If false, evaluations still run but report no accuracy.
+    """
     live: Literal["auto", "never"] = "auto"
-    """auto shows a live display in a terminal and plain lines elsewhere."""
+    """`auto` shows a live progress display in a terminal and plain log lines elsewhere. `never` always prints plain
+    lines.
+    """
     num_sample_prompts: NonNegativeInt = 3
-    """Prompts shown in the report and at the end, each with its group before and after."""
+    """Number of example prompts shown in the report and the final summary, with completions from before and after
+    training.
+    """
 
 
 class RunConfig(Section):
-    """A whole run."""
+    """The complete configuration of a run."""
 
     run: RunSection
     model: ModelSection
@@ -347,13 +409,16 @@ class RunConfig(Section):
 
     @property
     def max_model_len(self) -> int:
-        """Context the engine is started with, in tokens."""
+        """Context length in tokens with which the inference engine is started."""
         return self.rollout.max_model_len or self.data.max_prompt_tokens + self.rollout.max_completion_tokens
 
     @property
     def has_policy_pass(self) -> bool:
-        """Whether the policy goes over the drawn completions once before a step's updates. A KL in the reward needs its
-        log-probabilities: the samplers' will do where they are whole, and of the policy that learns."""
+        """Whether the learner runs an extra forward pass over the completions before a step's updates.
+
+        The pass is needed for `old_logprobs=recompute`. A KL penalty in the reward also needs it, unless the samplers'
+        log-probabilities can be used instead, which requires on-policy tokens and `top_p` 1.
+        """
         learner, rollout = self.learner, self.rollout
         samplers_know = rollout.top_p == 1 and self.run.mode == "train" and not any(rollout.others_tokens())
         return learner.old_source == "recompute" or (learner.kl.is_in_reward and not samplers_know)
@@ -365,8 +430,10 @@ class RunConfig(Section):
     @model_validator(mode="before")
     @classmethod
     def _correct_for_coarse_weights(cls, given: Any) -> Any:
-        """Samplers with quantized weights draw from another policy than the one that learns: truncated weights correct
-        for it, unless the configuration says what does."""
+        """Default to truncated importance sampling for quantized samplers, whose policy differs from the learner's.
+
+        An explicit `learner.importance` or `learner.old_logprobs` takes precedence.
+        """
         match given:
             case {"rollout": {"engine": {"options": {"quantization": str()}}}, **others}:
                 learner = others.get("learner") or {}
@@ -381,7 +448,10 @@ class RunConfig(Section):
         return self
 
     def problems(self) -> list[str]:
-        """What contradicts what, in sentences that say what to do. Numbers that are left open contradict nothing."""
+        """Return an error message for each conflict between settings.
+
+        Unset settings that are chosen later are skipped.
+        """
         rollout, vote_seconds = self.rollout, self.deadlines.vote_seconds
         return [
             *self._length_problems(),
@@ -412,56 +482,62 @@ class RunConfig(Section):
             )
 
     def _transfer_problems(self) -> Iterator[str]:
-        """What learner and samplers stand on, and how weights go from one to the others."""
+        """Yield conflicts between the device placement and the weight sync settings."""
         cluster, sync = self.cluster, self.sync
         if cluster.can_grow and cluster.device == "auto":
             yield (
-                "cluster.can_grow: what nodes will have cannot be seen before they are there; set cluster.device to "
-                "cuda or cpu"
+                "cluster.can_grow needs an explicit device, because nodes that do not exist yet cannot be inspected; "
+                "set cluster.device to cuda or cpu"
             )
         if cluster.colocate and sync.backend == "nccl":
-            yield "cluster.colocate shares one GPU, which nccl cannot; set sync.backend to auto or ipc"
+            yield (
+                "cluster.colocate puts a sampler and a rank on one GPU, which nccl does not support; set "
+                "sync.backend to auto or ipc"
+            )
         if sync.backend == "ipc" and not cluster.colocate:
             yield (
-                "sync.backend=ipc hands weights over on a GPU that samplers and learner share, and these have their "
-                "own; set sync.backend=auto, or cluster.colocate=true"
+                "sync.backend=ipc needs samplers that are colocated with the learner; set sync.backend=auto or "
+                "cluster.colocate=true"
             )
         if sync.backend in ("nccl", "ipc") and cluster.device == "cpu":
-            yield f"sync.backend={sync.backend} needs GPUs, and cluster.device is cpu; set it to auto"
+            yield f"sync.backend={sync.backend} needs GPUs, but cluster.device is cpu; set sync.backend=auto"
         if sync.lora == "adapters" and not self.learner.lora.rank:
-            yield "sync.lora=adapters sends adapters, and there are none: set learner.lora.rank, or sync.lora to merged"
+            yield "sync.lora=adapters needs LoRA, which is off; set learner.lora.rank, or set sync.lora=merged"
 
     def _overlap_problems(self) -> Iterator[str]:
-        """What the overlapped schedule and carried-over groups cannot be combined with."""
+        """Yield conflicts with asynchronous training, other off-policy sampling and deferred groups."""
         rollout, learner = self.rollout, self.learner
-        has_ratio = learner.loss.name != "policy_gradient"  # a ratio to the policy that drew them corrects
+        has_ratio = learner.loss.name != "policy_gradient"  # a ratio to the sampling policy is itself a correction
         is_corrected = learner.importance.mode != "off" or (has_ratio and learner.old_source == "rollout")
         for why in rollout.others_tokens() if self.run.mode == "train" and not is_corrected else ():
             yield (
-                f"{why}, and nothing corrects for them; set learner.importance.mode=truncate (or mask), or "
-                "learner.old_logprobs=rollout with a loss that has a ratio"
+                f"{why}, but no off-policy correction is enabled; set learner.importance.mode=truncate (or mask), or "
+                "learner.old_logprobs=rollout with a loss that uses a probability ratio"
             )
         if rollout.max_off_policy_steps and self.run.mode != "train":
-            yield f"run.mode={self.run.mode} has nothing to overlap; set rollout.max_off_policy_steps to 0"
+            yield (
+                f"run.mode={self.run.mode} does not support asynchronous training; set rollout.max_off_policy_steps "
+                "to 0"
+            )
         if rollout.carried_groups and self.voting.labels.name == "cross_view":
             yield (
-                "voting.labels=cross_view needs both views of a prompt in one step, and rollout.carried_groups takes "
-                "groups as they finish; set it to 0"
+                "voting.labels=cross_view needs a prompt and its paraphrase in the same step, but "
+                "rollout.carried_groups can defer one of them; set rollout.carried_groups to 0"
             )
         if rollout.max_off_policy_steps and self.cluster.colocate:
             yield (
-                "cluster.colocate has samplers and learner take turns on shared GPUs, so nothing can overlap; set "
-                "rollout.max_off_policy_steps to 0, or cluster.colocate=false"
+                "cluster.colocate alternates samplers and learner on the same GPUs, so training cannot be "
+                "asynchronous; set rollout.max_off_policy_steps to 0, or cluster.colocate=false"
             )
 
     def _checkpoint_problems(self) -> Iterator[str]:
         section = self.checkpoint
-        if not section.keep_best or self.run.mode != "train":  # the other modes evaluate nothing
+        if not section.keep_best or self.run.mode != "train":  # the other modes run no evaluation
             return
         if not (self.evaluation.data and self.evaluation.every_steps):
             yield (
-                "checkpoint.keep_best keeps what does best in evaluation, and none is made while training: set "
-                "evaluation.data and evaluation.every_steps, or keep_best to 0"
+                "checkpoint.keep_best needs evaluations during training; set evaluation.data and "
+                "evaluation.every_steps, or set keep_best to 0"
             )
         if section.best_metric not in ("eval/agreement_mean", "eval/health") and not self.report.audit:
             yield (
@@ -474,35 +550,43 @@ class RunConfig(Section):
         for name, own in (("on_warning", guard.on_warning), ("on_alarm", guard.on_alarm)):
             if "switch_vote" in own and "rollback" not in own:
                 yield (
-                    f"guard.{name}: switch_vote without rollback would go on with a policy that its own vote led "
-                    "astray; put rollback beside it"
+                    f"guard.{name}: switch_vote without rollback would keep training the collapsed policy; add "
+                    "rollback to the list"
                 )
         is_healthy_kept = self.checkpoint.keep_best and self.checkpoint.best_metric == "eval/health"
         if "rollback" in actions and not is_healthy_kept:
             yield (
-                "the guard's rollback goes back to a checkpoint that evaluations call healthy, and none is kept for "
-                "that: set checkpoint.keep_best=2 and checkpoint.best_metric=eval/health, or leave rollback out"
+                "the guard's rollback action needs checkpoints ranked by estimated accuracy; set "
+                "checkpoint.keep_best=2 and checkpoint.best_metric=eval/health, or remove rollback"
             )
         if "raise_kl" in actions and not kl.coefficient:
-            yield "the guard's raise_kl multiplies learner.kl.coefficient, which is 0: set one, or leave raise_kl out"
+            yield (
+                "the guard's raise_kl multiplies learner.kl.coefficient, which is 0; set it above 0, or remove raise_kl"
+            )
         if "raise_kl" in actions and kl.target is not None:
             yield (
-                "the guard's raise_kl would be undone by learner.kl.target, which lowers the coefficient again: leave "
-                "one of them out"
+                "the guard's raise_kl would be undone by learner.kl.target, which lowers the coefficient again; "
+                "remove one of them"
             )
         if actions - {"stop"} and self.run.mode != "train":
-            yield f"the guard acts on training, and this is run.mode={self.run.mode}: empty guard.on_alarm"
+            yield (
+                f"the guard's actions other than stop need run.mode=train, got run.mode={self.run.mode}; remove them "
+                "from guard.on_alarm and guard.on_warning"
+            )
 
     def _mode_problems(self) -> Iterator[str]:
         mode, groups = self.run.mode, self.data.groups
         if mode == "train_only" and groups is None:
-            yield "run.mode=train_only trains on stored groups: name the run that holds them in data.groups"
+            yield "run.mode=train_only trains on stored groups; set data.groups to the run that holds them"
         if mode != "train_only" and groups is not None:
-            yield f"data.groups={groups} is read by run.mode=train_only alone; this is run.mode={mode}"
+            yield (
+                f"data.groups={groups} is used only with run.mode=train_only, got run.mode={mode}; change the mode or "
+                "remove data.groups"
+            )
 
 
 def __getattr__(name: str) -> Any:
-    """Every section is found here, whatever file it stands in."""
+    """Re-export the sections that are defined in other modules, so that all of them can be imported from here."""
     for module in (learner_sections, rollout_sections, voting_sections, sections):
         if hasattr(module, name) and not name.startswith("_"):
             return getattr(module, name)

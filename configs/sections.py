@@ -1,4 +1,4 @@
-"""What every section of the configuration is made of: strict, frozen models and their usual types."""
+"""Base classes, field types and helpers for the sections of the configuration."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ PositiveFloat = Annotated[float, Field(gt=0)]
 NonNegativeFloat = Annotated[float, Field(ge=0)]
 Share = Annotated[float, Field(ge=0, le=1)]
 Temperature = Annotated[float, Field(gt=0, le=2)]
-"""vLLM refuses what is hotter."""
+"""A sampling temperature. vLLM rejects values above 2."""
 UserPath = Annotated[str, AfterValidator(lambda path: str(Path(path).expanduser()) if path.startswith("~") else path)]
-"""A path or a name; ~ is the home directory of whoever loads the configuration."""
+"""A path or a Hub name. A leading ~ expands to the home directory of the user who loads the configuration."""
 EvalTemperature = Annotated[float, Field(ge=0, le=2)]
 
 
 class Section(BaseModel):
-    """Base of every section: unknown keys are errors, values never change after load."""
+    """Base class of all configuration sections. Instances are immutable and reject unknown keys."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, use_attribute_docstrings=True, validate_default=True)
 
     @model_validator(mode="before")
     @classmethod
     def _name_plugins(cls, given: Any) -> Any:
-        """Options alone go to the default plug-in: `engine: {options: ...}` is an engine named as the schema says."""
+        """Fill in the default plug-in name if only options are given, as in `engine: {options: ...}`."""
         if not isinstance(given, dict):
             return given
         defaults = {name: field.default for name, field in cls.model_fields.items() if name in given}
@@ -44,12 +44,12 @@ AnySection = TypeVar("AnySection", bound=Section)
 
 
 class Plugin(Section):
-    """A registered plug-in by name, with its own options."""
+    """The name of a registered plug-in, together with its options."""
 
     name: str
-    """Key in the plug-in's registry."""
+    """Name under which the plug-in is registered."""
     options: dict[str, Any] = {}
-    """Validated against the entry's options model when the run is planned."""
+    """Options of the plug-in. They are validated against its options model before the run starts."""
 
     @model_validator(mode="before")
     @classmethod
@@ -59,43 +59,46 @@ class Plugin(Section):
 
 
 class Ramp(Section):
-    """From one share to another between two steps; constant before and after. A bare number is constant."""
+    """A schedule that moves a fraction from `start` to `end` over a range of steps, and is constant outside it.
+
+    A plain number in the configuration means a constant value.
+    """
 
     start: Share
-    """Share up to step `begin`."""
+    """Value up to step `begin`."""
     end: Share
-    """Share from step `begin` + `steps` on."""
+    """Value from step `begin` + `steps` onward."""
     steps: PositiveInt
-    """Steps from start to end."""
+    """Number of steps that the transition takes."""
     begin: NonNegativeInt = 0
-    """Step, counted from 0, at which it starts to move."""
+    """Step at which the transition starts, counted from 0."""
     shape: Literal["linear", "cosine"] = "linear"
-    """How it moves: evenly, or slowly at both ends (half a cosine)."""
+    """Interpolation between `start` and `end`. `cosine` changes slowly at both ends."""
 
     @model_validator(mode="before")
     @classmethod
     def _accept_number(cls, value: Any) -> Any:
-        """`share: 0.1` is short for the same share at every step."""
+        """Accept a plain number, such as `share: 0.1`, as a constant schedule."""
         is_number = isinstance(value, int | float) and not isinstance(value, bool)
         return {"start": value, "end": value, "steps": 1} if is_number else value
 
     @classmethod
     def constant(cls, share: float) -> Ramp:
-        """The same share at every step."""
+        """Return a schedule with the same value at every step."""
         return cls(start=share, end=share, steps=1)
 
     @property
     def least(self) -> float:
-        """The least it ever is."""
+        """The minimum value over all steps."""
         return min(self.start, self.end)
 
     @property
     def greatest(self) -> float:
-        """The most it ever is."""
+        """The maximum value over all steps."""
         return max(self.start, self.end)
 
     def at(self, step: int) -> float:
-        """The share in a step.
+        """Return the scheduled value at a step.
 
         Example:
             >>> ramp = Ramp(start=0.2, end=0.6, steps=10, begin=5)
@@ -111,7 +114,7 @@ class Ramp(Section):
 
 
 def changed(section: AnySection, values: Mapping[str, Any]) -> AnySection:
-    """A section, or a whole configuration, with other values by dotted name. They are not checked."""
+    """Return a copy of a section or configuration with `values` set by dotted name. The values are not validated."""
     for name, value in values.items():
         field, _, rest = name.partition(".")
         inner = changed(getattr(section, field), {rest: value}) if rest else value
@@ -120,7 +123,7 @@ def changed(section: AnySection, values: Mapping[str, Any]) -> AnySection:
 
 
 def merged(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> dict[str, Any]:
-    """Both, with `theirs` where both say something; mappings in them are merged likewise.
+    """Merge two nested mappings recursively. Values from `theirs` take precedence.
 
     Example:
         >>> merged({"a": {"b": 1, "c": 2}}, {"a": {"b": 3}})
@@ -135,7 +138,7 @@ def merged(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> dict[str, Any]
 
 
 def flattened(tree: Any, name: str = "") -> Iterator[tuple[str, Any]]:
-    """(dotted name, value) of all that a tree of mappings and lists holds; an empty one is a value itself."""
+    """Yield (dotted name, value) for each leaf of nested mappings and lists. An empty container counts as a leaf."""
     inside = dict(enumerate(tree)) if isinstance(tree, list | tuple) else tree
     if isinstance(inside, Mapping) and inside:
         for key, value in inside.items():
