@@ -108,10 +108,7 @@ class ExperimentConfig(Section):
     @model_validator(mode="after")
     def _check_arms(self) -> ExperimentConfig:
         problems = [
-            (
-                f"arms: the name {name!r} is used as a directory, so it may contain only lowercase letters, digits, - and "
-                "_"
-            )
+            (f"arms: the name {name!r} is used as a directory; use only lowercase letters, digits, - and _")
             for name in self.arms
             if not _ARM.fullmatch(name)
         ]

@@ -274,16 +274,16 @@ class VotingSection(Section):
                 self.train.choose == "stratified"
             ),
             (
-                f"voting.elect.min_agreement={self.elect.min_agreement:g} needs the exact agreement, but early stopping "
-                "gives only a lower bound; set it to 0"
+                f"voting.elect.min_agreement={self.elect.min_agreement:g} needs the exact agreement, but early "
+                "stopping gives only a lower bound; set it to 0"
             ): self.elect.min_agreement > 0,
             (
-                f"voting.elect.min_margin={self.elect.min_margin:g} needs the exact margin, but early stopping gives only "
-                "a lower bound; set it to 0"
+                f"voting.elect.min_margin={self.elect.min_margin:g} needs the exact margin, but early stopping gives "
+                "only a lower bound; set it to 0"
             ): self.elect.min_margin > 0,
             (
-                f"voting.batch.keep_fraction={self.batch.keep_fraction:g} ranks groups by agreement, but early stopping "
-                "gives only a lower bound; set it to 1"
+                f"voting.batch.keep_fraction={self.batch.keep_fraction:g} ranks groups by agreement, but early "
+                "stopping gives only a lower bound; set it to 1"
             ): self.batch.keep_fraction < 1,
             "voting.gate needs the exact agreement, but early stopping gives only a lower bound; remove it": (
                 not self.gate.is_open

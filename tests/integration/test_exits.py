@@ -130,7 +130,7 @@ def test_before_the_first_step_it_says_that_there_is_nothing_to_save(tmp_path: P
     while not processes(process.pid, "voter"):  # Ray is there, and no group yet
         assert process.poll() is None and time.monotonic() - began < 240, finish(process, began, 10.0).output[-3000:]
         time.sleep(0.1)
-    assert "before its first step was done" in tell_all(process).output
+    assert "before the first step finished" in tell_all(process).output
 
 
 @pytest.mark.all

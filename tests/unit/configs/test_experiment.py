@@ -85,9 +85,9 @@ def test_an_arm_may_be_another_task(tmp_path):
     [
         ({"arm": {}}, "did you mean arms"),
         ({"arms": {}}, "arms: "),
-        ({"arms": {"../up": []}}, "names a directory: use small letters"),
+        ({"arms": {"../up": []}}, "is used as a directory; use only lowercase letters"),
         ({"arms": {"srt": ["evaluation.temperature=0"]}}, "set by the section `evaluation`"),
-        ({"arms": {"base": [], "other": ["run.num_steps=3"]}}, "'base' is what the untrained model is called"),
+        ({"arms": {"base": [], "other": ["run.num_steps=3"]}}, "'base' is reserved for the untrained model"),
         ({"base": {"preset": "demo", "overrides": ["run.seed=3"]}}, "base.overrides.*set by `first_seed` and `seeds`"),
         ({"figures": {"won": {"name": "gain", "options": {"arm": "gild"}}}}, "there is no arm 'gild'"),
         ({"figures": {"won": {"name": "gian", "options": {"arm": "srt"}}}}, "did you mean 'gain'"),

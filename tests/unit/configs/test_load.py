@@ -152,7 +152,7 @@ def test_what_is_no_configuration_is_refused_by_name(tmp_path):
         ("rollout.max_model_len=1500", "prompt 1,024 + completion 1,024 tokens = 2,048 exceed rollout.max_model_len"),
         ("data.train=prompts.jsonl", "data.train: expected a list, as in [{path: prompts.jsonl}], got 'prompts.jsonl'"),
         ("guard.on_alarm=rollback", "guard.on_alarm: expected a list, as in [rollback], got 'rollback'"),
-        ("model=qwen", "model: expected fields of its own (path, revision"),
+        ("model=qwen", "model: expected a section with fields (path, revision"),
         ("trainer.n_gpus_per_node=8", "trainer.n_gpus_per_node: unknown key; did you mean learner.num_ranks?"),
         ("+learner.lora.rank=8", "override '+learner.lora.rank=8': write learner.lora.rank=8"),
         ("++learner.lr=2e-6", "write learner.learning_rate=2e-6"),
@@ -204,7 +204,7 @@ def test_users_plugin_modules_are_imported_before_the_lookup(tmp_path, monkeypat
     (tmp_path / "needs_a_key_for_test.py").write_text("\nraise RuntimeError('no MY_KEY')\n")
     with pytest.raises(ConfigError, match=r"RuntimeError: no MY_KEY \(.*needs_a_key_for_test.py, line 2\)"):
         import_plugins(["needs_a_key_for_test"])
-    with pytest.raises(ConfigError, match="name it as Python does, 'rewards.sums'"):
+    with pytest.raises(ConfigError, match="module name instead of a path: 'rewards.sums'"):
         import_plugins(["./rewards/sums.py"])
 
 
@@ -290,8 +290,8 @@ def test_a_file_may_extend_a_preset_and_a_preset_s_base_another(tmp_path):
 def test_extends_is_refused_where_it_names_nothing_or_goes_in_a_circle(tmp_path):
     for parent, said in {
         "srtt": "did you mean srt?",
-        "gone.yaml": "no such file beside it",
-        "b.yaml": "in a circle: a.yaml -> b.yaml -> a.yaml",
+        "gone.yaml": "no such file relative to the configuration",
+        "b.yaml": "forms a cycle: a.yaml -> b.yaml -> a.yaml",
         "": "expected the name",
     }.items():
         write(tmp_path, {"extends": "a.yaml"}, "b.yaml")

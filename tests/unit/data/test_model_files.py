@@ -54,7 +54,7 @@ def test_missing_parts_are_named(directory):
 
 def test_who_gives_what_holds_a_model_or_changes_one_reads_what_to_give(tmp_path):
     (tmp_path / "adapter_config.json").write_text('{"base_model_name_or_path": "Qwen/Qwen3-8B"}')
-    assert "an adapter of Qwen/Qwen3-8B: merge" in refusal(tmp_path)
+    assert "an adapter of Qwen/Qwen3-8B. Merge" in refusal(tmp_path)
     outer = tmp_path / "output"
     (outer / "checkpoint-500").mkdir(parents=True)
     (outer / "checkpoint-500" / "config.json").write_text(json.dumps(CONFIG))
@@ -63,9 +63,9 @@ def test_who_gives_what_holds_a_model_or_changes_one_reads_what_to_give(tmp_path
 
 def test_weights_that_are_cut_short_or_missing_are_noticed(directory):
     write_safetensors(directory / "model.safetensors", num_bytes_missing=4)
-    assert "cut short" in refusal(directory)
+    assert "truncated" in refusal(directory)
     (directory / "model.safetensors").write_bytes(b"abc")
-    assert "not a whole safetensors file" in refusal(directory)
+    assert "not a complete safetensors file" in refusal(directory)
     write_safetensors(directory / "model.safetensors")
     index = {"weight_map": {"w": "model.safetensors", "v": "model-2.safetensors"}}
     (directory / "model.safetensors.index.json").write_text(json.dumps(index))
@@ -131,13 +131,13 @@ def test_a_hub_that_is_not_reached_is_said_within_seconds(monkeypatch):
     monkeypatch.setattr(constants, "ENDPOINT", "http://127.0.0.1:1")
     began = time.monotonic()
     for look in (check_model_dir, read_shape):
-        with pytest.raises(DataError, match=r"owner/none: no such model directory here.*not reached at http://127"):
+        with pytest.raises(DataError, match=r"owner/none: no such model directory.*Hub is unreachable at http://127"):
             look(ModelSection(path="owner/none"))
     assert time.monotonic() - began < 10
 
 
 def test_a_preset_s_model_that_is_not_there_says_how_to_get_it(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    assert "a placeholder" in refusal(PLACEHOLDER)
+    assert "is the placeholder" in refusal(PLACEHOLDER)
     assert "quorum.data.prepare.miniatures" in refusal("runs/miniatures/walk/base")
-    assert "file begins with the command" in refusal("runs/miniatures/walk-long/base")
+    assert "commands at the top of the preset" in refusal("runs/miniatures/walk-long/base")

@@ -133,14 +133,14 @@ def test_a_missing_file_is_named_with_the_nearest_one(tmp_path):
     assert "did you mean" in (message := refusal(source(tmp_path / "trian.jsonl"))) and "train.jsonl" in message
     assert "does not exist either" in refusal(source(tmp_path / "no" / "train.jsonl"))
     assert "no file matches" in refusal(source(tmp_path / "*.parquet"))
-    assert "give a glob" in refusal(source(tmp_path))
+    assert "use a glob" in refusal(source(tmp_path))
 
 
 @pytest.mark.parametrize("write", [write_jsonl, write_parquet])
 def test_a_missing_column_is_named_with_the_columns_there_and_the_nearest(tmp_path, write):
     message = refusal(source(write(tmp_path / f"a.{write.__name__.removeprefix('write_')}", ROWS), prompt="promt"))
     assert "no column 'promt'" in message
-    assert "it has prompt, answer" in message and "did you mean 'prompt'?" in message
+    assert "the available columns are prompt, answer" in message and "did you mean 'prompt'?" in message
 
 
 @pytest.mark.parametrize(
@@ -175,7 +175,7 @@ def test_a_chat_template_that_refuses_a_prompt_names_its_row(tmp_path):
             raise RuntimeError("roles must alternate")
 
     path = write_jsonl(tmp_path / "a.jsonl", [{"prompt": "x"}])
-    assert "line 1: the tokenizer's chat template refuses the prompt: roles must alternate" in refusal(
+    assert "line 1: the tokenizer's chat template rejected the prompt: roles must alternate" in refusal(
         source(path), tokenizer=Strict()
     )
 

@@ -47,7 +47,7 @@ def test_wrong_tasks_and_options_name_the_nearest():
     assert "did you mean 'min_terms'?" in refusal(task(min_term=2))
     assert "max_terms must be >= min_terms" in refusal(task(min_terms=5, max_terms=2))
     assert "needs `size`" in refusal(task(size=None))
-    assert "beside task_options" in refusal(
+    assert "not inside task_options" in refusal(
         DataSource(path="reasoning_gym:chain_sum", size=1, task_options={"seed": 1})
     )
 

@@ -136,21 +136,21 @@ def test_a_single_row_is_a_row_whatever_lists_it_has(tmp_path):
 
 REFUSED = {
     "archive.tar": (b"a.jsonl".ljust(257, b"\0") + b"ustar\0", "an archive of files"),
-    "ragged.csv": ("prompt,answer\nOne, two?,3\n", "line 2: 3 cells, and the header has 2 columns"),
+    "ragged.csv": ("prompt,answer\nOne, two?,3\n", "line 2: the row has 3 cells, but the header has 2 columns"),
     "open.csv": ('prompt,answer\n"One,3\nTwo,4\n', "not CSV"),
-    "cut.json": (json.dumps(ROWS)[:-1], "the list of rows does not end"),
-    "cut.jsonl.gz": (gzip.compress(LINES.encode() * 99)[:60], "damaged or cut short"),
+    "cut.json": (json.dumps(ROWS)[:-1], "list of rows is not closed"),
+    "cut.jsonl.gz": (gzip.compress(LINES.encode() * 99)[:60], "damaged or truncated"),
     "cyrillic.jsonl": ('{"prompt": "Сколько?"}\n'.encode("cp1251"), "line 1: not UTF-8 text"),
     "book.xlsx": (b"PK\x03\x04rest", "save the sheet as CSV"),
     "pointer.jsonl": ("version https://git-lfs.github.com/spec/v1\noid sha256:0\n", "git lfs pull"),
     "page.json": ("<!DOCTYPE html>\n<html>", "a web page, not data"),
-    "uneven.json": ('{"prompt": ["a", "b"], "answer": ["c"]}', "not equally long"),
+    "uneven.json": ('{"prompt": ["a", "b"], "answer": ["c"]}', "must have equal lengths"),
     "lists.json": (json.dumps({"easy": ROWS, "hard": ROWS}), "several lists (easy, hard)"),
     "broken.jsonl": ('{"prompt": "fine"}\n\n{"prompt": broken}\n', "line 3: not JSON"),
     "numbers.jsonl": ("[1, 2]\n", "line 1: a row must be a JSON object, got int"),
     "bytes.jsonl": (b'{"prompt": "\xff\xfe"}\n', "line 1: not UTF-8"),
     "text.parquet": ("not parquet at all", "not a readable Parquet file"),
-    "plain.txt": ("one\ntwo\n", "set format"),
+    "plain.txt": ("one\ntwo\n", "Set format"),
 }
 
 

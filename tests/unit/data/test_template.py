@@ -146,7 +146,7 @@ def test_settings_of_the_template(tmp_path, chatml):
     (tmp_path / "mine.jinja").write_text(template)
     for given in (template, str(tmp_path / "mine.jinja")):
         assert text_of(tmp_path, chatml, "1 + 1?", chat_template=given) == "Q: 1 + 1?\nA:"
-    with pytest.raises(DataError, match="neither auto, never"):
+    with pytest.raises(DataError, match="must be auto, never"):
         text_of(tmp_path, chatml, "1 + 1?", chat_template="nevr")
 
 
@@ -177,7 +177,7 @@ def test_what_is_probably_wrong_is_noted(tmp_path, chatml):
     assert remarks("1?", chat_template=without) == {"no_header": 1}
     assert remarks("1?<|endoftext|>", chat_template="never") == {"ended": 1}
     notes = ChatTemplate(chatml, data_section(chat_template_kwargs={"enable_thinkin": False})).notes()
-    assert notes == ["the chat template reads no argument 'enable_thinkin' (data.chat_template_kwargs)"]
+    assert notes == ["the chat template does not use the argument 'enable_thinkin' (data.chat_template_kwargs)"]
 
 
 @pytest.mark.parametrize("text", ["<image>How many?", "cut \ud83d off"])

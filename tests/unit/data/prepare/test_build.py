@@ -128,7 +128,7 @@ def test_of_a_directory_with_several_splits_only_the_one_that_is_meant_is_read(t
 
 def test_a_directory_where_only_some_names_tell_of_a_split_is_refused(tmp_path):
     folder = write_splits(tmp_path / "parts", "part-1.parquet", "part-2.parquet", "train-extra.parquet")
-    with pytest.raises(DataError, match=r"part-1\.parquet, part-2\.parquet of none; name one file"):
+    with pytest.raises(DataError, match=r"part-1\.parquet, part-2\.parquet from the file names\. Pass a single file"):
         made(tmp_path, "math12k", folder)
 
 

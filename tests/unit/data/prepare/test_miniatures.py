@@ -46,7 +46,7 @@ def test_one_model_for_every_level_has_prompts_of_each_apart(tmp_path):
 
 
 def test_more_prompts_than_there_are_is_refused_by_number():
-    with pytest.raises(DataError, match=r"9000 training prompts wanted, this level has about [56]\d{3}; ask for fewer"):
+    with pytest.raises(DataError, match=r"9000 training prompts requested, but this level has only about [56]\d{3};"):
         distinct_problems(TASKS["walk"], 0, 9000, 0, held_out=False)
 
 
@@ -54,7 +54,7 @@ def test_more_prompts_than_there_are_is_refused_by_number():
     ("words", "said"),
     [
         (["--level", "9"], "count has levels 0 to 1"),
-        (["--noise", "30"], "--noise 30: want a probability below 1"),
+        (["--noise", "30"], "--noise 30: expected a probability of at least 0 and below 1"),
     ],
 )
 def test_levels_and_probabilities_that_there_are_not_are_refused(tmp_path, capsys, words, said):

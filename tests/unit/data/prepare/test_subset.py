@@ -102,9 +102,9 @@ def test_few_labels_are_a_table_that_a_run_joins_by_prompt_id(train):
     ("options", "said"),
     [
         ({"easiest": Fraction(1, 3)}, "--by"),
-        ({"by": "agreement"}, "--by and --table go together"),
-        ({"by": "agreement", "easiest": Fraction(1, 3), "values": (0, 1)}, "different choices"),
-        ({"noise": 1.5}, "share between 0 and 1"),
+        ({"by": "agreement"}, "--by and --table must be used together"),
+        ({"by": "agreement", "easiest": Fraction(1, 3), "values": (0, 1)}, "cannot be combined"),
+        ({"noise": 1.5}, "fraction between 0 and 1"),
     ],
 )
 def test_contradictions_are_refused(train, options, said):
@@ -113,7 +113,7 @@ def test_contradictions_are_refused(train, options, said):
 
 
 def test_tables_of_other_data_and_the_set_s_own_name_are_refused(train):
-    with pytest.raises(ConfigError, match="is the set itself"):
+    with pytest.raises(ConfigError, match="would overwrite an input file"):
         make_subset(train, train, SubsetOptions())
     table = train.with_name("foreign.parquet")
     pq.write_table(pa.table({"prompt_id": ["f" * 32], "agreement": [1.0]}), table)

@@ -24,7 +24,7 @@ def dapo(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Path:
     rows = [{"prompt": f"question {i % 4}", "answer": str(i % 4)} for i in range(5)]
     local = write_jsonl(tmp_path / "local.jsonl", rows)
     code, printed, _ = call(capsys, "prepare", "dapo", "--from", str(local), "--out", str(tmp_path))
-    assert code == 0 and "5 prompts, 5 references apart" in printed and "17,398" in printed
+    assert code == 0 and "5 prompts, 5 references in a separate file" in printed and "17,398" in printed
     return tmp_path / "dapo.parquet"
 
 
@@ -36,7 +36,7 @@ def test_list_names_every_set_with_its_place(capsys: pytest.CaptureFixture[str])
 
 def test_a_set_that_fails_holds_up_no_other(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     code, _, err = call(capsys, "prepare", "dapo", "math12k", "--size", "5", "--out", str(tmp_path))
-    assert code == 3 and "2 of 2 sets could not be made" in err
+    assert code == 3 and "2 of 2 sets could not be prepared" in err
     assert "\n  - dapo is not generated" in err and "\n  - math12k is not generated" in err
 
 
@@ -47,7 +47,7 @@ def test_data_of_ones_own_need_no_answers_and_can_be_cut_like_any_set(
     local, own = write_jsonl(tmp_path / "local.jsonl", rows), tmp_path / "own"
     words = ("--from", str(local), "--columns", "prompt=question", "--out", str(own))
     code, printed, _ = call(capsys, "prepare", "mine", *words)
-    assert code == 0 and "3 prompts, 2 references apart" in printed
+    assert code == 0 and "3 prompts, 2 references in a separate file" in printed
     assert [one.answer for one in read_prepared(own / "mine.parquet").examples] == [None, "1", "1"]
     assert call(capsys, "report", str(own / "mine.parquet"))[0] == 0
     assert call(capsys, "prepare", "../mine", *words)[0] == 3
@@ -72,7 +72,7 @@ def test_subset_says_how_many_labels_are_wrong(dapo: Path, capsys: pytest.Captur
     ("words", "code", "message"),
     [
         (("prepare", "dappo"), 3, "did you mean dapo?"),
-        (("prepare", "dapo", "math12k", "--revision", "x"), 2, "name one"),
+        (("prepare", "dapo", "math12k", "--revision", "x"), 2, "pass a single name"),
         (("prepare", "dapo", "--columns", "prompt"), 2, "ROLE=COLUMN"),
         (("prepare", "rg_bitwise_2", "--from", "x.csv"), 3, "is generated"),
         (("subset", "a.parquet", "--out", "b.parquet", "--easiest", "some"), 2, "1/3"),

@@ -74,7 +74,7 @@ def test_a_mistyped_command_names_the_right_one(capsys: pytest.CaptureFixture[st
         ("--learner.learning_rate=2e-6", "learner.learning_rate=2e-6"),
         ("--num-generations=8", "rollout.completions_per_prompt=8"),
         ("--num_train_epochs", "run.num_steps=VALUE"),
-        ("--config", "the file's name alone"),
+        ("--config", "only the file name, without an option"),
         ("--resume_from_checkpoint", "--resume RUN"),
     ],
 )

@@ -302,8 +302,8 @@ def test_another_tokenizers_groups_are_refused(model: Path, run: Path) -> None:
 @pytest.mark.parametrize(
     ("mode", "words", "said"),
     [
-        ("train_only", [], "name the run that holds them in data.groups"),
-        ("train", ["data.groups=RUN"], "is read by run.mode=train_only alone"),
+        ("train_only", [], "set data.groups to the run that holds them"),
+        ("train", ["data.groups=RUN"], "is used only with run.mode=train_only"),
         ("train_only", ["data.groups=RUN", "voting.labels=teacher"], "has no samplers to ask"),
         ("train_only", ["data.groups=RUN", "voting.labels=cross_view"], "has no samplers to ask"),
         ("rollout_only", ["voting.labels=ema_teacher"], "has no learner to keep"),

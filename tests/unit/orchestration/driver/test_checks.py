@@ -107,7 +107,7 @@ def test_a_form_that_the_vote_does_not_read_is_told_of_with_the_setting(tmp_path
 def test_each_source_has_its_own_reader(tmp_path: Path) -> None:
     own = "data.train.1.extractor=answer_tags"
     line, notes = told(tmp_path, "How many?", ASKED, overrides=("voting.extractor=auto", own))
-    assert "no form of answer, and the vote reads any" in line
+    assert "no particular answer format, and voting.extractor reads any format" in line
     assert "set data.train.1.extractor=auto" in notes
 
 
