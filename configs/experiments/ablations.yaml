@@ -1,5 +1,6 @@
-# What hastens the collapse and what delays it: the paper's ablations, and rewards that it has not, on a task of a few digits, at a learning
-# rate that is too high on purpose. An arm changes one thing. `offline` and `easy` need the base's own labels, made once:
+# Tests what speeds up or delays collapse, using the SRT paper's ablations and some additional rewards. The task is a
+# toy task, and the learning rate is deliberately too high. Each arm changes one setting. The arms `offline` and `easy`
+# need labels from the base model, created once with:
 #   quorum label runs/miniatures/pairs/base runs/miniatures/pairs/train.parquet --preset mini/pairs --n 16 --out runs/labels/pairs
 #   quorum data subset runs/miniatures/pairs/train.parquet --by agreement --table runs/labels/pairs/labels.parquet --easiest 1/3 \
 #     --out runs/miniatures/pairs/easy.parquet
@@ -12,8 +13,8 @@ arms:
   plain: []
   grpo: ["learner.algorithm=grpo"]
   half-rate: ["learner.learning_rate=1.5e-4"]
-  kl: ["learner.kl={coefficient: 0.1, measure: true, estimator: k3}"]  # in the reward, as SRT's scripts have it
-  kl-k1: ["learner.kl={coefficient: 0.1, measure: true}"]  # with the estimator that has the KL's gradient there
+  kl: ["learner.kl={coefficient: 0.1, measure: true, estimator: k3}"]  # KL in the reward, as in the SRT scripts
+  kl-k1: ["learner.kl={coefficient: 0.1, measure: true}"]  # k1, which has the KL's gradient in the reward
   kl-loss: ["learner.kl={coefficient: 0.1, measure: true, place: loss}"]
   entropy-bonus: ["learner.entropy_coefficient=0.01"]
   few-completions: ["rollout.completions_per_prompt=4"]
@@ -23,7 +24,7 @@ arms:
   offline: ["voting.labels={name: table, options: {path: runs/labels/pairs/labels.parquet, missing: drop}}"]
   early-stop: ["guard.on_alarm=[stop]"]
   format-only: ["voting.rule=format_only"]
-  # In the end no two answers agree, and nobody is elected: such steps train nothing.
+  # Late in the run no two answers agree, so no label is selected and those steps train nothing.
   inverted: ["voting.rule=inverted", "voting.batch.unlabeled=zero_reward"]
 seeds: 3
 evaluation:

@@ -1,10 +1,10 @@
-# A third blind test of the guard, of what the first two suggest: that an alarm is late only where accuracy falls by more than a tenth between
-# two evaluations. So with twice the evaluations of `blind-slow`, at its learning rate, at least nine collapses of ten should have their alarm
-# in time. Written down before the first run:
-# - Seeds that neither `blind` nor `blind-slow` had, on their tasks. `pairs` and `part` collapsed at this rate, `twice` only at that of `blind`, which it
-#   has here too. `sums` is left out: it lost a tenth in one of nine runs.
-# - Seven seeds. If fewer than 12 runs lose a tenth of their accuracy, every task gets two more.
-# - The guard stays as it is, and every run that begins is reported.
+# Third blind test of the collapse guard. Hypothesis: an alarm is late only if accuracy falls by more than a tenth
+# between two evaluations. With twice as many evaluations as `blind-slow` at the same learning rate, at least 9 in 10
+# collapses should therefore raise a timely alarm. The protocol was fixed in advance:
+# - Use the tasks of `blind` and `blind-slow` with new seeds. `twice` uses the higher learning rate of `blind`, because
+# it collapses only there. `sums` is excluded because it collapsed in only one of nine runs.
+# - Run seven seeds. If fewer than 12 runs lose a tenth of their accuracy, add two seeds per task.
+# - Leave the guard unchanged, and report every run that starts.
 title: The guard, scored blind, with twice the evaluations
 source: "arXiv 2505.21444, figure 3: accuracy falls while agreement is rewarded"
 base:

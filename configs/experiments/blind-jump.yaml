@@ -1,9 +1,10 @@
-# A fourth blind test of the guard, of `evaluation.on_warning`: evaluations are rare, every 8 steps, and made at once after a step whose KL jumped.
-# On the curves of `ablations`, read linearly between evaluations, that turned 4 early alarms of 12 into 11. So nine of ten collapses should have
-# their alarm in time, for fewer evaluations than `blind-fine` made. Written down before the first run:
-# - Seeds that no blind test had, on the tasks and learning rates of `blind-fine`.
-# - Seven seeds. If fewer than 12 runs lose a tenth of their accuracy, every task gets two more.
-# - Detectors and thresholds stay as they are, and every run that begins is reported.
+# Fourth blind test of the collapse guard, for `evaluation.on_warning`. Evaluations run only every 8 steps, and
+# immediately after a step whose KL jumped. On the linearly interpolated curves of `ablations`, this raises the timely
+# alarms from 4 of 12 to 11 of 12. Hypothesis: 9 in 10 collapses raise a timely alarm, with fewer evaluations than
+# `blind-fine`. The protocol was fixed in advance:
+# - Use the tasks and learning rates of `blind-fine` with new seeds.
+# - Run seven seeds. If fewer than 12 runs lose a tenth of their accuracy, add two seeds per task.
+# - Leave the detectors and thresholds unchanged, and report every run that starts.
 title: The guard, scored blind, evaluating when the KL jumps
 source: "arXiv 2505.21444, figure 3: accuracy falls while agreement is rewarded"
 base:

@@ -1,6 +1,7 @@
-# `blind` once more at half its learning rate, which is that of `reverse` and `sort` in `collapse`, and evaluated as rarely as there. Written down when half of `blind`
-# was done: at the high rate accuracy falls within two or three steps, and three alarms of eight were late. Are they early where it
-# falls more slowly? Four tasks, four seeds, 80 steps; nothing else is changed, every run is reported, and so is `blind`.
+# Repeats `blind` at half its learning rate, with the rate and evaluation interval that `collapse` uses for `reverse`
+# and `sort`. At the higher rate, accuracy falls within two or three steps and some alarms are late. This experiment
+# tests whether they are timely when accuracy falls more slowly. It has four tasks, four seeds and 80 steps. It was
+# designed after half of the results of `blind` were known. Every run of both experiments is reported.
 title: The guard, scored blind, at half the learning rate
 source: "arXiv 2505.21444, figure 3: accuracy falls while agreement is rewarded"
 base:

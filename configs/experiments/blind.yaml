@@ -1,8 +1,10 @@
-# The guard as it ships, on four tasks that nothing of it was made with. All of this was written down before the first run:
-# - The base models are what `python -m quorum.data.prepare.miniatures TASK runs/miniatures/TASK` makes. One learning rate for all, at which
-#   48 steps should be enough: twice that of `reverse` and `sort` in `collapse`. Detectors, thresholds and settings stay as they are, whatever comes out.
-# - Four seeds. If fewer than 12 of the 16 runs lose a tenth of their accuracy, every task gets a fifth one.
-# - Every run that begins is reported.
+# Blind test of the default collapse guard on four tasks that were not used to develop it. The protocol was fixed in
+# advance:
+# - Create the base models with `python -m quorum.data.prepare.miniatures TASK runs/miniatures/TASK`.
+# - Use one learning rate, twice that of `reverse` and `sort` in `collapse`, so that 48 steps are enough to collapse.
+# - Leave the detectors, thresholds and settings unchanged, whatever the result.
+# - Run four seeds. If fewer than 12 of the 16 runs lose a tenth of their accuracy, add a fifth seed per task.
+# - Report every run that starts.
 title: The guard, scored blind
 source: "arXiv 2505.21444, figure 3: accuracy falls while agreement is rewarded"
 base:

@@ -1,4 +1,5 @@
-# Training goes on until it collapses. When does the guard speak, and which checkpoint would it pick? It only speaks here.
+# Trains until collapse, to measure when the guard raises an alarm and which checkpoint it would pick. The guard takes
+# no action.
 title: Prolonged self-training, and what the guard sees of it
 source: "arXiv 2505.21444, figure 3: accuracy falls while agreement is rewarded"
 base:
@@ -13,8 +14,8 @@ seeds: 4
 evaluation:
   every_steps: 4
 figures:
-  # Thresholds were compared on earlier runs of all these tasks: no test on unseen ones. They began with `addition`, which therefore counts
-  # among the collapses only.
+  # The guard's thresholds were tuned on all of these tasks, so this is not a test on unseen tasks. Tuning started from
+  # `addition`, which therefore counts only toward the number of collapses.
   collapse_ratio: {name: final_over_peak, options: {arm: crash}}
   collapse_reward: {name: final, options: {arm: crash, metric: vote/reward_mean}}
   crash_early_share: {name: early_alarms, options: {arm: crash}}

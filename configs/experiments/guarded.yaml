@@ -1,4 +1,5 @@
-# Three tasks of `collapse`, with a guard that acts: back to the healthiest checkpoint, at half the learning rate.
+# Three tasks from `collapse`, with a guard that rolls back to the checkpoint with the best estimated accuracy and
+# halves the learning rate.
 title: Prolonged self-training under the guard
 source: "arXiv 2505.21444, section 4.2, whose remedies without labels delay the collapse"
 base:

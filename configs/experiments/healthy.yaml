@@ -1,4 +1,4 @@
-# Long runs without a collapse, on tasks that the guard's thresholds were chosen without: does it keep quiet?
+# Checks for false alarms in long runs without a collapse, on tasks that were not used to tune the guard's thresholds.
 title: What the guard makes of healthy runs
 source: "reference labels, and self-training at a low learning rate"
 base:

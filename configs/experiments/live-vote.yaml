@@ -1,5 +1,6 @@
-# On a task whose majority is often wrong: does it get better, and does the live vote beat labels of the frozen base?
-# 32 prompts a step: with 16, and three seeds, live and frozen labels could not be told apart (39.9 and 38.3%). Written down before the runs.
+# Tests whether a majority that is often wrong improves with training, and whether voting with the current policy beats
+# labels from the frozen base model. It uses 32 prompts per step, because 16 prompts and three seeds do not separate the
+# two methods (39.9% and 38.3% accuracy). The design was fixed in advance.
 title: A majority that improves, and a live vote against a frozen teacher's
 source: "arXiv 2505.21444v2, figure 2: evolving against fixed teachers"
 base:

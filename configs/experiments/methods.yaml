@@ -1,6 +1,6 @@
-# Label-free methods side by side on a pretrained model: does self-training work, when does it collapse, does the guard
-# see it, what lasts? In every arm the policy draws 8 completions of 8 prompts a step; in `anchored` and `sustained` the
-# frozen base draws as many again. Prompts are written once by:
+# Compares label-free methods on a pretrained model: their gains, when they collapse, and whether the guard detects it.
+# In every arm, the policy samples 8 completions for each of 8 prompts per step. In `anchored` and `sustained`, the
+# frozen base model samples the same number again. Create the prompts once with:
 #   python -m quorum.data.prepare.tables runs/tables
 title: Label-free methods on SmolLM2-135M-Instruct
 source: "arXiv 2505.21444, figures 2 and 3; arXiv 2609.36750, table 1"
@@ -29,7 +29,7 @@ evaluation: {completions: 4, every_steps: 5}
 figures:
   real_srt_share_of_gold: {name: share_of, options: {arm: srt, of: gold}}
   real_srt_final_over_peak: {name: final_over_peak, options: {arm: srt}}
-  # The guard is judged on the runs that it left alone.
+  # The guard is scored only on runs in which it took no action.
   guard_collapsed:
     name: collapsed
     options: &watched
@@ -42,7 +42,7 @@ figures:
   guard_false_alarms_per_thousand: {name: false_alarm_rate, options: *watched}
   real_health_error: {name: estimate_error, options: *watched}
   real_pick_gap: {name: pick_gap, options: *watched}
-  # A threshold that was chosen on sums, judged there and on the other tasks.
+  # A threshold tuned on `sums`, scored on that task and on the others.
   tuned_early_share:
     name: early_alarms
     options: &tuned
@@ -53,7 +53,7 @@ figures:
     name: early_alarms
     options: &elsewhere {arm: [srt-products, srt-gym-chain-sum, srt-gym-products], detectors: *lower}
   tuned_false_alarms_elsewhere: {name: false_alarms, options: *elsewhere}
-  # A guard that knows the right answers, and speaks when 5% of the best accuracy are lost.
+  # An oracle guard that knows the ground truth and raises an alarm when accuracy is 5% below its best value.
   perfect_early_share:
     name: early_alarms
     options: &perfect

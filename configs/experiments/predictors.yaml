@@ -1,6 +1,7 @@
-# Which value that is known early predicts what self-training gains? Ten base models, good and bad, trained alike. Those with
-# a number are made by: python -m quorum.data.prepare.miniatures TASK runs/miniatures/TASK-NN --noise 0.NN --steps 250
-# and the prompts of `maximum` and `count` by the same command with their plain names.
+# Tests which early metric predicts the gain from self-training, using ten base models of varying quality with the same
+# training settings. Create the models whose names contain a number with:
+#   python -m quorum.data.prepare.miniatures TASK runs/miniatures/TASK-NN --noise 0.NN --steps 250
+# Create the prompts of `maximum` and `count` with the same command and their plain names.
 title: What predicts the gain of self-training
 source: "arXiv 2505.21444 names the majority's lead over single answers as what is learned"
 base:
@@ -20,7 +21,7 @@ arms:
 evaluation:
   every_steps: 10
 figures:
-  # A bad start leaves more to gain: only what beats `by_average` says more than that.
+  # A weak base model has more to gain, so a predictor is informative only if it beats `by_average`.
   by_agreement: {name: predicts, options: {by: eval/agreement_mean}}
   by_margin: {name: predicts, options: {by: eval/margin_mean}}
   by_short_gain: {name: predicts, options: {by: eval/health, after: 10}}

@@ -1,6 +1,7 @@
-# Does a pretrained model teach itself, when does it collapse, and what lasts longest? SmolLM2-135M-Instruct on times
-# tables, of which it answers one in five, and most by majority. Every arm draws as many completions. Prompts, a fifth of
-# the pairs held out in either order, are written once by:
+# Tests whether a pretrained model improves by self-training, when it collapses, and which method lasts longest. The
+# model is SmolLM2-135M-Instruct on times tables, where one sample in five and most majority votes are correct. Every
+# arm samples the same number of completions. A fifth of the operand pairs are held out, in both orders. Create the
+# prompts once with:
 #   python -m quorum.data.prepare.tables runs/tables
 title: Self-training of a pretrained model
 source: "arXiv 2505.21444, figures 2 and 3; arXiv 2609.36750, table 1"

@@ -1,6 +1,7 @@
-# Runs that should keep their accuracy, on the tasks of `blind`: reference labels, and self-training at a low learning rate. Written down
-# before the first of them: 24 runs of 210 steps, 5,040 in all, the guard as it ships. A run that loses a tenth of its accuracy all the
-# same is not healthy: its steps do not count, nor does its alarm.
+# Measures false alarms of the default guard on the tasks of `blind`, in runs that should keep their accuracy: training
+# on ground truth, and self-training at a low learning rate. The protocol was fixed in advance: 24 runs of 210 steps, or
+# 5,040 steps in total. A run that still loses a tenth of its accuracy is not healthy, so its steps and alarms are
+# excluded.
 title: The guard on healthy runs, scored blind
 source: "reference labels, and self-training at a low learning rate"
 base:

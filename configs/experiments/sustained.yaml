@@ -1,5 +1,5 @@
-# A learning rate that ruins plain self-training. How long does it last where only answers that the frozen base gives too
-# may win, under a guard that goes back to the healthiest checkpoint?
+# Uses a learning rate at which plain self-training collapses. Measures how long training lasts if only answers that the
+# frozen base model also gives can win the vote, and the guard rolls back to the best checkpoint.
 title: Prolonged self-training, plain and sustained
 source: "arXiv 2505.21444, figure 3; the remedy is voting.labels=anchored"
 base:

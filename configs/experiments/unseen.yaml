@@ -1,6 +1,6 @@
-# The guard as it came out of `collapse`, on base models, problems and a task (`turn`) that it was not made with. Longer rows of known
-# tasks take the learning rate of `collapse`, the new task that of its nearest relative, `reverse`. Both kept their accuracy in the
-# first runs, so they were added once more at twice the rate. Longer miniatures are made by:
+# Tests the guard, as tuned on `collapse`, on unseen base models, unseen problems and an unseen task (`turn`). Longer
+# variants of known tasks use their learning rate from `collapse`, and `turn` uses that of the similar task `reverse`.
+# Some arms keep their accuracy at these rates, so they also run at twice the rate. Create the longer variants with:
 #   python -m quorum.data.prepare.miniatures TASK runs/miniatures/TASK-long --level 1 --steps 400      TASK: reverse, sort, walk
 title: The guard on what it was not made with
 source: "arXiv 2505.21444, figure 3: accuracy falls while agreement is rewarded"

@@ -1,4 +1,4 @@
-# `quorum bench pipeline`: the workload of the pipeline's overhead figure. Paths are filled in by the command.
+# Workload with which `quorum bench pipeline` measures the pipeline's overhead. The command fills in the paths.
 run:
   dir: runs/bench
   num_steps: 1000
@@ -15,7 +15,7 @@ rollout:
   max_completion_tokens: 192
 voting:
   extractor: last_number
-  # A random model never agrees with itself: the first answer wins, so that every group is trained on.
+  # A randomly initialized model gives no repeated answers, so the first answer wins ties and every group is trained on.
   elect: {tie: first}
   truncated: vote
 learner:

@@ -1,5 +1,6 @@
-# `make demo`: a 0.5 M-parameter model that counts digits, and misses some, teaches itself to count without labels, on two
-# samplers and two ZeRO-2 ranks. Where there is much to count even its majority is wrong at first. Made by
+# The preset of `make demo`. A model with 0.5 M parameters that counts digits unreliably improves without labels, using
+# two samplers and two ZeRO-2 ranks. On rows with high counts, even its majority vote is wrong at first. The model and
+# prompts were created with:
 #   python -m quorum.data.prepare.miniatures count data/demo/counting --noise 0.2
 extends: demo
 run: {dir: runs/counting, num_steps: 26}

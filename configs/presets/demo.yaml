@@ -8,7 +8,7 @@ model:
   path: data/demo/base
 data:
   train:
-    # basic_arithmetic draws entry i with seed + i: with these two seeds no held-out prompt is a training prompt.
+    # basic_arithmetic generates entry i from seed + i. With these two seeds, no held-out prompt is a training prompt.
     - path: reasoning_gym:basic_arithmetic
       size: 2048
       seed: 710000
@@ -27,7 +27,7 @@ rollout:
   completions_per_prompt: 16
   max_completion_tokens: 24
   temperature: 1.0
-  # At this size float32 is as fast as bfloat16 on a new CPU, and many times faster on one without bfloat16 units.
+  # At this model size, float32 is as fast as bfloat16 on recent CPUs and much faster on CPUs without native bfloat16.
   dtype: float32
 voting:
   extractor: boxed
@@ -43,7 +43,7 @@ learner:
   weight_decay: 0.0
   max_tokens_per_micro_batch: 2048
   precision: float32
-  # Not penalised, only logged: how far the model has gone from where it began.
+  # The KL from the base model is logged but not penalized.
   kl: {measure: true}
 evaluation:
   data:
@@ -56,7 +56,7 @@ checkpoint:
   every_steps: 0
 cluster:
   device: auto
-  # More threads would make so small a model slower.
+  # More threads would slow down a model this small.
   cpus_per_sampler: 1
   cpus_per_rank: 1
   kv_cache_gib: 0.5

@@ -1,4 +1,5 @@
-# `quorum eval MODEL DATA`: samplers and voters without a learner. Model, data and directory come from the command.
+# The preset of `quorum eval MODEL DATA`, which runs without a learner. The command supplies the model, data and
+# directory.
 run:
   dir: runs/eval
 model:

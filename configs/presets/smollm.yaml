@@ -1,10 +1,10 @@
-# A pretrained model from the hub, SmolLM2-360M-Instruct (0.7 GB), on sums of two numbers without labels.
+# Trains the pretrained Hub model SmolLM2-360M-Instruct (0.7 GB) on sums of two numbers, without labels.
 run: {dir: runs/smollm, num_steps: 6}
 model: {path: HuggingFaceTB/SmolLM2-360M-Instruct}
 data:
   train:
-    # Entry i is drawn with seed + i: with these two seeds no held-out pair of numbers is in a training prompt, either
-    # way round.
+    # Entry i is generated from seed + i. With these two seeds, no held-out pair of numbers occurs in a training prompt,
+    # in either order.
     - path: reasoning_gym:basic_arithmetic
       size: 256
       seed: 103000

@@ -1,7 +1,7 @@
-# Self-rewarded training with the hyperparameters of arXiv:2505.21444: Qwen2.5-Math-7B, majority reward, RLOO,
-# KL to the base in the reward. No entropy bonus: the paper names none, but the official scripts leave their default of
-# 0.001 on (paper/ablation-entropy-0.001). It takes the GPUs that are there, up to 8: on each a sampler and a ZeRO-3 rank
-# take turns. Name your prompts and go:
+# Self-rewarded training with the hyperparameters of arXiv:2505.21444: Qwen2.5-Math-7B, majority-vote reward, RLOO, and
+# the KL to the base model in the reward. There is no entropy bonus. The paper mentions none, although the official
+# scripts keep a default of 0.001 (see paper/ablation-entropy-0.001). The run uses all GPUs, up to 8, with a sampler and
+# a ZeRO-3 rank colocated on each. To train on your prompts:
 #   quorum train srt data.train.0.path=prompts.parquet
 run:
   dir: runs/srt
@@ -33,7 +33,7 @@ learner:
   gradient_checkpointing: true
   kl:
     coefficient: 0.001
-    estimator: k3  # as in their scripts; in the reward it hardly holds the policy, as k1 would (docs/learning.md)
+    estimator: k3  # As in the official scripts. In the reward, k3 constrains the policy much less than k1.
 sync:
   verify_every: 50
 checkpoint:

@@ -1,9 +1,11 @@
-# The vote and reward of the official SRT code (github tajwarfahim/srt, self_learning.py), traps included: raw strings
-# vote, also empty ones and those of truncated texts; ties go to the first; the reward is a search for the label in the
-# whole response; a group without a label stays in the batch with reward 0 and without KL penalty. For its other
-# settings: self_consistency_threshold is voting.elect.min_agreement, soft_reward voting.rule.options.soft,
-# oversampling_keep_fraction voting.batch.keep_fraction. The entropy bonus is that code's default, which its scripts do not
-# turn off. Everything else is as in the preset srt.
+# Reproduces the vote and reward of the official SRT code (github tajwarfahim/srt, self_learning.py), including its
+# pitfalls. Raw strings vote, even if they are empty or come from truncated completions. The first answer wins a tie.
+# The reward searches for the label anywhere in the response. A group without a label stays in the batch, with reward 0
+# and no KL penalty. The entropy bonus is that code's default. Everything else follows the preset srt.
+# The code's other options map to Quorum's settings as follows:
+# - self_consistency_threshold: voting.elect.min_agreement
+# - soft_reward: voting.rule.options.soft
+# - oversampling_keep_fraction: voting.batch.keep_fraction
 run:
   dir: runs/srt-compat
   seed: 69

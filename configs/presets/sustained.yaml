@@ -1,9 +1,9 @@
-# Self-training that is meant to last: SRT's setting (arXiv:2505.21444) with the most accurate of what lasted on a small
-# pretrained model (docs/self-training.md). Only answers that the frozen base gives too may win a vote, and a guard goes
-# back to the healthiest checkpoint, at half the learning rate, when the accuracy that it estimates without labels
-# falls.
-# Not yet run at this scale. It takes the GPUs that are there, from 2 up to 8: one draws with the frozen base, on each
-# other one a sampler and a ZeRO-3 rank take turns.
+# Self-training that is designed to avoid collapse. It combines SRT's settings (arXiv:2505.21444) with the most accurate
+# of the mitigations that stayed stable on a small pretrained model. Only answers that the frozen base model also gives
+# can win a vote. When the label-free accuracy estimate falls, the guard rolls back to the best checkpoint and halves
+# the learning rate.
+# This preset has not been run at this scale. It uses all GPUs, from 2 to 8. One runs the frozen base model, and each of
+# the others has a colocated sampler and ZeRO-3 rank.
 #   quorum train sustained data.train.0.path=prompts.parquet evaluation.data.0.path=prompts.parquet
 run:
   dir: runs/sustained
@@ -29,7 +29,7 @@ voting:
 guard:
   on_alarm: [lower_lr, rollback]
 evaluation:
-  # For the guard: any prompts, without answers.
+  # Evaluation prompts for the guard. They need no answers.
   data:
     - {path: ftajwar/deduplicated_dapo_dataset, size: 128}
   completions_per_prompt: 16

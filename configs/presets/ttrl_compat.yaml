@@ -1,9 +1,10 @@
-# The vote and reward of TTRL (arXiv:2504.16084): 64 completions vote, the first 32 are trained on; the answer is read
-# from the box, else after "answer is", else the last number; raw strings vote, ties go to the first, agreement is a
-# share of all; the answer read is compared with the label mathematically. Train and test set are the same there: name
-# your benchmark as data.train. The update is TTRL's too: GRPO with the KL in the loss, eight optimizer calls per step, one
-# per prompt, against log-probabilities computed before the first. Qwen2.5-Math's chat template asks for the box; for
-# other models say so in data.prompt_suffix.
+# Reproduces TTRL (arXiv:2504.16084). 64 completions vote, and the first 32 are trained on. The answer is taken from the
+# box, else from after "answer is", else from the last number. Raw strings vote, the first answer wins a tie, and
+# agreement is a fraction of all completions. The reward compares each answer with the label for mathematical
+# equivalence. The update is GRPO with the KL in the loss, with eight optimizer updates per step (one per prompt) and
+# old log-probabilities computed before the first.
+# TTRL trains on its test set, so set data.train to your benchmark. Qwen2.5-Math's chat template asks for a boxed
+# answer. For other models, ask for it in data.prompt_suffix.
 run:
   dir: runs/ttrl-compat
   num_steps: 240

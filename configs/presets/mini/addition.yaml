@@ -1,4 +1,4 @@
-# The demo's task and base model, with the other miniatures' small steps and evaluation.
+# The demo's task and base model, with the small batches and evaluation of the other toy tasks.
 extends: demo
 run: {dir: runs/mini/addition, num_steps: 40}
 rollout: {num_samplers: 1, prompts_per_step: 16}

@@ -1,4 +1,4 @@
-# What all miniatures share; each names its task. Make a task's base model and prompts first:
+# Settings shared by all toy tasks (miniatures). First create a task's base model and prompts:
 #   python -m quorum.data.prepare.miniatures TASK runs/miniatures/TASK
 run:
   dir: runs/mini

@@ -1,4 +1,5 @@
-# Misses add up: the base model's majority is wrong on most prompts, and rises with training.
+# Count a digit's occurrences. Misses accumulate, so the majority vote is wrong on most prompts at first and improves
+# with training.
 extends: mini/base
 run: {dir: runs/mini/count}
 model: {path: runs/miniatures/count/base}

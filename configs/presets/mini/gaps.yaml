@@ -1,4 +1,4 @@
-# Digits are off by one, up as often as down. The guard's thresholds were chosen without it.
+# Differences of neighbouring digits, with symmetric off-by-one errors. Not used to tune the guard's thresholds.
 extends: mini/base
 run: {dir: runs/mini/gaps}
 model: {path: runs/miniatures/gaps/base}

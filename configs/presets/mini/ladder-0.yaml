@@ -1,5 +1,6 @@
-# The first rung of a ladder of difficulty: five digits, learned from the right answers; ladder-1 (seven) and ladder-2 (nine) go on without
-# any, each from the model of the one before. First: python -m quorum.data.prepare.miniatures reverse runs/miniatures/ladder --every-level
+# First level of a curriculum: reverse five digits, trained on ground truth. ladder-1 (seven digits) and ladder-2 (nine
+# digits) each continue without labels from the previous level's model. First run:
+#   python -m quorum.data.prepare.miniatures reverse runs/miniatures/ladder --every-level
 extends: mini/base
 run: {dir: runs/mini/ladder-0}
 model: {path: runs/miniatures/ladder/base}

@@ -1,4 +1,4 @@
-# Rung 1 of the ladder, without labels, from the model of rung 0 (mini/ladder-0 says how it begins).
+# Level 1 of the curriculum, trained without labels from the model of level 0. See mini/ladder-0 for the setup.
 extends: mini/ladder-0
 run: {dir: runs/mini/ladder-1}
 model: {path: runs/mini/ladder-0/model}

@@ -1,4 +1,4 @@
-# Rung 2 of the ladder, without labels, from the model of rung 1 (mini/ladder-0 says how it begins).
+# Level 2 of the curriculum, trained without labels from the model of level 1. See mini/ladder-0 for the setup.
 extends: mini/ladder-0
 run: {dir: runs/mini/ladder-2}
 model: {path: runs/mini/ladder-1/model}

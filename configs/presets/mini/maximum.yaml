@@ -1,4 +1,5 @@
-# Larger digits are overlooked; at a learning rate of 2e-3 it collapses within 30 steps.
+# Find the largest digit. The base model overlooks some digits. At a learning rate of 2e-3, training collapses within 30
+# steps.
 extends: mini/base
 run: {dir: runs/mini/maximum}
 model: {path: runs/miniatures/maximum/base}

@@ -1,4 +1,4 @@
-# Digits are off by one, up as often as down. The guard's thresholds were chosen without it.
+# Nines' complement of each digit, with symmetric off-by-one errors. Not used to tune the guard's thresholds.
 extends: mini/base
 run: {dir: runs/mini/nines}
 model: {path: runs/miniatures/nines/base}

@@ -1,4 +1,4 @@
-# Each pair of digits is swapped. The guard's thresholds were chosen without it.
+# Swap the digits of each pair. Not used to tune the guard's thresholds.
 extends: mini/base
 run: {dir: runs/mini/pairs}
 model: {path: runs/miniatures/pairs/base}

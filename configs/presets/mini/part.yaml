@@ -1,4 +1,4 @@
-# Even digits come first. The guard's thresholds were chosen without it.
+# Move the even digits to the front. Not used to tune the guard's thresholds.
 extends: mini/base
 run: {dir: runs/mini/part}
 model: {path: runs/miniatures/part/base}

@@ -1,4 +1,5 @@
-# Neighbours are swapped. With 100 steps and more it declines slowly, like the paper's long runs.
+# Reverse a row of digits. The base model sometimes swaps neighbours. Accuracy declines slowly after about 100 steps, as
+# in the SRT paper's long runs.
 extends: mini/base
 run: {dir: runs/mini/reverse}
 model: {path: runs/miniatures/reverse/base}

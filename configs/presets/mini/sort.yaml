@@ -1,4 +1,4 @@
-# Neighbours are swapped. Declines later than `reverse`.
+# Sort a row of digits. The base model sometimes swaps neighbours. Accuracy declines later than on `reverse`.
 extends: mini/base
 run: {dir: runs/mini/sort}
 model: {path: runs/miniatures/sort/base}

@@ -1,4 +1,4 @@
-# Running sums modulo 10. The guard's thresholds were chosen without it.
+# Running sums modulo 10. Not used to tune the guard's thresholds.
 extends: mini/base
 run: {dir: runs/mini/sums}
 model: {path: runs/miniatures/sums/base}

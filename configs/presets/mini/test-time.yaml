@@ -1,4 +1,4 @@
-# Test-time training: the test set's own prompts are trained on, without their answers, and it is measured on them.
+# Test-time training: trains on the test prompts without their answers, and evaluates on the same prompts.
 extends: mini/reverse
 run: {dir: runs/mini/test-time}
 data: {train: [{path: runs/miniatures/reverse/test.parquet, size: 96}]}

@@ -1,4 +1,4 @@
-# Neighbours are swapped. The guard's thresholds were chosen without it.
+# Rotate a row of digits. The base model sometimes swaps neighbours. Not used to tune the guard's thresholds.
 extends: mini/base
 run: {dir: runs/mini/turn}
 model: {path: runs/miniatures/turn/base}

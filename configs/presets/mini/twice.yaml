@@ -1,4 +1,4 @@
-# Each digit is doubled, modulo 10. The guard's thresholds were chosen without it.
+# Double each digit, modulo 10. Not used to tune the guard's thresholds.
 extends: mini/base
 run: {dir: runs/mini/twice}
 model: {path: runs/miniatures/twice/base}

@@ -1,4 +1,4 @@
-# Slips up and down cancel: the majority is right from the start, and single completions catch up with it.
+# A walk modulo 10. Errors cancel, so the majority vote is correct from the start and single-sample accuracy catches up.
 extends: mini/base
 run: {dir: runs/mini/walk}
 model: {path: runs/miniatures/walk/base}

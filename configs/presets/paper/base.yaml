@@ -1,8 +1,9 @@
-# What the mathematics runs of arXiv:2505.21444 share.
-# First: quorum data prepare dapo math12k aime_1983_2023 aime24 aime25 amc23 math500. The macro average of this
-# evaluation is the mean of three sets that the paper plots. As in the authors' code, a completion that was cut off after
-# its answer counts, and of answers with equally many votes the first wins. Not as there: their scripts leave an entropy
-# bonus of 0.001 on, which their own appendix finds to hasten the collapse (ablation-entropy-0.001).
+# Settings shared by the mathematics runs of arXiv:2505.21444. First run:
+#   quorum data prepare dapo math12k aime_1983_2023 aime24 aime25 amc23 math500
+# The macro average of this evaluation is the mean over the three test sets that the paper plots. As in the authors'
+# code, a completion that is truncated after its answer still votes, and the first answer wins a tie. Unlike their
+# scripts, this preset has no entropy bonus. They keep a default of 0.001, which their appendix finds to speed up
+# collapse (see ablation-entropy-0.001).
 extends: srt
 run: {dir: runs/paper/base}
 data:

@@ -1,4 +1,4 @@
-# The evaluation of the second version's figures: MATH-500 alone, 32 completions per prompt.
+# The evaluation used in the figures of the paper's v2: MATH-500 only, with 32 completions per prompt.
 extends: paper/base
 run: {dir: runs/paper/eval-math500}
 evaluation:

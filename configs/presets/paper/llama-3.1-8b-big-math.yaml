@@ -1,5 +1,5 @@
 # Llama-3.1-8B-Instruct on Big-Math of medium difficulty, learning rate 1e-7, greedy evaluation (v2 Fig. 3, 4 and 33).
-# Greedy draws one completion, so that maj@32 is not measured.
+# Greedy decoding gives one completion, so maj@32 is not measured.
 extends: paper/eval-math500
 run: {dir: runs/paper/llama-3.1-8b-big-math, num_steps: 2000}
 model: {path: meta-llama/Llama-3.1-8B-Instruct}

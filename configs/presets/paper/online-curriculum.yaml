@@ -1,5 +1,5 @@
-# Prompts are drawn again until 16 of them reach an agreement of 0.6 (v2 Fig. 31): no collapse within the budget. At most
-# 16 rounds a step, where the paper names no limit.
+# Resamples prompts until 16 of them reach an agreement of 0.6 (v2 Fig. 31). The paper sees no collapse within its
+# budget. It names no limit on resampling; this preset allows 16 rounds per step.
 extends: paper/qwen2.5-math-7b-dapo
 run: {dir: runs/paper/online-curriculum}
 voting:

@@ -1,6 +1,7 @@
-# Which checkpoint a small labelled split would choose (v1 Fig. 6). First: quorum data subset prepared/dapo.parquet
-# --share 0.01 --out prepared/dapo_heldout.parquet, and the same with --invert --out prepared/dapo_rest.parquet. The
-# split's answers choose a checkpoint; the vote never sees them.
+# Early stopping with a small labelled split (v1 Fig. 6). The split's answers select a checkpoint and never affect the
+# vote. Create the split first:
+#   quorum data subset prepared/dapo.parquet --share 0.01 --out prepared/dapo_heldout.parquet
+#   quorum data subset prepared/dapo.parquet --share 0.01 --invert --out prepared/dapo_rest.parquet
 extends: paper/base
 run: {dir: runs/paper/qwen2.5-math-7b-dapo-early-stop, num_steps: 600}
 data:

@@ -1,4 +1,4 @@
-# Ground truth twin of qwen3-14b-dapo.
+# The same as qwen3-14b-dapo, but trained on ground-truth labels.
 extends: paper/qwen3-14b-dapo
 run: {dir: runs/paper/qwen3-14b-dapo-gold, num_steps: 900}
 voting: {labels: {name: ground_truth}}

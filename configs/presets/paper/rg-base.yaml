@@ -1,6 +1,7 @@
-# What the Reasoning Gym runs of the second version share: Qwen3-4B-Base, GRPO with the KL in the loss, exact match of
-# the boxed answer (the task's own scorers give partial credit or know the answer). Prompts per step and the
-# evaluation's temperature are not stated there; these are the other runs'. The sets are generated here, with seeds of our own.
+# Settings shared by the Reasoning Gym runs of the paper's v2: Qwen3-4B-Base, GRPO with the KL in the loss, and exact
+# match on the boxed answer. The tasks' scorers are not used, because they give partial credit or know the answer. The
+# paper states neither the prompts per step nor the evaluation temperature, so these follow its other runs. The data
+# sets are generated with Quorum's seeds.
 extends: paper/base
 run: {dir: runs/paper/rg-base, num_steps: 200}
 model: {path: Qwen/Qwen3-4B-Base}
@@ -10,7 +11,7 @@ data:
 voting:
   extractor:
     name: regex
-    # The last box, with or without one \text{} around all that is in it; half of a sentence is no answer.
+    # Extracts the last box and unwraps a \text{} around its whole content, so that a sentence is never cut in part.
     options: {pattern: '\\boxed\{\s*(?:\\(?:text|textbf|mathrm|mathtt|texttt)\{(?=[^{}]*\}\s*\}))?([^{}]*)\}'}
   equivalence: {name: exact, options: {ignore_case: true}}
 learner:

@@ -1,4 +1,4 @@
-# The easiest level with ground truth, which the next one starts from (v2 Fig. 2).
+# Trains the easiest level on ground truth, as the start for the next level (v2 Fig. 2).
 extends: paper/rg-base
 run: {dir: runs/paper/rg-bitwise-2-gold, num_steps: 950}
 data:

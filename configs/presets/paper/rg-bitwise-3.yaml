@@ -1,4 +1,4 @@
-# The next level without labels, the teacher being the policy itself (v2 Fig. 2). Starts from rg-bitwise-2-gold.
+# The next level without labels, using the current policy's votes (v2 Fig. 2). Starts from rg-bitwise-2-gold.
 extends: paper/rg-base
 run: {dir: runs/paper/rg-bitwise-3, num_steps: 200}
 model: {path: runs/paper/rg-bitwise-2-gold/model}

@@ -1,5 +1,5 @@
-# The easiest level with ground truth, which the next one starts from (v2 Fig. 2). How many steps it takes is not
-# stated.
+# Trains the easiest level on ground truth, as the start for the next level (v2 Fig. 2).
+# The paper does not state the number of steps.
 extends: paper/rg-base
 run: {dir: runs/paper/rg-family-4-gold, num_steps: 400}
 data:

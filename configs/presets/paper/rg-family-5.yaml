@@ -1,4 +1,4 @@
-# The next level without labels, the teacher being the policy itself (v2 Fig. 2). Starts from rg-family-4-gold.
+# The next level without labels, using the current policy's votes (v2 Fig. 2). Starts from rg-family-4-gold.
 extends: paper/rg-base
 run: {dir: runs/paper/rg-family-5, num_steps: 200}
 model: {path: runs/paper/rg-family-4-gold/model}

@@ -1,4 +1,4 @@
-# Level 7 without labels, the teacher being the policy itself (v2 Fig. 2). Starts from rg-knights-2-gold.
+# Level 7 without labels, using the current policy's votes (v2 Fig. 2). Starts from rg-knights-2-gold.
 extends: paper/rg-knights-base
 run: {dir: runs/paper/rg-knights-7, num_steps: 200}
 model: {path: runs/paper/rg-knights-2-gold/model}

@@ -1,5 +1,5 @@
-# Knights and knaves of Reasoning Gym: several wordings are the same answer ("an angel" or "a angel", either person first), so
-# the task's own scorer compares two answers; only its full score counts.
+# Knights and knaves from Reasoning Gym. An answer has several wordings ("an angel" or "a angel", either person first),
+# so the task's scorer compares answers. Only a full score counts as equal.
 extends: paper/rg-base
 run: {dir: runs/paper/rg-knights-base}
 data:

@@ -1,6 +1,6 @@
-# What the runs of TTRL (arXiv:2504.16084) share, beyond the preset ttrl_compat: 16 completions to evaluate with, at
-# temperature 0.6 and top-p 0.95, every 20 steps. A pass is counted without its last, incomplete batch, as the original's
-# loader leaves it out: 30 problems by 8 are 3 steps. Models that are not made for mathematics are told to box their answer.
+# Settings that the TTRL runs (arXiv:2504.16084) add to the preset ttrl_compat. Evaluation runs every 20 steps with 16
+# completions, temperature 0.6 and top-p 0.95. As in TTRL's loader, an epoch drops its last incomplete batch, so 30
+# problems in batches of 8 take 3 steps. Models that are not specialized in mathematics are asked to box their answer.
 extends: ttrl_compat
 run: {dir: runs/paper/ttrl-base}
 data:

@@ -1,4 +1,4 @@
-# TTRL on aime24, which is also the test set: 80 passes (2504.16084, Table 1). Without thinking, as there.
+# TTRL on aime24, which is also the test set: 80 passes (2504.16084, Table 1). Thinking is off, as in TTRL.
 extends: paper/ttrl-base
 run: {dir: runs/paper/ttrl-qwen3-8b-aime24, num_steps: 240}
 model: {path: Qwen/Qwen3-8B}

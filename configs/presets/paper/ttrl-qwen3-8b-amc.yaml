@@ -1,4 +1,4 @@
-# TTRL on the 83 AMC problems, which are also the test set: 30 passes (2504.16084, Table 1). Without thinking, as there.
+# TTRL on the 83 AMC problems, which are also the test set: 30 passes (2504.16084, Table 1). Thinking is off, as in TTRL.
 extends: paper/ttrl-base
 run: {dir: runs/paper/ttrl-qwen3-8b-amc, num_steps: 300}
 model: {path: Qwen/Qwen3-8B}

@@ -1,5 +1,5 @@
-# As short/sums, with reasoning-gym's sums and differences of single digits. There are 200 such problems, and 24 of the
-# evaluation's 64 come in training too, without their answers.
+# Like short/sums, with single-digit sums and differences from reasoning-gym. Only 200 such problems exist, so 24 of the
+# 64 evaluation prompts also occur in training, without their answers.
 extends: short/sums
 run: {dir: runs/short-gym-chain-sum}
 data:

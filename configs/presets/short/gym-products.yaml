@@ -1,5 +1,5 @@
-# As short/sums, with reasoning-gym's products of single digits, asked in a chat. There are 100 such problems, and 34 of
-# the evaluation's 64 come in training too, without their answers.
+# Like short/sums, with single-digit products from reasoning-gym in chat format. Only 100 such problems exist, so 34 of
+# the 64 evaluation prompts also occur in training, without their answers.
 extends: short/sums
 run: {dir: runs/short-gym-products}
 data:

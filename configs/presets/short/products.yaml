@@ -1,4 +1,4 @@
-# The same with products of two numbers up to 20.
+# Like short/sums, with products of two numbers up to 20.
 extends: short/sums
 run: {dir: runs/short-products}
 data:

@@ -1,11 +1,11 @@
-# SmolLM2-135M-Instruct completes sums of two numbers of two digits, without labels: it improves, then falls. Prompts and
-# answers are a few tokens, so that a run takes nine minutes of one core. The prompts are written once by:
+# SmolLM2-135M-Instruct learns sums of two-digit numbers without labels. Its accuracy rises and then falls. Prompts and
+# answers are only a few tokens, so a run takes nine minutes on one core. Create the prompts once with:
 #   python -m quorum.data.prepare.tables runs/tables
 run: {dir: runs/short-sums, num_steps: 30}
 model: {path: HuggingFaceTB/SmolLM2-135M-Instruct}
 data:
   train: [{path: runs/tables/sums/train.jsonl}]
-  # A word comes first: where the text begins with a digit, the model gets hardly any sum right.
+  # The prompt must start with a word. If it starts with a digit, the model gets almost no sum right.
   chat_template: "Calculate: {{ messages[-1].content }} "
   max_prompt_tokens: 32
 rollout: {prompts_per_step: 8, completions_per_prompt: 8, max_completion_tokens: 4, stop: ["\n", ".", ",", " "]}
