@@ -1,4 +1,4 @@
-"""One contract for every format of prompts: same rows in, same prompts and references out."""
+"""Contract for every prompt data format: the same rows give the same prompts and ground-truth answers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ GENERATED = DataSource(path="reasoning_gym:chain_sum", size=5, task_options={"ma
 
 
 def build(kind: str, rows: list[dict], directory: Path) -> DataSource:
-    """The rows written in one format, and the source that reads them."""
+    """Write the rows in one format and return the data source that reads them."""
     if kind == "jsonl":
         return DataSource(path=str(write_jsonl(directory / "sums.jsonl", rows)))
     if kind == "csv":
@@ -34,7 +34,7 @@ def build(kind: str, rows: list[dict], directory: Path) -> DataSource:
         return DataSource(path=str(write_parquet(directory / "sums.parquet", rows)))
     datasets = pytest.importorskip("datasets")
     if kind == "hub":
-        # load_dataset takes a directory with data files as it takes a hub name.
+        # load_dataset accepts a directory of data files in place of a Hub name.
         (directory / "sums").mkdir()
         write_parquet(directory / "sums" / "train.parquet", rows)
         return DataSource(path=str(directory / "sums"), format="hub")

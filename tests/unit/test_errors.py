@@ -1,4 +1,4 @@
-"""The error tree: pickles, exits with its own code, and its docstring draws it whole."""
+"""Tests that every error can be pickled, has the right exit code and appears in the module's docstring."""
 
 import pickle
 

@@ -1,4 +1,4 @@
-"""Somebody else's run is data: what it names is executed, fetched or written through only with a consent."""
+"""Tests that an untrusted run cannot execute code, download or write outside its directory without approval."""
 
 import json
 import os
@@ -23,7 +23,7 @@ PLUGIN = "from pathlib import Path\nPath({mark!r}).write_text('executed')\n"
 
 @pytest.fixture(autouse=True)
 def home(tmp_path, monkeypatch):
-    """A user who has agreed to nothing, on a machine that may ask the hub."""
+    """Simulate a user with no approvals, on a machine that is not in offline mode."""
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     monkeypatch.setenv("HF_HUB_OFFLINE", "0")
     monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "hub"))
@@ -39,7 +39,7 @@ def home(tmp_path, monkeypatch):
 
 @pytest.fixture
 def theirs(home):
-    """A stored run whose configuration names a module that came with it."""
+    """Create a stored run whose configuration names a module inside the run directory."""
     unpack(home)
     path = home / "runs/old"
     (path / "plug.py").write_text(PLUGIN.format(mark=str(home / "MARK")))

@@ -1,4 +1,4 @@
-"""Files of experiments: what they say reaches every run alike, and what is wrong in them is named."""
+"""Tests that experiment files configure all runs consistently and report their errors."""
 
 from __future__ import annotations
 

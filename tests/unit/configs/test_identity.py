@@ -1,4 +1,4 @@
-"""Which changes a resume refuses, allows, or allows with a note."""
+"""Tests which setting changes a resume rejects, allows, or allows with a warning."""
 
 import os
 import subprocess
@@ -14,7 +14,7 @@ TREE = {"run": {"dir": "runs/x"}, "model": {"path": "/models/base"}, "data": {"t
 
 
 def config(**changes):
-    """TREE with dotted changes, dots written as double underscores."""
+    """Build a configuration from TREE with changes by dotted name, writing dots as double underscores."""
     tree: dict = {name: dict(section) for name, section in TREE.items()}
     for dotted, value in changes.items():
         *sections, field = dotted.split("__")

@@ -1,4 +1,4 @@
-"""Loading: presets, files that extend others, overrides, every problem at once, files as people save them."""
+"""Tests for loading configurations: presets, `extends`, overrides, error reports and file encodings."""
 
 from __future__ import annotations
 
@@ -196,7 +196,7 @@ def test_users_plugin_modules_are_imported_before_the_lookup(tmp_path, monkeypat
     (tmp_path / "elsewhere" / "rows_for_test.py").write_text("")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [str(tmp_path / "elsewhere"), *(entry for entry in sys.path if entry)])
-    import_plugins(["my_rules_for_test"])  # with the modules beside it, as `python -m quorum` would find them
+    import_plugins(["my_rules_for_test"])  # finds modules in the working directory, as `python -m quorum` does
     assert sys.modules["my_rules_for_test"].LOADED
     with pytest.raises(ConfigError, match="no_such_module_here") as caught:
         import_plugins(["no_such_module_here", "nor_this_one"])
@@ -268,7 +268,7 @@ def test_a_file_holds_only_what_differs_from_the_one_it_extends(tmp_path):
     config = child(run={"dir": "runs/child"}, data={"train": [{"path": "c.jsonl"}]})
     assert (config.run.dir, config.run.num_steps, config.rollout.temperature) == ("runs/child", 7, 0.7)
     assert [source.path for source in config.data.train] == ["c.jsonl"]  # lists are replaced whole
-    # A plug-in of another name brings its own options, one of the same name merges.
+    # A plug-in with a different name replaces the options; one with the same name merges them.
     other = child(voting={"labels": {"name": "teacher", "options": {"num_completions": 4}}})
     assert other.voting.labels.options == {"num_completions": 4}
     bare = child(voting={"labels": "ground_truth"})
@@ -332,7 +332,7 @@ def test_indentation_by_tabs_alone_is_read_and_a_mixture_refused(tmp_path):
 )
 def test_values_are_what_they_look_like(text, value):
     assert read_yaml(text) == value
-    assert read_yaml(write_yaml(text)) == text  # a string that looks like one stays a string
+    assert read_yaml(write_yaml(text)) == text  # a string that looks like another type stays a string
 
 
 def test_a_tilde_is_the_home_directory(tmp_path):

@@ -1,4 +1,4 @@
-"""The presets of the miniatures: one per task, from the files that `data.prepare.miniatures` makes."""
+"""Tests that each toy task has a preset that uses the files from `data.prepare.miniatures`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from quorum.configs.load import load_config, preset_names
 from quorum.data.prepare.miniatures import TASKS
 
 SHARED = ("mini/base", "mini/addition", "mini/test-time", "mini/ladder-0", "mini/ladder-1", "mini/ladder-2")
-"""What the others extend, the demo's own task, and what uses another one's files."""
+"""Presets that match no toy task: the shared base, the demo's task, and those that reuse another task's files."""
 PRESETS = [name for name in preset_names() if name.startswith("mini/") and name not in SHARED]
 
 

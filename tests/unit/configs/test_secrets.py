@@ -1,4 +1,4 @@
-"""Secrets are refused by field, and never repeated."""
+"""Tests that secrets in a configuration are rejected and never shown in the error."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Sections: what contradicts what is refused, and every field is described and read."""
+"""Tests that conflicting settings are rejected, and that every setting is documented and used."""
 
 from __future__ import annotations
 
@@ -143,7 +143,8 @@ def config(**sections):
         ({"checkpoint": {"keep_best": 2}}, "evaluation.every_steps"),
         ({"checkpoint": {"keep_best": 2}, "evaluation": {**EVALUATED, "every_steps": 0}}, "evaluation.every_steps"),
         ({"checkpoint": BY_ACCURACY, "evaluation": EVALUATED, "report": {"audit": False}}, "average_accuracy"),
-        *(({"rollout": {"temperature": wrong}}, "rollout.temperature") for wrong in (0, 2.5)),  # no engine draws so
+        # outside the engine's range
+        *(({"rollout": {"temperature": wrong}}, "rollout.temperature") for wrong in (0, 2.5)),
     ],
 )
 def test_what_the_guard_and_checkpoints_cannot_do_is_refused(sections, said):
@@ -211,7 +212,8 @@ def test_every_field_says_what_it_means():
 def test_every_field_is_read_outside_configs():
     source = "\n".join(path.read_text() for stage in STAGES for path in sorted((ROOT / stage).rglob("*.py")))
     attributes = set(re.findall(r"\.([a-z_][a-z0-9_]*)\b", source))
-    own = [name for name in leaves() if not name.startswith("voting.alarms.")]  # those are limits of metrics by name
+    # the alarm thresholds are looked up by metric name
+    own = [name for name in leaves() if not name.startswith("voting.alarms.")]
     unread = [name for name in own if name.rpartition(".")[2] not in attributes]
     assert unread == [], f"fields nobody reads (delete them or use them): {unread}"
 

@@ -1,4 +1,4 @@
-"""Prompts rendered by every chat template that TRL ships, as one hash each."""
+"""Renders prompts with every chat template that TRL ships, and hashes the results."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PROMPTS = [
 
 
 def made_up_tokenizer(chat_template=None):
-    """One token a byte, and the special tokens of several families."""
+    """Build a byte-level tokenizer with the special tokens of several model families."""
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
     from transformers import PreTrainedTokenizerFast
 
@@ -39,7 +39,7 @@ def made_up_tokenizer(chat_template=None):
 
 
 def trl_templates() -> dict[str, str]:
-    """By file name."""
+    """Return TRL's chat templates by file name."""
     import trl
 
     folder = Path(trl.__file__).parent / "chat_templates"
@@ -47,7 +47,7 @@ def trl_templates() -> dict[str, str]:
 
 
 def renderings(folder: Path) -> dict[str, dict[str, list[str]]]:
-    """By template: its own hash, and for each prompt the hash of its tokens, or "refused"."""
+    """Map each template to its hash and, for each prompt, the hash of its tokens or "refused"."""
     from quorum.configs.schema import DataSection, DataSource
     from quorum.data.prompts import load_prompts
     from quorum.errors import DataError

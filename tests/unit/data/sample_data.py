@@ -28,7 +28,7 @@ VERL_ROWS = [
 
 
 class LetterTokenizer:
-    """Tokenizer of one token per character, with `<s>` in front when special tokens are asked for."""
+    """A character-level tokenizer that prepends `<s>` when special tokens are requested."""
 
     chat_template: str | None = None
 
@@ -37,7 +37,7 @@ class LetterTokenizer:
 
 
 class ChatTokenizer(LetterTokenizer):
-    """As above, with a chat template written in Python."""
+    """A character-level tokenizer with a chat template written in Python."""
 
     chat_template = "<role>content"
 
@@ -52,7 +52,7 @@ def write_jsonl(path: Path, rows: list[Any]) -> Path:
 
 
 def write_csv(path: Path, rows: list[dict[str, Any]]) -> Path:
-    """Records as JSON in their cells."""
+    """Write rows as CSV, with nested records serialized as JSON."""
     with path.open("w", encoding="utf-8", newline="") as file:
         writer = csv.DictWriter(file, list(rows[0]))
         writer.writeheader()
@@ -66,7 +66,7 @@ def write_parquet(path: Path, rows: list[dict[str, Any]]) -> Path:
 
 
 def write_set(path: Path, texts: Sequence[str], answers: Iterable[str | None]) -> Path:
-    """Prompts and references as `quorum data` prepares them."""
+    """Write prompts and answers in the format of `quorum data`."""
     rows = zip(content_keys(texts), texts, answers, strict=True)
     write_prepared(path, [Example(key, text, "unit", answer) for key, text, answer in rows], {})
     return path

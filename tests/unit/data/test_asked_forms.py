@@ -1,4 +1,4 @@
-"""Forms of answer that prompts ask for, and what is left of a suffix that asks for another."""
+"""Tests for detecting the answer format that a prompt requests, and for adapting the suffix to it."""
 
 from __future__ import annotations
 

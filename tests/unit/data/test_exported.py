@@ -1,4 +1,4 @@
-"""An exported model ends its answers where the run's did, and has the run's template."""
+"""Tests that an exported model keeps the run's stop tokens and prompt format."""
 
 from __future__ import annotations
 

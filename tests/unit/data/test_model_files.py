@@ -1,4 +1,4 @@
-"""Model directories: facts without loading, and a one-line error for what is missing."""
+"""Tests for reading model properties without loading weights, and for errors about incomplete model directories."""
 
 from __future__ import annotations
 

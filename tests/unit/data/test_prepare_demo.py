@@ -1,4 +1,4 @@
-"""The demo's base model: its tokenizer, its noisy traces, and the prompts the preset trains and evaluates on."""
+"""Tests for the demo's base model: its tokenizer, its noisy traces, and its training and evaluation prompts."""
 
 from __future__ import annotations
 

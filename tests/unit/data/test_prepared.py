@@ -1,4 +1,4 @@
-"""References: apart from prompts, found by their ids, revealed as told."""
+"""Tests that ground-truth answers are stored separately, joined by ID and revealed only as configured."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def load(source):
 
 
 def answers_of(source):
-    """Reference of each prompt of a source, found by its id."""
+    """Return the ground-truth answer of each prompt in a source, looked up by ID."""
     references = load_references([source])
     return [references.get(prompt.prompt_id) for prompt in load(source)]
 

@@ -1,4 +1,4 @@
-"""The endless order of prompts: a pure function of seed and admission number."""
+"""Tests that the prompt order depends only on the seed and the position."""
 
 from __future__ import annotations
 

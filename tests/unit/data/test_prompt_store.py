@@ -1,4 +1,4 @@
-"""Rendered prompts are kept and found again, and are the same prompts either way."""
+"""Tests that rendered prompts are cached and that cached prompts equal freshly rendered ones."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ def test_sources_are_drawn_by_their_shares(tmp_path, tokenizer):
     assert {name: drawn.count(name) for name in "abc"} == {"a": 1000, "b": 800, "c": 200}
     assert all(3 <= drawn[start : start + 8].count("a") <= 5 for start in range(0, 2000, 8))
     firsts = [order.prompt_at(n).text for n in range(2000) if drawn[n] == "b"]
-    assert len(set(firsts[:400])) == 400  # each once before any again
+    assert len(set(firsts[:400])) == 400  # no prompt repeats within an epoch
     again = made.order(seed=3, shuffle=True)
     assert [again.prompt_at(n).text for n in (1999, 7)] == [order.prompt_at(n).text for n in (1999, 7)]
 

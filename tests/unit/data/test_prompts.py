@@ -1,4 +1,4 @@
-"""Prompts: formats, columns, rendering, identity, order, and a one-line error for each kind of bad data."""
+"""Tests for loading prompts: formats, columns, rendering, IDs, order and errors for bad data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Generated tasks: prompts and answers by name, parameters and seed."""
+"""Tests for generating prompts and answers from a task name, options and seed."""
 
 from __future__ import annotations
 

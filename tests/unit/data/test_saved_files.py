@@ -1,4 +1,4 @@
-"""Data files as people save them give the rows of a clean file, or are refused with the cause."""
+"""Tests that messy real-world data files give the same rows as a clean file, or an error that explains why not."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Chat templates: the bytes of the first release, the signs of turns, and what ends an answer."""
+"""Tests for chat templates: compatibility with the first release, turn delimiters and stop tokens."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.unit.data.sample_data import data_section, write_jsonl  # noqa: E402
 from tests.unit.data.test_prompts import source  # noqa: E402
 
 GOLDEN = Path(__file__).parents[2] / "data/first_renderings.json"
-"""What commit 5283677 made of the templates that TRL 1.16 ships."""
+"""Stored renderings by commit 5283677 of the templates that TRL 1.16 ships."""
 CHATML = (
     "{% for m in messages %}{{ '<|im_start|>' + m.role + '\n' + m.content + '<|im_end|>\n' }}{% endfor %}"
     "{% if add_generation_prompt %}{{ '<|im_start|>assistant\n' }}{% if enable_thinking is defined and not "
@@ -151,7 +151,7 @@ def test_settings_of_the_template(tmp_path, chatml):
 
 
 def test_a_stop_string_that_the_tokenizer_does_not_know_is_shown(tmp_path, chatml):
-    """GPT-2's tokenizer gives what it does not know the number of its end of text."""
+    """GPT-2's tokenizer maps unknown tokens to its EOS ID, which must not hide the stop string."""
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "gpt2", "eos_token_id": chatml.eos_token_id}))
     chatml.save_pretrained(tmp_path)
     tokenizer = type(chatml).from_pretrained(tmp_path, unk_token=chatml.eos_token)

@@ -51,7 +51,7 @@ def test_memory_is_what_the_container_or_job_may_have(tmp_path: Path, own, limit
 
 @pytest.fixture
 def wanted(monkeypatch):
-    """Sets how many threads of others want to run, at each look."""
+    """Return a function that sets the number of other runnable threads seen in each sample."""
     machine._is_busy.cache_clear()
     monkeypatch.setattr(machine.os, "cpu_count", lambda: 2)
     yield lambda *looks: monkeypatch.setattr(machine, "_look", iter(looks).__next__)

@@ -18,7 +18,7 @@ from quorum.signals import HANDLED, StopSignals
 
 @pytest.fixture(autouse=True)
 def handlers() -> Iterator[None]:
-    """What stood there before stands there afterwards."""
+    """Check that the original signal handlers are restored after the test."""
     before = {number: signal.getsignal(number) for number in HANDLED}
     yield
     for number, handler in before.items():
@@ -34,13 +34,13 @@ def test_inside_the_loop_the_first_waits_for_a_safe_point_and_the_second_does_no
         with pytest.raises(Interrupted), signals.deferred():
             signal.raise_signal(number)
             signals.check()
-        with pytest.raises(Interrupted), signals.deferred():  # the checkpoint after it
+        with pytest.raises(Interrupted), signals.deferred():  # the checkpoint that follows
             signal.raise_signal(number)
             pytest.fail("the second one has to end it at once")
 
 
 def test_one_order_to_end_that_comes_twice_leaves_time_for_the_checkpoint() -> None:
-    """systemd tells the supervisor and the driver, and the supervisor passes it on."""
+    """systemd signals both the supervisor and the driver, and the supervisor also forwards the signal."""
     has_saved = False
     with pytest.raises(Interrupted), StopSignals() as signals:
         with pytest.raises(Interrupted), signals.deferred():
@@ -55,10 +55,10 @@ def test_one_order_to_end_that_comes_twice_leaves_time_for_the_checkpoint() -> N
 
 
 def swallow() -> None:
-    """What a library does whose import a signal ends."""
+    """Mimic a library whose import is interrupted by a signal."""
     try:
         signal.raise_signal(signal.SIGTERM)
-    except Exception:  # noqa: BLE001 - as they do
+    except Exception:  # noqa: BLE001 - mimics such a library
         raise ModuleNotFoundError("requirements are missing") from None
 
 
@@ -70,12 +70,12 @@ def test_what_a_library_makes_of_a_signal_is_still_the_signal(monkeypatch: pytes
         swallow()
     with pytest.raises(Interrupted, match="SIGTERM"), StopSignals() as signals, signals.deferred():
         signal.raise_signal(signal.SIGTERM)
-        swallow()  # the second one is raised at once
+        swallow()  # the second signal is raised immediately
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_command_that_still_loads_its_modules_ends_at_once_with_one_line(number: int) -> None:
-    """Not with what a half imported library, whose own handling of errors hides an exception, makes of one."""
+    """A half-imported library must not be able to swallow the signal or turn it into another error."""
     code = (
         "import signal\nfrom quorum.signals import nothing_begun\nwith nothing_begun():\n"
         f"    try: signal.raise_signal({number:d})\n    except BaseException: pass\n    print('goes on')"

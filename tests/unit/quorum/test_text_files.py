@@ -1,4 +1,4 @@
-"""Text as people save it, and as a terminal may show it."""
+"""Tests for detecting text encodings and for escaping terminal control characters."""
 
 from __future__ import annotations
 

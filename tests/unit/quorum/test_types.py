@@ -1,4 +1,4 @@
-"""The objects that flow: identities and seeds that never change between versions, and every bit across processes."""
+"""Tests that IDs and seeds are stable across releases, and that pipeline objects serialize losslessly."""
 
 import copy
 import dataclasses

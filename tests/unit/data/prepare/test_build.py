@@ -1,4 +1,4 @@
-"""Sets of the catalog from local copies, the hub's reader and the generator; without network it says what was tried."""
+"""Tests for building catalog data sets from local copies, the Hub and task generators."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_the_compiled_set_is_parted_whatever_its_columns_are_called(tmp_path, qu
 
 
 def hub_of(monkeypatch, repositories):
-    """Have the hub hold these rows by repository and split, and nothing else."""
+    """Replace the Hub with one that holds only these rows, by repository and split."""
     datasets = pytest.importorskip("datasets")
 
     def load(hub, configuration, *, split, revision):
@@ -100,7 +100,7 @@ def test_a_directory_of_files_is_read_in_order_of_their_names(tmp_path):
 
 
 def write_splits(folder, *names):
-    """A file per name, as a repository of the hub has them, with one problem that is called after it."""
+    """Write one file per name in the Hub's layout, each with one problem named after the file."""
     for name in names:
         file = folder / name
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -164,7 +164,7 @@ def test_a_saved_data_set_and_a_repository_are_read_by_datasets(tmp_path):
     assert made(tmp_path, "dapo", tmp_path / "saved") == [("q", "1")]
     with pytest.raises(DataError, match="no split 'test'"):
         made(tmp_path, "dapo", tmp_path / "saved", split="test")
-    # load_dataset reads a folder of files as it reads a repository's.
+    # load_dataset reads a local folder in the same way as a repository.
     folder = tmp_path / "repository"
     folder.mkdir()
     write_jsonl(folder / "train.jsonl", [{"prompt": "hub", "answer": "2"}])
@@ -198,7 +198,7 @@ def test_without_network_it_says_what_was_tried_and_how_to_pass_a_copy(tmp_path,
 
 
 SUMS = {"min_terms": 2, "max_terms": 2, "min_digits": 1, "max_digits": 1, "operators": ["+"]}
-"""Few questions, so that different seeds give the same ones."""
+"""Define a task with so few questions that different seeds repeat them."""
 
 
 def sums(seed, size, avoid=None):

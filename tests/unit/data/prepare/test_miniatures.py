@@ -1,4 +1,4 @@
-"""The miniatures' tasks, prompts and models."""
+"""Tests for the toy tasks, their prompts and their base models."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ ROW = re.compile(r"([0-9+=-]+)\.$")
 
 
 def reckoned(name, prompt):
-    """The answer worked out from the prompt's text alone."""
+    """Compute the answer independently from the prompt's text."""
     row = ROW.search(prompt)[1]
     if name == "count":
         return str(row.count(prompt.removeprefix("Count ")[0]))

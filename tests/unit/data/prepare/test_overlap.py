@@ -1,4 +1,4 @@
-"""Duplicates and contamination: hand-made texts, and agreement with comparing every pair."""
+"""Tests for duplicate and contamination detection, on examples and against a brute-force comparison."""
 
 from __future__ import annotations
 

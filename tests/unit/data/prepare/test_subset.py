@@ -1,4 +1,4 @@
-"""Sets cut, cleaned and made of one's own files."""
+"""Tests for subsets, decontaminated sets and sets prepared from user files."""
 
 from __future__ import annotations
 
