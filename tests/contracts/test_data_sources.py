@@ -77,7 +77,7 @@ def test_every_format_names_a_missing_column(kind, tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["datasets", "hub"])
-def test_a_wrong_split_is_one_line(kind, tmp_path):
+def test_unknown_split_gives_a_one_line_error(kind, tmp_path):
     source = build(kind, ROWS, tmp_path).model_copy(update={"split": "tset"})
     with pytest.raises(DataError, match="tset") as caught:
         prompts_of(source)

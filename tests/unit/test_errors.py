@@ -29,7 +29,7 @@ def test_every_error_survives_pickling(kind: type[QuorumError]) -> None:
 
 
 @pytest.mark.parametrize("kind", tree()[1:], ids=lambda kind: kind.__name__)
-def test_the_docstring_draws_every_error(kind: type[QuorumError]) -> None:
+def test_module_docstring_lists_every_error(kind: type[QuorumError]) -> None:
     assert f" {kind.__name__} " in errors.__doc__ or f" {kind.__name__}\n" in errors.__doc__
 
 
@@ -53,11 +53,11 @@ def test_one_configuration_problem_is_one_line_and_many_are_a_list() -> None:
 
 
 @pytest.mark.parametrize(("text", "line"), [("\n  why\nand more", "why"), ("", "ValueError"), (" \n", "ValueError")])
-def test_the_first_line_of_an_error_is_what_it_says_or_its_type(text: str, line: str) -> None:
+def test_first_line_returns_the_message_or_the_type(text: str, line: str) -> None:
     assert errors.first_line(ValueError(text)) == line
 
 
-def test_an_actor_that_never_came_to_life_died_of_what_its_constructor_raised() -> None:
+def test_failed_actor_creation_reports_the_constructor_error() -> None:
     said = """The actor died because of an error raised in its creation task, ray::Rank.__init__() (pid=7, ip=127.0.0.1)
   File "my_votes.py", line 3, in <module>
 ModuleNotFoundError: No module named 'mine'"""
@@ -78,7 +78,7 @@ Refer to the documentation on how to address the out of memory issue: https://do
 
 
 @pytest.mark.parametrize("line_of", [errors.first_line, errors.last_line])
-def test_who_held_how_much_is_said_in_one_line(line_of) -> None:
+def test_out_of_memory_report_is_condensed_to_one_line(line_of) -> None:
     assert line_of(RuntimeError(REPORT)) == (
         "killed for memory: 22.95 of 23.54 GiB were in use, most by Rank.update 11.90, VLLM::EngineCore 6.07, "
         "Sampler.generate 0.41, /usr/bin/python 0.32"

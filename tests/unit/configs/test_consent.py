@@ -72,7 +72,7 @@ def code_of(*words):
         "train runs/old/config.yaml run.dir=runs/new --dry-run",
     ],
 )
-def test_a_command_executes_nothing_that_came_with_a_run(words, theirs, home, capsys):
+def test_commands_do_not_execute_modules_inside_an_untrusted_run(words, theirs, home, capsys):
     assert code_of(*words.split()) == ConfigError.exit_code
     assert not (home / "MARK").exists()
     said = capsys.readouterr().err
@@ -85,7 +85,7 @@ def test_reading_a_run_needs_no_consent(words, theirs, home):
     assert not (home / "MARK").exists()
 
 
-def test_the_audit_executes_nothing_that_came_with_a_run(theirs, home):
+def test_audit_does_not_execute_modules_inside_an_untrusted_run(theirs, home):
     from quorum.orchestration.watch.audit.auditor import Auditor
 
     with pytest.raises(ConfigError, match="quorum trust"):
@@ -93,7 +93,7 @@ def test_the_audit_executes_nothing_that_came_with_a_run(theirs, home):
     assert not (home / "MARK").exists()
 
 
-def test_a_consent_is_given_once_outside_the_run_and_ends_when_the_code_changes(theirs, home, capsys):
+def test_approval_is_stored_outside_the_run_and_expires_when_the_code_changes(theirs, home, capsys):
     assert code_of("trust", "runs/old") == 0
     assert "plug.py" in capsys.readouterr().out
     assert consent.consent_file().is_relative_to(home / "config")
@@ -111,7 +111,7 @@ def test_modules_of_the_user_need_no_consent(theirs, home):
     assert load_run_config(theirs / "config.yaml").run.plugins == ("own_votes",)
 
 
-def test_a_run_fetches_nothing_on_its_own_word(theirs):
+def test_untrusted_run_cannot_trigger_a_hub_download(theirs):
     change(
         theirs,
         run={"plugins": []},
@@ -129,14 +129,14 @@ def test_a_run_fetches_nothing_on_its_own_word(theirs):
     assert "somebody/model" in str(refused.value) and "somebody/prompts" in str(refused.value)
 
 
-def test_what_the_user_names_or_has_fetched_before_is_their_own_wish(theirs, home):
+def test_overridden_or_cached_names_need_no_approval(theirs, home):
     change(theirs, run={"plugins": []}, model={"path": "somebody/model"})
     (home / "hub/models--somebody--model").mkdir(parents=True)
     assert load_run_config(theirs / "config.yaml").model.path == "somebody/model"
     assert load_run_config(theirs / "config.yaml", ["model.path=mine/model"]).model.path == "mine/model"
 
 
-def test_model_code_needs_a_consent_of_its_own(theirs, home):
+def test_remote_model_code_needs_separate_approval(theirs, home):
     model = home / "base"
     change(theirs, run={"plugins": []}, model={"path": str(model), "trust_remote_code": True})
     with pytest.raises(ConfigError, match="executes code of the model"):
@@ -146,7 +146,7 @@ def test_model_code_needs_a_consent_of_its_own(theirs, home):
     assert load_run_config(theirs / "config.yaml", ["model.trust_remote_code=false"])
 
 
-def test_nothing_is_written_through_a_link_out_of_a_run(theirs, home):
+def test_symlink_out_of_a_run_needs_approval(theirs, home):
     other = home / "precious"
     other.write_text("kept")
     change(theirs, run={"plugins": []})
@@ -166,7 +166,7 @@ def test_a_password_in_a_url_is_not_kept():
     assert "s3://bucket/x" in consent.consent_file().read_text() and "secret" not in consent.consent_file().read_text()
 
 
-def test_whoever_begins_a_run_agrees_to_what_it_names(home, theirs):
+def test_starting_a_run_approves_its_configuration(home, theirs):
     mine = home / "mine.yaml"
     tree = yaml.safe_load((theirs / "config.yaml").read_text())
     tree["run"] |= {"plugins": [], "dir": "runs/mine"}

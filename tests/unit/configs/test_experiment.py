@@ -41,7 +41,7 @@ def test_every_run_of_every_shipped_experiment_has_a_valid_configuration(name):
     assert len(set(hashes)) == len(hashes), "two arms are the same run"
 
 
-def test_all_arms_share_base_and_manifest_and_differ_in_their_own_words_alone(tmp_path):
+def test_arms_share_base_and_evaluation_and_differ_only_in_overrides(tmp_path):
     name, experiment = load_experiment(write(tmp_path), FIGURES, overrides=["rollout.prompts_per_step=8"], seeds=3)
     srt, gold = (experiment.config_of(arm, 1, tmp_path / arm) for arm in experiment.arms)
     assert (name, experiment.seeds) == ("mine", 3)
@@ -56,12 +56,12 @@ def test_all_arms_share_base_and_manifest_and_differ_in_their_own_words_alone(tm
     assert result_differences(srt, gold) == ["voting.labels.name"]
 
 
-def test_an_override_of_all_arms_that_one_would_hide_is_refused(tmp_path):
+def test_global_override_of_a_setting_that_an_arm_sets_is_rejected(tmp_path):
     with pytest.raises(ConfigError, match="voting.rule"):
         load_experiment(write(tmp_path), FIGURES, overrides=["voting.rule=median"])
 
 
-def test_a_manifest_with_data_replaces_the_bases(tmp_path):
+def test_experiment_evaluation_data_replaces_the_base_data(tmp_path):
     data = [{"path": "a.jsonl", "size": 5}, {"path": "b.jsonl"}]
     _, experiment = load_experiment(write(tmp_path, evaluation={"data": data}), FIGURES)
     sources = experiment.config_of("srt", 0, tmp_path / "run").evaluation.data
@@ -102,7 +102,7 @@ def test_an_arm_may_be_another_task(tmp_path):
         ({"seeds": 0}, "seeds: .* got 0"),
     ],
 )
-def test_what_is_wrong_is_named(tmp_path, changes, message):
+def test_invalid_experiment_error_names_the_problem(tmp_path, changes, message):
     with pytest.raises(ConfigError, match=message):
         load_experiment(write(tmp_path, **changes), FIGURES)
 
@@ -113,7 +113,7 @@ def test_an_arms_wrong_override_is_reported_with_its_arm(tmp_path):
         experiment.config_of("srt", 0, tmp_path / "run")
 
 
-def test_an_unknown_experiment_names_the_nearest():
+def test_unknown_experiment_suggests_the_closest_name():
     nearby = experiment_names()[0][:-1]
     with pytest.raises(ConfigError, match=f"did you mean {experiment_names()[0]}"):
         load_experiment(nearby, FIGURES)

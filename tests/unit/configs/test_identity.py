@@ -60,7 +60,7 @@ OPERATION = [
 
 
 @pytest.mark.parametrize("change", HISTORY + OPERATION)
-def test_what_changes_the_history_changes_the_identity_and_nothing_else_does(change):
+def test_only_settings_that_affect_training_change_the_identity(change):
     old, new = config(), config(**change)
     found, name = identity_differences(old, new), next(iter(change)).replace("__", ".")
     assert bool(found) is (change in HISTORY) is (config_identity_hash(old) != config_identity_hash(new))

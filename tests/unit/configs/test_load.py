@@ -81,13 +81,13 @@ def test_overrides_reach_every_depth_and_win_over_the_file(tmp_path):
     assert (config.rollout.engine.name, config.rollout.engine.options) == ("vllm", {"block_size": 32})
 
 
-def test_an_override_deepens_a_plugin_given_by_its_bare_name(tmp_path):
+def test_override_adds_options_to_a_plugin_given_by_name(tmp_path):
     path = write(tmp_path, {**MINIMAL, "voting": {"rule": "threshold"}})
     rule = load_config(path, ["voting.rule.options.min_agreement=0.5"], {"voting.rule": RULES}).voting.rule
     assert (rule.name, rule.options) == ("threshold", {"min_agreement": 0.5})
 
 
-def test_settings_alone_are_a_configuration():
+def test_overrides_without_a_file_form_a_configuration():
     needed = ["run.dir=runs/mine", "model.path=m", "data.train.0.path=sums.jsonl"]
     assert load_config(None, needed).data.train[0].path == "sums.jsonl"
     missing = problems_of(None, ["learner.learning_rate=1e-5"])
@@ -131,7 +131,7 @@ def test_malformed_yaml_is_one_configuration_error(tmp_path, text):
     assert len(problems_of(write(tmp_path, text))) >= 1
 
 
-def test_what_is_no_configuration_is_refused_by_name(tmp_path):
+def test_unusable_configuration_source_is_named_in_the_error(tmp_path):
     (tmp_path / "picture.yaml").write_bytes(b"\x89PNG\r\n\x81\x00")
     assert "not UTF-8 text" in problems_of(tmp_path / "picture.yaml")[0]
     (tmp_path / "my.yml").write_text("extends: demo\n")
@@ -173,7 +173,7 @@ def test_what_is_no_configuration_is_refused_by_name(tmp_path):
         ),
     ],
 )
-def test_an_override_that_cannot_be_taken_says_why_and_what_was_meant(tmp_path, override, expected):
+def test_invalid_override_gives_a_reason_and_a_suggestion(tmp_path, override, expected):
     found = problems_of(write(tmp_path, MINIMAL), [override])
     assert any(expected in problem for problem in found), found
 
@@ -220,7 +220,7 @@ def test_users_plugin_modules_are_imported_before_the_lookup(tmp_path, monkeypat
         ("voting.labels=ground_truth", ["labels=ground_truth", "labels=vote"]),
     ],
 )
-def test_a_vote_that_cannot_be_decided_early_is_refused_by_name(tmp_path, setting, words):
+def test_settings_that_conflict_with_early_stopping_are_rejected(tmp_path, setting, words):
     path, stopping = write(tmp_path, MINIMAL), ["rollout.stop_decided=true", "voting.train.num_completions=8", setting]
     [problem] = problems_of(path, stopping)
     assert problem.startswith("rollout.stop_decided: voting.")
@@ -228,7 +228,7 @@ def test_a_vote_that_cannot_be_decided_early_is_refused_by_name(tmp_path, settin
     assert not load_config(path, [*stopping, "rollout.stop_decided=false"]).rollout.stop_decided
 
 
-def test_a_source_that_the_configuration_names_is_read_alike_but_whole(tmp_path):
+def test_source_like_copies_read_options_but_not_the_size(tmp_path):
     source = {"path": "a.jsonl", "columns": {"prompt": "question"}, "size": 7}
     path = write(tmp_path, MINIMAL | {"data": {"train": [source]}})
     changed = [f"data.train=[{source_like(path, name)}]" for name in ("a.jsonl", "b.jsonl")]
@@ -241,7 +241,7 @@ def test_a_source_that_the_configuration_names_is_read_alike_but_whole(tmp_path)
     assert '"split": "test"' in source_like(path, "gsm8k", is_evaluated=True)
 
 
-def test_the_demos_model_is_found_from_everywhere_and_where_the_installation_of_a_run_is_gone(tmp_path, monkeypatch):
+def test_demo_model_is_found_from_any_directory_and_after_reinstalling(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert Path(load_config(write(tmp_path, {"extends": "demo"})).model.path).is_dir()
     gone = "/home/me/.venv/lib/python3.11/site-packages/data/demo/base"
@@ -259,7 +259,7 @@ BASE = {
 }
 
 
-def test_a_file_holds_only_what_differs_from_the_one_it_extends(tmp_path):
+def test_extends_merges_a_file_over_its_parent(tmp_path):
     write(tmp_path, BASE, "base.yaml")
 
     def child(**sections):
@@ -287,7 +287,7 @@ def test_a_file_may_extend_a_preset_and_a_preset_s_base_another(tmp_path):
     assert config.learner.learning_rate == 3e-6
 
 
-def test_extends_is_refused_where_it_names_nothing_or_goes_in_a_circle(tmp_path):
+def test_extends_rejects_missing_parents_and_cycles(tmp_path):
     for parent, said in {
         "srtt": "did you mean srt?",
         "gone.yaml": "no such file relative to the configuration",
@@ -330,7 +330,7 @@ def test_indentation_by_tabs_alone_is_read_and_a_mixture_refused(tmp_path):
         ("off", "off"),
     ],
 )
-def test_values_are_what_they_look_like(text, value):
+def test_yaml_scalars_follow_yaml_1_2(text, value):
     assert read_yaml(text) == value
     assert read_yaml(write_yaml(text)) == text  # a string that looks like another type stays a string
 
@@ -343,7 +343,7 @@ def test_a_tilde_is_the_home_directory(tmp_path):
     assert config.data.train[0].references == f"{home}/r.jsonl"
 
 
-def test_a_configuration_of_another_trainer_is_answered_with_our_settings(tmp_path):
+def test_settings_of_other_trainers_get_suggestions(tmp_path):
     theirs = (
         "data: {train_files: a.parquet, val_files: b.parquet}\n"
         "actor_rollout_ref: {model: {path: m}, actor: {optim: {lr: 1e-6}, strategy: fsdp2}}\n"
@@ -361,7 +361,7 @@ def test_a_configuration_of_another_trainer_is_answered_with_our_settings(tmp_pa
     assert "actor_rollout_ref: unknown key; 1 more settings in it" in said
 
 
-def test_standard_names_of_settings_are_taken_and_kept_as_ours(tmp_path):
+def test_aliases_are_accepted_and_stored_under_canonical_names(tmp_path):
     tree = {**MINIMAL, "weight_sync": {"bucket_mib": 64}, "learner": {"advantage_estimator": "grpo", "ema_decay": 0.5}}
     path = write(tmp_path, tree)
     config = load_config(path, ["learner.algorithm.options.x=1", "timeouts.stop_seconds=7", "learner.dtype=float32"])

@@ -31,7 +31,7 @@ def test_a_miniature_trains_and_is_measured_on_its_own_files(name):
     assert config.learner.kl.coefficient == 0
 
 
-def test_each_rung_of_the_ladder_starts_from_the_one_before_and_only_the_first_has_answers():
+def test_each_curriculum_level_starts_from_the_previous_and_only_the_first_has_labels():
     first, second, third = (load_config(f"mini/ladder-{level}") for level in range(3))
     assert second.model.path == f"{first.run.dir}/model" and third.model.path == f"{second.run.dir}/model"
     assert [rung.voting.labels.name for rung in (first, second, third)] == ["ground_truth", "vote", "vote"]

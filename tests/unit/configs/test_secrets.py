@@ -36,7 +36,7 @@ def test_a_secret_is_refused_by_the_name_of_its_field_and_not_repeated(value):
         ("NOTHING", "", "runs/sk-learn-comparison-long-name-2026"),
     ],
 )
-def test_words_paths_and_numbers_of_the_environment_refuse_no_ordinary_configuration(name, value, text):
+def test_ordinary_environment_values_are_not_treated_as_secrets(name, value, text):
     refuse_secrets({"run": {"dir": text}}, {name: value})
 
 

@@ -44,19 +44,19 @@ def problems(top_p=1.0, **settings):
         ({"offload": "optimizer", "zero_stage": 0}, "needs learner.zero_stage 1 or more"),
     ],
 )
-def test_a_contradiction_is_one_sentence_with_the_way_out(settings, expected):
+def test_conflicting_learner_settings_give_one_error_with_a_fix(settings, expected):
     [problem] = problems(**settings)
     assert expected in problem
 
 
 @pytest.mark.parametrize("settings", [{"importance": {"mode": "truncate"}}, {"updates_per_step": 2}])
-def test_a_cut_distribution_cannot_be_compared_with_the_whole_one(settings):
+def test_top_p_conflicts_with_sampler_logprob_ratios(settings):
     [problem] = problems(top_p=0.9, **settings)
     assert "set rollout.top_p to 1" in problem
     assert problems(top_p=1.0, **settings) == []
 
 
-def test_auto_takes_the_current_log_probabilities_only_where_they_are_the_samplers():
+def test_auto_old_logprobs_is_current_only_with_one_update_per_step():
     assert LearnerSection().old_source == "current"
     assert LearnerSection(updates_per_step=2).old_source == "rollout"
     assert LearnerSection(old_logprobs="recompute").old_source == "recompute"
@@ -96,19 +96,19 @@ AHEAD = ("rollout.max_off_policy_steps=1", "learner.importance.mode=truncate")
         ),
     ],
 )
-def test_what_does_not_fit_is_named(words, said):
+def test_conflicting_settings_are_named_in_the_error(words, said):
     with pytest.raises(ConfigError) as caught:
         load_config("demo", words)
     assert said in str(caught.value)
 
 
-def test_what_samplers_with_quantized_weights_draw_is_corrected_for_unasked():
+def test_quantized_samplers_enable_importance_correction_by_default():
     assert load_config("demo", [QUANTIZED]).learner.importance.mode == "truncate"
     assert load_config("demo", [QUANTIZED, "learner.old_logprobs=rollout"]).learner.importance.mode == "off"
     assert load_config("demo").learner.importance.mode == "off"
 
 
-def test_a_fleet_counts_its_kinds():
+def test_fleet_size_is_the_sum_over_its_kinds():
     words = ["rollout.fleet=[{num_samplers: 2, tensor_parallel_size: 2}, {num_samplers: 3, device: cpu}]"]
     config = load_config("demo", [*words, "rollout.min_samplers=5"])
     assert config.rollout.num_started == 5
@@ -147,12 +147,12 @@ def config(**sections):
         *(({"rollout": {"temperature": wrong}}, "rollout.temperature") for wrong in (0, 2.5)),
     ],
 )
-def test_what_the_guard_and_checkpoints_cannot_do_is_refused(sections, said):
+def test_invalid_guard_and_checkpoint_settings_are_rejected(sections, said):
     with pytest.raises(ValueError, match=said):
         config(**sections)
 
 
-def test_what_the_guard_and_checkpoints_can_do_is_taken():
+def test_valid_guard_and_checkpoint_settings_are_accepted():
     assert config().guard.actions == frozenset(), "it only speaks by default"
     assert config(guard={"on_alarm": ["rollback"]}, **KEPT).guard.actions == {"rollback"}
     assert config(guard={"on_alarm": ["switch_vote", "rollback"]}, **KEPT).guard.safe_labels.name == "anchored"
@@ -162,7 +162,7 @@ def test_what_the_guard_and_checkpoints_can_do_is_taken():
     config(checkpoint={"keep_best": 1}, evaluation=EVALUATED, report={"audit": False})
 
 
-def test_what_tells_the_best_is_registered_and_without_labels_by_default():
+def test_best_metric_is_registered_and_label_free_by_default():
     names = get_args(CheckpointSection.model_fields["best_metric"].annotation)
     assert set(names) <= METRICS.keys()
     assert not needs_reference(CheckpointSection().best_metric)
@@ -183,7 +183,7 @@ def test_linear_and_cosine_meet_at_both_ends_and_in_the_middle():
     assert cosine.at(75) == pytest.approx(1 - (1 - 2**-0.5) / 2)
 
 
-def test_what_is_no_share_is_refused():
+def test_invalid_ramp_is_rejected():
     for value in (1.5, -0.1, True, "half", {"start": 0.1}):
         with pytest.raises(ValidationError):
             Ramp.model_validate(value)
@@ -200,7 +200,7 @@ def leaves():
     return [name for name in names if not any(other.startswith(name + ".") for other in names)]
 
 
-def test_every_field_says_what_it_means():
+def test_every_field_has_a_description():
     for name in field_names():
         parent, _, leaf = name.rpartition(".")
         section = section_at(parent.split(".") if parent else [])
@@ -218,7 +218,7 @@ def test_every_field_is_read_outside_configs():
     assert unread == [], f"fields nobody reads (delete them or use them): {unread}"
 
 
-def test_a_section_is_found_in_the_schema_whatever_file_it_stands_in():
+def test_schema_reexports_sections_from_other_modules():
     assert schema.KLSection is LearnerSection.model_fields["kl"].annotation
     with pytest.raises(AttributeError, match="no attribute 'LearnerSectoin'"):
         _ = schema.LearnerSectoin

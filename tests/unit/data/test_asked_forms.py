@@ -39,7 +39,7 @@ DAPO = (
         ("Answer with the option's letter from the given choices directly.", "a letter", "B"),
     ],
 )
-def test_a_form_is_known_by_how_prompts_ask_for_it(prompt, form, answer):
+def test_requested_answer_format_is_detected(prompt, form, answer):
     [asked] = asked_forms(prompt)
     assert (asked.name, asked.answer) == (form, answer) and answer in asked.example
 
@@ -56,7 +56,7 @@ def test_a_form_is_known_by_how_prompts_ask_for_it(prompt, form, answer):
         "Given that \\boxed{A} + 3 = 5, find A.",
     ],
 )
-def test_what_a_question_is_about_asks_for_no_form(prompt):
+def test_mentioning_a_format_is_not_a_request_for_it(prompt):
     assert asked_forms(prompt) == ()
     assert fitting_suffix(BOX, prompt, "auto") == BOX
 

@@ -29,14 +29,14 @@ def ends(tmp_path, *overrides, template=CHATML, named=None):
     return found.convert_ids_to_tokens(told), found.chat_template
 
 
-def test_the_end_of_a_turn_is_named_beside_the_model_s_own(tmp_path):
+def test_export_adds_the_end_of_turn_token_to_the_eos_tokens(tmp_path):
     own = made_up_tokenizer().eos_token_id
     assert ends(tmp_path, named=own) == (["<|endoftext|>", "<|im_end|>"], CHATML)
     assert json.loads((tmp_path / "generation_config.json").read_text())["pad_token_id"] == 0
     assert ends(tmp_path, "rollout.stop=['<|eot_id|>', xx]")[0] == ["<|endoftext|>", "<|im_end|>", "<|eot_id|>"]
 
 
-def test_the_runs_own_template_goes_with_it(tmp_path):
+def test_export_includes_the_custom_chat_template(tmp_path):
     template = "{{ messages[-1].content }}\nA:"
     assert ends(tmp_path, f"data.chat_template={json.dumps(template)}") == ([], template)
 
@@ -63,7 +63,7 @@ PLAIN, FOR_FORM = "What is 2 + 2?", 'How many? Output the final answer after "##
     ],
 )
 @pytest.mark.parametrize("template", [CHATML, {"default": CHATML, "tool_use": "tools"}, None])
-def test_a_model_is_asked_later_as_its_run_asked(tmp_path, data, question, extractor, template):
+def test_exported_template_reproduces_the_training_prompts(tmp_path, data, question, extractor, template):
     tokenizer = made_up_tokenizer(template)
     tokenizer.save_pretrained(tmp_path)
     config = load_config("srt", ["data.train.0.path=x.jsonl", "data.prompt_suffix="])

@@ -52,7 +52,7 @@ def test_missing_parts_are_named(directory):
     assert "no config.json" in refusal(directory)
 
 
-def test_who_gives_what_holds_a_model_or_changes_one_reads_what_to_give(tmp_path):
+def test_adapter_or_parent_directory_gets_a_specific_hint(tmp_path):
     (tmp_path / "adapter_config.json").write_text('{"base_model_name_or_path": "Qwen/Qwen3-8B"}')
     assert "an adapter of Qwen/Qwen3-8B. Merge" in refusal(tmp_path)
     outer = tmp_path / "output"
@@ -72,7 +72,7 @@ def test_weights_that_are_cut_short_or_missing_are_noticed(directory):
     assert "weight file model-2.safetensors is missing" in refusal(directory)
 
 
-def test_of_several_layouts_of_the_weights_the_one_that_is_loaded_counts(directory):
+def test_only_the_weight_files_that_are_loaded_are_counted(directory):
     write_safetensors(directory / "consolidated.safetensors")
     (directory / "pytorch_model.bin.index.json").write_text('{"weight_map": {"w": "pytorch_model-1-of-1.bin"}}')
     assert check_model_dir(ModelSection(path=str(directory))).num_parameters == 6
@@ -88,7 +88,7 @@ def test_a_configuration_that_is_no_language_model_is_refused(directory):
     assert "config.json: cannot be read" in refusal(directory)
 
 
-def test_quantized_weights_are_no_base_to_train_from(directory):
+def test_quantized_base_model_is_rejected(directory):
     check_trainable(ModelSection(path=str(directory)))
     quantized = {"quantization_config": {"quant_method": "fp8", "weight_block_size": [128, 128]}}
     for config in (CONFIG | quantized, {"model_type": "any", "text_config": CONFIG | quantized}):
@@ -106,7 +106,7 @@ def test_quantized_weights_are_no_base_to_train_from(directory):
         ("somebody/Llama-FP8", None),
     ],
 )
-def test_the_usual_copy_of_a_quantized_model_is_known(path, copy):
+def test_bfloat16_copy_of_a_quantized_model_is_suggested(path, copy):
     assert precise_copy(path) == copy
 
 
@@ -119,12 +119,12 @@ def test_a_path_that_is_not_there_is_not_taken_for_a_hub_name(tmp_path, call):
 
 
 @pytest.mark.stack
-def test_a_damaged_tokenizer_is_one_line(directory):
+def test_damaged_tokenizer_gives_a_one_line_error(directory):
     (directory / "tokenizer.json").write_text("{broken")
     assert "the tokenizer cannot be loaded" in refusal(directory, load_tokenizer)
 
 
-def test_a_hub_that_is_not_reached_is_said_within_seconds(monkeypatch):
+def test_unreachable_hub_is_reported_within_seconds(monkeypatch):
     constants = pytest.importorskip("huggingface_hub").constants
 
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
@@ -136,7 +136,7 @@ def test_a_hub_that_is_not_reached_is_said_within_seconds(monkeypatch):
     assert time.monotonic() - began < 10
 
 
-def test_a_preset_s_model_that_is_not_there_says_how_to_get_it(tmp_path, monkeypatch):
+def test_missing_preset_model_error_explains_how_to_create_it(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert "is the placeholder" in refusal(PLACEHOLDER)
     assert "quorum.data.prepare.miniatures" in refusal("runs/miniatures/walk/base")

@@ -49,7 +49,7 @@ def test_the_shipped_tokenizer_covers_every_character_and_gives_the_text_back():
     assert tokenizer.chat_template is None
 
 
-def test_the_shipped_model_is_small_and_whole():
+def test_shipped_model_is_small_and_complete():
     from quorum.configs.schema import ModelSection
     from quorum.data.model_files import check_model_dir
 

@@ -30,7 +30,7 @@ def answers_of(source):
     return [references.get(prompt.prompt_id) for prompt in load(source)]
 
 
-def test_an_answer_is_what_it_is_whatever_the_file_made_of_it(tmp_path):
+def test_answers_are_parsed_from_every_storage_form(tmp_path):
     gsm8k = "48/2 = <<48/2=24>>24 clips in May.\n#### 72"
     worked = r"First \boxed{no}, then $x = \boxed{\frac{1}{2}}$."
     said = {"6 + 6 = 12\n**Answer:** 12": "12", "Son 3 + 4. La respuesta es 7.": "7", "\u7b54\u6848\uff1a5": "5"}
@@ -56,16 +56,16 @@ def test_rows_without_an_answer_in_the_named_column_have_none_and_a_column_witho
         load_references([DataSource(path=path, columns=ColumnNames(answer="labl"))])
 
 
-def test_numbers_of_a_decimal_column_are_written_as_others_are(tmp_path):
+def test_decimal_answers_are_formatted_like_other_numbers(tmp_path):
     rows = [{"prompt": "a", "answer": Decimal("72.00")}, {"prompt": "b", "answer": Decimal("3.50")}]
     assert answers_of(DataSource(path=str(write_parquet(tmp_path / "a.parquet", rows)))) == ["72", "3.5"]
 
 
-def test_data_that_name_no_extractor_may_be_gone():
+def test_sources_without_an_extractor_are_not_read_for_extractors():
     assert extractors_by_prompt(load_config("demo", ["data.train=[{path: /gone/set}]"])) == {}
 
 
-def test_a_placeholder_for_the_label_is_no_answer_where_the_answer_stands_beside_it(tmp_path):
+def test_hidden_solution_takes_precedence_over_a_placeholder_label(tmp_path):
     hidden = {"ground_truth": "LABEL_BY_SELF_CONSISTENCY", "solution_hidden_during_training": "34"}
     rows = [{"prompt": "a", "reward_model": hidden}, {"prompt": "b", "reward_model": {"ground_truth": "5"}}]
     assert answers_of(DataSource(path=str(write_jsonl(tmp_path / "a.jsonl", rows)))) == ["34", "5"]
@@ -78,7 +78,7 @@ def test_references_survive_pickling_and_do_not_print_answers(tmp_path):
     assert len(pickle.loads(pickle.dumps(references))) == 1
 
 
-def test_the_dispenser_reveals_only_what_it_was_told_to(tmp_path):
+def test_dispenser_reveals_only_allowed_prompts(tmp_path):
     source = DataSource(path=str(write_jsonl(tmp_path / "a.jsonl", ROWS)))
     references, ids = load_references([source]), [prompt.prompt_id for prompt in load(source)]
     assert Dispenser(references).reveal(ids[0]) is None
@@ -89,7 +89,7 @@ def test_the_dispenser_reveals_only_what_it_was_told_to(tmp_path):
         assert dispenser.reveal(ids[1]) == RevealedLabel(prompt_id=ids[1], answer="2", provenance="ground_truth")
 
 
-def test_a_share_on_a_schedule_reveals_ever_more_or_fewer_and_the_same_in_every_order():
+def test_scheduled_share_reveals_nested_sets_independent_of_order():
     ids = [f"{number:032x}" for number in range(400)]
     references = References({one: "7" for one in ids})
 
@@ -114,7 +114,7 @@ def test_every_accepted_answer_is_known(tmp_path, value, accepted):
 TEXTS = ["What is 1 + 1?", "What is 2 + 2?", "What is 1 + 1?"]
 
 
-def test_a_bare_path_brings_prompts_ids_and_the_references_apart(tmp_path):
+def test_prepared_path_supplies_ids_and_the_references_file(tmp_path):
     source = DataSource(path=str(write_set(tmp_path / "sums.parquet", TEXTS, ["2", "4", None])))
     assert [(prompt.text, prompt.data_source) for prompt in load(source)] == [(text, "unit") for text in TEXTS]
     assert answers_of(source) == ["2", "4", None]
@@ -144,7 +144,7 @@ def test_a_configured_references_file_wins_and_must_be_there(tmp_path):
         load_references([DataSource(path=str(path), references=str(tmp_path / "gone.parquet"))])
 
 
-def test_references_apart_work_for_any_file_that_has_ids(tmp_path):
+def test_separate_references_work_for_any_file_with_ids(tmp_path):
     rows = [{"n": 7, "prompt": "a", "answer": "never read"}, {"n": 8, "prompt": "b", "answer": "never read"}]
     path = write_jsonl(tmp_path / "a.jsonl", rows)
     answers = write_jsonl(tmp_path / "b.jsonl", [{"n": 8, "gold": 3}, {"n": 7, "gold": 2}])

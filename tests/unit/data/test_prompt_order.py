@@ -21,7 +21,7 @@ def test_every_epoch_shows_every_prompt_once_in_another_order():
     assert len({tuple(epoch) for epoch in epochs}) == 3
 
 
-def test_a_resume_is_an_index():
+def test_order_can_be_resumed_from_an_index():
     whole = ids(PROMPTS.order(seed=3, shuffle=True), 0, 40)
     assert ids(PROMPTS.order(seed=3, shuffle=True), 17, 40) == whole[17:]
     order = PROMPTS.order(seed=3, shuffle=True)

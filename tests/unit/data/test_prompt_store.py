@@ -42,7 +42,7 @@ def rows(count):
     return [{"prompt": chat if number % 7 == 0 else f"{number} + 1?", "uid": f"u{number}"} for number in range(count)]
 
 
-def test_what_is_kept_is_what_was_rendered(tmp_path, tokenizer, small_pieces):
+def test_cached_prompts_equal_rendered_prompts(tmp_path, tokenizer, small_pieces):
     path, folder = write_jsonl(tmp_path / "a.jsonl", rows(95)), tmp_path / "runs/.prompts"
     given = ([source(path, id="uid")], tokenizer, folder)
     first, second = load(*given), load(*given)
@@ -58,7 +58,7 @@ def test_what_is_kept_is_what_was_rendered(tmp_path, tokenizer, small_pieces):
     assert len(load(*given).prompts) == 94 and len(list(folder.iterdir())) == 4
 
 
-def test_kept_prompts_are_those_of_the_extractor_and_of_the_template_s_file(tmp_path, tokenizer, small_pieces):
+def test_cache_key_covers_the_extractor_and_the_template_file(tmp_path, tokenizer, small_pieces):
     path, folder = (
         write_jsonl(tmp_path / "a.jsonl", [{"prompt": 'How many? Answer after "####".'}] * 30),
         tmp_path / "b",
@@ -74,7 +74,7 @@ def test_kept_prompts_are_those_of_the_extractor_and_of_the_template_s_file(tmp_
         assert made.prompts[0].text[:2] == text[:2]
 
 
-def test_kept_prompts_of_a_folder_that_was_renamed_have_the_ids_of_their_references(tmp_path, tokenizer, small_pieces):
+def test_cached_prompt_ids_match_references_after_renaming_the_folder(tmp_path, tokenizer, small_pieces):
     given = source(tmp_path / "*" / "a.jsonl")
     for name in ("one", "two"):
         (tmp_path / name).mkdir()
@@ -84,7 +84,7 @@ def test_kept_prompts_of_a_folder_that_was_renamed_have_the_ids_of_their_referen
         (tmp_path / name / "a.jsonl").unlink()
 
 
-def test_a_damaged_file_and_a_folder_that_cannot_be_made_cost_one_rendering(tmp_path, tokenizer, small_pieces):
+def test_damaged_or_unwritable_cache_falls_back_to_rendering(tmp_path, tokenizer, small_pieces):
     path, folder = write_jsonl(tmp_path / "a.jsonl", rows(30)), tmp_path / ".prompts"
     load([source(path)], tokenizer, folder)
     [kept] = folder.iterdir()
@@ -94,7 +94,7 @@ def test_a_damaged_file_and_a_folder_that_cannot_be_made_cost_one_rendering(tmp_
     assert len(load([source(path)], tokenizer, tmp_path / "file").prompts) == 30
 
 
-def test_files_not_used_for_longest_are_dropped(tmp_path, tokenizer, small_pieces):
+def test_least_recently_used_cache_files_are_evicted(tmp_path, tokenizer, small_pieces):
     folder = tmp_path / ".prompts"
     for number in range(prompts.MOST_FILES + 3):
         path = write_jsonl(tmp_path / "a.jsonl", rows(20 + number))
@@ -102,7 +102,7 @@ def test_files_not_used_for_longest_are_dropped(tmp_path, tokenizer, small_piece
     assert len(list(folder.iterdir())) == prompts.MOST_FILES
 
 
-def test_nothing_is_left_of_a_table_that_was_refused(tmp_path, tokenizer, small_pieces):
+def test_failed_rendering_leaves_no_cache_file(tmp_path, tokenizer, small_pieces):
     path = write_jsonl(tmp_path / "a.jsonl", [*rows(25), {"prompt": ""}])
     with pytest.raises(DataError, match="line 26: the prompt is empty"):
         load([source(path)], tokenizer, tmp_path / "kept")
@@ -121,7 +121,7 @@ def test_columns_of_a_table_are_those_of_its_prompts(tmp_path, tokenizer):
         made.prompts[9]
 
 
-def test_sources_are_drawn_by_their_shares(tmp_path, tokenizer):
+def test_sources_are_mixed_according_to_their_shares(tmp_path, tokenizer):
     files = [
         write_jsonl(tmp_path / f"{name}.jsonl", [{"prompt": f"{name}{n}"} for n in range(size)])
         for name, size in (("a", 4), ("b", 400), ("c", 100))

@@ -128,7 +128,7 @@ def test_long_prompts_are_dropped_and_counted_or_refused(tmp_path):
     assert "no prompt is left: all 4" in message and "the shortest has 6" in message
 
 
-def test_a_missing_file_is_named_with_the_nearest_one(tmp_path):
+def test_missing_file_error_suggests_the_closest_name(tmp_path):
     write_jsonl(tmp_path / "train.jsonl", ROWS)
     assert "did you mean" in (message := refusal(source(tmp_path / "trian.jsonl"))) and "train.jsonl" in message
     assert "does not exist either" in refusal(source(tmp_path / "no" / "train.jsonl"))
@@ -137,7 +137,7 @@ def test_a_missing_file_is_named_with_the_nearest_one(tmp_path):
 
 
 @pytest.mark.parametrize("write", [write_jsonl, write_parquet])
-def test_a_missing_column_is_named_with_the_columns_there_and_the_nearest(tmp_path, write):
+def test_missing_column_error_lists_columns_and_suggests_the_closest(tmp_path, write):
     message = refusal(source(write(tmp_path / f"a.{write.__name__.removeprefix('write_')}", ROWS), prompt="promt"))
     assert "no column 'promt'" in message
     assert "the available columns are prompt, answer" in message and "did you mean 'prompt'?" in message
@@ -222,7 +222,7 @@ def test_ids_stay_when_the_files_are_moved_together(tmp_path):
     assert len({p.prompt_id for p in both}) == 2 * len(ROWS), "files of one name in two directories are two sources"
 
 
-def test_a_file_with_two_views_per_row_gives_neighbours_that_name_each_other(tmp_path):
+def test_paraphrase_column_gives_adjacent_linked_prompts(tmp_path):
     rows = [{"prompt": f"{n} + {n}?", "other": f"Twice {n}?", "answer": str(2 * n)} for n in range(6)]
     given = source(write_jsonl(tmp_path / "a.jsonl", rows), paraphrase="other")
     made = load(given)
@@ -237,7 +237,7 @@ def test_a_file_with_two_views_per_row_gives_neighbours_that_name_each_other(tmp
     assert answers == [str(2 * (number // 2)) for number in range(12)]
 
 
-def test_pairs_without_a_second_view_and_views_that_are_missing_are_refused(tmp_path):
+def test_missing_paraphrases_are_rejected(tmp_path):
     path = write_jsonl(tmp_path / "a.jsonl", [{"prompt": "a", "other": "b"}, {"prompt": "c"}])
     with pytest.raises(DataError, match="name the column that holds it"):
         load(source(path)).order(seed=0, shuffle=False, in_pairs=True)

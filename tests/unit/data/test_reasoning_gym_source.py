@@ -42,7 +42,7 @@ def test_ids_tell_index_seed_and_options_apart():
     assert len({p.prompt_id for p in prompts}) == 12
 
 
-def test_wrong_tasks_and_options_name_the_nearest():
+def test_unknown_tasks_and_options_suggest_the_closest_name():
     assert "did you mean reasoning_gym:chain_sum?" in refusal(task("reasoning_gym:chain_sums"))
     assert "did you mean 'min_terms'?" in refusal(task(min_term=2))
     assert "max_terms must be >= min_terms" in refusal(task(min_terms=5, max_terms=2))

@@ -129,7 +129,7 @@ def test_a_code_block_in_a_cell_and_a_column_called_number_sign_are_data(tmp_pat
     ]
 
 
-def test_a_single_row_is_a_row_whatever_lists_it_has(tmp_path):
+def test_single_object_with_list_fields_is_one_row(tmp_path):
     row = ROWS[0] | {"choices": [{"label": "A", "text": "42"}, {"label": "B", "text": "43"}]}
     assert read(tmp_path, "a.jsonl", json.dumps(row)) == ROWS[:1]
 

@@ -81,7 +81,7 @@ WRONG_BEFORE = {
 
 
 @pytest.mark.parametrize("name", WRONG_BEFORE)
-def test_prompts_are_what_their_author_means(tmp_path, chatml, name):
+def test_equivalent_prompt_formats_render_as_intended(tmp_path, chatml, name):
     given, expected = WRONG_BEFORE[name]
     if expected is None:
         with pytest.raises(DataError, match="ends with an assistant turn"):
@@ -103,7 +103,7 @@ def test_json_that_is_the_question_stays_text(tmp_path, chatml):
         assert text_of(tmp_path, chatml, text) == ASKED.replace("1 + 1?", text)
 
 
-def test_of_a_whole_conversation_the_question_is_asked(tmp_path, chatml):
+def test_trailing_answer_is_removed_from_a_full_conversation(tmp_path, chatml):
     answered = ASKED + "It is 2.<|im_end|>\n"
     assert text_of(tmp_path, chatml, answered) == ASKED
     turns = [{"role": "user", "content": "1 + 1?"}, {"role": "gpt", "content": "2"}]
@@ -122,7 +122,7 @@ def test_of_a_whole_conversation_the_question_is_asked(tmp_path, chatml):
         assert made.prompts[0].text == "<|im_start|>system\nBe brief.<|im_end|>\n" + ASKED
 
 
-def test_an_instruction_comes_with_what_it_is_about(tmp_path, chatml):
+def test_instruction_prompt_includes_its_input_column(tmp_path, chatml):
     rows = [{"instruction": "Name a prime.", "input": ""}, {"instruction": "Add.", "input": "2, 3"}]
     path = write_jsonl(tmp_path / "a.jsonl", rows)
     made = load_prompts([source(path)], data_section(chat_template="never"), chatml, max_prompt_tokens=99)
@@ -136,7 +136,7 @@ def test_the_suffix_goes_into_the_last_user_turn_of_a_templated_prompt(tmp_path,
     assert again.count("Box it.") == 1
 
 
-def test_settings_of_the_template(tmp_path, chatml):
+def test_chat_template_settings_are_applied_and_validated(tmp_path, chatml):
     assert text_of(tmp_path, chatml, "1 + 1?", chat_template_kwargs={"enable_thinking": False}).endswith("</think>\n\n")
     system = "<|im_start|>system\nBe brief.<|im_end|>\n"
     assert text_of(tmp_path, chatml, "1 + 1?", system_prompt="Be brief.") == system + ASKED
@@ -160,14 +160,14 @@ def test_a_stop_string_that_the_tokenizer_does_not_know_is_shown(tmp_path, chatm
     assert sample.stop == ("\nQuestion:",)
 
 
-def test_what_ends_the_assistants_turn_ends_an_answer(tmp_path, chatml):
+def test_end_of_turn_token_ends_a_completion(tmp_path, chatml):
     end, other = chatml.convert_tokens_to_ids(["<|im_end|>", "<|eot_id|>"])
     assert load(tmp_path, chatml, "1?").prompts[0].end_token_ids == (end,)
     assert load(tmp_path, chatml, "1?", stop=["<|eot_id|>", "\n\n"]).prompts[0].end_token_ids == (end, other)
     assert load(tmp_path, chatml, "1?", chat_template="never").prompts[0].end_token_ids == ()
 
 
-def test_what_is_probably_wrong_is_noted(tmp_path, chatml):
+def test_likely_template_problems_are_reported(tmp_path, chatml):
     def remarks(*prompts, **section):
         return dict(load(tmp_path, chatml, *prompts, **section).prompts.facts.remarks)
 
@@ -181,6 +181,6 @@ def test_what_is_probably_wrong_is_noted(tmp_path, chatml):
 
 
 @pytest.mark.parametrize("text", ["<image>How many?", "cut \ud83d off"])
-def test_what_no_text_model_can_be_asked_is_refused_with_its_row(tmp_path, chatml, text):
+def test_non_text_prompts_are_rejected_with_their_row(tmp_path, chatml, text):
     with pytest.raises(DataError, match="line 1: the prompt has"):
         load(tmp_path, chatml, text)

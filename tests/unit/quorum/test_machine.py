@@ -19,7 +19,7 @@ def resident_bytes() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
 
 
-def test_pages_given_back_are_zeros_and_take_no_memory_and_what_is_beside_them_stays():
+def test_released_pages_are_zeroed_and_freed_and_neighbours_are_kept():
     held = np.ones(64 * MIB, dtype=np.uint8)
     inner = held[100:-100]
     before = resident_bytes()
@@ -38,7 +38,7 @@ def test_pages_given_back_are_zeros_and_take_no_memory_and_what_is_beside_them_s
         ("4:cpu:/", "", None, None),
     ],
 )
-def test_memory_is_what_the_container_or_job_may_have(tmp_path: Path, own, limited, limit, used) -> None:
+def test_memory_respects_cgroup_limits(tmp_path: Path, own, limited, limit, used) -> None:
     group = tmp_path / "sys/fs/cgroup" / limited
     files = {tmp_path / "proc/meminfo": "MemTotal: 64 kB\nMemAvailable: 32 kB", tmp_path / "proc/self/cgroup": own}
     if limit:
@@ -58,7 +58,7 @@ def wanted(monkeypatch):
     machine._is_busy.cache_clear()
 
 
-def test_threads_sleep_where_others_want_every_processor(wanted) -> None:
+def test_threads_sleep_when_all_cpus_are_busy(wanted) -> None:
     wanted(2, 3, 2, 2, 5)
     environ: dict[str, str] = {}
     machine.sleep_where_busy(environ)
@@ -67,7 +67,7 @@ def test_threads_sleep_where_others_want_every_processor(wanted) -> None:
 
 
 @pytest.mark.parametrize("own", [{"OMP_WAIT_POLICY": "active"}, {"GOMP_SPINCOUNT": "7"}])
-def test_who_says_how_threads_wait_is_obeyed(wanted, own: dict[str, str]) -> None:
+def test_explicit_wait_policy_is_respected(wanted, own: dict[str, str]) -> None:
     wanted(9, 9, 9, 9, 9)
     environ = dict(own)
     machine.sleep_where_busy(environ)
@@ -77,13 +77,13 @@ def test_who_says_how_threads_wait_is_obeyed(wanted, own: dict[str, str]) -> Non
 psutil = pytest.importorskip("psutil")
 
 
-def test_a_process_on_this_machine_is_met_on_loopback() -> None:
+def test_local_process_is_reached_through_loopback() -> None:
     assert own_address("127.0.0.1") == "127.0.0.1"
     assert own_address("localhost") in ("127.0.0.1", "::1")
     assert interface_of("127.0.0.1") == "lo"
     assert interface_of("203.0.113.7") is None, "an address of the documentation's network is nobody's"
 
 
-def test_each_of_its_addresses_is_its_own() -> None:
+def test_own_address_of_a_local_address_is_that_address() -> None:
     there = [one.address for found in psutil.net_if_addrs().values() for one in found if one.family == socket.AF_INET]
     assert there and [own_address(address) for address in there] == there

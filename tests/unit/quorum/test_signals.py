@@ -26,9 +26,7 @@ def handlers() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("number", HANDLED)
-def test_inside_the_loop_the_first_waits_for_a_safe_point_and_the_second_does_not(
-    number: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_first_signal_is_deferred_and_second_is_immediate(number: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorum.signals.ECHO_SECONDS", 0.0)
     with StopSignals() as signals:
         with pytest.raises(Interrupted), signals.deferred():
@@ -39,7 +37,7 @@ def test_inside_the_loop_the_first_waits_for_a_safe_point_and_the_second_does_no
             pytest.fail("the second one has to end it at once")
 
 
-def test_one_order_to_end_that_comes_twice_leaves_time_for_the_checkpoint() -> None:
+def test_duplicate_sigterm_does_not_interrupt_the_checkpoint() -> None:
     """systemd signals both the supervisor and the driver, and the supervisor also forwards the signal."""
     has_saved = False
     with pytest.raises(Interrupted), StopSignals() as signals:
@@ -62,7 +60,7 @@ def swallow() -> None:
         raise ModuleNotFoundError("requirements are missing") from None
 
 
-def test_what_a_library_makes_of_a_signal_is_still_the_signal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_signal_converted_by_a_library_still_raises_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorum.signals.ECHO_SECONDS", 0.0)
     with pytest.raises(Interrupted, match="SIGTERM"), StopSignals() as signals, signals.told():
         swallow()
@@ -74,7 +72,7 @@ def test_what_a_library_makes_of_a_signal_is_still_the_signal(monkeypatch: pytes
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_command_that_still_loads_its_modules_ends_at_once_with_one_line(number: int) -> None:
+def test_signal_during_imports_exits_immediately_with_one_line(number: int) -> None:
     """A half-imported library must not be able to swallow the signal or turn it into another error."""
     code = (
         "import signal\nfrom quorum.signals import nothing_begun\nwith nothing_begun():\n"
@@ -85,7 +83,7 @@ def test_a_command_that_still_loads_its_modules_ends_at_once_with_one_line(numbe
     assert (done.returncode, done.stdout, done.stderr) == (128 + number, "", said)
 
 
-def test_a_failure_while_a_stopped_run_is_saved_is_told_of() -> None:
+def test_failure_while_saving_a_stopped_run_is_reported() -> None:
     with pytest.raises(OSError, match="disk full"), StopSignals() as signals, signals.told():
         with pytest.raises(Interrupted), signals.deferred():
             signal.raise_signal(signal.SIGINT)
@@ -107,7 +105,7 @@ def test_a_call_that_returns_in_time_gives_its_value_or_its_error() -> None:
         run_within(5, lambda: 1 / 0, "a call")
 
 
-def test_a_call_that_hangs_is_given_up_by_name() -> None:
+def test_hanging_call_times_out_with_its_name() -> None:
     release = threading.Event()
     began = time.monotonic()
     with pytest.raises(TimeoutError, match=r"joining epoch 3 took more than 0\.05 s"):
@@ -116,7 +114,7 @@ def test_a_call_that_hangs_is_given_up_by_name() -> None:
     assert time.monotonic() - began < 25
 
 
-def test_polling_asks_until_the_event_has_passed() -> None:
+def test_poll_waits_until_the_condition_is_true() -> None:
     answers = iter([False, False, True, False])
     poll(lambda: next(answers), 5, "the broadcast")
     assert len(list(answers)) == 1

@@ -25,7 +25,7 @@ def test_text_is_read_whatever_it_was_saved_as(tmp_path, encoding, text):
     assert read_text(written(tmp_path, text.encode(encoding))) == text
 
 
-def test_a_code_page_that_begins_far_down_counts_for_the_whole_file(tmp_path):
+def test_non_utf8_bytes_late_in_a_file_set_its_encoding(tmp_path):
     text = "a line of text\n" * 200_000 + "Größe\n"
     assert read_text(written(tmp_path, text.encode("cp1252"))) == text
 
@@ -41,10 +41,10 @@ def test_a_stray_byte_in_utf8_text_is_refused(tmp_path):
         read_text(written(tmp_path, "Fläche\nGr".encode() + b"\xf6sse und \xe9\n"))
 
 
-def test_control_and_direction_characters_are_written_out():
+def test_control_and_direction_characters_are_escaped():
     assert inert("a\x1b[2Jb\x07\u202ec\x9b") == r"a\x1b[2Jb\x07\u202ec\x9b"
 
 
-def test_text_of_all_scripts_stays():
+def test_text_in_any_script_is_not_escaped():
     text = "Größe 你好\tमस्ते\n👩‍🔧 ‌می‌خواهم"
     assert inert(text) == text

@@ -86,7 +86,7 @@ def test_a_group_without_completions_can_be_pickled() -> None:
     assert pickle.loads(pickle.dumps(make_group([]))).completions == ()
 
 
-def test_earlier_answers_stay_behind_since_they_go_apart() -> None:
+def test_packed_request_omits_past_completions() -> None:
     request = make_request(0, 4, 0)
     for one in (
         request,

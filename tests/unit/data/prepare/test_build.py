@@ -31,7 +31,7 @@ def made(tmp_path, name, local, **changes):
         ("prompt", "answer", None),
     ],
 )
-def test_the_compiled_set_is_parted_whatever_its_columns_are_called(tmp_path, question, answer, columns):
+def test_combined_test_set_is_split_regardless_of_column_names(tmp_path, question, answer, columns):
     gold = {"ground_truth": "1"} if answer == "reward_model" else "1"
     rows = [{question: name, answer: gold, "data_source": name} for name in ("math500", "amc23", "aime24")]
     local = write_parquet(tmp_path / "test.parquet", rows)
@@ -59,14 +59,14 @@ def hub_of(monkeypatch, repositories):
         ("olympiadbench", "math-ai/olympiadbench", {"question": "q", "final_answer": ["1"]}),
     ],
 )
-def test_where_the_compiled_set_cannot_be_had_another_repository_has_it(tmp_path, monkeypatch, name, hub, row):
+def test_falls_back_to_another_repository_without_the_combined_test_set(tmp_path, monkeypatch, name, hub, row):
     hub_of(monkeypatch, {(hub, "test"): [row]})
     manifest = prepare(find_recipe(name), tmp_path / "set.parquet")
     assert [(one.prompt, one.answer) for one in read_prepared(tmp_path / "set.parquet").examples] == [("q", "1")]
     assert manifest["origin"]["hub"] == hub
 
 
-def test_a_set_of_its_own_is_taken_whole_and_its_columns_found(tmp_path):
+def test_single_set_copy_is_read_in_full_with_detected_columns(tmp_path):
     local = write_jsonl(tmp_path / "amc.jsonl", [{"question": "q", "answer": 27.0}])
     assert made(tmp_path, "amc23", local) == [("q", "27")]
 
@@ -78,7 +78,7 @@ def test_pass_rates_are_bounded_on_both_sides_and_rows_without_one_are_left_out(
     assert [prompt for prompt, _ in made(tmp_path, "big_math_filtered", local)] == ["p1", "p2"]
 
 
-def test_columns_can_be_named_and_wrong_ones_are_told(tmp_path):
+def test_columns_can_be_configured_and_wrong_ones_are_reported(tmp_path):
     local = tmp_path / "math.json"
     local.write_text(json.dumps({"data": [{"q": "one?", "gold": "1"}]}))
     assert made(tmp_path, "math12k", local, columns={"prompt": "q", "answer": "gold"}) == [("one?", "1")]
@@ -116,7 +116,7 @@ def write_splits(folder, *names):
         ("train_and_test/math_train.parquet", "train_and_test/math_test.parquet"),
     ],
 )
-def test_of_a_directory_with_several_splits_only_the_one_that_is_meant_is_read(tmp_path, train, test):
+def test_only_the_requested_split_of_a_directory_is_read(tmp_path, train, test):
     folder = write_splits(tmp_path / "repository", train, test)
     (folder / "dataset_infos.json").write_text("{}")
     assert made(tmp_path, "math12k", folder) == [(train, "1")]
@@ -126,7 +126,7 @@ def test_of_a_directory_with_several_splits_only_the_one_that_is_meant_is_read(t
         made(tmp_path, "math12k", folder, split="dev")
 
 
-def test_a_directory_where_only_some_names_tell_of_a_split_is_refused(tmp_path):
+def test_directory_where_only_some_files_name_a_split_is_rejected(tmp_path):
     folder = write_splits(tmp_path / "parts", "part-1.parquet", "part-2.parquet", "train-extra.parquet")
     with pytest.raises(DataError, match=r"part-1\.parquet, part-2\.parquet from the file names\. Pass a single file"):
         made(tmp_path, "math12k", folder)
@@ -146,7 +146,7 @@ def test_a_damaged_copy_is_an_error_that_names_the_place(tmp_path, text, message
         made(tmp_path, "dapo", tmp_path / "a.jsonl")
 
 
-def test_choices_are_lettered_in_an_order_of_the_question_s_own(tmp_path):
+def test_choice_order_is_seeded_by_the_question(tmp_path):
     wrong = {f"Incorrect Answer {i}": f"wrong {i}" for i in (1, 2, 3)}
     rows = [{"Question": f"Which {i}?", "Correct Answer": "right", **wrong} for i in range(20)]
     local = write_jsonl(tmp_path / "gpqa.jsonl", rows)
@@ -183,7 +183,7 @@ def test_another_repository_is_read_by_its_own_columns(tmp_path):
         assert [(one.prompt, one.answer) for one in read_prepared(tmp_path / "a.parquet").examples] == [("q", "2")]
 
 
-def test_without_network_it_says_what_was_tried_and_how_to_pass_a_copy(tmp_path, monkeypatch):
+def test_download_failure_lists_the_attempts_and_suggests_a_local_copy(tmp_path, monkeypatch):
     datasets = pytest.importorskip("datasets")
     huggingface_hub = pytest.importorskip("huggingface_hub")
     monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", True)
@@ -235,7 +235,7 @@ def test_every_generated_training_set_avoids_the_evaluation_set_of_its_level(tmp
         assert recipe.generated.seed + recipe.generated.size <= other.seed
 
 
-def test_a_long_generation_tells_how_far_it_is_and_makes_what_one_piece_would_be(tmp_path, monkeypatch):
+def test_chunked_generation_reports_progress_and_matches_unchunked_output(tmp_path, monkeypatch):
     pytest.importorskip("cellpylib", reason="reasoning-gym is part of the full stack")
     monkeypatch.setattr(build, "SAY_SECONDS", 0.0)
     generated = Generated(task="bitwise_arithmetic", options={"difficulty": 2}, size=120, seed=7)
@@ -247,6 +247,6 @@ def test_a_long_generation_tells_how_far_it_is_and_makes_what_one_piece_would_be
     assert [one.prompt for one in read_prepared(tmp_path / "a.parquet").examples] == whole
 
 
-def test_an_unknown_set_names_the_nearest():
+def test_unknown_set_suggests_the_closest_name():
     with pytest.raises(DataError, match="did you mean math500"):
         find_recipe("math-500")

@@ -19,7 +19,7 @@ def make(out, *arguments):
     return {name: read_prepared(out / f"{name}.parquet") for name in ("train", "test")}
 
 
-def test_answers_lie_apart_from_prompts_and_are_right_and_no_prompt_is_there_twice(tmp_path):
+def test_answers_are_correct_and_stored_separately_and_prompts_are_unique(tmp_path):
     sets = make(tmp_path)
     assert "answer" not in parquet.read_schema(tmp_path / "train.parquet").names
     for name, size in (("train", 300), ("test", 60)):
@@ -36,7 +36,7 @@ def test_the_same_seed_gives_the_same_files_and_another_seed_others(tmp_path):
     assert make(tmp_path / "other", "--seed", "1") != first
 
 
-def test_one_model_for_every_level_has_prompts_of_each_apart(tmp_path):
+def test_every_level_writes_separate_prompts_per_level(tmp_path):
     main(["reverse", str(tmp_path), "--every-level", "--steps", "0", "--train-prompts", "50", "--test-prompts", "9"])
     for level, length in enumerate(TASKS["reverse"].lengths):
         prompts = [one.prompt for one in read_prepared(tmp_path / f"level-{level}" / "train.parquet").examples]
@@ -45,7 +45,7 @@ def test_one_model_for_every_level_has_prompts_of_each_apart(tmp_path):
     assert len({len(draw(rng, 0.1)[0]) for _ in range(60)}) == 3
 
 
-def test_more_prompts_than_there_are_is_refused_by_number():
+def test_requesting_too_many_prompts_reports_the_available_number():
     with pytest.raises(DataError, match=r"9000 training prompts requested, but this level has only about [56]\d{3};"):
         distinct_problems(TASKS["walk"], 0, 9000, 0, held_out=False)
 
@@ -57,7 +57,7 @@ def test_more_prompts_than_there_are_is_refused_by_number():
         (["--noise", "30"], "--noise 30: expected a probability of at least 0 and below 1"),
     ],
 )
-def test_levels_and_probabilities_that_there_are_not_are_refused(tmp_path, capsys, words, said):
+def test_invalid_level_or_noise_is_rejected(tmp_path, capsys, words, said):
     with pytest.raises(SystemExit):
         main(["count", str(tmp_path), *words])
     assert said in capsys.readouterr().err

@@ -21,7 +21,7 @@ def found(matches):
     return [(one.kind, one.key, one.other_key) for one in matches]
 
 
-def test_near_duplicates_are_told_from_texts_with_another_sign():
+def test_near_duplicates_are_distinguished_from_texts_with_a_changed_symbol():
     long = f"{SENTENCE} where it meets a boat that left at ten and waits for an hour before it turns back"
     matches = duplicates("set", examples(long, long + " again"), OverlapOptions())
     assert found(matches) == [("near", "k1", "k0")] and 0.9 <= matches[0].similarity < 1

@@ -54,14 +54,14 @@ def test_the_easiest_third_by_agreement_in_the_set_s_order_or_sorted(train):
     assert subset(train, table, by="agreement", easiest=Fraction(1, 3), sort=True) == ordered
 
 
-def test_quantiles_tile_the_set(train):
+def test_quantile_ranges_partition_the_set(train):
     table = write_figures(train, {i: 0.5 if i < 40 else i / N for i in range(N)}, "pass_rate")
     parts = [subset(train, table, by="pass_rate", quantiles=(a / 3, (a + 1) / 3)) for a in range(3)]
     assert [len(part) for part in parts] == [20, 20, 20]
     assert sorted(sum(parts, [])) == list(range(N)) and parts[2] == list(range(40, 60))
 
 
-def test_values_take_both_bounds_and_prompts_without_a_figure_are_counted(train):
+def test_value_range_is_inclusive_and_unscored_prompts_are_counted(train):
     table = write_figures(train, {0: 0.3, 1: 0.7, 2: 0.71, 3: None}, "pass_rate")
     out = train.with_name("out.parquet")
     manifest = make_subset(train, out, SubsetOptions(by="pass_rate", values=(0.3, 0.7)), table)
@@ -69,7 +69,7 @@ def test_values_take_both_bounds_and_prompts_without_a_figure_are_counted(train)
 
 
 @pytest.mark.parametrize("kind", ["swap", "plus_one"])
-def test_noise_makes_that_share_of_the_labels_wrong_and_no_reference(train, kind):
+def test_noise_corrupts_the_given_fraction_of_labels_but_no_references(train, kind):
     out = train.with_name("noisy.parquet")
     manifest = make_subset(train, out, SubsetOptions(noise=0.4, noise_kind=kind))
     ours = read_prepared(out)
@@ -112,7 +112,7 @@ def test_contradictions_are_refused(train, options, said):
         subset(train, **options)
 
 
-def test_tables_of_other_data_and_the_set_s_own_name_are_refused(train):
+def test_unrelated_table_and_overwriting_the_input_are_rejected(train):
     with pytest.raises(ConfigError, match="would overwrite an input file"):
         make_subset(train, train, SubsetOptions())
     table = train.with_name("foreign.parquet")
@@ -156,7 +156,7 @@ ROWS = {
 
 @pytest.mark.parametrize("name", ROWS)
 @pytest.mark.parametrize("suffix", ["", " Think."])
-def test_a_prepared_set_says_what_the_file_says(tmp_path, name, suffix):
+def test_prepared_set_matches_the_source_file(tmp_path, name, suffix):
     local, out = write_jsonl(tmp_path / "own.jsonl", ROWS[name]), tmp_path / "prepared" / "own.parquet"
     prepare(own_recipe("own"), out, local=local, suffix=suffix)
 
@@ -177,7 +177,7 @@ def test_a_suffix_goes_on_the_last_user_turn_once():
     assert json.loads(once)[1]["content"] == "q Think." and suffixed(once, " Think.") == once
 
 
-def test_what_is_read_is_not_written_over(tmp_path):
+def test_output_cannot_overwrite_an_input(tmp_path):
     out = tmp_path / "mine.parquet"
     prepare(own_recipe("mine"), out, local=write_jsonl(tmp_path / "rows.jsonl", [{"prompt": "q", "answer": "1"}]))
     before = {path: path.read_bytes() for path in prepared_paths(out)}
@@ -215,7 +215,7 @@ def test_a_file_that_was_not_prepared_is_refused(tmp_path):
         make_report(tmp_path / "none.parquet", [], OverlapOptions())
 
 
-def test_a_share_and_what_it_leaves_out_are_the_set(train):
+def test_share_and_its_inverse_partition_the_set(train):
     part, rest = subset(train, share=0.3), subset(train, share=0.3, invert=True)
     assert 8 <= len(part) <= 30 and sorted(part + rest) == list(range(N))
     assert subset(train, share=0.3, seed=1) != part

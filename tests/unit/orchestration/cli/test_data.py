@@ -28,21 +28,19 @@ def dapo(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Path:
     return tmp_path / "dapo.parquet"
 
 
-def test_list_names_every_set_with_its_place(capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_shows_every_set_and_its_source(capsys: pytest.CaptureFixture[str]) -> None:
     code, printed, _ = call(capsys, "list")
     assert code == 0 and "17,398" in printed and "ftajwar/deduplicated_dapo_dataset" in printed
     assert "rg_bitwise_3_eval" in printed
 
 
-def test_a_set_that_fails_holds_up_no_other(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_one_failing_set_does_not_stop_the_others(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     code, _, err = call(capsys, "prepare", "dapo", "math12k", "--size", "5", "--out", str(tmp_path))
     assert code == 3 and "2 of 2 sets could not be prepared" in err
     assert "\n  - dapo is not generated" in err and "\n  - math12k is not generated" in err
 
 
-def test_data_of_ones_own_need_no_answers_and_can_be_cut_like_any_set(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_user_data_needs_no_answers_and_supports_subsets(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     rows = [{"question": f"q{i}"} | ({"answer": "1"} if i else {}) for i in range(3)]
     local, own = write_jsonl(tmp_path / "local.jsonl", rows), tmp_path / "own"
     words = ("--from", str(local), "--columns", "prompt=question", "--out", str(own))
@@ -80,7 +78,7 @@ def test_subset_says_how_many_labels_are_wrong(dapo: Path, capsys: pytest.Captur
         (("report", "a.parquet"), 3, "no such file"),
     ],
 )
-def test_mistakes_are_one_line_with_the_code_of_their_class(
+def test_user_errors_are_one_line_with_the_right_exit_code(
     words: tuple[str, ...], code: int, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     ended, _, err = call(capsys, *words)
