@@ -191,7 +191,7 @@ def _shape(location: Sequence[str | int], detail: Any) -> str:
     if detail["type"] in ("tuple_type", "list_type"):
         one = str(detail["input"])
         return f"a list, as in [{{{fields[0]}: {one}}}]" if fields else f"a list, as in [{one}]"
-    return "fields of its own" + ("a section with fields" if fields else "")
+    return "a section with fields" + (f" ({', '.join(fields)})" if fields else "")
 
 
 def _is_echo(detail: Any, error: ValidationError) -> bool:

@@ -65,7 +65,9 @@ def sample_terms(rng: random.Random, held_out: frozenset[str]) -> list[int]:
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(prog="Train the demo's base model.", description="Make the demo's base model.")
+    parser = argparse.ArgumentParser(
+        prog="python -m quorum.data.prepare.demo", description="Train the demo's base model."
+    )
     add_options(parser, batch_size=128)
     options = parser.parse_args(argv)
     [source] = load_config("demo").evaluation.data

@@ -108,7 +108,7 @@ def test_all_problems_are_reported_at_once(tmp_path):
         "'nonsense': expected section.field=value",
         "run.num_steps: input should be greater than or equal to 1, got 0",
         "run.dirr: unknown key; did you mean run.dir?",
-        "run.dir: missing (Run directory",
+        "run.dir: missing (Local directory for the run",
         "data.train.0.path: missing",
         "data.train.0.pth: unknown key; did you mean data.train.0.path?",
         "rollout.top_p:",

@@ -73,7 +73,7 @@ AHEAD = ("rollout.max_off_policy_steps=1", "learner.importance.mode=truncate")
     [
         (["rollout.max_off_policy_steps=1"], "correction is enabled; set learner.importance.mode=truncate"),
         ([QUANTIZED, "learner.importance.mode=off"], "correction is enabled; set learner.importance.mode=truncate"),
-        (["rollout.carried_groups=1"], "with max_off_policy_steps 0 and prompts_per_step 64 at most 0 groups"),
+        (["rollout.carried_groups=1"], "with max_off_policy_steps 0 and prompts_per_step 64, at most 0 groups"),
         ([*AHEAD, "rollout.carried_groups=64"], "at most 63 groups can be deferred"),
         ([*AHEAD, "rollout.carried_groups=4", "voting.labels=cross_view"], "needs a prompt and its paraphrase"),
         ([*AHEAD, "cluster.colocate=true"], "GPUs, so training cannot be asynchronous"),
