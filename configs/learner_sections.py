@@ -27,7 +27,7 @@ class KLSection(Section):
     coefficient: NonNegativeFloat = 0.0
     """Weight of the KL penalty. 0 disables it. The SRT paper uses 0.001."""
     place: Literal["reward", "loss"] = "reward"
-    """Where the KL penalty is applied. `reward` subtracts each completion's summed KL from its reward, as in SRT.
+    """Placement of the KL penalty. `reward` subtracts each completion's summed KL from its reward, as in SRT.
     `loss` adds a separate loss term, as in GRPO.
     """
     estimator: Literal["k1", "k2", "k3"] | None = None
@@ -76,7 +76,7 @@ class ImportanceSection(Section):
     tokens.
     """
     low: NonNegativeFloat = 0.0
-    """With `mode: mask`, tokens whose importance weight is below this are excluded."""
+    """Minimum importance weight for `mode: mask`. Tokens with a lower weight are excluded."""
     high: PositiveFloat = 2.0
     """Maximum importance weight. Larger weights are capped by `truncate` and excluded by `mask`."""
 
@@ -237,7 +237,7 @@ class LearnerSection(Section):
     max_grad_norm: PositiveFloat = 1.0
     """Maximum gradient norm for gradient clipping."""
     non_finite: Literal["stop", "skip"] = "stop"
-    """What to do if the loss or gradient is NaN or infinite on any rank: stop the run, or skip the
+    """Response if the loss or gradient is NaN or infinite on any rank: stop the run, or skip the
     update on all ranks.
     """
     max_restarts: NonNegativeInt = 3

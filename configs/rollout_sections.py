@@ -28,7 +28,7 @@ class DispatchSection(Section):
     prompts whose earlier completions were long.
     """
     split_groups: Literal["never", "tail"] = "never"
-    """With `tail`, a group's completions are split across samplers that would otherwise be idle. Each of them computes
+    """`tail` splits a group's completions across samplers that would otherwise be idle. Each of them computes
     the prompt prefix.
     """
 

@@ -210,7 +210,7 @@ class SyncSection(Section):
     policy exactly.
     """
     lora: Literal["merged", "adapters"] = "merged"
-    """What to send when training with LoRA. `merged` sends full weights with the adapters merged in. `adapters` sends
+    """Weights to send in LoRA training. `merged` sends full weights with the adapters merged in. `adapters` sends
     only the low-rank matrices, which samplers merge into base weights that they read from disk at each sync. Both give
     identical weights, but `adapters` transfers far less data.
     """
@@ -289,7 +289,7 @@ class GuardSection(Section):
     max_rollbacks: NonNegativeInt = 2
     """Maximum number of rollbacks in the whole run. Rolling back does not reset the count."""
     when_spent: Literal["stop", "log"] = "stop"
-    """What to do instead of a rollback once `max_rollbacks` is reached: stop the run, or only log it."""
+    """Action that replaces a rollback once `max_rollbacks` is reached: stop the run, or only log it."""
     learning_rate_factor: Annotated[float, Field(gt=0, lt=1)] = 0.5
     """Factor by which each `lower_lr` action multiplies the learning rate."""
     safe_labels: Plugin = Plugin(name="anchored")
