@@ -143,6 +143,7 @@ def _storages() -> list[int]:
     """Bytes of every storage that any tensor of this process uses."""
     import torch
 
+    gc.unfreeze()  # A rank freezes the objects of its start, such as the weights, and `get_objects` omits those.
     gc.collect()
     found: dict[int, int] = {}
     with warnings.catch_warnings():

@@ -60,13 +60,8 @@ def allocator(device: str, environ: Mapping[str, str], *, is_shared: bool) -> di
     return {"PYTORCH_CUDA_ALLOC_CONF": ",".join(options)}
 
 
-def give_back(device: str, *, is_shared: bool) -> None:
-    """After a step: hand what was freed and kept for the next one to others who need it. They are a sampler on the same
-    GPU, or on a CPU any process, where little is left (see `machine.KEPT_MEMORY`)."""
-    import torch
-
-    if is_shared:
-        torch.cuda.empty_cache()
+def trim_heap_if_short(device: str) -> None:
+    """Return a CPU rank's freed memory to the system if the machine has little left. See `machine.KEPT_MEMORY`."""
     total, available = memory_bytes()
     if device == "cpu" and available < SHORT * total:
         trim_heap()

@@ -12,14 +12,12 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from quorum.errors import LearnerOutOfMemory, first_line
+from quorum.errors import LearnerError, LearnerOutOfMemory, first_line
 from quorum.learner import devices
 from quorum.machine import memory_bytes
 
 logger = logging.getLogger(__name__)
 
-HOST_SHARE = 0.8
-"""Of the host's available memory that all ranks there take at most."""
 _SIGNS = ("can't allocate memory", "out of memory", "CUBLAS_STATUS_ALLOC_FAILED", "CUDNN_STATUS_ALLOC_FAILED")
 """In plain RuntimeErrors: of the host's allocator, and of CUDA, NCCL and cuBLAS, which need memory beside torch's."""
 
@@ -42,64 +40,56 @@ def storage_of(tensor: Tensor) -> int:
     return tensor.untyped_storage()._cdata
 
 
-# ---- Memory that a rank needs only while it works, kept on the host while a sampler has the GPU.
-#
-# What moves are storages: every tensor and view of them, DeepSpeed's too, stays valid and is whole again afterwards.
+class CpuOffloader:
+    """Moves tensors to reusable host buffers while a colocated engine uses the GPU.
 
+    It resizes storages in place, so every tensor and view, including DeepSpeed's, is valid again after `restore`.
+    """
 
-class Parking:
-    """Storages that are on the host now, and the host's memory for them, which is kept."""
+    def __init__(self) -> None:
+        self._buffers: dict[tuple[int, int], Tensor] = {}
+        """Host buffers by storage id and size."""
+        self._offloaded: list[tuple[torch.UntypedStorage, Tensor]] = []
 
-    def __init__(self, num_neighbours: int = 1) -> None:
-        """`num_neighbours` ranks at most share the host, this one included."""
-        self._num_neighbours = num_neighbours
-        self._hosts: dict[tuple[int, int], Tensor] = {}
-        """By storage and its size."""
-        self._parked: list[tuple[torch.UntypedStorage, Tensor]] = []
-        self._has_room = True
+    def offload(self, tensors: Iterable[Tensor]) -> None:
+        """Copy the tensors to the host and free their device memory until `restore` is called.
 
-    def park(self, tensors: Iterable[Tensor]) -> None:
-        """Empty the tensors' storages until `fetch`, unless the host has no room for them."""
-        if self._parked:
+        Raises:
+            LearnerError: the host has too little free memory. Nothing was moved.
+        """
+        if self._offloaded:
             return
         all_storages = ((storage_of(one), one.untyped_storage()) for one in tensors)
         found = {(number, one.nbytes()): one for number, one in all_storages if one.nbytes()}
-        storages = {key: one for key, one in found.items() if one.resizable()}  # mapped files are not
-        if storages.keys() != self._hosts.keys():
-            self._reserve(storages)
-        if not self._has_room:
-            return
-        self._parked = [(storage, self._hosts[key]) for key, storage in storages.items()]
-        for storage, host in self._parked:
-            host.copy_(_bytes_of(storage))
-        for storage, _ in self._parked:
+        storages = {key: one for key, one in found.items() if one.resizable()}  # Memory-mapped files cannot shrink.
+        self._allocate_buffers(storages)
+        self._offloaded = [(storage, self._buffers[key]) for key, storage in storages.items()]
+        for storage, buffer in self._offloaded:
+            buffer.copy_(_bytes_of(storage))
+        for storage, _ in self._offloaded:
             storage.resize_(0)
 
-    def fetch(self) -> None:
-        """Have everything back where it was."""
-        for storage, host in self._parked:
-            storage.resize_(host.numel())
-            _bytes_of(storage).copy_(host)  # waits for it: DeepSpeed reads on streams of its own
-        self._parked = []
+    def restore(self) -> None:
+        """Copy all offloaded tensors back to their device."""
+        for storage, buffer in self._offloaded:
+            storage.resize_(buffer.numel())
+            _bytes_of(storage).copy_(buffer)  # The copy blocks, because DeepSpeed reads on separate streams.
+        self._offloaded = []
 
-    def _reserve(self, storages: Mapping[tuple[int, int], torch.UntypedStorage]) -> None:
-        """Memory on the host for storages that are not those of last time, pinned where a GPU copies."""
-        new = {key: one for key, one in storages.items() if key not in self._hosts}
-        wanted = self._num_neighbours * sum(one.nbytes() for one in new.values())
-        _, available = memory_bytes()
-        self._has_room = wanted <= HOST_SHARE * available
-        if not self._has_room:
-            logger.warning(
-                "the optimizer's state stays on the GPU while a sampler draws there: this host's ranks have %.0f GB of "
-                "it, and %.0f GB are free",
-                wanted / 1e9,
-                available / 1e9,
+    def _allocate_buffers(self, storages: Mapping[tuple[int, int], torch.UntypedStorage]) -> None:
+        """Allocate a host buffer for each storage that has none yet. Buffers for GPU storages are pinned."""
+        self._buffers = {key: buffer for key, buffer in self._buffers.items() if key in storages}
+        new = {key: one for key, one in storages.items() if key not in self._buffers}
+        needed = sum(one.nbytes() for one in new.values())
+        if needed and needed > (available := memory_bytes()[1]):
+            raise LearnerError(
+                f"A learner rank must offload {needed / 1e9:.1f} GB so that its colocated engine fits, but the host "
+                f"has only {available / 1e9:.1f} GB free. Free host memory, lower "
+                "rollout.engine.options.gpu_memory_utilization, or set cluster.colocate=false."
             )
-            return
         for key, storage in new.items():
             is_pinned = devices.DEVICES[storage.device.type].has_streams
-            self._hosts[key] = torch.empty(storage.nbytes(), dtype=torch.uint8, pin_memory=is_pinned)
-        self._hosts = {key: self._hosts[key] for key in storages}
+            self._buffers[key] = torch.empty(storage.nbytes(), dtype=torch.uint8, pin_memory=is_pinned)
 
 
 def _bytes_of(storage: torch.UntypedStorage) -> Tensor:

@@ -7,11 +7,10 @@ checkpoint is hashed while the next update computes.
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -20,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from quorum.configs.schema import RunConfig
 from quorum.errors import WeightSyncError
 from quorum.learner.checkpoint import DIRECTORY, hash_share, read_manifest, staging_directory, verify_share, writing
-from quorum.learner.devices import DEVICES, allocator, give_back
+from quorum.learner.devices import DEVICES, allocator, trim_heap_if_short
 from quorum.learner.plan import StepOrders, StepSums, micro_batch_tokens
 from quorum.learner.transfer import Connection, Delivery, PolicyWeights, Sending, serve_store
 from quorum.machine import FRESH_MEMORY, interface_of, stay_awake, trim_heap, without_collecting
@@ -28,14 +27,12 @@ from quorum.types import GroupScores, RolloutGroup, WeightManifest
 from quorum.wire import select_nccl_interface
 
 if TYPE_CHECKING:
-    from quorum.learner.memory import Recomputation
+    from quorum.learner.memory import CpuOffloader, Recomputation
     from quorum.learner.models import LearnerModels
 
 WeightsOf = Literal["policy", "average"]
 """Whose weights are published: the policy's, or its moving average's."""
 
-GPUS_PER_NODE = 8
-"""Ranks that may share a host's memory."""
 LANES = {"probe": 1, "storage": 1}
 """Concurrency groups of the actor beside the training lane, and their threads."""
 
@@ -81,6 +78,7 @@ class Rank:
         """Versions that these are, until the optimizer writes."""
         self._connections: dict[tuple[WeightsOf, str], Connection] = {}
         """By transport."""
+        self._offloader: CpuOffloader | None = None
         self._prepare_environment()
 
     def _prepare_environment(self) -> None:
@@ -174,7 +172,7 @@ class Rank:
 
     def _build(self, report: Callable[[str], None]) -> None:
         from quorum.configs.load import import_plugins
-        from quorum.learner.memory import Parking, Recomputation
+        from quorum.learner.memory import Recomputation
         from quorum.learner.models import build_models
         from quorum.learner.update import Updater
 
@@ -182,7 +180,6 @@ class Rank:
         import_plugins(config.run.plugins)
         self._models = build_models(config, device, keeps_average=self.settings.keeps_average, report=report)
         self._model, self._engine = self._models.model, self._models.engine
-        self._parking = Parking(min(self.settings.world_size, GPUS_PER_NODE))
         self._recomputation: Recomputation | None = None
         if config.learner.gradient_checkpointing:
             longest = config.data.max_prompt_tokens + config.rollout.max_completion_tokens
@@ -209,7 +206,8 @@ class Rank:
         """
         from quorum.learner.memory import out_of_memory_named
 
-        with out_of_memory_named(self.settings.rank, f"the update of step {orders.step}"), self._at_work():
+        with out_of_memory_named(self.settings.rank, f"the update of step {orders.step}"):
+            self._restore_offloaded()
             sums = self._updater.run(orders, groups)
             if self._recomputation is not None:
                 largest = (max(share.row_tokens[share.num_still :]) for share in orders.updates)
@@ -218,20 +216,27 @@ class Rank:
                 self._published.clear()  # the optimizer has written
                 if self._models.average is not None:
                     self._models.average.follow()
+        trim_heap_if_short(self.settings.device)
         return sums
 
-    @property
-    def _shares_gpu(self) -> bool:
-        return self.settings.device == "cuda" and self.settings.config.cluster.colocate
+    def release_gpu_memory(self, offload: bool) -> None:
+        """Free GPU memory for a colocated engine: torch's cache and, with `offload`, all that only an update needs.
 
-    @contextlib.contextmanager
-    def _at_work(self) -> Iterator[None]:
-        """Have all memory that updates and checkpoints take, and afterwards give back what others need."""
-        self._parking.fetch()
-        yield
-        if self._shares_gpu:
-            self._parking.park(self._models.idle())
-        give_back(self.settings.device, is_shared=self._shares_gpu)
+        Raises:
+            LearnerError: the host has no room for the offloaded state.
+        """
+        import torch
+
+        from quorum.learner.memory import CpuOffloader
+
+        if offload:
+            self._offloader = self._offloader or CpuOffloader()
+            self._offloader.offload(self._models.idle())
+        torch.cuda.empty_cache()
+
+    def _restore_offloaded(self) -> None:
+        if self._offloader is not None:
+            self._offloader.restore()
 
     def score(self, groups: Sequence[Any]) -> list[GroupScores]:
         """Score this rank's part of finished groups, given as references. A collective; see `score_groups`."""
@@ -301,8 +306,10 @@ class Rank:
         """
         staged, updater = staging_directory(Path(path)), self._updater
         counted = {"num_updates": updater.num_updates, "kl_coefficient": updater.kl_coefficient}
-        with writing(staged), self._at_work():
+        self._restore_offloaded()
+        with writing(staged):
             self._models.save(staged, {"client_state": client_state, **counted})
+        trim_heap_if_short(self.settings.device)
         self._report("saved")
         section = self.settings.config.learner
         return {

@@ -221,6 +221,14 @@ class LearnerRanks:
         parts = self._collect(refs, "the scores of the groups", self._learning())[::together]
         return [parts[i % count][i // count] for i in range(len(groups))]
 
+    def release_gpu_memory(self, *, offload: bool) -> None:
+        """Free the ranks' GPU memory for colocated engines. With `offload`, the optimizer state moves to the host.
+
+        Raises:
+            LearnerError: a rank failed, or its host has no room for the state.
+        """
+        self._all("release_gpu_memory", offload, limit=self._learning())
+
     def describe_version(self, version: int, incarnation: int, of: WeightsOf = "policy") -> WeightManifest:
         """What `version` consists of: the current weights, which can be sent until the next update."""
         manifest = self._all("describe_version", version, incarnation, of, limit=self._syncing())[0]

@@ -27,6 +27,8 @@ from quorum.types import GroupRequest, Receipt, RolloutGroup
 
 _HERE_SECONDS = 0.1
 """For an answer that has come, or is late."""
+KILLED_ENGINE_SECONDS = 5.0
+"""Time for the processes of a killed engine to exit and free their GPU memory before a colocated learner needs it."""
 SUSPECT_LOSSES = 2
 """Samplers lost with a group from which on it runs alone: one loss is no evidence, other groups were there too."""
 QUARANTINING_LOSSES = 2
@@ -124,7 +126,10 @@ class SamplerPool:
         self.num_requeued = 0
         """Groups handed out again."""
         self.is_asleep = False
-        """Whether engines have given their memory to the learner."""
+        """Whether colocated engines have freed their GPU memory for the learner."""
+        self._abandoning: list[Any] = []
+        """References to the samplers' latest `abandon` calls."""
+        self._num_cancelled = self._num_killed_before = 0
 
     @classmethod
     def start(
@@ -241,29 +246,55 @@ class SamplerPool:
             self.roster.look_around()
             self._inbox.take_in(POLL_SECONDS)
 
-    def take_turns(self, whose: Literal["learner", "samplers"]) -> None:
-        """Where samplers share their GPUs with the learner: have idle engines give their memory up, or take it back.
-        Afterwards a sampler has to get its weights again. Who does not do it in time is lost."""
+    def cancel_starts(self) -> None:
+        """End the samplers that are still starting. A run that is stopping has no time to wait for them."""
+        for sampler in self.roster.in_state(SamplerState.STARTING):
+            self.roster.retire(sampler)
+            self._num_cancelled += 1
+
+    def sleep(self, check: Callable[[], None] = lambda: None) -> None:
+        """Make colocated engines free their GPU memory. They need `wake_up` and new weights before they generate again.
+
+        No group may be running, unless it was abandoned. `check` is called while starting samplers are awaited.
+        """
         import ray
 
-        self.is_asleep = whose == "learner"
-        turns = {s: (s.actor.sleep if whose == "learner" else s.actor.wake).remote() for s in self.alive}
-        if turns:
-            ray.wait(list(turns.values()), num_returns=len(turns), timeout=self._deadlines.sync_seconds)
-        for sampler, ref in turns.items():
+        if self.is_asleep:
+            return
+        self.finish_starting(check)
+        if self._abandoning:
+            ray.wait(self._abandoning, num_returns=len(self._abandoning), timeout=self._deadlines.sync_seconds)
+        self.is_asleep = True
+        self._call_alive("sleep")
+        num_killed = self.roster.num_lost + self._num_cancelled
+        if num_killed > self._num_killed_before:
+            self._num_killed_before = num_killed
+            time.sleep(KILLED_ENGINE_SECONDS)
+
+    def wake_up(self) -> None:
+        """Make sleeping engines allocate the memory for their weights again. They still need a weight transfer."""
+        self.is_asleep = False
+        self._call_alive("wake")
+
+    def _call_alive(self, method: Literal["sleep", "wake"]) -> None:
+        """Call a method that discards the weights on every started sampler, and replace those that fail or time out."""
+        import ray
+
+        calls = {sampler: getattr(sampler.actor, method).remote() for sampler in self.alive}
+        if calls:
+            ray.wait(list(calls.values()), num_returns=len(calls), timeout=self._deadlines.sync_seconds)
+        for sampler, ref in calls.items():
             try:
                 ray.get(ref, timeout=_HERE_SECONDS)
             except (ray.exceptions.RayError, TimeoutError) as exc:
-                self.roster.lose(sampler, f"it did not take turns with the learner: {reason(exc)}")
+                self.roster.lose(sampler, f"its colocated engine failed to {method}: {reason(exc)}")
             else:
                 self.mark_stale(sampler)
 
     def abandon(self) -> None:
-        """Forget every group that waits or runs, and have the samplers end theirs. Does not wait for them: before a
-        sampler works again it gets weights, and that comes after."""
+        """Drop every queued or running group, and tell the samplers to abort theirs without waiting for them."""
+        self._abandoning = [sampler.actor.abandon.remote() for sampler in self.samplers if sampler.info is not None]
         for sampler in self.samplers:
-            if sampler.info is not None:
-                sampler.actor.abandon.remote()
             sampler.take_all()
         self._forget()
 

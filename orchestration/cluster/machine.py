@@ -20,7 +20,7 @@ import sys
 import sysconfig
 import tempfile
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
@@ -45,7 +45,10 @@ _NVIDIA_SMI_SECONDS = 20
 LEAST_DRIVER = {12: 525, 13: 580}
 """By CUDA's major version, the oldest driver that runs it (docs.nvidia.com/deploy/cuda-compatibility)."""
 LEAST_CAPABILITY = 7.5
-"""Of a GPU for CUDA 13: Turing."""
+"""The lowest compute capability that CUDA 13 supports (Turing)."""
+BFLOAT16_CAPABILITY = 8.0
+"""The lowest compute capability for bfloat16 in vLLM and for FlashAttention in the learner (Ampere)."""
+FLOAT32_SETTINGS = "rollout.dtype=float32 learner.precision=float32"
 Status = Literal["ok", "warn", "missing"]
 
 
@@ -190,12 +193,21 @@ ACCELERATOR = "accelerator_type:"
 
 @dataclass(frozen=True, slots=True)
 class Gpu:
-    """One of them, in the words of nvidia-smi or Ray; what is empty nobody knows."""
+    """One GPU as nvidia-smi or Ray describes it. Unknown fields are empty."""
 
     name: str = ""
     driver: str = ""
     memory: str = ""
-    """With its unit."""
+    """Total memory with its unit, such as "81559 MiB"."""
+    capability: float | None = None
+    """CUDA compute capability."""
+    host_bytes: int | None = None
+    """Total memory of the machine that holds this GPU."""
+    gpus_on_host: int | None = None
+
+    @property
+    def lacks_bfloat16(self) -> bool:
+        return self.capability is not None and self.capability < BFLOAT16_CAPABILITY
 
     @property
     def num_bytes(self) -> float | None:
@@ -205,19 +217,47 @@ class Gpu:
 
 
 def cuda_devices() -> tuple[Gpu, ...]:
-    """Every GPU of this machine; none without nvidia-smi."""
-    return tuple(Gpu(*row) for row in _ask_nvidia_smi("name", "driver_version", "memory.total"))
+    """Return every GPU of this machine, or none if nvidia-smi does not answer."""
+    rows = _ask_nvidia_smi("name", "driver_version", "memory.total")
+    # Old drivers reject a query that contains compute_cap, so it is asked for separately.
+    known = [float(value) for (value,) in _ask_nvidia_smi("compute_cap") if re.fullmatch(r"\d+\.\d", value)]
+    capabilities = known if len(known) == len(rows) else [max(known, default=None)] * len(rows)
+    return tuple(
+        Gpu(name, driver, memory, capability, memory_bytes()[0], len(rows))
+        for (name, driver, memory), capability in zip(rows, capabilities, strict=True)
+    )
 
 
-def gpus_of(nodes: Sequence[Mapping[str, float]]) -> Iterator[Gpu]:
-    """Those of a cluster.
+def cluster_gpus(address: str, nodes: Sequence[Mapping[str, float]]) -> list[Gpu]:
+    """Return the GPUs of a running cluster, given the Ray resources of its nodes.
 
-    Args:
-        nodes: what each has of Ray's resources.
+    Each GPU node is asked, because Ray's type names leave out the memory size: an "A100" has 40 or 80 GB. If a node
+    cannot answer, only the type names are returned. The node check reports the cause when the run starts.
     """
+    named = []
     for node in nodes:
         kind = next((name.removeprefix(ACCELERATOR) for name in node if name.startswith(ACCELERATOR)), "")
-        yield from [Gpu(kind)] * int(node.get("GPU", 0))
+        named += [Gpu(kind, gpus_on_host=int(node.get("GPU", 0)))] * int(node.get("GPU", 0))
+    if not named:
+        return []
+    try:
+        rows = ask_cluster(address, f"__import__('importlib').import_module('{__name__}').query_gpu_nodes()")
+    except ResourceError:
+        return named
+    return [Gpu(*row) for row in rows] if len(rows) == len(named) else named
+
+
+def query_gpu_nodes() -> list[tuple[object, ...]]:
+    """Return the fields of each GPU that Ray offers. The calling process must be connected to the cluster."""
+    import ray
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    nodes = [node for node in ray.nodes() if node["Alive"] and node["Resources"].get("GPU")]
+    task = ray.remote(num_cpus=0)(cuda_devices)
+    places = [NodeAffinitySchedulingStrategy(node["NodeID"], soft=False) for node in nodes]
+    found = ray.get([task.options(scheduling_strategy=place).remote() for place in places], timeout=30)
+    offered = (gpus[: int(node["Resources"]["GPU"])] for node, gpus in zip(nodes, found, strict=True))
+    return [astuple(gpu) for gpus in offered for gpu in gpus]
 
 
 def _ask_nvidia_smi(*fields: str) -> list[list[str]]:
@@ -267,11 +307,13 @@ def check_driver(torch: str | None) -> Iterator[Check]:
         yield Check("driver", "missing", f"{driver}; CUDA {cuda} needs {least} or newer", fix)
     else:
         yield Check("driver", "ok", f"{driver}, for CUDA {cuda}")
-    capabilities = [value for (value,) in _ask_nvidia_smi("compute_cap") if re.fullmatch(r"\d+\.\d", value)]
-    newest = max(map(float, capabilities), default=0)
+    newest = max(device.capability or 0 for device in devices)
     if cuda >= 13 and 0 < newest < LEAST_CAPABILITY:
         detail = f"compute capability {newest}; CUDA {cuda} needs {LEAST_CAPABILITY} or newer"
         yield Check("GPU", "missing", detail, "take a newer GPU, or `quorum install cpu` in an environment of its own")
+    elif 0 < newest < BFLOAT16_CAPABILITY:
+        detail = f"compute capability {newest}; bfloat16 needs {BFLOAT16_CAPABILITY} or newer"
+        yield Check("GPU", "warn", detail, f"train with {FLOAT32_SETTINGS}")
 
 
 def _cuda_of_driver() -> int:

@@ -107,7 +107,7 @@ class Stack:
                 parts["teachers"] = executor.submit(_start_pool, config, cluster, fleet, count, min_samplers=1)
             parts["voting"] = executor.submit(_start_voting, config, request.namespace)
             if plan.num_ranks:
-                # vLLM measures what is free on its GPU while it starts, and must find that nobody else takes or frees.
+                # vLLM measures the GPU's free memory while it starts, so colocated ranks start afterwards.
                 before = parts.get("samplers") if plan.colocate else None
                 start = partial(start_learner, config, request.namespace, request.checkpoint)
                 parts["learner"] = executor.submit(_start_after, before, config.deadlines.start_seconds, start)
@@ -157,7 +157,21 @@ class Stack:
         assert self.learner is not None
         self.learner.kill()
         self.learner.stop()  # kills nobody any more: waits until the processes are gone and their memory is free
+        self.give_gpus_to_learner()
         self.learner = self.start_learner(with_absolute_model(config), namespace, checkpoint)
+
+    def give_gpus_to_learner(self, check: Callable[[], None] = lambda: None) -> None:
+        """Put colocated engines to sleep, so that the ranks can start, load, train or save. See `SamplerPool.sleep`."""
+        if self.plan.colocate and self.pool is not None and self.learner is not None:
+            self.pool.sleep(check)
+
+    def give_gpus_to_samplers(self) -> bool:
+        """Free the learner's GPU memory and wake sleeping engines. Return whether they slept and now need weights."""
+        if self.pool is None or self.learner is None or not self.pool.is_asleep:
+            return False
+        self.learner.release_gpu_memory(offload=self.plan.offloads_learner)
+        self.pool.wake_up()
+        return True
 
     @property
     def pools(self) -> list[SamplerPool]:
@@ -247,10 +261,12 @@ def _start_voting(config: RunConfig, namespace: str) -> VotingService:
     )
 
 
-def _start_after(before: Future[Any] | None, seconds: float, start: Callable[[], LearnerRanks]) -> LearnerRanks:
-    """Start the learner once another part, if there is one, has started; raises what that part raised."""
-    if before is not None:
-        before.result(timeout=seconds + OWN_DEADLINE_MARGIN)
+def _start_after(
+    colocated: Future[SamplerPool] | None, seconds: float, start: Callable[[], LearnerRanks]
+) -> LearnerRanks:
+    """Start the learner. If samplers share its GPUs, first wait for them to start and put them to sleep."""
+    if colocated is not None:
+        colocated.result(timeout=seconds + OWN_DEADLINE_MARGIN).sleep()
     return start()
 
 

@@ -32,7 +32,7 @@ from quorum.data.render import Remark
 from quorum.data.rows import read_rows
 from quorum.errors import ConfigError, DataError, QuorumError, ResourceError
 from quorum.learner.plan import needs_reference
-from quorum.orchestration.cluster.machine import Gpu, cuda_devices, device_here, gpus_of, what_stops
+from quorum.orchestration.cluster.machine import Gpu, cluster_gpus, cuda_devices, device_here, what_stops
 from quorum.orchestration.cluster.nodes import needless
 from quorum.orchestration.cluster.plan import ResourcePlan, Teacher, make_plan, teacher_of
 from quorum.orchestration.cluster.running_cluster import in_all, nodes_at
@@ -40,7 +40,7 @@ from quorum.orchestration.driver.guarding import switched
 from quorum.orchestration.driver.labels import check_pairs, make_dispenser, needs_pairs, needs_scores
 from quorum.orchestration.driver.stored_groups import GroupSource, find_groups
 from quorum.orchestration.driver.votes import load_base_agreements
-from quorum.orchestration.planning.room import check_memory, check_room, disk_lines, shared_by_engines
+from quorum.orchestration.planning.room import check_gpu_dtypes, check_memory, check_room, disk_lines, with_gpu_budget
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.run_dir import cannot_be_made, is_taken, suffix_reader
 from quorum.orchestration.watch.guard.guard import make_detectors
@@ -247,6 +247,8 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True) ->
     plan, gpus = attempt(_plan, config, mode, teacher.num_samplers if teacher else 0) or (None, [])
     problems.of_machine += _what_stops(config, plan, mode)
     attempt(_check_engine, config, plan)
+    if plan is not None:
+        attempt(check_gpu_dtypes, config, plan, gpus)
     model = attempt(check_model_dir, config.model)
     if model is not None:
         attempt(check_fit, config, model)
@@ -276,7 +278,7 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True) ->
     if found := problems.of_machine + problems.others:
         raise _combined(found)
     assert plan is not None and model is not None
-    plan = shared_by_engines(config, plan, gpus)
+    plan = with_gpu_budget(config, plan, gpus)
     sample, unread = _sample(config, train, evaluation, tokenizer)
     notes += unread
     return Preflight(
@@ -347,7 +349,9 @@ def _plan(config: RunConfig, mode: str, num_teachers: int) -> tuple[ResourcePlan
     )
     if nodes is not None and not config.cluster.can_grow:
         plan.check_nodes(nodes)
-    return plan, list(gpus_of(nodes) if nodes is not None else cuda_devices()[: plan.local_gpus])
+    if nodes is None or plan.device == "cpu":
+        return plan, list(cuda_devices()[: plan.local_gpus])
+    return plan, cluster_gpus(config.cluster.address, nodes)
 
 
 def _teacher(config: RunConfig) -> Teacher | None:

@@ -7,7 +7,7 @@ per group, one Parquet file and one metrics row per step.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -97,6 +97,7 @@ class TrainingLoop:
             if self.state.step and self._evaluated:  # one that was saved on a signal, before its evaluation
                 self._begin_save()
             while self.state.step < self.config.run.num_steps:
+                self._wake_samplers_after_save()
                 stepped = self.step()
                 if not self.run.times.is_over:
                     self._time_start(has_updated=stepped["learn/num_updates"] > 0)
@@ -189,12 +190,11 @@ class TrainingLoop:
     def _learn(self, vote: StepVote) -> UpdateStats:
         """Update the policy on the groups that the vote kept."""
         step = self.state.step
-        if self.stack.plan.colocate and self.stack.pool is not None:
-            self.stack.pool.finish_starting(self.run.signals.check)
-        self.is_whole = False
         groups, receipts = tuple(group.ref for group in vote.kept), tuple(vote.receipts)
         self.run.display.phase("learn", f"step {step}: {len(groups)} groups")
         with self.clock.phase("learn"):
+            self._give_gpus_to_learner(self.run.signals.check)
+            self.is_whole = False
             stats = self._update(TrainingBatch(step=step, branch=self.state.branch, groups=groups, receipts=receipts))
         empty = self._num_empty_steps(stats, vote)
         if empty >= self.config.run.max_empty_steps:
@@ -205,18 +205,20 @@ class TrainingLoop:
         return stats
 
     def _update(self, batch: TrainingBatch) -> UpdateStats:
-        learner, pool = self.stack.learner, self.stack.pool
+        learner = self.stack.learner
         if learner is None:
             return UpdateStats(step=batch.step, version=self.weights.version)
         with self.weights.overwritten():
-            if pool is None or not self.stack.plan.colocate:
-                return learner.update(batch, self.intake.meanwhile)
-            pool.take_turns("learner")
-            stats = learner.update(batch)
-            pool.take_turns("samplers")
-        if not stats.num_updates:
-            self.weights.publish(self.weights.version)  # they gave their weights up
+            stats = learner.update(batch, None if self.stack.plan.colocate else self.intake.meanwhile)
+        if self.stack.give_gpus_to_samplers() and not stats.num_updates:
+            self.weights.publish(self.weights.version)  # Sleeping discards the weights, and no new version follows.
         return stats
+
+    def _give_gpus_to_learner(self, check: Callable[[], None] = lambda: None) -> None:
+        """Wait for weight transfers to new samplers, then put colocated engines to sleep."""
+        for sync in self.weights.syncs:
+            sync.finish_joining()
+        self.stack.give_gpus_to_learner(check)
 
     def _publish(self, stats: UpdateStats) -> dict[str, float]:
         """Give the samplers the new weights, if there are any. Returns the metrics of that."""
@@ -263,8 +265,7 @@ class TrainingLoop:
     def publish_start(self) -> None:
         """Give every sampler the weights to start from."""
         self.run.display.phase("sync", "first weights to all samplers")
-        if self.stack.pool is not None and self.stack.pool.is_asleep:  # the learner failed in its turn
-            self.stack.pool.take_turns("samplers")
+        self.stack.give_gpus_to_samplers()
         self.run.times.mark(FILES)
         self.weights.publish(self.state.version)
         self.run.times.mark(WEIGHTS)
@@ -305,16 +306,36 @@ class TrainingLoop:
             self.stack.learner.factors = self.guard.factors(self.state.step)
 
     def save(self) -> None:
-        """Checkpoint the steps done so far, if any, whole on return. An unfinished step's groups are in the durable
-        log."""
+        """Checkpoint the completed steps of a run that is stopping, and wait until the checkpoint is complete.
+
+        The finished groups of an incomplete step are already in the write-ahead log.
+        """
         if self.state.step:
+            if self._saving_needs_gpus and self.stack.pool is not None:
+                self.rollout.settle_log()
+                self.stack.pool.abandon()
+                self.stack.pool.cancel_starts()
             self._begin_save()
         self.checkpoints.settle()
 
+    @property
+    def _saving_needs_gpus(self) -> bool:
+        """Whether the ranks must bring offloaded state back onto GPUs that they share with the engines."""
+        return self.stack.plan.colocate and self.stack.plan.offloads_learner
+
     def _begin_save(self) -> None:
-        """Have the ranks write a checkpoint; it is completed while the next steps go on."""
+        """Have the ranks write a checkpoint. Its files are hashed and flushed during the next steps."""
         self.log.settle()
         self.run.display.phase("checkpoint", f"after {self.state.step} steps")
         state = replace(self.state, alarms=self.reporter.alarms.raised, first_gaps=self.reporter.gaps.first)
         with self.clock.between("time/save_seconds"):
+            if self._saving_needs_gpus:
+                self._give_gpus_to_learner()
             self.checkpoints.save(state, self.history.state(), self._evaluated)
+
+    def _wake_samplers_after_save(self) -> None:
+        """Wake engines that slept during a checkpoint, and send them the current weights again."""
+        if self.stack.pool is not None and self.stack.pool.is_asleep:
+            with self.clock.between("time/save_seconds"):
+                self.stack.give_gpus_to_samplers()
+                self.weights.publish(self.weights.version)

@@ -17,20 +17,26 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import Section, changed
 from quorum.errors import ConfigError
 from quorum.learner.plan import needs_reference
-from quorum.orchestration.planning.left_open import num_gpus, teacher_gpus
-from quorum.orchestration.planning.memory import (
-    FLOAT,
-    HALF,
-    WAITING,
-    Memory,
+from quorum.orchestration.planning.gpu_budget import (
+    HEADROOM,
     SamplerMemory,
-    checkpoint_bytes,
+    host_bytes_per_node,
     kv_bytes_per_token,
-    learner_memory,
-    most_checkpoints,
+    learner_gpu_bytes,
+    offloaded_bytes,
     sampler_memory,
 )
-from quorum.orchestration.planning.remedies import GB, HEADROOM, Hardware, layouts, named, refusal, what_is_too_large
+from quorum.orchestration.planning.left_open import num_gpus, teacher_gpus
+from quorum.orchestration.planning.memory import FLOAT, HALF, Memory, checkpoint_bytes, learner_memory, most_checkpoints
+from quorum.orchestration.planning.remedies import (
+    ENGINE_OPTIONS,
+    GB,
+    Hardware,
+    layouts,
+    named,
+    refusal,
+    what_is_too_large,
+)
 from quorum.orchestration.planning.shape import ModelShape
 
 DECODE_SHARE = 0.6
@@ -39,6 +45,8 @@ PREFILL_SHARE = 0.5
 """Of the peak that computing prompts is taken to reach."""
 LEARNER_SHARE = 0.4
 """Of the peak that an update is taken to reach, in 6 operations per parameter and token."""
+FP8_SPEEDUP = 2.0
+"""The best case for FP8 samplers: weights are read and multiplied twice as fast. The KV cache is unchanged."""
 NETWORK = 50e9
 """Bytes per second between nodes: 400 Gbit/s per device."""
 TENSOR_SECONDS = 0.7e-3
@@ -76,9 +84,10 @@ def estimated(config: RunConfig, shape: ModelShape, hardware: Hardware, mean: fl
     sampler = sampler_memory(config, shape, device_bytes=hardware.gpu_bytes, mean_completion_tokens=mean)
     asked = (1 + rollout.max_off_policy_steps) * rollout.prompts_per_step * rollout.completions_per_prompt
     running = max(1, min(sampler.concurrent_mean, -(-asked // rollout.num_started)))
-    read = width * shape.num_parameters / workers
+    speedup = FP8_SPEEDUP if _is_fp8(config) else 1.0
+    read = width * shape.num_parameters / workers / speedup
     read += running * (prompt + mean / 2) * kv_bytes_per_token(shape, workers, width)
-    per_token = 2 * shape.num_active / (workers * device.flops * PREFILL_SHARE)
+    per_token = 2 * shape.num_active / (workers * device.flops * speedup * PREFILL_SHARE)
     prefill = per_token * prompt / rollout.completions_per_prompt
     decoding = max(read / (device.bandwidth * DECODE_SHARE), running * per_token)
     return Rates(
@@ -88,6 +97,10 @@ def estimated(config: RunConfig, shape: ModelShape, hardware: Hardware, mean: fl
         source=f"estimated from the data sheet of {device.name}: decoding at {DECODE_SHARE:.0%} of the memory's "
         f"bandwidth with {running:,} completions at once, updates at {LEARNER_SHARE:.0%} of the peak",
     )
+
+
+def _is_fp8(config: RunConfig) -> bool:
+    return str(config.rollout.engine.options.get("quantization")).startswith("fp8")
 
 
 def learner_flops_per_token(config: RunConfig, shape: ModelShape, mean: float) -> float:
@@ -119,8 +132,8 @@ def sync_seconds(config: RunConfig, shape: ModelShape, hardware: Hardware) -> fl
         whole = FLOAT * shape.adapter_parameters(config.learner.lora)
     sent = max(0.0 if colocate else whole, whole * (num_ranks - 1) / num_ranks)
     link = NETWORK if hardware.gpus > hardware.gpus_per_node else device.link
-    waiting = 2 * learner_memory(config, shape, on_gpu=True).named(WAITING) if colocate else 0.0
-    return sent / link + PUBLISH_SECONDS + TENSOR_SECONDS * shape.num_published + waiting / device.host_link
+    offloading = 2 * offloaded_bytes(config, shape, hardware.gpu_bytes) / device.host_link
+    return sent / link + PUBLISH_SECONDS + TENSOR_SECONDS * shape.num_published + offloading
 
 
 # ---- Measured
@@ -328,6 +341,22 @@ def faster_layout(config: RunConfig, shape: ModelShape, hardware: Hardware) -> s
     return f"by `quorum plan` a step takes about {now:.0f} s, and {best[1].seconds:.0f} with {named(config, best[0])}"
 
 
+def fp8_note(config: RunConfig, planner: Planner) -> str | None:
+    """Return a warning if FP8 generation costs the learner an extra forward pass, with the step times of both choices.
+
+    With a KL penalty in the reward, the learner must recompute the log-probabilities of an FP8 sampler.
+    """
+    options = {name: value for name, value in config.rollout.engine.options.items() if name != "quantization"}
+    unquantized = changed(config, {ENGINE_OPTIONS: options})
+    if not _is_fp8(config) or planner.given is not None or config.has_policy_pass == unquantized.has_policy_pass:
+        return None
+    return (
+        "FP8 generation costs the learner an extra forward pass in this run, which can cancel its gain. A step takes "
+        f"at best {planner.step(config).seconds:.0f} s with FP8 and about {planner.step(unquantized).seconds:.0f} s "
+        f"without it. Measure both before you keep {ENGINE_OPTIONS}.quantization."
+    )
+
+
 # ---- A whole plan
 
 
@@ -348,6 +377,16 @@ class Estimate:
     """What does not fit, and what to change."""
     alternatives: tuple[tuple[str, Step], ...]
     """(settings, step) of faster ways to use the same GPUs."""
+
+    fp8_note: str | None = None
+
+    @property
+    def offloaded_bytes(self) -> float:
+        return offloaded_bytes(self.config, self.shape, self.hardware.gpu_bytes)
+
+    @property
+    def host_bytes_per_node(self) -> float:
+        return host_bytes_per_node(self.config, self.shape, self.hardware.gpu_bytes, self.hardware.gpus_per_node)
 
     def gpu_hours(self, step: Step) -> float:
         """Of one step, idle GPUs included."""
@@ -383,6 +422,7 @@ def make_estimate(config: RunConfig, planner: Planner) -> Estimate:
         recommended=recommended,
         problems=tuple(problem for problem in problems if problem),
         alternatives=tuple((named(config, values), step) for values, step in others if step.seconds < longest),
+        fp8_note=fp8_note(config, planner),
     )
 
 
@@ -392,6 +432,8 @@ def make_estimate(config: RunConfig, planner: Planner) -> Estimate:
 def render(plan: Estimate) -> str:
     """Lines for a terminal; GB are 10^9 bytes."""
     lines = [*_model(plan), "", *_learner(plan), "", *_sampler(plan), "", *_steps(plan)]
+    if note := plan.fp8_note:
+        lines += ["", note]
     if plan.problems:
         lines += ["", "does not fit:"] + [f"  - {problem}" for problem in plan.problems]
     return "\n".join(lines)
@@ -422,11 +464,14 @@ def _learner(plan: Estimate) -> Iterator[str]:
     for part in memory.parts:
         when = "" if part.phase == "always" else f"while in {part.phase}"
         yield _size(part.name, part.num_bytes, f"{'host  ' if part.place == 'host' else ''}{when}")
-    verdict = "fits" if memory.peak("device") <= room else "DOES NOT FIT"
-    yield _size(
-        "peak on the device", memory.peak("device"), f"{verdict} in {room / GB:.1f} GB ({HEADROOM:.0%} of the device)"
-    )
-    yield _size("peak on the host", memory.peak("host"))
+    peak = learner_gpu_bytes(plan.config, plan.shape)
+    if sleeping := peak - memory.peak("device"):
+        yield _size("sleeping engine", sleeping)
+    verdict = "fits" if peak <= room else "DOES NOT FIT"
+    yield _size("peak on the device", peak, f"{verdict} in {room / GB:.1f} GB ({HEADROOM:.0%} of the device)")
+    if plan.config.cluster.colocate:
+        yield _size("offloaded while samplers generate", plan.offloaded_bytes)
+    yield _size("peak on the host, all ranks of a node", plan.host_bytes_per_node)
     if not section.lora.rank:
         one = checkpoint_bytes(plan.config, plan.shape.num_parameters)
         yield _size("a checkpoint on disk", one, f"up to {most_checkpoints(plan.config)} at once")
@@ -491,7 +536,9 @@ def as_json(plan: Estimate) -> dict[str, Any]:
                 {"name": p.name, "bytes": round(p.num_bytes), "place": p.place, "phase": p.phase} for p in learner.parts
             ],
             "device_bytes": round(learner.peak("device")),
-            "host_bytes": round(learner.peak("host")),
+            "host_bytes": round(learner.peak("host") + plan.offloaded_bytes),
+            "offloaded_bytes": round(plan.offloaded_bytes),
+            "host_bytes_per_node": round(plan.host_bytes_per_node),
         },
         "sampler": {
             "parts": [{"name": p.name, "bytes": round(p.num_bytes)} for p in sampler.memory.parts],

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from quorum.configs.schema import LearnerSection, RunConfig
 from quorum.learner.devices import DEVICES
@@ -19,21 +19,24 @@ from quorum.learner.plan import (
 )
 from quorum.orchestration.cluster.plan import started_teacher
 from quorum.orchestration.planning.shape import ModelShape
-from quorum.rollout.engines.vllm_options import DEVICE_DEFAULTS
+from quorum.voting.rules import make_rule
 
 FLOAT, HALF = 4, 2
 """Bytes."""
 GIB = 2**30
 
 Place = Literal["device", "host"]
-Phase = Literal["always", "passes", "forward", "backward", "step"]
-"""forward and backward: of a micro-batch; passes: both; step: reduction and optimizer call after them; always: all."""
+Phase = Literal["always", "passes", "forward", "backward", "step", "sync", "score"]
+"""When a part is allocated. "passes" covers the forward and backward passes. "step" is the optimizer step, "sync" the
+weight transfer, and "score" the forward pass that some vote rules need before the vote."""
 PHASES = {
     "forward": ("always", "passes", "forward"),
     "backward": ("always", "passes", "backward"),
     "step": ("always", "step"),
+    "sync": ("always", "sync"),
+    "score": ("always", "score"),
 }
-"""When memory is compared -> what is there."""
+"""For each moment at which memory can peak, the phases whose parts are allocated then."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +75,10 @@ class Memory:
     def without(self, *names: str) -> Memory:
         """All but the parts of these names."""
         return Memory(tuple(part for part in self.parts if part.name not in names))
+
+    def during(self, phase: Phase) -> float:
+        """Return the bytes on the device that are allocated for this phase only."""
+        return _total(part for part in self.parts if part.place == "device" and part.phase == phase)
 
     def named(self, name: str) -> float:
         """Bytes of all parts of one name."""
@@ -178,8 +185,6 @@ PREFETCH_ELEMENTS = 50_000_000
 """DeepSpeed's stage3_prefetch_bucket_size: so many are gathered in one buffer, out of which they are copied."""
 
 BUCKETS = "reduction buckets"
-WAITING = "what waits while samplers draw"
-"""On the host, if it has room."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,31 +235,74 @@ class _Sharded:
             yield Part("gathered ahead", min(PREFETCH_ELEMENTS, there) * self.weight, phase="forward")
 
 
+def _policy(section: LearnerSection, shape: ModelShape) -> _Sharded:
+    adapters = shape.adapter_parameters(section.lora) if section.lora.rank else 0
+    return _Sharded(section, adapters, shape.num_parameters) if adapters else _Sharded(section, shape.num_parameters)
+
+
 def learner_memory(config: RunConfig, shape: ModelShape, *, on_gpu: bool, load: Load | None = None) -> Memory:
     """Of the rank that needs most, with `load` or else `full_load` as its micro-batch. Reference, critic and average
     are taken to be of the model's shape too."""
     section, whole = config.learner, shape.num_parameters
-    adapters = shape.adapter_parameters(section.lora) if section.lora.rank else 0
-    policy = _Sharded(section, adapters, whole) if adapters else _Sharded(section, whole)
+    policy = _policy(section, shape)
     parts = [*policy.state(), *_buckets(policy, shape, on_gpu), *policy.gathered()]
-    parts += activations(section, shape, load or full_load(config, "cuda" if on_gpu else "cpu"), on_gpu=on_gpu)
+    load = load or full_load(config, "cuda" if on_gpu else "cpu")
+    parts += activations(section, shape, load, on_gpu=on_gpu)
     if _kind(section) == "autocast":
         parts.append(Part("bfloat16 copies of the weights", HALF * (policy.trained + policy.frozen), phase="passes"))
-    parts += _other_models(config, policy, whole)
-    if on_gpu and config.cluster.colocate:
-        parts.append(Part(WAITING, _total(part for part in parts if _is_idle(part, section)), "host"))
-    return Memory.of(parts)
+    if needs_scores(config):
+        parts.append(Part("scoring pass for the vote", _scoring_bytes(policy, shape, load, on_gpu), phase="score"))
+    if on_gpu:
+        parts.append(Part("weight transfer buffers", transfer_bytes(config, shape).sender, phase="sync"))
+    return Memory.of([*parts, *_other_models(config, policy, whole)])
 
 
-def kept_while_drawing(memory: Memory, section: LearnerSection) -> float:
-    """Bytes of a GPU that a rank keeps while a sampler draws there; the others wait on the host (learner.parking)."""
-    there = (part for part in memory.parts if part.place == "device" and part.phase == "always")
-    return _total(part for part in there if not _is_idle(part, section))
+def needs_scores(config: RunConfig) -> bool:
+    """Return whether the learner must score a step's completions before the vote."""
+    rule, options = make_rule(config.voting.rule)
+    return config.voting.train.entropy_iqr is not None or bool(rule.needs_scores(options))
 
 
-def _is_idle(part: Part, section: LearnerSection) -> bool:
+def _scoring_bytes(policy: _Sharded, shape: ModelShape, load: Load, on_gpu: bool) -> float:
+    """Return the peak of a forward pass without gradients, which holds one layer's activations at a time."""
+    kind = _kind(policy.section)
+    layer = _layer_bytes(shape, kind, on_gpu) * load.num_tokens
+    logits, _ = _logits(shape, load.num_completion_tokens, FLOAT if kind == "float32" else HALF, on_gpu)
+    return _total(policy.gathered()) + layer + logits
+
+
+def offloadable_bytes(memory: Memory, section: LearnerSection) -> float:
+    """Return the GPU bytes that only an update needs. A colocated rank can move them to the host in between."""
     names = {"master weights", "Adam's moments", "reference model", *(["gradients"] if section.stage == 3 else [])}
-    return part.place == "device" and part.name.removeprefix("critic: ") in names
+    return _total(p for p in memory.parts if p.place == "device" and p.name.removeprefix("critic: ") in names)
+
+
+class TransferBytes(NamedTuple):
+    """The GPU memory that a weight transfer allocates temporarily."""
+
+    sender: float
+    """Bytes on a learner rank."""
+    receiver: float
+    """Bytes on each GPU of a sampler."""
+
+
+def transfer_bytes(config: RunConfig, shape: ModelShape) -> TransferBytes:
+    """Return upper bounds for the buffers of a weight transfer, derived from vLLM's packed producer and consumer.
+
+    A tensor is never split, so the largest one can exceed a bucket. Every worker receives whole tensors, whatever the
+    tensor parallel size is.
+    """
+    width = FLOAT if config.rollout.dtype == "float32" else HALF
+    bucket = min(min(config.sync.bucket_mib, DEVICES["cuda"].bucket_mib) * 2**20, width * shape.num_parameters)
+    largest = width * shape.largest_published
+    of_layer = max(math.prod(size) for _, size in shape.parameters if size != (shape.vocabulary, shape.hidden))
+    gathered, merging = width * of_layer, 2 * FLOAT * of_layer if config.learner.lora.rank else 0
+    if config.cluster.colocate:
+        chunk = max(bucket, largest)
+        return TransferBytes(sender=2 * chunk + bucket + gathered + merging, receiver=chunk)
+    return TransferBytes(
+        sender=2 * largest + 4 * bucket + 2 * gathered + merging, receiver=largest + 3 * bucket + 2 * gathered
+    )
 
 
 def _buckets(policy: _Sharded, shape: ModelShape, on_gpu: bool) -> Iterator[Part]:
@@ -299,85 +347,11 @@ def checkpoint_bytes(config: RunConfig, num_parameters: int) -> float:
     return num_parameters * (num_models * of_each + FLOAT * _keeps_average(config))
 
 
+def checkpoint_shard_bytes(config: RunConfig, shape: ModelShape) -> float:
+    """Return the bytes of the policy's checkpoint that one rank reads: its weights, master weights and moments."""
+    return sum(part.num_bytes for part in _policy(config.learner, shape).state() if "gradients" not in part.name)
+
+
 def most_checkpoints(config: RunConfig) -> int:
     """That lie there at once: those kept, and the next, before the oldest goes."""
     return config.checkpoint.keep + config.checkpoint.keep_best + 1
-
-
-# ---- Memory of a sampler: weights, the KV cache that is left beside them, and how many completions fit into it.
-
-GPU_MEMORY_UTILIZATION = 0.92
-"""vLLM's default share of the device."""
-RUNTIME_BYTES = 2.0e9
-"""CUDA context, communication buffers and CUDA graphs of one worker: an allowance, not measured here."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SamplerMemory:
-    """Of one worker of a sampler."""
-
-    memory: Memory
-    limit_bytes: float
-    """What the engine may take of the device."""
-    kv_bytes_per_token: float
-    """On each worker."""
-    cached_tokens: int
-    concurrent_full: int
-    """Completions of the longest length, prompt included, that are in the cache at once."""
-    concurrent_mean: int
-    """Completions of the expected mean length."""
-
-    @property
-    def fits(self) -> bool:
-        return self.concurrent_full >= 1
-
-
-def kv_bytes_per_token(shape: ModelShape, tensor_parallel_size: int, width: int) -> float:
-    """Keys and values of one token on one worker; heads are copied where there are fewer than workers."""
-    heads = max(1.0, shape.kv_heads / tensor_parallel_size)
-    return 2 * shape.kv_layers * heads * shape.head_dim * width
-
-
-def engine_share(config: RunConfig, shape: ModelShape, device_bytes: float) -> float:
-    """Of a GPU that samplers share with learner ranks: what these leave while samplers draw, in steps of 5%."""
-    learns = config.run.mode != "rollout_only"
-    stays = kept_while_drawing(learner_memory(config, shape, on_gpu=True), config.learner) if learns else 0.0
-    arriving = 2 * config.sync.bucket_mib * 2**20
-    left = GPU_MEMORY_UTILIZATION * device_bytes - stays - arriving
-    return max(0.05, math.floor(20 * left / device_bytes) / 20)
-
-
-def sampler_memory(
-    config: RunConfig, shape: ModelShape, *, device_bytes: float, mean_completion_tokens: float
-) -> SamplerMemory:
-    """Of one worker on a GPU of that size, with what rollout.engine.options say of its limits."""
-    rollout = config.rollout
-    options = {**DEVICE_DEFAULTS["cuda"], **rollout.engine.options}
-    width = FLOAT if rollout.dtype == "float32" else HALF
-    workers = rollout.tensor_parallel_size
-    weights = width * shape.num_parameters / workers
-    per_token = kv_bytes_per_token(shape, workers, width)
-    batched = int(options["max_num_batched_tokens"])
-    working = batched * width * (2 * shape.intermediate / workers + 4 * shape.hidden)
-    sequences = int(options["max_num_seqs"])
-    logits = 2 * FLOAT * sequences * shape.vocabulary / workers
-    fixed = [
-        Part("weights", weights),
-        Part("activations of one pass", working),
-        Part("logits", logits),
-        Part("bucket of arriving weights", config.sync.bucket_mib * 2.0**20),
-        Part("runtime", RUNTIME_BYTES),
-    ]
-    usual = engine_share(config, shape, device_bytes) if config.cluster.colocate else GPU_MEMORY_UTILIZATION
-    limit = float(options.get("gpu_memory_utilization", usual)) * device_bytes
-    cache = max(0.0, limit - _total(fixed))
-    tokens = int(cache / per_token)
-    prompt = config.data.max_prompt_tokens
-    return SamplerMemory(
-        memory=Memory.of([*fixed, Part("KV cache", cache)]),
-        limit_bytes=limit,
-        kv_bytes_per_token=per_token,
-        cached_tokens=tokens,
-        concurrent_full=min(sequences, tokens // config.max_model_len),
-        concurrent_mean=min(sequences, int(tokens / (prompt / 2 + mean_completion_tokens))),
-    )

@@ -9,21 +9,25 @@ from typing import Any
 
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
-from quorum.orchestration.planning.left_open import layout_for, num_gpus
-from quorum.orchestration.planning.memory import (
-    WAITING,
-    Memory,
-    engine_share,
-    kept_while_drawing,
-    learner_memory,
+from quorum.orchestration.planning.gpu_budget import (
+    HEADROOM,
+    bytes_beside_engine,
+    host_bytes_per_node,
+    is_colocated,
+    learner_gpu_bytes,
+    offloaded_bytes,
     sampler_memory,
+    share_left,
 )
+from quorum.orchestration.planning.left_open import layout_for, num_gpus
+from quorum.orchestration.planning.memory import learner_memory
 from quorum.orchestration.planning.shape import Device, ModelShape
 
 GB = 1e9
-HEADROOM = 0.92
-"""Of a GPU that a rank may plan with: CUDA's context, NCCL's buffers and fragmentation take the rest."""
-_OPTIONS = "rollout.engine.options"
+HOST_HEADROOM = 0.95
+"""The fraction of a machine's memory that a run may fill. Ray kills processes above it."""
+ENGINE_OPTIONS = "rollout.engine.options"
+_ENGINE_LIMITS = ("gpu_memory_utilization", "kv_cache_memory_bytes")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,7 +43,7 @@ class Hardware:
     price: float | None = None
     """Of one GPU for one hour."""
     host_bytes: float = math.inf
-    """Of the machine, where all ranks are on one."""
+    """The host memory of each node, in bytes. Infinite if it is unknown."""
 
     @property
     def usable(self) -> float:
@@ -48,54 +52,54 @@ class Hardware:
 
 
 def what_is_too_large(config: RunConfig, shape: ModelShape, room: Hardware) -> list[str]:
-    """What does not fit, a clause each; without samplers or learner where `run.mode` has none."""
-    draws, learns = config.run.mode != "train_only", config.run.mode != "rollout_only"
-    learner = learner_memory(config, shape, on_gpu=True)
-    problems = list(_of_learner(config, learner, room)) if learns else []
-    kinds = config.rollout.fleet
-    sizes = {one.tensor_parallel_size for one in kinds if one.device != "cpu"}
-    for size in sorted(sizes) if kinds else [config.rollout.tensor_parallel_size]:
-        if draws:
-            one = changed(config, {"rollout.tensor_parallel_size": size})
-            problems += _of_sampler(one, shape, room, learner if learns and config.cluster.colocate else None)
+    """Return one sentence for each phase of the run that does not fit in GPU or host memory."""
+    problems = list(_learner_problems(config, shape, room)) if config.run.mode != "rollout_only" else []
+    if config.run.mode != "train_only":
+        sizes = {one.tensor_parallel_size for one in config.rollout.fleet if one.device != "cpu"}
+        for size in sorted(sizes) if config.rollout.fleet else [config.rollout.tensor_parallel_size]:
+            problems += _sampler_problems(changed(config, {"rollout.tensor_parallel_size": size}), shape, room)
     return problems
 
 
-def _of_learner(config: RunConfig, memory: Memory, room: Hardware) -> Iterator[str]:
-    needed, kept = memory.peak("device"), _kept_on_host(config, memory)
-    if needed > room.usable:
-        phase, parts = memory.at_peak("device")
-        worst = max(parts, key=lambda part: part.num_bytes)
+def _learner_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> Iterator[str]:
+    if (needed := learner_gpu_bytes(config, shape)) > room.usable:
+        phase, parts = learner_memory(config, shape, on_gpu=True).at_peak("device")
+        largest = max(parts, key=lambda part: part.num_bytes)
+        who = "A learner rank and its sleeping engine need" if is_colocated(config) else "A learner rank needs"
         yield (
-            f"a learner rank needs {needed / GB:.1f} GB in its {phase} phase, and may take "
-            f"{room.usable / GB:.1f}; most of it are {worst.name} ({worst.num_bytes / GB:.1f} GB)"
+            f"{who} {needed / GB:.1f} GB in the {phase} phase, but only {room.usable / GB:.1f} GB of the GPU are "
+            f"usable (largest part: {largest.name}, {largest.num_bytes / GB:.1f} GB)."
         )
-    if kept > room.host_bytes:
+    if (needed := _host_bytes(config, shape, room)) > room.host_bytes:
+        offloaded = offloaded_bytes(config, shape, room.gpu_bytes)
+        reason = f" Each rank offloads {offloaded / GB:.1f} GB while the samplers generate." if offloaded else ""
         yield (
-            f"learner.offload={config.learner.offload} keeps {kept / GB:.1f} GB in the machine's memory, which has "
-            f"{room.host_bytes / GB:.1f}"
+            f"The learner ranks of one node need {needed / GB:.1f} GB of host memory, but the node has "
+            f"{room.host_bytes / GB:.1f} GB.{reason}"
         )
 
 
-def _kept_on_host(config: RunConfig, memory: Memory) -> float:
-    """Bytes of all ranks, without what would stay on the GPU if there were no room."""
-    return config.learner.num_ranks * memory.without(WAITING).peak("host")
+def _host_bytes(config: RunConfig, shape: ModelShape, room: Hardware) -> float:
+    """Return the host memory that each learner node must have."""
+    return host_bytes_per_node(config, shape, room.gpu_bytes, room.gpus_per_node) / HOST_HEADROOM
 
 
-def _of_sampler(config: RunConfig, shape: ModelShape, room: Hardware, learner: Memory | None) -> Iterator[str]:
-    """`learner` is the rank that shares the GPU."""
-    sampler = sampler_memory(config, shape, device_bytes=room.gpu_bytes, mean_completion_tokens=1)
+def _sampler_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> Iterator[str]:
+    sampler = sampler_memory(config, shape, device_bytes=room.gpu_bytes)
+    beside = bytes_beside_engine(config, shape, offloads=sampler.offloads_learner)
+    requested = max(sampler.limit_bytes, sampler.gpu_share * room.gpu_bytes)
     if not sampler.fits:
         yield (
-            f"a sampler's worker has {sampler.memory.named('KV cache') / GB:.1f} GB for keys and values beside "
-            f"{sampler.memory.named('weights') / GB:.1f} GB of weights, and one completion of "
-            f"{config.max_model_len:,} tokens takes {config.max_model_len * sampler.kv_bytes_per_token / GB:.2f}"
+            f"A sampler has {sampler.memory.named('KV cache') / GB:.1f} GB per GPU for its KV cache beside "
+            f"{sampler.memory.named('weights') / GB:.1f} GB of weights, but one sequence of {config.max_model_len:,} "
+            f"tokens needs {config.max_model_len * sampler.kv_bytes_per_token / GB:.2f} GB."
         )
-    stays = 0.0 if learner is None else kept_while_drawing(learner, config.learner)
-    if learner is not None and stays + sampler.limit_bytes > room.usable:
+    # A dedicated GPU has one CUDA context and no learner, so a user's limit may reach into the headroom.
+    elif beside + requested > (room.usable if is_colocated(config) else room.gpu_bytes):
+        other = "the colocated learner rank" if is_colocated(config) else "the weight transfer"
         yield (
-            f"on a shared GPU {stays / GB:.1f} GB of the learner stay while the sampler takes "
-            f"{sampler.limit_bytes / GB:.1f}, and both may take {room.usable / GB:.1f}"
+            f"The engine takes {requested / GB:.1f} GB and {other} needs {beside / GB:.1f} GB more, but only "
+            f"{room.usable / GB:.1f} GB of the GPU are usable."
         )
 
 
@@ -104,16 +108,16 @@ def _of_sampler(config: RunConfig, shape: ModelShape, room: Hardware, learner: M
 
 def refusal(config: RunConfig, shape: ModelShape, room: Hardware) -> str | None:
     """What does not fit, with the arithmetic, and what to set; None where all does."""
-    problems = "; ".join(what_is_too_large(config, shape, room))
+    problems = " ".join(what_is_too_large(config, shape, room))
     if not problems:
         return None
     if (found := _remedy(config, shape, room)) is not None:
-        return f"{problems}: set {named(config, found)}"
+        return f"{problems} To make it fit, set {named(config, found)}"
     if (found := _remedy(config, shape, replace(room, host_bytes=math.inf))) is None:
-        return f"{problems}: no setting makes it fit; take learner.lora.rank, a smaller model or more GPUs"
-    after = changed(config, found)
-    kept = _kept_on_host(after, learner_memory(after, shape, on_gpu=True)) / GB
-    return f"{problems}: set {named(config, found)}, on a machine with more than {kept:.0f} GB of memory"
+        return f"{problems} No setting makes it fit. Use LoRA (learner.lora.rank), a smaller model or more GPUs."
+    needed = math.ceil(_host_bytes(changed(config, found), shape, room) / GB)
+    settings = f", and set {words}" if (words := named(config, found)) else "."
+    return f"{problems} To make it fit, use nodes with at least {needed} GB of host memory{settings}"
 
 
 def _remedy(config: RunConfig, shape: ModelShape, room: Hardware) -> dict[str, Any] | None:
@@ -158,10 +162,18 @@ def _widths(shape: ModelShape) -> list[int]:
 
 
 def _of_engines(config: RunConfig, shape: ModelShape, gpu_bytes: float) -> Iterator[dict[str, Any]]:
-    """Another share of the GPU, or more GPUs."""
-    if config.cluster.colocate:
-        share = engine_share(config, shape, gpu_bytes)
-        yield {_OPTIONS: {**config.rollout.engine.options, "gpu_memory_utilization": share}}
+    """Yield engine settings that may fit: smaller memory limits, or more GPUs per sampler."""
+    options = config.rollout.engine.options
+    cleared = {**options, **dict.fromkeys(options.keys() & _ENGINE_LIMITS)}
+
+    def limited_to(share: float) -> dict[str, Any]:
+        return {ENGINE_OPTIONS: cleared | {"gpu_memory_utilization": share}}
+
+    if cleared != options:
+        planned = sampler_memory(changed(config, {ENGINE_OPTIONS: cleared}), shape, device_bytes=gpu_bytes)
+        yield limited_to(planned.gpu_share)
+    if is_colocated(config):  # A smaller engine needs no offload, and therefore less host memory.
+        yield limited_to(share_left(config, shape, gpu_bytes, offloads=False))
     elif not config.rollout.fleet:
         size = config.rollout.tensor_parallel_size
         yield from ({"rollout.tensor_parallel_size": width} for width in _widths(shape) if width > size)
@@ -180,11 +192,10 @@ def _of_ranks(config: RunConfig) -> Iterator[dict[str, Any]]:
 
 def named(config: RunConfig, values: Mapping[str, Any]) -> str:
     """As overrides, without those that the configuration has."""
-    words = []
+    settings = {}
     for name, value in values.items():
-        if name == _OPTIONS:
-            name, value = f"{name}.gpu_memory_utilization", value["gpu_memory_utilization"]
-        elif name == "rollout.fleet" or changed(config, {name: value}) == config:
-            continue
-        words.append(f"{name}={str(value).lower()}")
-    return " ".join(words)
+        if name == ENGINE_OPTIONS:
+            settings |= {f"{name}.{limit}": value[limit] for limit in _ENGINE_LIMITS if limit in value}
+        elif name != "rollout.fleet" and changed(config, {name: value}) != config:
+            settings[name] = value
+    return " ".join(f"{name}={'null' if value is None else str(value).lower()}" for name, value in settings.items())

@@ -12,9 +12,10 @@ from quorum.configs.sections import changed
 from quorum.data.model_files import ModelFacts
 from quorum.errors import DataError, ResourceError
 from quorum.machine import memory_bytes
-from quorum.orchestration.cluster.machine import Gpu
-from quorum.orchestration.cluster.plan import ResourcePlan
-from quorum.orchestration.planning.estimate import faster_layout
+from quorum.orchestration.cluster.machine import BFLOAT16_CAPABILITY, Gpu
+from quorum.orchestration.cluster.plan import ResourcePlan, SamplerPlan
+from quorum.orchestration.planning.estimate import Planner, faster_layout, fp8_note
+from quorum.orchestration.planning.gpu_budget import learner_gpu_bytes, offloaded_bytes, sampler_memory
 from quorum.orchestration.planning.left_open import MOST_GPUS
 from quorum.orchestration.planning.memory import (
     FLOAT,
@@ -22,12 +23,11 @@ from quorum.orchestration.planning.memory import (
     HALF,
     Load,
     checkpoint_bytes,
-    engine_share,
     full_load,
     learner_memory,
     most_checkpoints,
 )
-from quorum.orchestration.planning.remedies import GB, Hardware, refusal
+from quorum.orchestration.planning.remedies import GB, HOST_HEADROOM, Hardware, refusal
 from quorum.orchestration.planning.shape import ModelShape, count_parameters, known_device, read_shape
 from quorum.storage import nearest_folder
 
@@ -103,74 +103,109 @@ def check_memory(
     found, there = holders(config, plan, shape, longest_prompt), memory_bytes()[0]
     needed = total_bytes(found)
     lines = [*(one.describe() for one in found), f"in all {needed / GB:.1f} GB of {there / GB:.1f}"]
-    if needed <= USABLE * there:
+    if needed <= HOST_HEADROOM * there:
         return lines, []
     raise ResourceError(
-        f"the run takes about {needed / GB:.1f} GB of memory, and this machine has {there / GB:.1f}, of which Ray "
-        f"leaves {USABLE:.0%} to use: {'; '.join(lines[:-1])}. {LESS_MEMORY}, or a machine or cluster that has more"
+        f"The run needs about {needed / GB:.1f} GB of memory: {'; '.join(lines[:-1])}. This machine has "
+        f"{there / GB:.1f} GB, and Ray kills processes above {HOST_HEADROOM:.0%} of that. {LESS_MEMORY}."
     )
 
 
 def _check_gpus(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> tuple[list[str], list[str]]:
-    """By the arithmetic of `quorum plan`, on the largest ones. Nothing is said where nobody knows how large they are,
-    or the model."""
+    """Apply the checks of `quorum plan` to the largest GPUs. Return nothing if the GPU or model size is unknown."""
     known = None if config.cluster.can_grow else _largest(config, plan, gpus)
     if known is None:
         return [], []
-    shape, room = known
-    # An evaluation has no learner whatever its configuration says.
-    mode = "train" if plan.num_ranks and plan.num_samplers else "rollout_only" if plan.num_samplers else "train_only"
-    config = changed(config, {"run.mode": mode})
+    config, (shape, room) = _with_mode_of(config, plan), known
     if too_large := refusal(config, shape, room):
-        raise ResourceError(f"the run does not fit on GPUs of {room.gpu_bytes / GB:.1f} GB: {too_large}")
+        raise ResourceError(f"The run does not fit on GPUs of {room.gpu_bytes / GB:.1f} GB. {too_large}")
     lines = [f"GPUs of {room.gpu_bytes / GB:.1f} GB"]
     if plan.num_ranks:
-        peak = learner_memory(config, shape, on_gpu=True).peak("device")
-        lines.append(f"learner rank {peak / GB:.1f} GB at its peak")
-    faster = faster_layout(config, shape, room) if room.device is not None and mode == "train" else None
-    return lines, [] if faster is None else [faster]
+        lines.append(f"learner rank: {learner_gpu_bytes(config, shape) / GB:.1f} GB at its peak")
+        if offloaded := offloaded_bytes(config, shape, room.gpu_bytes):
+            lines.append(f"each rank offloads {offloaded / GB:.1f} GB to the host while the samplers generate")
+    if room.device is None or config.run.mode != "train":
+        return lines, []
+    notes = faster_layout(config, shape, room), fp8_note(config, Planner(shape, room))
+    return lines, [note for note in notes if note]
+
+
+def _with_mode_of(config: RunConfig, plan: ResourcePlan) -> RunConfig:
+    """Return the configuration with the mode that the plan has. An evaluation has no learner, whatever the mode is."""
+    mode = "train" if plan.num_ranks and plan.num_samplers else "rollout_only" if plan.num_samplers else "train_only"
+    return changed(config, {"run.mode": mode})
 
 
 def _largest(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> tuple[ModelShape, Hardware] | None:
-    """The model, and the GPUs that a run takes; None where one of them is not known, or too few are there."""
-    sizes = sorted((one.num_bytes or _data_sheet(one.name) for one in gpus), reverse=True)
-    if len(sizes) < plan.total_gpus or (least := sizes[plan.total_gpus - 1]) == math.inf:
+    """Return the model's shape and the largest GPUs that could hold the run, or None if either is unknown."""
+    by_size = sorted(gpus, key=_size, reverse=True)
+    if not 0 < plan.total_gpus <= len(gpus) or (smallest := _size(by_size[plan.total_gpus - 1])) == math.inf:
         return None
     try:
         shape = read_shape(config.model)
     except DataError:
         return None
-    is_here, num_alike = config.cluster.address == "local", sum(size >= least for size in sizes)
+    usable = [gpu for gpu in by_size if _size(gpu) >= smallest]
     return shape, Hardware(
-        gpus=num_alike,
-        gpu_bytes=least,
-        gpus_per_node=num_alike if is_here else MOST_GPUS,
-        device=known_device(gpus[0].name),
-        host_bytes=memory_bytes()[0] if is_here else math.inf,
+        gpus=len(usable),
+        gpu_bytes=smallest,
+        gpus_per_node=max(gpu.gpus_on_host or MOST_GPUS for gpu in usable),
+        device=known_device(by_size[plan.total_gpus - 1].name),
+        host_bytes=max(gpu.host_bytes or math.inf for gpu in usable),
     )
 
 
-def _data_sheet(name: str) -> float:
-    device = known_device(name)
-    return math.inf if device is None else device.memory_gb * GB
+def _size(gpu: Gpu) -> float:
+    """Return the bytes of a GPU as it reports them, else from its data sheet, else infinity."""
+    device = known_device(gpu.name)
+    return gpu.num_bytes or (math.inf if device is None else device.memory_gb * GB)
 
 
-def shared_by_engines(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> ResourcePlan:
-    """With the share of each GPU that the learner's ranks leave to engines, where it is known how large GPUs and model
-    are."""
-    known = _largest(config, plan, gpus) if plan.colocate else None
+def with_gpu_budget(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> ResourcePlan:
+    """Return the plan with each engine's memory limits and with the decision whether to offload the learner.
+
+    The plan is returned unchanged if the GPU or model size is unknown. If an engine could land on a smaller GPU than
+    planned, it gets only a fraction of its GPU and no cache size in bytes.
+    """
+    known = _largest(config, plan, gpus) if plan.device == "cuda" and plan.samplers else None
     if known is None:
         return plan
-    share = engine_share(config, known[0], known[1].gpu_bytes)
-    return replace(plan, samplers=tuple(replace(one, gpu_share=share) for one in plan.samplers))
+    config, (shape, room) = _with_mode_of(config, plan), known
+    is_size_certain = not config.cluster.can_grow and room.gpus == len(gpus)
+
+    def limited(sampler: SamplerPlan) -> SamplerPlan:
+        if sampler.device != "cuda":
+            return sampler
+        alike = changed(config, {"rollout.tensor_parallel_size": sampler.tensor_parallel_size})
+        budget = sampler_memory(alike, shape, device_bytes=room.gpu_bytes)
+        cache = budget.kv_cache_bytes if is_size_certain else None
+        return replace(sampler, gpu_share=budget.gpu_share, kv_cache_bytes=cache)
+
+    return replace(
+        plan,
+        samplers=tuple(map(limited, plan.samplers)),
+        offloads_learner=sampler_memory(config, shape, device_bytes=room.gpu_bytes).offloads_learner,
+    )
+
+
+def check_gpu_dtypes(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> None:
+    """Raise ResourceError if the run computes in bfloat16 and no GPU supports it."""
+    on_gpus = {
+        "rollout.dtype": config.rollout.dtype if any(one.device == "cuda" for one in plan.samplers) else None,
+        "learner.precision": config.learner.precision if plan.num_ranks and plan.device == "cuda" else None,
+    }
+    names = [name for name, dtype in on_gpus.items() if dtype == "bfloat16"]
+    if names and gpus and all(gpu.lacks_bfloat16 for gpu in gpus):
+        raise ResourceError(
+            f"The GPU {gpus[0].name} has compute capability {gpus[0].capability}, but bfloat16 needs "
+            f"{BFLOAT16_CAPABILITY} or newer. Set {' '.join(f'{name}=float32' for name in names)}"
+        )
 
 
 # ---- Memory of a run on the CPUs of one machine: all its processes, and which settings would make it fit.
 
 RANK_BYTES, ENGINE_BYTES, REST_BYTES = 0.8 * GB, 1.8 * GB, 1.2 * GB
 """What each holds without a model: libraries and their state; the rest are Ray, the driver, voters and the log."""
-USABLE = 0.95
-"""Of the machine's memory: above it Ray kills processes."""
 LESS_MEMORY = (
     "Lower rollout.num_samplers, learner.num_ranks or cluster.kv_cache_gib, set learner.gradient_checkpointing=true or "
     "learner.lora.rank=16, or take a smaller model"

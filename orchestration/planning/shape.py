@@ -58,6 +58,11 @@ class ModelShape:
         return sum(_saved_as(name, shape) for name, shape in self.parameters)
 
     @property
+    def largest_published(self) -> int:
+        """The number of elements in the largest tensor that is sent to the samplers."""
+        return max(math.prod(shape) // _saved_as(name, shape) for name, shape in self.parameters)
+
+    @property
     def query_size(self) -> int:
         """Elements of one token's queries."""
         return self.heads * self.head_dim

@@ -58,6 +58,8 @@ DEVICE_DEFAULTS: dict[Device, dict[str, Any]] = {
     },
 }
 """Engine arguments by device, which the user's options may replace."""
+UNPLANNED_COLOCATED_SHARE = 0.5
+"""The fraction of a GPU that a colocated engine takes if the size of the GPU or of the model is unknown."""
 CPU_BATCHED_TOKENS = 4096
 """Least of max_num_batched_tokens on a CPU, which cannot split a prompt either."""
 REFUSED_ON_CPU = {
@@ -138,8 +140,8 @@ def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
     if settings.device == "cpu":
         arguments["max_num_batched_tokens"] = max(CPU_BATCHED_TOKENS, settings.max_model_len)
         arguments["kv_cache_memory_bytes"] = int(settings.kv_cache_gib * 2**30)
-    elif settings.shares_device:
-        arguments |= {"gpu_memory_utilization": settings.gpu_share, "enable_sleep_mode": True}
+    else:
+        arguments |= _gpu_memory_arguments(settings)
     if settings.tensor_parallel_size > 1:
         # Inside a Ray placement group vLLM would otherwise start Ray actors of its own.
         arguments["distributed_executor_backend"] = "mp"
@@ -161,6 +163,13 @@ def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
         "worker_extension_cls": RECEIPT_EXTENSION,
         "weight_transfer_config": {"backend": ENGINE_NAMES[settings.weight_backend]},
     }
+
+
+def _gpu_memory_arguments(settings: SamplerSettings) -> dict[str, Any]:
+    """Return the planned memory limits as vLLM's arguments. Limits that were not planned keep vLLM's defaults."""
+    limits = {"gpu_memory_utilization": settings.gpu_share, "kv_cache_memory_bytes": settings.kv_cache_bytes}
+    colocated = {"gpu_memory_utilization": UNPLANNED_COLOCATED_SHARE, "enable_sleep_mode": True}
+    return (colocated if settings.shares_device else {}) | {name: value for name, value in limits.items() if value}
 
 
 def validate_engine_options(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorum.benchmarks.memory import CASES, Case, compare
+from quorum.orchestration.planning.shape import make_shape
 from tests.kinds import others
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(300)]
@@ -16,5 +17,6 @@ LARGEST_ERROR = 0.15
 def test_predicted_and_measured_memory_of_a_rank_agree(case: Case) -> None:
     predicted, measured = compare(case, seed=0)
     assert predicted == pytest.approx(measured.peak, rel=LARGEST_ERROR)
-    assert measured.held < measured.peak
+    weights = 4 * make_shape(case.name, case.sizes).num_parameters
+    assert 2 * weights <= measured.held < measured.peak, "the weights and this rank's half of Adam's moments count"
     assert measured.buckets, "DeepSpeed's reduction bucket, which is left out on both sides, was not seen"

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from quorum.errors import LearnerOutOfMemory
-from quorum.learner.devices import give_back
-from quorum.learner.memory import Parking, Recomputation, out_of_memory_named
+from quorum.errors import LearnerError, LearnerOutOfMemory
+from quorum.learner.devices import trim_heap_if_short
+from quorum.learner.memory import CpuOffloader, Recomputation, out_of_memory_named
 from tests.families import make_family
 
 torch = pytest.importorskip("torch")
@@ -47,31 +47,28 @@ def test_what_is_kept_for_the_next_step_is_given_back_where_memory_is_short(monk
     calls = []
     monkeypatch.setattr("quorum.learner.devices.trim_heap", lambda: calls.append(0))
     monkeypatch.setattr("quorum.learner.devices.memory_bytes", lambda: (100, available))
-    give_back("cpu", is_shared=False)
+    trim_heap_if_short("cpu")
     assert calls == [0] * times
 
 
-def test_storages_are_empty_until_they_are_fetched_and_views_stay_views():
+def test_offloaded_storages_are_empty_until_restored_and_views_stay_views():
     whole = torch.arange(12.0)
-    view, parking = whole[4:8], Parking()
-    parking.park([whole, view])
+    view, offloader = whole[4:8], CpuOffloader()
+    offloader.offload([whole, view])
     assert whole.untyped_storage().nbytes() == 0
-    parking.park([whole])  # does nothing
-    parking.fetch()
-    parking.fetch()
+    offloader.offload([whole])  # A second call does nothing.
+    offloader.restore()
+    offloader.restore()
     assert torch.equal(whole, torch.arange(12.0)) and torch.equal(view, whole[4:8])
     whole[4] = 0
     assert view[0] == 0
 
 
-@pytest.mark.parametrize(("neighbours", "is_parked"), [(1, True), (8, False)])
-def test_a_host_without_room_for_all_its_ranks_takes_nothing(monkeypatch, caplog, neighbours, is_parked):
-    monkeypatch.setattr("quorum.learner.memory.memory_bytes", lambda: (1000, 100))
-    state, parking = torch.ones(4), Parking(neighbours)
-    parking.park([state])
-    assert (state.untyped_storage().nbytes() == 0) == is_parked
-    assert ("stays on the GPU" in caplog.text) != is_parked
-    parking.fetch()
+def test_offload_to_a_full_host_fails_and_leaves_the_state_intact(monkeypatch):
+    monkeypatch.setattr("quorum.learner.memory.memory_bytes", lambda: (1000, 10))
+    state = torch.ones(4)
+    with pytest.raises(LearnerError, match="must offload .* cluster.colocate=false"):
+        CpuOffloader().offload([state])
     assert torch.equal(state, torch.ones(4))
 
 

@@ -10,22 +10,21 @@ from quorum.configs.load import load_config  # noqa: E402
 from quorum.configs.schema import LearnerSection  # noqa: E402
 from quorum.errors import DataError  # noqa: E402
 from quorum.learner.devices import EXACT_PINNED  # noqa: E402
-from quorum.learner.memory import Parking  # noqa: E402
 from quorum.learner.rank import Rank, RankSettings  # noqa: E402
 from quorum.learner.zero import ZeroEngine, _check_zero_options, deepspeed_config  # noqa: E402
 
 
-@pytest.mark.parametrize(("device", "colocate", "times"), [("cuda", True, 1), ("cuda", False, 0), ("cpu", True, 0)])
-def test_cached_memory_is_given_back_only_on_a_gpu_that_a_sampler_shares(monkeypatch, device, colocate, times):
-    calls = []
-    monkeypatch.setattr(torch.cuda, "empty_cache", lambda: calls.append(True))
-    rank = Rank.__new__(Rank)
-    rank.settings = SimpleNamespace(device=device, config=settings_on_a_gpu(colocate=colocate).config, rank=0)
-    rank._updater = SimpleNamespace(run=lambda *_: SimpleNamespace(num_updates=0))
-    rank._recomputation = None
-    rank._parking, rank._models = Parking(), SimpleNamespace(idle=lambda: iter(()))
-    rank.step(SimpleNamespace(step=1), {})
-    assert len(calls) == times
+@pytest.mark.parametrize("offload", [False, True])
+def test_releasing_gpu_memory_empties_the_cache_and_offloads_only_on_request(monkeypatch, offload):
+    state, bytes_at_empty_cache = torch.ones(4), []
+    monkeypatch.setattr(
+        torch.cuda, "empty_cache", lambda: bytes_at_empty_cache.append(state.untyped_storage().nbytes())
+    )
+    monkeypatch.setattr("quorum.learner.rank.os.environ", {})
+    rank = Rank(settings_on_a_gpu(colocate=True))
+    rank._models = SimpleNamespace(idle=lambda: [state])
+    rank.release_gpu_memory(offload)
+    assert bytes_at_empty_cache == [0 if offload else 16]
 
 
 def test_a_restored_step_count_lies_where_the_fused_optimizer_reads_it(monkeypatch):

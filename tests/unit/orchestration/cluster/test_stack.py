@@ -43,10 +43,11 @@ def test_weights_go_by_nccl_between_gpus_by_ipc_on_shared_ones_and_by_gloo_to_cp
     assert [resolve_backend(shared, "cuda", "average"), resolve_backend(shared, "cpu")] == ["nccl", "gloo"]
 
 
-def test_a_learner_on_a_shared_gpu_starts_once_its_sampler_has_measured_it():
-    samplers: Future = Future()
-    samplers.set_result("pool")
-    assert stack._start_after(samplers, 1.0, lambda: "learner") == "learner"
+def test_colocated_learner_starts_after_the_samplers_have_started_and_gone_to_sleep():
+    samplers, calls = Future(), []
+    samplers.set_result(SimpleNamespace(sleep=lambda: calls.append("sleep")))
+    stack._start_after(samplers, 1.0, lambda: calls.append("learner"))
+    assert calls == ["sleep", "learner"]
     assert stack._start_after(None, 1.0, lambda: "learner") == "learner"
     failed: Future = Future()
     failed.set_exception(ResourceError("no memory"))

@@ -156,8 +156,9 @@ def test_steps_without_an_update_end_a_run_with_what_was_learned_before() -> Non
     loop: Any = TrainingLoop.__new__(TrainingLoop)
     loop.config, loop.clock, loop.state = run_config(), StepClock(), replace(state(40), num_empty_steps=4)
     loop.stack = SimpleNamespace(plan=SimpleNamespace(colocate=False), pool=None, learner=None)
-    loop.run = SimpleNamespace(display=SimpleNamespace(phase=lambda name, text: None))
-    loop.weights = SimpleNamespace(version=40)
+    loop.stack.give_gpus_to_learner = lambda check: None
+    loop.run = SimpleNamespace(display=SimpleNamespace(phase=lambda name, text: None), signals=StopSignals())
+    loop.weights = SimpleNamespace(version=40, syncs=[])
     with pytest.raises(StageError, match="5 steps in a row"):
         loop._learn(StepVote())
     assert loop.is_whole

@@ -162,6 +162,7 @@ def dry_run(tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch):
     def run(num_gpus: int, *words: str) -> tuple[int, str]:
         own_gpu(tmp_path / "bin", monkeypatch, count=num_gpus)
         monkeypatch.setattr(torch.cuda, "device_count", lambda: num_gpus)
+        monkeypatch.setattr("quorum.orchestration.cluster.machine.memory_bytes", lambda: (10**12, 10**12))
         paths = [
             f"model.path={model}",
             f"run.dir={tmp_path / 'run'}",
@@ -175,7 +176,7 @@ def dry_run(tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch):
 
 def test_a_preset_that_one_gpu_cannot_hold_is_refused_with_what_makes_it_fit(dry_run) -> None:
     code, output = dry_run(1)
-    assert code == 4 and "a learner rank needs 166" in output and "set learner.offload=optimizer" in output, output
+    assert code == 4 and "sleeping engine need 168" in output and "set learner.offload=optimizer" in output, output
     code, output = dry_run(1, "learner.offload=optimizer")
     assert code == 0 and "colocate: true" in output and "learner rank" in output, output
 

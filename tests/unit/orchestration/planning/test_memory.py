@@ -9,19 +9,16 @@ from typing import Any
 import pytest
 import yaml
 
+from quorum.configs.load import load_config
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import DataError
-from quorum.orchestration.planning.left_open import num_gpus
-from quorum.orchestration.planning.memory import (
-    Load,
-    activations,
-    kept_while_drawing,
-    learner_memory,
-    sampler_memory,
-)
+from quorum.orchestration.planning.estimate import Planner, fp8_note
+from quorum.orchestration.planning.gpu_budget import bytes_beside_engine, sampler_memory
+from quorum.orchestration.planning.left_open import laid_out, num_gpus
+from quorum.orchestration.planning.memory import Load, activations, learner_memory
 from quorum.orchestration.planning.remedies import Hardware, refusal
-from quorum.orchestration.planning.shape import PUBLISHED, ModelShape, make_shape, model_sizes, read_shape
+from quorum.orchestration.planning.shape import PUBLISHED, ModelShape, find_device, make_shape, model_sizes, read_shape
 from tests.builders import run_config
 
 SIZES = model_sizes(256, 768, 4, 8, 4, 512)
@@ -77,7 +74,7 @@ def test_checkpointing_keeps_one_hidden_state_per_layer_and_token(shape: ModelSh
 
 def with_remedy(config: RunConfig, words: str) -> RunConfig:
     """The configuration with the settings that a refusal names."""
-    named = words.rpartition(": set ")[2].partition(",")[0].split()
+    named = words.rpartition(" set ")[2].split()
     pairs = (one.split("=") for one in named)
     prefix = "rollout.engine.options."
     values = {name: yaml.safe_load(value) for name, value in pairs}
@@ -88,7 +85,7 @@ def with_remedy(config: RunConfig, words: str) -> RunConfig:
 def test_a_sampler_without_room_is_told_to_take_more_workers(large: ModelShape) -> None:
     config, room = changed(make_config(), {"run.mode": "rollout_only"}), Hardware(gpus=8, gpu_bytes=20e9)
     words = refusal(config, large, room)
-    assert words is not None and "a sampler's worker has" in words and "rollout.tensor_parallel_size=2" in words
+    assert words is not None and "per GPU for its KV cache" in words and "rollout.tensor_parallel_size=2" in words
     assert refusal(with_remedy(config, words), large, room) is None
 
 
@@ -123,25 +120,59 @@ def test_a_remedy_that_shares_gpus_has_a_rank_beside_every_worker(large: ModelSh
 
 def test_what_no_setting_makes_fit_says_so(large: ModelShape) -> None:
     words = refusal(make_config(num_ranks=1, zero_stage=3), large, Hardware(gpus=64, gpu_bytes=1e9))
-    assert words is not None and "no setting makes it fit" in words
+    assert words is not None and "No setting makes it fit" in words
 
 
-def test_state_on_the_host_must_fit_there_too(large: ModelShape) -> None:
+def test_offloaded_optimizer_and_a_loaded_checkpoint_must_fit_in_host_memory(large: ModelShape) -> None:
     config = make_config(num_ranks=1, zero_stage=3, gradient_checkpointing=True)
     config = changed(config, {"cluster.colocate": True})
     words = refusal(config, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=64e9))
-    assert words is not None and "learner.offload=optimizer, on a machine with more than 91 GB" in words
+    # 12 bytes per parameter stay on the host, a checkpoint has 14, and 95% of the host is usable.
+    assert words is not None and "at least 209 GB of host memory, and set learner.offload=optimizer" in words
     offloaded = changed(config, {"learner.offload": "optimizer"})
-    assert refusal(offloaded, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=128e9)) is None
-    too_small = refusal(offloaded, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=64e9))
-    assert too_small is not None and "learner.offload=optimizer keeps 91.4 GB" in too_small
+    assert refusal(offloaded, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=209e9)) is None
+    too_small = refusal(offloaded, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=208e9))
+    assert too_small is not None and "need 208.4 GB of host memory" in too_small
 
 
-def test_a_sampler_that_shares_its_gpu_has_what_the_learner_leaves_while_it_draws(large: ModelShape) -> None:
-    shared = changed(make_config(num_ranks=8, zero_stage=3), {"cluster.colocate": True})
-    made = sampler_memory(shared, large, device_bytes=80e9, mean_completion_tokens=1000)
-    stays = kept_while_drawing(learner_memory(shared, large, on_gpu=True), shared.learner)
-    assert 0.92 * 80e9 - 0.06 * 80e9 < made.limit_bytes + stays < 0.92 * 80e9
+def test_colocated_kv_cache_holds_one_step_and_the_learner_is_not_offloaded(large: ModelShape) -> None:
+    made = sampler_memory(laid_out(load_config("srt"), 8), large, device_bytes=80e9)
+    assert made.concurrent_full == 16 * 32 // 8 and not made.offloads_learner
+    assert made.kv_cache_bytes == pytest.approx(15.1e9, rel=0.01)
+
+
+def test_learner_is_offloaded_when_a_step_needs_more_cache_than_it_leaves(large: ModelShape) -> None:
+    config = changed(laid_out(load_config("srt"), 8), {"rollout.prompts_per_step": 128})
+    made = sampler_memory(config, large, device_bytes=80e9)
+    assert made.offloads_learner and made.kv_cache_bytes is None
+    assert 0.91 * 80e9 < made.limit_bytes + bytes_beside_engine(config, large, offloads=True) <= 0.92 * 80e9
+
+
+@pytest.mark.parametrize("colocate", [False, True])
+def test_small_model_gets_no_larger_cache_than_its_sequences_can_fill(shape: ModelShape, colocate: bool) -> None:
+    config = changed(load_config("demo"), {"cluster.colocate": colocate})
+    made = sampler_memory(config, shape, device_bytes=80e9)
+    assert made.concurrent_full == 1024 and made.cached_tokens < 2 * 1024 * config.max_model_len
+    assert made.kv_cache_bytes is not None and made.kv_cache_bytes < 1e9
+
+
+def test_users_memory_limit_is_not_overridden_by_a_cache_size(large: ModelShape) -> None:
+    config = laid_out(load_config("srt", ["rollout.engine.options.gpu_memory_utilization=0.8"]), 8)
+    made = sampler_memory(config, large, device_bytes=80e9)
+    assert (made.gpu_share, made.kv_cache_bytes, made.offloads_learner) == (0.8, None, True)
+
+
+@pytest.mark.parametrize(("kl", "learn_ratio"), [(0.001, 1.2), (0.0, 1.0)])
+def test_fp8_plan_counts_and_reports_the_learners_extra_pass(large: ModelShape, kl: float, learn_ratio: float) -> None:
+    hardware = Hardware(gpus=8, gpu_bytes=80e9, device=find_device("h100"))
+    plain, fp8 = (
+        laid_out(load_config("srt", [f"learner.kl.coefficient={kl}", *words]), 8)
+        for words in ([], ["rollout.engine.options.quantization=fp8_per_block"])
+    )
+    with_fp8, without = (Planner(large, hardware, mean_tokens=3072).step(config) for config in (fp8, plain))
+    assert with_fp8.rollout_seconds < without.rollout_seconds
+    assert with_fp8.learn_seconds / without.learn_seconds == pytest.approx(learn_ratio)
+    assert (fp8_note(fp8, Planner(large, hardware, mean_tokens=3072)) is not None) == (learn_ratio > 1)
 
 
 def test_on_a_shared_gpu_what_stays_of_the_learner_counts_beside_the_sampler(large: ModelShape) -> None:
@@ -153,7 +184,7 @@ def test_on_a_shared_gpu_what_stays_of_the_learner_counts_beside_the_sampler(lar
 
     assert told(141, 0.35) is None and told(141, 0.9, colocate=False) is None
     too_much = told(141, 0.9)
-    assert too_much is not None and "on a shared GPU" in too_much
+    assert too_much is not None and "the colocated learner rank needs" in too_much
     assert told(141, float(too_much.rpartition("gpu_memory_utilization=")[2])) is None
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from functools import cache
-
 import pytest
 
 from quorum.configs.load import preset_names
@@ -12,27 +10,10 @@ from quorum.orchestration.planning.estimate import Planner, make_estimate
 from quorum.orchestration.planning.left_open import laid_out
 from quorum.orchestration.planning.registries import load_run_config
 from quorum.orchestration.planning.remedies import Hardware
-from quorum.orchestration.planning.shape import PUBLISHED, ModelShape, find_device, make_shape, model_sizes
+from quorum.orchestration.planning.shape import find_device
+from tests.published_models import shape_of
 
 PRESETS = [name for name in preset_names() if name.startswith("paper/")]
-QWEN3 = {"model_type": "qwen3", "head_dim": 128}
-MODELS = {
-    "Qwen/Qwen2.5-Math-7B": PUBLISHED["qwen2.5-7b"],
-    "Qwen/Qwen2.5-Math-1.5B": PUBLISHED["qwen2.5-1.5b"],
-    "Qwen/Qwen2.5-32B": PUBLISHED["qwen2.5-32b"],
-    "Qwen/Qwen3-14B-Base": PUBLISHED["qwen3-14b"],
-    "Qwen/Qwen3-8B": model_sizes(4096, 12288, 36, 32, 8, 151936, **QWEN3),
-    "Qwen/Qwen3-4B-Base": model_sizes(2560, 9728, 36, 32, 8, 151936, tie_word_embeddings=True, **QWEN3),
-    "meta-llama/Llama-3.1-8B-Instruct": PUBLISHED["llama-3.1-8b"],
-    "deepseek-ai/deepseek-math-7b-instruct": model_sizes(4096, 11008, 30, 32, 32, 102400, model_type="llama"),
-}
-
-
-@cache
-def shape_of(model: str) -> ModelShape:
-    """Of a hub name, or of a checkpoint of the Reasoning Gym runs, which all began with Qwen3-4B-Base."""
-    name = "Qwen/Qwen3-4B-Base" if model.startswith("runs/paper/rg-") else model
-    return make_shape(name, MODELS[name])
 
 
 @pytest.mark.parametrize("name", PRESETS)

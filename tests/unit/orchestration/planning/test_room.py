@@ -10,13 +10,15 @@ from typing import Any
 import pytest
 
 from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
 from quorum.data.model_files import ModelFacts
 from quorum.errors import ResourceError
-from quorum.orchestration.cluster.machine import gpus_of
+from quorum.orchestration.cluster.machine import Gpu, cluster_gpus, cuda_devices
 from quorum.orchestration.cluster.plan import make_plan
-from quorum.orchestration.planning.room import check_memory, check_room, holders, total_bytes
+from quorum.orchestration.planning.room import check_gpu_dtypes, check_memory, check_room, holders, total_bytes
 from quorum.orchestration.planning.shape import PUBLISHED, make_shape
 from tests.builders import run_config
+from tests.own_gpu import own_gpu
 
 SEVEN = 7_600_000_000
 
@@ -83,7 +85,27 @@ def test_a_run_of_half_a_billion_parameters_takes_what_it_was_seen_to_take(tmp_p
     assert total_bytes(found) == pytest.approx(16.1 * 2**30, rel=0.15)
 
 
-def test_gpus_of_a_cluster_are_as_large_as_their_kind_that_ray_names(tmp_path: Path) -> None:
+def test_bfloat16_is_refused_on_turing_and_float32_is_accepted(tmp_path: Path, monkeypatch) -> None:
+    own_gpu(tmp_path / "bin", monkeypatch, capability="7.5", count=2)
+    sections = {"cluster": {"address": "head:6379"}, "learner": {"precision": "bfloat16"}}
+    config = config_of(tmp_path, rollout={"dtype": "bfloat16"}, **sections)
+    plan = make_plan(config, cluster={"CPU": 64, "GPU": 2})
+    with pytest.raises(ResourceError, match=r"7\.5.* Set rollout\.dtype=float32 learner\.precision=float32$"):
+        check_gpu_dtypes(config, plan, cuda_devices())
+    check_gpu_dtypes(config, plan, [Gpu(capability=8.0)])
+    check_gpu_dtypes(
+        changed(config, {"rollout.dtype": "float32", "learner.precision": "float32"}), plan, cuda_devices()
+    )
+
+
+def test_cluster_gpus_are_sized_by_their_ray_type_if_the_nodes_do_not_answer(tmp_path: Path, monkeypatch) -> None:
+    def no_answer(*_: object) -> None:
+        raise ResourceError("no answer")
+
+    def gpus_of(nodes):
+        return cluster_gpus("head:6379", nodes)
+
+    monkeypatch.setattr("quorum.orchestration.cluster.machine.ask_cluster", no_answer)
     pytest.importorskip("transformers")
     (tmp_path / "config.json").write_text(json.dumps(PUBLISHED["qwen2.5-7b"]))
     sections = {"model": {"path": str(tmp_path)}, "cluster": {"address": "head:6379", "colocate": True}}

@@ -1,0 +1,389 @@
+"""A simulated GPU node on which the real driver trains.
+
+Engines and ranks book the planner's bytes for real model shapes, and a booking that does not fit fails as in CUDA.
+The driver, the sampler pool, `Sampler`, the sleep logic of `VllmEngine`, `Rank` and its CPU offload are the real
+code. vLLM's workers, the models and the weight transfer are simulated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import os
+import shutil
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from types import SimpleNamespace
+from unittest import mock
+
+import ray
+import torch
+
+from quorum.learner.objective import SUMS
+from quorum.learner.plan import StepSums
+from quorum.learner.rank import Rank
+from quorum.learner.transfer import Delivery
+from quorum.orchestration.cluster import stack
+from quorum.orchestration.cluster.cluster import Cluster
+from quorum.orchestration.cluster.fleet import Place, Places
+from quorum.orchestration.cluster.machine import Gpu
+from quorum.orchestration.planning import memory as planner
+from quorum.orchestration.planning.gpu_budget import HEADROOM, RUNTIME_BYTES, sampler_memory
+from quorum.registry import Entry, Options
+from quorum.rollout import watchdog
+from quorum.rollout.engines import ENGINES
+from quorum.rollout.engines.fake import FakeEngine, FakeOptions
+from quorum.rollout.engines.vllm import VllmEngine
+from quorum.rollout.engines.vllm_options import VllmOptions, engine_arguments
+from quorum.rollout.sampler import Sampler
+from quorum.types import GroupScores, TensorMeta, TransferInit, WeightManifest
+from tests.simulation.in_process_ray import in_process_ray
+
+SCALE = 1e6
+"""Simulated bytes per real byte. A rank's state consists of real tensors, so that the real offload can move it."""
+NO_PROCESS = 2**23
+"""A process id above Linux's maximum. The driver signals the processes of ranks that it stops."""
+VLLM_DEFAULT_SHARE = 0.92
+OFFLOADABLE = ("master weights", "Adam's moments", "reference model")
+"""Parts that `LearnerModels` reports as unused between updates. Under ZeRO-3 the gradients are unused too."""
+
+
+class SimulatedGpu:
+    """The memory of one GPU. The planner's allowance for CUDA contexts and fragmentation is always in use."""
+
+    def __init__(self, node, total_bytes):
+        self.total_bytes, self.peak_bytes, self._node = total_bytes, 0.0, node
+        self._booked = {("system", "contexts"): (1 - HEADROOM) * total_bytes}
+        self._lock = threading.RLock()
+
+    def bookings(self):
+        """Return the bytes by (owner, name). A tensor counts with the current size of its storage."""
+        with self._lock:
+            return {
+                key: SCALE * one.untyped_storage().nbytes() if isinstance(one, torch.Tensor) else one
+                for key, one in self._booked.items()
+            }
+
+    @property
+    def free_bytes(self):
+        return self.total_bytes - sum(self.bookings().values())
+
+    def book(self, owner, name, size):
+        """Allocate a number of bytes or a tensor. Raise torch's out-of-memory error if the GPU is then overfull."""
+        with self._lock:
+            self._booked[owner, name] = size
+            if self.free_bytes < -1:
+                held = ", ".join(f"{name} {size / 1e9:.1f} GB" for (_, name), size in self.bookings().items() if size)
+                self.free(owner, name)
+                self.fail(f"CUDA out of memory for {name} on {self.total_bytes / 1e9:.0f} GB: {held}")
+            self.peak_bytes = max(self.peak_bytes, self.total_bytes - self.free_bytes)
+
+    def fail(self, message):
+        self._node.failures.append(message)  # The driver recovers from some failures, but none may happen.
+        raise torch.OutOfMemoryError(message)
+
+    def free(self, owner, *names):
+        """Free the named bookings of an owner, or all of them."""
+        with self._lock:
+            for key in [key for key in self._booked if key[0] is owner and (not names or key[1] in names)]:
+                del self._booked[key]
+
+
+class SimulatedVllm:
+    """Books memory as vLLM's GPU workers do, given the engine arguments. See vllm/v1/worker/gpu_worker.py."""
+
+    errored = False
+
+    def __init__(self, node, settings):
+        self.gpus, arguments = node.gpus_of_sampler(settings), engine_arguments(settings)
+        total = self.gpus[0].total_bytes
+        planned = sampler_memory(node.config, node.shape, device_bytes=total, mean_completion_tokens=1)
+        self._requested = arguments.get("gpu_memory_utilization", VLLM_DEFAULT_SHARE) * total
+        self._working = planned.memory.named("activations of one pass") + planned.memory.named("logits")
+        weights = planned.memory.named("weights")
+        cache = arguments.get("kv_cache_memory_bytes") or self._requested - weights - self._working - RUNTIME_BYTES
+        self._least_cache = settings.max_model_len * planned.kv_bytes_per_token
+        self.sizes = {"weights": weights, "kv_cache": cache}
+        self._may_sleep = arguments.get("enable_sleep_mode", False)
+
+    def start(self):
+        for gpu in self.gpus:
+            if gpu.free_bytes < self._requested - 1:
+                gpu.fail(f"Free memory on startup ({gpu.free_bytes:.3g}) is less than {self._requested:.3g} bytes")
+            if self.sizes["kv_cache"] < self._least_cache:
+                gpu.fail("The KV cache cannot hold one sequence of max_model_len tokens")
+        for name, size in {"runtime": RUNTIME_BYTES, **self.sizes, "activations": self._working}.items():
+            self.book(name, size)
+
+    def book(self, name, size):
+        for gpu in self.gpus:
+            gpu.book(self, f"engine {name}", size)
+
+    def free(self, *names):
+        for gpu in self.gpus:
+            gpu.free(self, *(f"engine {name}" for name in names))
+
+    async def sleep(self, level):
+        assert self._may_sleep and level == 2
+        self.free("weights", "kv_cache", "activations")
+
+    async def wake_up(self, tags):
+        for tag in tags:
+            self.book(tag, self.sizes[tag])
+
+    async def generate(self, *_):
+        assert (self, "engine kv_cache") in self.gpus[0].bookings(), "the engine generates while it sleeps"
+        self.book("activations", self._working)
+        yield SimpleNamespace(finished=True, prompt_logprobs=[None, {1: SimpleNamespace(logprob=0.0)}])
+
+
+class SimulatedEngine(FakeEngine):
+    """Takes its tokens from the fake engine and its sleep and wake behaviour from the real `VllmEngine`."""
+
+    def __init__(self, node, settings):
+        super().__init__(settings, FakeOptions(answers=("\\boxed{1}", "\\boxed{2}"), seconds_per_group=0.05))
+        self._node, self._name, self._real = node, settings.sampler_id, VllmEngine(settings, Options())
+        self.vllm = self._real._llm = node.engines[self._name] = SimulatedVllm(node, settings)
+
+    async def start(self):
+        self.vllm.start()
+        self._node.record("engine start", sampler=self._name)
+        await asyncio.sleep(self._node.engine_start_seconds)
+
+    async def generate(self, request, version, on_completion=None):
+        await self._real.score([0, 1])  # Every request takes the same path to the KV cache.
+        self._node.record("generate", request=request, sampler=self._name)
+        return await super().generate(request, version, on_completion)
+
+    async def update_weights(self, update, sampler_id):
+        assert (self.vllm, "engine weights") in self.vllm.gpus[0].bookings(), "weights arrive while the engine sleeps"
+        self.vllm.book("transfer", self._node.receiver_bytes())
+        self.vllm.free("transfer")
+        return await super().update_weights(update, sampler_id)
+
+    async def sleep(self):
+        await super().sleep()
+        await self._real.sleep()
+
+    async def wake(self):
+        await super().wake()
+        await self._real.wake()
+
+
+class SimulatedSampler(Sampler):
+    """The real sampler, whose engine frees its memory when the sampler ends."""
+
+    node = None
+
+    def on_exit(self):
+        if (engine := self.node.engines.pop(self._settings.sampler_id, None)) is not None:
+            engine.free()
+
+    async def stop(self):
+        self.on_exit()
+        await super().stop()
+
+
+class SimulatedModels:
+    """Stands in for a rank's models and its updater."""
+
+    def __init__(self, node, gpu):
+        self._node, self._gpu, self._tensors = node, gpu, {}
+        self.memory = planner.learner_memory(node.config, node.shape, on_gpu=True)
+        self.policy = self.average = None
+        self.num_updates, self.kl_coefficient = 0, 0.0
+
+    def allocate(self, *, with_moments):
+        """Allocate the permanent state. Adam's moments appear with the first update or a checkpoint."""
+        for part in self.memory.parts:
+            is_due = with_moments or not part.name.endswith("Adam's moments")
+            if part.place == "device" and part.phase == "always" and is_due:
+                size = math.floor(part.num_bytes / SCALE)
+                tensor = self._tensors.setdefault(part.name, torch.empty(size, dtype=torch.uint8))
+                assert tensor.untyped_storage().nbytes() == size, f"{part.name} is used while it is offloaded"
+                self._gpu.book(self, part.name, tensor)
+
+    def cache(self, name, phases):
+        """Allocate temporary memory. torch keeps it in its cache until `empty_cache` is called."""
+        parts = [part for part in self.memory.parts if part.place == "device" and part.phase in phases]
+        cached = self._gpu.bookings().get((self, "torch's cache"), 0.0)
+        self._gpu.book(self, "torch's cache", max(cached, sum(part.num_bytes for part in parts)))
+        self._node.record(name)
+
+    def idle(self):
+        names = (*OFFLOADABLE, *(["gradients"] if self._node.config.learner.stage == 3 else []))
+        return [tensor for name, tensor in self._tensors.items() if name.removeprefix("critic: ") in names]
+
+    def run(self, orders, groups):
+        self.allocate(with_moments=True)
+        for phases in (("passes", "forward"), ("passes", "backward"), ("step",)):
+            self.cache("update", phases)
+        self.num_updates += 1
+        return StepSums(1, 0, 1, 0.0, 1.0, 1e-6, 0.0, dict.fromkeys(SUMS, 0.0))
+
+    def save(self, directory, state):
+        self.allocate(with_moments=True)
+        directory.mkdir(parents=True, exist_ok=True)
+        (directory / f"state-{id(self)}.json").write_text(json.dumps(state))
+        self._node.record("save")
+
+    def load(self, directory, manifest):
+        self.allocate(with_moments=True)
+        self._node.record("load")
+        return json.loads(next(directory.glob("state-*.json")).read_text())
+
+
+class SimulatedRank(Rank):
+    """The real rank without a process group, around simulated models."""
+
+    node = None
+    current = threading.local()
+
+    def __init__(self, settings):
+        with mock.patch.dict(os.environ):
+            super().__init__(settings)
+        self.gpu = self.node.gpu_of_rank(settings.rank)
+        self._models = SimulatedModels(self.node, self.gpu)
+
+    def pid(self):
+        return NO_PROCESS
+
+    def open_rendezvous(self):
+        return "127.0.0.1", 0
+
+    def start(self, host, port):
+        SimulatedRank.current.rank = self
+        self._updater, self._recomputation = self._models, None
+        self._models.allocate(with_moments=False)
+        self.node.record("rank start")
+        return {}, True
+
+    def describe_version(self, version, incarnation, of="policy"):
+        meta = TensorMeta("weight", "bfloat16", (1,))
+        return WeightManifest(version=version, incarnation=incarnation, buckets=((meta,),))
+
+    def score(self, groups):
+        self._models.cache("score", ("score",))
+        SimulatedRank.empty_cache()
+        return [self.node.scores_of(group) for group in ray.get(list(groups), timeout=10)]
+
+    def send(self, sending):
+        self._models.cache("send", ("sync",))
+        receipts = {}
+        for member in sending.members if self.settings.rank == 0 else ():
+            init = TransferInit(
+                backend=sending.backend, epoch=0, host="", port=0, world_size=2, rank_offset=1, timeout_seconds=10
+            )
+            ray.get(member.actor.join_transfer.remote(init), timeout=10)
+            receipts[member.sampler_id] = ray.get(member.actor.update_weights.remote(sending.update), timeout=10)
+        if sending.backend == "ipc":
+            SimulatedRank.empty_cache()
+        return None if self.settings.rank else Delivery(receipts, {}, {}, {})
+
+    def export(self, path):
+        self._models.cache("export", ("sync",))
+        if self.settings.rank == 0:
+            self.node.copy_model_files(path)
+
+    def stop(self):
+        pass
+
+    def on_exit(self):
+        self.gpu.free(self._models)
+
+    @classmethod
+    def empty_cache(cls):
+        cls.current.rank.gpu.free(cls.current.rank._models, "torch's cache")
+
+
+class GpuNode:
+    """The GPUs and the host memory of one machine, and a record of what ran on them."""
+
+    def __init__(self, name, gpu_bytes, num_gpus, shape, host_bytes=2e12):
+        self.name, self.shape, self.host_bytes = name, shape, host_bytes
+        self.gpus = [SimulatedGpu(self, int(gpu_bytes) >> 20 << 20) for _ in range(num_gpus)]
+        self.failures, self.events, self.actors = [], [], []
+        self.on_event = lambda name, **details: None
+        self.config = self.plan = None
+        self.engines, self.engine_start_seconds = {}, 0.0
+
+    def record(self, name, **details):
+        self.events.append(name)
+        self.on_event(name, **details)
+
+    def gpu_of_rank(self, rank):
+        return self.gpus[rank]
+
+    def gpus_of_sampler(self, settings):
+        """Return the GPUs of a sampler. Colocated samplers start at GPU 0, and dedicated ones follow the ranks."""
+        kind, _, slot = settings.sampler_id.partition(".")[0].partition("-")
+        width = settings.tensor_parallel_size
+        first = 0 if self.plan.colocate else self.plan.num_ranks
+        first += width * (int(slot) + (self.plan.num_samplers if kind == "teacher" else 0))
+        return self.gpus[first : first + width]
+
+    def receiver_bytes(self):
+        return planner.transfer_bytes(self.config, self.shape).receiver
+
+    def scores_of(self, group):
+        values = tuple(float(one.index) for one in group.completions)
+        return GroupScores(entropies=values, self_certainties=values)
+
+    def copy_model_files(self, path):
+        shutil.copytree(self.config.model.path, path)
+
+    def kill(self, matches):
+        """Kill the newest actor for whose instance `matches` is true."""
+        next(actor for actor in reversed(self.actors) if matches(actor.instance)).kill()
+
+    def _start_cluster(self, config, plan, namespace):
+        self.config, self.plan = config, plan
+        return Cluster(plan, namespace, True, config.deadlines.start_seconds)
+
+    @staticmethod
+    def _reserve_places(cluster, plan):
+        names = [f"sampler-{slot}" for slot in range(plan.num_samplers)]
+        names += [f"teacher-{slot}" for slot in range(len(plan.teachers))]
+        return Places([{}] * plan.num_ranks, {name: Place(None) for name in names})
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Make this node the machine on which `train` runs."""
+
+        async def gpus_of(bundles):
+            return [str(bundle) for bundle in bundles]
+
+        memory = f"{int(self.gpus[0].total_bytes) >> 20} MiB"
+        listed = (Gpu(self.name, "", memory, 9.0, self.host_bytes, len(self.gpus)),) * len(self.gpus)
+        scaled_host = self.host_bytes / SCALE
+        replaced = {
+            "torch.cuda.device_count": lambda: len(self.gpus),
+            "torch.cuda.empty_cache": SimulatedRank.empty_cache,
+            "quorum.orchestration.driver.checks.cuda_devices": lambda: listed,
+            "quorum.orchestration.driver.checks.what_stops": lambda *_: [],
+            "quorum.orchestration.planning.room.count_parameters": lambda model: None,  # Skips the disk check.
+            "quorum.orchestration.planning.room.read_shape": lambda model: self.shape,
+            "quorum.learner.memory.memory_bytes": lambda: (scaled_host, scaled_host),
+            "quorum.rollout.sampler.gpus_of": gpus_of,
+            "quorum.rollout.sampler.without_collecting": nullcontext,
+            "quorum.rollout.sampler.tempfile": SimpleNamespace(mkdtemp=lambda prefix: ""),
+            "quorum.rollout.pool.KILLED_ENGINE_SECONDS": 0.0,
+        }
+        engine = Entry(lambda settings, options: SimulatedEngine(self, settings), VllmOptions)
+        no_processes = dict.fromkeys(("start", "stop", "dismiss", "end_marked"), lambda *_, **__: None)
+        no_processes["marking"] = lambda *_: nullcontext()
+        with ExitStack() as patches:
+            for name, value in replaced.items():
+                patches.enter_context(mock.patch(name, value))
+            patches.enter_context(mock.patch.dict(os.environ))
+            patches.enter_context(mock.patch.dict(ENGINES, vllm=engine))
+            patches.enter_context(mock.patch.multiple(watchdog, **no_processes))
+            patches.enter_context(mock.patch.object(Cluster, "start", self._start_cluster))
+            patches.enter_context(mock.patch.object(Cluster, "release", lambda *_: None))
+            patches.enter_context(mock.patch.object(stack, "reserve_places", self._reserve_places))
+            for actor_class in (SimulatedRank, SimulatedSampler):
+                patches.enter_context(mock.patch.object(actor_class, "node", self))
+            self.actors = patches.enter_context(in_process_ray({Rank: SimulatedRank, Sampler: SimulatedSampler}))
+            yield
