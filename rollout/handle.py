@@ -105,6 +105,10 @@ class SamplerHandle:
     """Answered once its process runs, on a node that had room; None when that has been seen."""
     is_stranded: bool = False
     """Whether it has found no room for deadlines.start_seconds; it may yet."""
+    is_preparing: bool = False
+    """Whether its engine's start is waiting for the node check or the model download."""
+    is_evicted: bool = False
+    """Whether its node is draining. A replacement has started in another slot."""
     last_sign: float = 0.0
     """Of progress while it runs groups, of an answer while it idles."""
     tokens_seen: int = -1

@@ -11,8 +11,8 @@ import logging
 import os
 import statistics
 import time
-from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Any, Protocol
 
@@ -117,8 +117,40 @@ class Restarts:
         return now + min(wait, self._section.max_backoff_seconds)
 
 
+def choose_to_remove(
+    nodes: Mapping[SamplerHandle, str | None], count: int, in_other_use: Collection[str]
+) -> list[SamplerHandle]:
+    """Choose the samplers to remove so that as many nodes as possible become empty.
+
+    Samplers that are not working go first, and among them those without a node. The others leave node by node,
+    starting with the node that has the fewest samplers. Within a node, the least loaded sampler goes first.
+
+    Args:
+        nodes: the ID of each candidate's node, or None if it has no node yet.
+        count: how many samplers to choose.
+        in_other_use: IDs of nodes that stay busy without their samplers. Their samplers go last.
+    """
+    by_node: defaultdict[str | None, list[SamplerHandle]] = defaultdict(list)
+    for sampler, node_id in nodes.items():
+        by_node[node_id].append(sampler)
+
+    def priority(sampler: SamplerHandle) -> tuple[Any, ...]:
+        node_id, state = nodes[sampler], _LEAVING_ORDER.index(sampler.state)
+        return state, node_id is not None, node_id in in_other_use, len(by_node[node_id]), sampler.load, -sampler.slot
+
+    chosen = []
+    for _ in range(count):
+        sampler = min((one for samplers in by_node.values() for one in samplers), key=priority)
+        by_node[nodes[sampler]].remove(sampler)
+        chosen.append(sampler)
+    return chosen
+
+
 class Placements(Protocol):
     """One placement per slot; a sampler's replacement takes the placement of the one that was lost."""
+
+    needs_preparation: bool
+    """Whether samplers that start during the run must wait for `prepare`."""
 
     def settings(self, slot: int, /) -> SamplerSettings:
         """What the sampler of a slot is made of; its id is unique among slots."""
@@ -135,6 +167,25 @@ class Placements(Protocol):
 
     def why_unplaced(self, slot: int) -> str:
         """What the place needs and what is free, for the error of an actor that was not placed in time."""
+
+    def prepare(self, slot: int) -> bool:
+        """Advance the check of the slot's node and the model download to it. Return whether both are done.
+
+        Raises:
+            ResourceError: the sampler cannot start on this node.
+        """
+
+    def node_of(self, slot: int) -> str | None:
+        """Return the ID of the slot's node, or None if it has none yet."""
+
+    def nodes_in_other_use(self) -> Collection[str]:
+        """Return the IDs of nodes that would stay busy without this pool's samplers."""
+
+    def draining_nodes(self) -> Collection[str]:
+        """Return the IDs of nodes that are about to shut down, and whose samplers should be replaced now."""
+
+    def inherit(self, slot: int, predecessor: int) -> None:
+        """Give a new slot the same kind of sampler as the slot that it replaces."""
 
 
 class Roster:
@@ -181,7 +232,11 @@ class Roster:
     @property
     def num_wanted(self) -> int:
         """Samplers there are to be: alive, starting, or about to be replaced."""
-        return len(self.samplers) - len(self.in_state(SamplerState.DRAINING)) + len(self._due)
+        return len(self._staying()) + len(self._due)
+
+    def _staying(self) -> list[SamplerHandle]:
+        """Return the samplers that are neither leaving nor on a draining node."""
+        return [sampler for sampler in self.in_state(*_LEAVING_ORDER) if not sampler.is_evicted]
 
     @property
     def num_lost_lately(self) -> int:
@@ -222,6 +277,7 @@ class Roster:
         if now - self._looked_at < POLL_SECONDS:
             return
         self._looked_at = now
+        self._evict_from_draining_nodes()
         self._look_at_starts(now)
         for slot in [slot for slot, when in self._due.items() if when <= now]:
             del self._due[slot]
@@ -240,11 +296,45 @@ class Roster:
                 "of the work"
             )
 
+    def _evict_from_draining_nodes(self) -> None:
+        """Start a replacement for each sampler on a draining node.
+
+        An evicted sampler leaves as soon as a sampler on another node is ready. Until then it keeps the run going.
+        """
+        if draining := self._placements.draining_nodes():
+            for sampler in self._staying():
+                if (node_id := self._placements.node_of(sampler.slot)) in draining:
+                    sampler.is_evicted, slot = True, len(self._lives)
+                    self._placements.inherit(slot, sampler.slot)
+                    self._start(slot)
+                    self.tell(
+                        f"Node {str(node_id)[:8]} is draining, so {self.samplers[-1].sampler_id} is starting on "
+                        f"another node to replace {sampler.sampler_id}."
+                    )
+        for sampler in [one for one in self.samplers if one.is_evicted and not one.is_in_transfer]:
+            is_covered = any(other.state is SamplerState.READY for other in self._staying())
+            if sampler.state is SamplerState.STARTING or (is_covered and sampler.is_idle):
+                self.retire(sampler)
+            elif is_covered and sampler.state is not SamplerState.DRAINING:
+                sampler.enter(SamplerState.DRAINING)
+
+    def _prepare(self, sampler: SamplerHandle, now: float) -> None:
+        """Start a placed sampler's engine once its node is prepared. The start timeout does not run until then."""
+        sampler.since = now
+        try:
+            if self._placements.prepare(sampler.slot):
+                self._start_engine(sampler)
+        except ResourceError as error:
+            self._start_failed(sampler, f"sampler {sampler.sampler_id} did not start, because {error}")
+
     def _look_at_starts(self, now: float) -> None:
         """Each has its time from when it has found room."""
         for sampler in self.in_state(SamplerState.STARTING):
             if sampler.placed_ref is not None and _is_there(sampler.placed_ref):  # now its engine has its time
                 sampler.placed_ref, sampler.is_stranded, sampler.since = None, False, now
+            if sampler.placed_ref is None and sampler.is_preparing:
+                self._prepare(sampler, now)
+                continue
             if now - sampler.since <= self._deadlines.start_seconds:
                 continue
             if sampler.placed_ref is None or not self.in_state(*ALIVE):
@@ -312,7 +402,7 @@ class Roster:
         """Give a sampler up: it is killed, its groups wait again, and another takes its place."""
         if sampler.state in (SamplerState.DEAD, SamplerState.RETIRED):
             return
-        was_leaving, did_work = sampler.state is SamplerState.DRAINING, sampler.num_finished > 0
+        was_leaving, did_work = sampler.state is SamplerState.DRAINING or sampler.is_evicted, sampler.num_finished > 0
         self._bury(sampler)
         self._count_loss()
         told = f"sampler {sampler.sampler_id} is lost: {reason.rstrip('.')}"
@@ -325,16 +415,26 @@ class Roster:
         self.tell(told)
         self._check_strength(sampler.slot, reason)
 
-    def send_one_away(self) -> SamplerHandle | None:
-        """The sampler to let go next, DRAINING now; None where a replacement was cancelled instead."""
-        if self._due:
-            slot = max(self._due)
+    def remove(self, count: int) -> list[SamplerHandle]:
+        """Shrink the pool by `count` samplers, and return those that are now DRAINING.
+
+        Replacements that have not started yet are cancelled first. `choose_to_remove` selects the rest.
+        """
+        for slot in sorted(self._due, reverse=True)[: max(0, count)]:
             del self._due[slot]
             self._placements.release(slot)
-            return None
-        sampler = min(self.in_state(*_LEAVING_ORDER), key=lambda s: (_LEAVING_ORDER.index(s.state), s.load, -s.slot))
-        sampler.enter(SamplerState.DRAINING)
-        return sampler
+            count -= 1
+        if count <= 0:
+            return []
+        nodes = {one: one.info.node_id if one.info else self._placements.node_of(one.slot) for one in self._staying()}
+        leaving = choose_to_remove(nodes, count, self._placements.nodes_in_other_use())
+        for sampler in leaving:
+            sampler.enter(SamplerState.DRAINING)
+        return leaving
+
+    def send_one_away(self) -> SamplerHandle | None:
+        """Shrink the pool by one. Return the sampler that is now DRAINING, or None if a replacement was cancelled."""
+        return next(iter(self.remove(1)), None)
 
     def retire(self, sampler: SamplerHandle) -> None:
         """A sampler leaves; what it still runs waits again."""
@@ -387,7 +487,13 @@ class Roster:
         actor = remote.remote(settings)
         sampler = SamplerHandle(slot, settings, actor, placed_ref=actor.__ray_ready__.remote())
         self.samplers.append(sampler)
-        self._inbox.expect(actor.start.remote(), lambda info, error: self._started(sampler, info, error))
+        sampler.is_preparing = self._is_up and self._placements.needs_preparation
+        if not sampler.is_preparing:
+            self._start_engine(sampler)
+
+    def _start_engine(self, sampler: SamplerHandle) -> None:
+        sampler.is_preparing = False
+        self._inbox.expect(sampler.actor.start.remote(), lambda info, error: self._started(sampler, info, error))
 
     def _started(self, sampler: SamplerHandle, info: SamplerInfo | None, error: BaseException | None) -> None:
         if sampler.state is not SamplerState.STARTING:

@@ -42,6 +42,8 @@ def fake_sampler(name: str = "s0", version: int = 0, **engine_options: Any) -> S
 class ListedPlacements:
     """Placements of a pool (`rollout.roster.Placements`) that are there already; no more can be added."""
 
+    needs_preparation = False
+
     def __init__(self, settings: Sequence[SamplerSettings], options: Sequence[Mapping[str, Any]] = ()) -> None:
         self._settings, self.listed = settings, list(options) or [{"num_cpus": 0.1}] * len(settings)
 
@@ -58,3 +60,12 @@ class ListedPlacements:
 
     def why_unplaced(self, slot: int) -> str:
         return f"it needs {self.listed[slot]}"
+
+    def node_of(self, slot: int) -> str | None:
+        return None
+
+    def nodes_in_other_use(self) -> set[str]:
+        return set()
+
+    def draining_nodes(self) -> set[str]:
+        return set()

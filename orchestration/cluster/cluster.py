@@ -3,23 +3,29 @@
 from __future__ import annotations
 
 import inspect
+import logging
+import math
 import os
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from quorum.configs.node_labels import matches
 from quorum.configs.schema import RunConfig
 from quorum.deadline import run_within
 from quorum.errors import Interrupted, ResourceError, first_line
 from quorum.machine import KEPT_MEMORY, sleep_where_busy
-from quorum.orchestration.cluster.plan import NodeRoom, ResourcePlan, least_used, shortfall
+from quorum.orchestration.cluster.plan import Demand, NodeRoom, ResourcePlan, least_used, most_used, shortfall
 from quorum.ray_job import without_job_config
 from quorum.rollout import watchdog
 from quorum.signals import HANDLED, deaf_children, held_back
+
+_LOG = logging.getLogger(__name__)
 
 OBJECT_STORE_BYTES = 2 << 30
 """Object store of a Ray started here: a step's groups are token ids and texts, not activations."""
@@ -46,6 +52,10 @@ REQUEST_SECONDS = 5.0
 """For Ray to note a request for nodes."""
 HINT = "_soft_target_node_id"
 """Ray's own name, private, for a node that a placement group would best be on."""
+DRAIN_POLL_SECONDS = 1.0
+"""Minimum interval between two queries for draining nodes."""
+_NODE_ID_LABEL = "ray.io/node-id"
+"""The label in which Ray stores each node's ID."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +80,15 @@ class Cluster:
     """HOST:PORT at which further clients reach this Ray, a local one too."""
     mark: str = ""
     """Carried by every process of a Ray started here, and by no other."""
+    checked_nodes: set[str] = field(default_factory=set)
+    """IDs of the nodes that passed the node check."""
+    rejected_nodes: dict[str, str] = field(default_factory=dict)
+    """Why each node that cannot host actors was rejected, by node ID. New placement groups avoid these nodes."""
+    downloaded: set[tuple[str, tuple[str, str | None]]] = field(default_factory=set)
+    """The (node ID, (model name, revision)) pairs whose download is complete."""
+    _draining: frozenset[str] = frozenset()
+    _draining_polled_at: float = -math.inf
+    _announced: frozenset[str] = frozenset()
     _watchdog: int | None = None
     _groups: dict[Any, _Reserved] = field(default_factory=dict)
     """By the placement group's id."""
@@ -132,7 +151,11 @@ class Cluster:
         """Ask for one placement group of one bundle, if possible on a node with few of its kind ("sampler-3" is of the
         kind "sampler"). Does not wait: the group may stay pending, and is placed once a node has room, one that joins
         later too; when its node leaves, Ray places it anew."""
-        target = None if self.is_local else least_used(bundle, nodes_of_cluster(), self.used_by(_kind(name)))
+        if self.is_local:
+            return self.reserve_on(name, None, bundle)
+        # An autoscaler releases only empty nodes, so pack samplers there. On a fixed cluster, spread them.
+        choose = most_used if self.plan.can_grow else least_used
+        target = choose(bundle, self.eligible(_kind(name), nodes_of_cluster()), self.used_by(_kind(name)))
         return self.reserve_on(name, None if target is None else target.node_id, bundle)
 
     def reserve_on(self, name: str, node_id: str | None, bundle: Mapping[str, float], count: int = 1) -> Any:
@@ -140,16 +163,85 @@ class Cluster:
         wait either."""
         import ray
 
-        # The only hint that binds nothing: Ray's public label selectors would hold the group to a node that left.
+        # Only this hint is soft. A selector for the node's ID would tie the group to that node even after it left.
         can_hint = node_id and not self.is_local and HINT in inspect.signature(ray.util.placement_group).parameters
         group = ray.util.placement_group(
             [dict(bundle)] * count,
             strategy="STRICT_PACK",
             name=f"{self.namespace}-{name}",
+            bundle_label_selector=[selector] * count if (selector := self._selector(_kind(name))) else None,
             **({HINT: node_id} if can_hint else {}),
         )
         self._groups[group.id] = _Reserved(name, group, node_id)
         return group
+
+    def _selector(self, kind: str) -> dict[str, str]:
+        """Return the label selector for a new placement group: the labels of its role, minus rejected nodes."""
+        avoided = {_NODE_ID_LABEL: f"!in({','.join(sorted(self.rejected_nodes))})"} if self.rejected_nodes else {}
+        return avoided | dict(self.plan.labels_for(kind))
+
+    def eligible(self, kind: str, nodes: Sequence[NodeRoom]) -> list[NodeRoom]:
+        """Return the nodes that may receive a new placement group of this kind, such as "sampler" or "rank"."""
+        selector, draining = self._selector(kind), self.draining_nodes()
+        return [node for node in nodes if matches(selector, node.labels) and node.node_id not in draining]
+
+    def node_of(self, group: Any) -> str | None:
+        """Return the ID of the node that holds a placement group, or None while the group is pending."""
+        import ray
+
+        seen = ray.util.placement_group_table(group)
+        return str(seen["bundles_to_node_id"][0]) if seen.get("state") == "CREATED" else None
+
+    def groups_of(self, kind: str) -> list[Any]:
+        """Return this run's placement groups of one kind, such as "rank"."""
+        return [reserved.group for reserved in list(self._groups.values()) if _kind(reserved.name) == kind]
+
+    def draining_nodes(self) -> frozenset[str]:
+        """Return the IDs of nodes that are about to shut down, for example after a preemption notice.
+
+        The answer is cached for `DRAIN_POLL_SECONDS`. If Ray does not answer, the previous answer stands.
+        """
+        if self.is_local or time.monotonic() - self._draining_polled_at < DRAIN_POLL_SECONDS:
+            return self._draining
+        from ray._private.state import state  # Ray has no public API for draining nodes.
+
+        with suppress(TimeoutError):
+            self._draining = frozenset(run_within(REQUEST_SECONDS, state.get_draining_nodes, "listing draining nodes"))
+        self._draining_polled_at = time.monotonic()
+        return self._draining
+
+    def is_learner_draining(self) -> bool:
+        """Return whether a draining node holds a learner rank or the driver. Log a notice once for each such node."""
+        import ray
+
+        if not (draining := self.draining_nodes()):
+            return False
+        affected = draining & {*self.used_by(self.plan.rank_kind), ray.get_runtime_context().get_node_id()}
+        for node_id in sorted(affected - self._announced):
+            _LOG.info(
+                f"Node {node_id[:8]} is draining and holds a learner rank or the driver. "
+                "The run saves a checkpoint after every step until the node is gone."
+            )
+        self._announced |= affected
+        return bool(affected)
+
+    def nodes_in_other_use(self, kind: str) -> set[str]:
+        """Return the IDs of nodes that would stay busy even without this run's placement groups of one kind.
+
+        These nodes hold the driver, a voter or another placement group of any run.
+        """
+        if self.is_local:
+            return set()
+        import ray
+        from ray._private.state import actors  # The public state API would need the dashboard.
+
+        own = {group.id.hex() for group in self.groups_of(kind)}
+        nodes = {ray.get_runtime_context().get_node_id()}
+        for group_id, group in ray.util.placement_group_table().items():
+            if group["state"] == "CREATED" and group_id not in own:
+                nodes.update(group["bundles_to_node_id"].values())
+        alive = actors(actor_state_name="ALIVE").values()
+        return nodes | {actor["Address"]["NodeID"] for actor in alive if actor["Name"].startswith("voter-")}
 
     def used_by(self, kind: str) -> Counter[str]:
         """Placement groups of a kind by node id; those without a place count where they were hinted to."""
@@ -188,7 +280,7 @@ class Cluster:
                 continue
             name = self._groups[group.id].name
             bundle = {kind: need * len(group.bundle_specs) for kind, need in group.bundle_specs[0].items()}
-            why = shortfall(bundle, nodes_of_cluster())
+            why = shortfall(bundle, nodes_of_cluster(), self._selector(_kind(name)))
             self.release(group)
             raise ResourceError(
                 f"{name} could not be placed within {self.start_seconds:.0f} s: {why}; free resources or add a node, "
@@ -203,7 +295,7 @@ class Cluster:
         if self._groups.pop(group.id, None) is not None:
             ray.util.remove_placement_group(group)
 
-    def request_nodes(self, bundles: Sequence[Mapping[str, float]]) -> str:
+    def request_nodes(self, demands: Sequence[Demand]) -> str:
         """Have Ray's autoscaler keep enough nodes for all these bundles, those in use among them.
 
         A hint: without an autoscaler, or on a Ray started here, nothing happens. It holds until the next one, of
@@ -216,9 +308,11 @@ class Cluster:
             return ""
         from ray.autoscaler.sdk import request_resources
 
-        self._has_requested, wanted = True, [dict(bundle) for bundle in bundles]
+        self._has_requested = True
+        bundles, selectors = [demand.bundle for demand in demands], [dict(demand.labels) for demand in demands]
+        request = partial(request_resources, bundles=bundles, bundle_label_selectors=selectors)
         try:
-            run_within(REQUEST_SECONDS, lambda: request_resources(bundles=wanted), "asking Ray for nodes")
+            run_within(REQUEST_SECONDS, request, "asking Ray for nodes")
         except Exception as exc:  # noqa: BLE001 - whatever Ray raises here ends no run
             return f"Ray's autoscaler was not asked for nodes: {first_line(exc)}"
         return ""
@@ -361,7 +455,7 @@ def nodes_of_cluster() -> list[NodeRoom]:
 
     free = available_resources_per_node()
     return [
-        NodeRoom(node["NodeID"], node["NodeManagerAddress"], node["Resources"], free[node["NodeID"]])
+        NodeRoom(node["NodeID"], node["NodeManagerAddress"], node["Resources"], free[node["NodeID"]], node["Labels"])
         for node in ray.nodes()
         if node["Alive"] and node["NodeID"] in free
     ]

@@ -9,7 +9,7 @@ import logging
 import math
 import shutil
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from pathlib import Path
@@ -55,52 +55,90 @@ def fetch_models(wanted: Mapping[str, Sequence[Model]], cluster: Cluster) -> Non
         ResourceError: a node has no room on its disk.
         DataError: the hub gives them out no more, or nothing came for `STALLED_SECONDS`.
     """
-    import ray
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
-    task = ray.remote(num_cpus=0, max_retries=0)(fetch)
     jobs = {(node, model) for kind, models in wanted.items() for node in cluster.used_by(kind) for model in models}
-    streams = {
-        task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False)).remote(*model): model[0]
-        for node, model in sorted(jobs, key=str)
-    }
-    try:
-        _follow(streams)
-    finally:
-        for stream in streams:
-            ray.cancel(stream, force=True)
+    Downloads.start(jobs - cluster.downloaded).finish()
+    cluster.downloaded |= jobs
 
 
-def _follow(streams: dict[Any, str]) -> None:
-    """Until all have ended, telling how far the slowest is; takes those that have out of `streams`."""
-    import ray
+class Downloads:
+    """Tracks downloads that run as Ray tasks, and logs the progress of the slowest one."""
 
-    began, told, count = time.monotonic(), -math.inf, len(streams)
-    left: dict[Any, tuple[int, int]] = {}
-    while streams:
-        ready, _ = ray.wait(list(streams), timeout=STALLED_SECONDS)
-        if not ready:
-            names = ", ".join(sorted(set(streams.values())))
+    def __init__(self, streams: dict[Any, str]) -> None:
+        """Track `streams`, which maps the generator of each running `fetch` task to its model's name."""
+        self._streams, self._count = streams, len(streams)
+        self._progress: dict[Any, tuple[int, int]] = {}
+        self._began = self._progressed_at = time.monotonic()
+        self._logged_at = -math.inf
+
+    @classmethod
+    def start(cls, jobs: Iterable[tuple[str, Model]]) -> Downloads:
+        """Start one download for each (node ID, model) pair."""
+        import ray
+        from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+        task, streams = ray.remote(num_cpus=0, max_retries=0)(fetch), {}
+        for node_id, model in sorted(jobs, key=str):
+            strategy = NodeAffinitySchedulingStrategy(node_id, soft=False)
+            streams[task.options(scheduling_strategy=strategy).remote(*model)] = model[0]
+        return cls(streams)
+
+    def finish(self) -> None:
+        """Wait until all downloads are complete. If one fails, cancel the others and raise what `poll` raises."""
+        try:
+            while not self.poll(POLL_SECONDS):
+                pass
+        finally:
+            self.cancel()
+
+    def poll(self, seconds: float = 0.0) -> bool:
+        """Read the progress reports, waiting at most `seconds` for the first. Return whether all are complete.
+
+        Raises:
+            ResourceError: a node's disk is too small.
+            DataError: a download failed, or no bytes arrived for `STALLED_SECONDS`.
+        """
+        import ray
+
+        while self._streams and (ready := ray.wait(list(self._streams), timeout=seconds)[0]):
+            self._read(ready[0])
+            self._progressed_at, seconds = time.monotonic(), 0.0
+            self._log_progress()
+        if self._streams and time.monotonic() - self._progressed_at > STALLED_SECONDS:
+            names = ", ".join(sorted(set(self._streams.values())))
             raise DataError(
-                f"{names}: nothing came from the hub for {STALLED_SECONDS:g} s; try again, or give the directory of a "
-                "downloaded model"
+                f"The download of {names} received no data for {STALLED_SECONDS:g} s. "
+                "Try again, or use the directory of a downloaded model."
             )
-        for stream in ready:
-            try:
-                left[stream] = ray.get(next(stream), timeout=STALLED_SECONDS)
-            except StopIteration:
-                streams.pop(stream)
-                left.pop(stream, None)
-            except ray.exceptions.RayError as error:
-                raise translate(error, f"the download of {streams[stream]}", DataError) from error
-        if left and time.monotonic() - told > TOLD_SECONDS:
-            told = time.monotonic()
-            slowest = min(left, key=lambda stream: left[stream][0] / left[stream][1])
-            done, size = left[slowest]
-            where = f", the slowest of {count} downloads" if count > 1 else ""
-            _LOG.info(f"downloading {streams[slowest]}: {done / GB:.2f} of {size / GB:.2f} GB{where}")
-    if told > began:
-        _LOG.info(f"downloaded in {time.monotonic() - began:.0f} s")
+        return not self._streams
+
+    def cancel(self) -> None:
+        """Cancel the downloads that are still running."""
+        import ray
+
+        while self._streams:
+            ray.cancel(self._streams.popitem()[0], force=True)
+
+    def _read(self, stream: Any) -> None:
+        import ray
+
+        try:
+            self._progress[stream] = ray.get(next(stream), timeout=STALLED_SECONDS)
+        except StopIteration:
+            self._streams.pop(stream)
+            self._progress.pop(stream, None)
+        except ray.exceptions.RayError as error:
+            raise translate(error, f"the download of {self._streams[stream]}", DataError) from error
+
+    def _log_progress(self) -> None:
+        now, progress = time.monotonic(), self._progress
+        if progress and now - self._logged_at > TOLD_SECONDS:
+            self._logged_at = now
+            slowest = min(progress, key=lambda stream: progress[stream][0] / progress[stream][1])
+            done, size = progress[slowest]
+            where = f", the slowest of {self._count} downloads" if self._count > 1 else ""
+            _LOG.info(f"downloading {self._streams[slowest]}: {done / GB:.2f} of {size / GB:.2f} GB{where}")
+        if not self._streams and self._logged_at > self._began:
+            _LOG.info(f"downloaded in {now - self._began:.0f} s")
 
 
 def fetch(name: str, revision: str | None) -> Iterator[tuple[int, int]]:

@@ -13,6 +13,8 @@ from quorum.configs.schema import RunConfig
 from quorum.errors import ResourceError
 from quorum.learner.rank import WeightsOf
 from quorum.orchestration.cluster.cluster import Cluster, nodes_of_cluster
+from quorum.orchestration.cluster.downloads import hub_models
+from quorum.orchestration.cluster.nodes import NodePreparer
 from quorum.orchestration.cluster.plan import (
     NodeRoom,
     ResourcePlan,
@@ -63,13 +65,16 @@ def reserve_places(cluster: Cluster, plan: ResourcePlan) -> Places:
         ResourceError: ranks have no place within the start deadline.
     """
     wide = {name: bundle for name, bundle in _own_bundles(plan).items() if bundle.get("GPU", 0) > 1}
-    targets, rooms = whole(wide, _settled_nodes(cluster, plan))
+    live = {node.node_id: node for node in _settled_nodes(cluster, plan)}
+    targets, left = whole(wide, cluster.eligible("sampler", list(live.values())))
+    live |= {node.node_id: node for node in left}
+    rooms = cluster.eligible(plan.rank_kind, list(live.values()))
     widest_first = sorted(wide, key=lambda name: wide[name]["GPU"], reverse=True)
     samplers = {name: Place(cluster.reserve_on(name, targets.get(name), wide[name])) for name in widest_first}
 
-    count, kind, bundle, num_places = plan.together, "rank", plan.rank_bundle, plan.num_ranks
+    count, kind, bundle, num_places = plan.together, plan.rank_kind, plan.rank_bundle, plan.num_ranks
     if plan.colocate:
-        kind, bundle = "pair", bundle_of(plan.cpus_per_shared_gpu, 1)
+        bundle = bundle_of(plan.cpus_per_shared_gpu, 1)
         num_places = plan.num_shared_gpus(plan.num_samplers)
     num_groups = num_places // count
     nodes: list[str | None] = [*together({name: count * need for name, need in bundle.items()}, num_groups, rooms)]
@@ -122,24 +127,46 @@ def _settled_nodes(cluster: Cluster, plan: ResourcePlan) -> list[NodeRoom]:
 
 
 class Fleet:
-    """Where the samplers of a pool run: one placement group for each, kept for its replacements."""
+    """Places the samplers of one pool on the cluster. It implements `rollout.roster.Placements`.
+
+    Each slot has one placement group, which the slot's replacements reuse.
+    """
 
     def __init__(
         self,
+        kind: str,
         cluster: Cluster,
         places: Places,
-        settings: Callable[[int], SamplerSettings],
+        settings: Callable[[int, SamplerPlan], SamplerSettings],
         sizes: Callable[[int], SamplerPlan],
+        preparer: NodePreparer,
         *,
         is_shared: bool = False,
     ) -> None:
-        """Bind the parts. `settings` and `sizes` are those of the sampler of a slot; where `is_shared`, samplers share
-        GPUs with learner ranks, and there are no places but these."""
-        self._cluster, self._places, self._is_shared = cluster, places.samplers, is_shared
-        self.settings, self._sizes = settings, sizes
+        """Create the fleet without reserving anything.
+
+        Args:
+            kind: "sampler" or "teacher".
+            cluster: the connected cluster.
+            places: the placement groups that were reserved at startup.
+            settings: returns a sampler's settings, given its slot and resources.
+            sizes: returns the resources of a slot's sampler.
+            preparer: prepares nodes for samplers that start later.
+            is_shared: whether samplers are colocated with learner ranks. Then they can use only `places`.
+        """
+        self._kind, self._cluster, self._places, self._is_shared = kind, cluster, places.samplers, is_shared
+        self._settings, self._sizes, self._preparer = settings, sizes, preparer
+        self._inherited: dict[int, SamplerPlan] = {}
+        """The resources of slots that replace a sampler on a draining node."""
+        self._preparing: dict[int, str] = {}
+        """The ID of the node whose preparation each slot is waiting for."""
+        self.needs_preparation = not cluster.is_local
+
+    def settings(self, slot: int) -> SamplerSettings:
+        return self._settings(slot, self._size(slot))
 
     def options(self, slot: int) -> Mapping[str, Any]:
-        name, size = self.settings(slot).sampler_id, self._sizes(slot)
+        name, size = self._name(slot), self._size(slot)
         if name not in self._places:
             if self._is_shared:
                 raise ResourceError(
@@ -148,16 +175,59 @@ class Fleet:
                 )
             self._places[name] = Place(self._cluster.reserve(name, size.bundle))
         place, width = self._places[name], size.tensor_parallel_size if self._is_shared else 1
-        # With a bundle for each of its workers, the actor itself is in the first.
+        # A colocated sampler has one bundle per worker, and the actor itself takes only the first.
         return self._cluster.options(place.group, size.cpus // width, size.gpus / width, place.index)
 
     def release(self, slot: int) -> None:
-        place = self._places.pop(self.settings(slot).sampler_id, None)
+        self._stop_preparing(slot)
+        place = self._places.pop(self._name(slot), None)
         if place is not None and not self._is_shared:
             self._cluster.release(place.group)
 
     def why_unplaced(self, slot: int) -> str:
-        return shortfall(self._sizes(slot).bundle, nodes_of_cluster())
+        nodes = [node for node in nodes_of_cluster() if node.node_id not in self._cluster.rejected_nodes]
+        labels = self._cluster.plan.labels_for("pair" if self._is_shared else self._kind)
+        return shortfall(self._size(slot).bundle, nodes, labels)
+
+    def prepare(self, slot: int) -> bool:
+        node_id = self.node_of(slot)
+        if node_id != self._preparing.get(slot):
+            self._stop_preparing(slot)
+        if node_id is None:  # The node has just died, and the sampler's start will report that.
+            return True
+        self._preparing[slot] = node_id
+        try:
+            return self._preparer.poll(node_id)
+        except ResourceError:
+            if node_id in self._cluster.rejected_nodes and not self._is_shared:
+                self.release(slot)  # The replacement reserves a new group, which avoids this node.
+            raise
+
+    def node_of(self, slot: int) -> str | None:
+        place = self._places.get(self._name(slot))
+        return None if place is None else self._cluster.node_of(place.group)
+
+    def nodes_in_other_use(self) -> set[str]:
+        return self._cluster.nodes_in_other_use(self._kind)
+
+    def draining_nodes(self) -> frozenset[str]:
+        # A colocated sampler can move only together with its ranks.
+        return frozenset() if self._is_shared else self._cluster.draining_nodes()
+
+    def inherit(self, slot: int, predecessor: int) -> None:
+        self._inherited[slot] = self._size(predecessor)
+
+    def _name(self, slot: int) -> str:
+        return f"{self._kind}-{slot}"
+
+    def _size(self, slot: int) -> SamplerPlan:
+        return self._inherited.get(slot) or self._sizes(slot)
+
+    def _stop_preparing(self, slot: int) -> None:
+        """Cancel the preparation of a slot's node, unless another slot is waiting for it too."""
+        node_id = self._preparing.pop(slot, None)
+        if node_id is not None and node_id not in self._preparing.values():
+            self._preparer.cancel(node_id)
 
 
 def drafts(config: RunConfig, plan: ResourcePlan) -> bool:
@@ -172,22 +242,23 @@ def sampler_fleet(
     """Placements of the policy's samplers."""
     is_drafting = drafts(config, plan)
 
-    def settings(slot: int) -> SamplerSettings:
-        made = _sampler_settings(config, plan.sampler(slot), slot, initial_version)
+    def settings(slot: int, size: SamplerPlan) -> SamplerSettings:
+        made = _sampler_settings(config, size, slot, initial_version)
         if plan.colocate and (place := places.samplers.get(made.sampler_id)) is not None:
             bundles = tuple(range(place.index, place.index + made.tensor_parallel_size))
             return replace(made, shares_device=True, gpu_bundles=bundles)
         return replace(made, speculates=is_drafting and made.device == "cpu")
 
-    return Fleet(cluster, places, settings, plan.sampler, is_shared=plan.colocate)
+    preparer = NodePreparer(config, cluster, hub_models(config, None)["sampler"])
+    return Fleet("sampler", cluster, places, settings, plan.sampler, preparer, is_shared=plan.colocate)
 
 
 def teacher_fleet(config: RunConfig, plan: ResourcePlan, cluster: Cluster, teacher: Teacher, places: Places) -> Fleet:
     """Placements of a teacher's samplers: weights stay those of its model, or follow the policy's average."""
-    model, is_own, size = teacher.model, teacher.model == config.model.path, plan.teachers[0]
+    model, is_own = teacher.model, teacher.model == config.model.path
     version = NO_VERSION if teacher.is_average else 0
 
-    def settings(slot: int) -> SamplerSettings:
+    def settings(slot: int, size: SamplerPlan) -> SamplerSettings:
         return replace(
             _sampler_settings(config, size, plan.num_samplers + slot, version),
             sampler_id=f"teacher-{slot}",
@@ -196,7 +267,8 @@ def teacher_fleet(config: RunConfig, plan: ResourcePlan, cluster: Cluster, teach
             weight_backend=resolve_backend(config, size.device, "average"),
         )
 
-    return Fleet(cluster, places, settings, lambda slot: size)
+    preparer = NodePreparer(config, cluster, hub_models(config, teacher)["teacher"])
+    return Fleet("teacher", cluster, places, settings, lambda slot: plan.teachers[0], preparer)
 
 
 def _sampler_settings(config: RunConfig, size: SamplerPlan, slot: int, initial_version: int) -> SamplerSettings:

@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import json
 import os
+import pickle
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from quorum import __version__
+from quorum.configs.node_labels import matches
 from quorum.configs.schema import RunConfig
-from quorum.errors import ResourceError, first_line
+from quorum.errors import DataError, ResourceError, reason
+from quorum.orchestration.cluster.cluster import Cluster, nodes_of_cluster
+from quorum.orchestration.cluster.downloads import Downloads, Model, fetch_models, hub_models
 from quorum.orchestration.cluster.machine import what_stops
 from quorum.orchestration.cluster.plan import NodeRoom, ResourcePlan
 from quorum.types import Device
@@ -68,8 +75,13 @@ def needs_by_node(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeRoo
     without = needless(config, draws=bool(plan.samplers), learns=bool(plan.num_ranks))
     found = {}
     for node in nodes:
-        holds_rank = bool(plan.num_ranks) and node.could_hold(plan.rank_bundle)
-        if holds_rank or any(node.could_hold(one.bundle) for one in {*plan.samplers, *plan.teachers}):
+        for_ranks = matches(plan.labels_for("rank"), node.labels)
+        holds_rank = bool(plan.num_ranks) and for_ranks and node.could_hold(plan.rank_bundle)
+        samplers = (
+            plan.samplers if matches(plan.labels_for("pair" if plan.colocate else "sampler"), node.labels) else ()
+        )
+        teachers = plan.teachers if matches(plan.labels_for("teacher"), node.labels) else ()
+        if holds_rank or any(node.could_hold(one.bundle) for one in {*samplers, *teachers}):
             found[node.node_id] = Needs(
                 model=str(model.absolute()) if model.is_dir() else None,
                 run=str(info.parent) if run_id and holds_rank else None,
@@ -78,6 +90,47 @@ def needs_by_node(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeRoo
                 without=without,
             )
     return found
+
+
+def check_cluster(config: RunConfig, cluster: Cluster) -> None:
+    """Check an existing cluster before anything is reserved on it.
+
+    Raises:
+        ResourceError: too few nodes match the label settings, or a node fails the node check.
+    """
+    nodes = nodes_of_cluster()
+    if not cluster.plan.can_grow:
+        cluster.plan.check_labels(nodes)
+    check_nodes(config, cluster.plan, nodes)
+    cluster.checked_nodes |= {node.node_id for node in nodes}
+
+
+def check_new_nodes(config: RunConfig, cluster: Cluster, kinds: Sequence[str]) -> None:
+    """Check the nodes that joined after `check_cluster` and hold placement groups of the given kinds.
+
+    Raises:
+        ResourceError: a node fails the node check.
+    """
+    if cluster.is_local:
+        return
+    if new := {node_id for kind in kinds for node_id in cluster.used_by(kind)} - cluster.checked_nodes:
+        check_nodes(config, cluster.plan, [node for node in nodes_of_cluster() if node.node_id in new])
+        cluster.checked_nodes |= new
+
+
+def prepare_learner_nodes(config: RunConfig, cluster: Cluster) -> None:
+    """Before the ranks restart, wait for their nodes. Check each new node and download the models to it.
+
+    Raises:
+        ResourceError: the ranks find no node in time, or a new node fails the check or has too little disk space.
+        DataError: a download failed.
+    """
+    if cluster.is_local:
+        return
+    kind = cluster.plan.rank_kind
+    cluster.await_placed(cluster.groups_of(kind))
+    check_new_nodes(config, cluster, [kind])
+    fetch_models({kind: hub_models(config, None)[kind]}, cluster)
 
 
 def check_nodes(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeRoom]) -> None:
@@ -103,22 +156,115 @@ def check_nodes(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeRoom]
 
 
 def _ask(wanted: Mapping[str, Needs]) -> dict[str, list[str]]:
-    """What `look` finds on each node, by node id."""
+    """Run the check on the given nodes and return the problems of each, by node ID."""
+    import ray
+
+    checks = {node_id: _start_check(node_id, needs) for node_id, needs in wanted.items()}
+    late = ray.wait(list(checks.values()), num_returns=len(checks), timeout=CHECK_SECONDS)[1] if checks else []
+    for check in late:
+        ray.cancel(check, force=True)
+    silent = [f"it did not answer within {CHECK_SECONDS:g} s"]
+    return {node_id: silent if check in late else _read_check(check) for node_id, check in checks.items()}
+
+
+def _start_check(node_id: str, needs: Needs) -> Any:
+    """Start the check on one node and return the reference to its result."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    task = ray.remote(num_cpus=0, max_retries=0)(look)
-    asked: dict[Any, str] = {}
-    for node_id, needs in wanted.items():
-        strategy = NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)
-        asked[task.options(scheduling_strategy=strategy).remote(needs)] = node_id
-    ready, late = ray.wait(list(asked), num_returns=len(asked), timeout=CHECK_SECONDS) if asked else ([], [])
-    answers = {asked[reference]: [f"no answer within {CHECK_SECONDS:g} s"] for reference in late}
-    for reference in ready:
+    # Ray sends a nested function by value, so the version comparison also works on a node with another Quorum
+    # version. Everything that depends on that node's code stays pickled until the versions are known to match.
+    def check(version: str, pickled: bytes) -> list[str]:
+        import quorum
+
+        if quorum.__version__ != version:
+            return [f"it has Quorum {quorum.__version__}, but the driver has {version} (install the same version)"]
+        return list(pickle.loads(pickled)())
+
+    strategy = NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)
+    task = ray.remote(num_cpus=0, max_retries=0, scheduling_strategy=strategy)(check)
+    return task.remote(__version__, pickle.dumps(partial(look, needs)))
+
+
+def _read_check(check: Any) -> list[str]:
+    """Return the problems that a finished check found."""
+    import ray
+
+    try:
+        return list(ray.get(check, timeout=CHECK_SECONDS))
+    except ray.exceptions.RayError as exc:
+        return [f"the check could not run ({reason(exc)[:200]})"]
+
+
+class NodePreparer:
+    """Prepares nodes for samplers that start during a run: it checks each new node, then downloads the model to it.
+
+    No method blocks. Samplers on the same node share one check and one download.
+    """
+
+    def __init__(self, config: RunConfig, cluster: Cluster, models: Sequence[Model]) -> None:
+        """`models` are the Hugging Face Hub models that the samplers load."""
+        self._config, self._cluster, self._models = config, cluster, models
+        self._checks: dict[str, tuple[Any, float]] = {}
+        """The running check of each node and its start time, by node ID."""
+        self._downloads: dict[str, Downloads] = {}
+
+    def poll(self, node_id: str) -> bool:
+        """Start or continue the preparation of a node, and return whether a sampler can start there.
+
+        Raises:
+            ResourceError: the preparation failed. If the node itself is at fault, it is added to
+                `Cluster.rejected_nodes`. After a timeout or a Hub error, the next call tries again.
+        """
         try:
-            answers[asked[reference]] = ray.get(reference, timeout=CHECK_SECONDS)
-        except ray.exceptions.RayError as exc:
-            answers[asked[reference]] = [f"the look failed ({first_line(exc)[:200]})"]
-    for reference in late:
-        ray.cancel(reference, force=True)
-    return answers
+            if node_id in self._cluster.rejected_nodes:
+                raise ResourceError(self._cluster.rejected_nodes[node_id])
+            return self._poll_check(node_id) and self._poll_download(node_id)
+        except (ResourceError, DataError, TimeoutError) as error:
+            self.cancel(node_id)
+            is_rejected = isinstance(error, ResourceError)
+            if is_rejected:
+                self._cluster.rejected_nodes[node_id] = str(error)
+            name = next((node.name for node in nodes_of_cluster() if node.node_id == node_id), node_id[:8])
+            outcome = "is excluded from the run" if is_rejected else "could not be prepared"
+            raise ResourceError(f"node {name} {outcome}: {error}") from error
+
+    def cancel(self, node_id: str) -> None:
+        """Cancel the check and the download on a node, if they are running."""
+        import ray
+
+        if (check := self._checks.pop(node_id, None)) is not None:
+            ray.cancel(check[0], force=True)
+        if (downloads := self._downloads.pop(node_id, None)) is not None:
+            downloads.cancel()
+
+    def _poll_check(self, node_id: str) -> bool:
+        import ray
+
+        if node_id in self._cluster.checked_nodes:
+            return True
+        if node_id not in self._checks:
+            needs = needs_by_node(self._config, self._cluster.plan, nodes_of_cluster()).get(node_id)
+            if needs is None:  # The node has just died, and the sampler's start will report that.
+                return True
+            self._checks[node_id] = _start_check(node_id, needs), time.monotonic()
+        check, began = self._checks[node_id]
+        if not ray.wait([check], timeout=0)[0]:
+            if time.monotonic() - began > CHECK_SECONDS:
+                raise TimeoutError(f"it did not answer within {CHECK_SECONDS:g} s")
+            return False
+        del self._checks[node_id]
+        if problems := _read_check(check):
+            raise ResourceError("; ".join(problems))
+        self._cluster.checked_nodes.add(node_id)
+        return True
+
+    def _poll_download(self, node_id: str) -> bool:
+        jobs = {(node_id, model) for model in self._models} - self._cluster.downloaded
+        if jobs and node_id not in self._downloads:
+            self._downloads[node_id] = Downloads.start(jobs)
+        if jobs and not self._downloads[node_id].poll():
+            return False
+        self.cancel(node_id)
+        self._cluster.downloaded |= jobs
+        return True

@@ -282,7 +282,7 @@ def _num_local_gpus() -> int:
         import torch
     except ModuleNotFoundError:
         return 0
-    return torch.cuda.device_count()
+    return int(torch.cuda.device_count())
 
 
 def make_plan(

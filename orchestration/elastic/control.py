@@ -328,7 +328,7 @@ class Scaling:
         before = self._pool.roster.num_wanted
         if num_samplers == before:
             return
-        if trouble := self._stack.cluster.request_nodes(self._stack.plan.bundles(num_samplers)):
+        if trouble := self._stack.cluster.request_nodes(self._stack.plan.demands(num_samplers)):
             _LOG.info(trouble)
         try:
             self._pool.resize(num_samplers)

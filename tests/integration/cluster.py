@@ -12,6 +12,7 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
+from unittest import mock
 
 from quorum.rollout import watchdog
 
@@ -32,9 +33,13 @@ class RayNodes:
     node_ids: list[str] = field(default_factory=list)
     """Living nodes; the head is the first."""
 
-    def add_node(self, num_cpus: int, num_gpus: int = 0) -> str:
+    def add_node(
+        self, num_cpus: int, num_gpus: int = 0, labels: dict[str, str] | None = None, env: dict[str, str] | None = None
+    ) -> str:
         """Start another node and wait until the head knows it. Returns its id."""
-        node_id: str = self._host.submit(_add_node, num_cpus, num_gpus).result(timeout=CHANGE_SECONDS)
+        node_id: str = self._host.submit(_add_node, num_cpus, num_gpus, labels, env or {}).result(
+            timeout=CHANGE_SECONDS
+        )
         self.node_ids.append(node_id)
         return node_id
 
@@ -104,8 +109,11 @@ def _start_head(num_cpus: int) -> tuple[str, str]:
     return cluster.address, _known(node)
 
 
-def _add_node(num_cpus: int, num_gpus: int) -> str:
-    node = _hosted["cluster"].add_node(num_cpus=num_cpus, num_gpus=num_gpus, object_store_memory=OBJECT_STORE_BYTES)
+def _add_node(num_cpus: int, num_gpus: int, labels: dict[str, str] | None, env: dict[str, str]) -> str:
+    with mock.patch.dict(os.environ, env):
+        node = _hosted["cluster"].add_node(
+            num_cpus=num_cpus, num_gpus=num_gpus, labels=labels, object_store_memory=OBJECT_STORE_BYTES
+        )
     return _known(node)
 
 

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.timeout(300), pytest.mark.xdist_gro
 
 def follow(task: Any) -> None:
     """As `fetch_models` does on a cluster of one node."""
-    downloads._follow({task(downloads.fetch).remote(NAME, None): NAME})
+    downloads.Downloads({task(downloads.fetch).remote(NAME, None): NAME}).finish()
 
 
 def import_hub() -> None:
@@ -46,5 +46,5 @@ def test_a_download_may_take_long_but_not_stand_still(
         assert hub.fetched == ["model.safetensors"]  # it was there
         (tmp_path / "model/more.safetensors").write_bytes(os.urandom(30 << 20))
         hub.stalls, hub.seconds = True, 0.0
-        with pytest.raises(DataError, match=f"{NAME}: nothing came"):
+        with pytest.raises(DataError, match=f"{NAME} received no data"):
             follow(task)

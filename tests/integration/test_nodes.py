@@ -105,7 +105,7 @@ def test_nodes_wanted_of_an_autoscaler_are_noted_and_withdrawn_where_none_runs(c
     from ray.autoscaler._private.constants import AUTOSCALER_RESOURCE_REQUEST_CHANNEL
     from ray.experimental.internal_kv import _internal_kv_get
 
-    assert cluster.request_nodes(cluster.plan.bundles(5)) == ""
+    assert cluster.request_nodes(cluster.plan.demands(5)) == ""
     assert _internal_kv_get(AUTOSCALER_RESOURCE_REQUEST_CHANNEL).count(b"CPU") == 5 + 1 + 1
     cluster.request_nodes([])
     assert _internal_kv_get(AUTOSCALER_RESOURCE_REQUEST_CHANNEL) == b"[]"

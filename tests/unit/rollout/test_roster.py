@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from typing import Any
 
 import pytest
@@ -9,8 +10,10 @@ import pytest
 from quorum.configs.rollout_sections import RestartSection
 from quorum.configs.schema import DeadlineSection, RolloutSection
 from quorum.errors import KILLED_FOR_MEMORY, EngineDied, RolloutError, reason, translate
+from quorum.rollout.handle import SamplerHandle, SamplerState
 from quorum.rollout.inbox import Inbox
-from quorum.rollout.roster import HOUR_SECONDS, MAX_FAILED_STARTS, MAX_FRUITLESS, Restarts, Roster
+from quorum.rollout.roster import HOUR_SECONDS, MAX_FAILED_STARTS, MAX_FRUITLESS, Restarts, Roster, choose_to_remove
+from tests.rollouts import fake_sampler
 
 
 def test_one_that_worked_is_replaced_at_once_whenever_it_is_lost() -> None:
@@ -61,6 +64,41 @@ def test_a_sampler_whose_replacement_is_killed_for_memory_too_ends_the_run() -> 
         assert roster.failure is None
     roster._check_strength(0, starved)
     assert isinstance(roster.failure, RolloutError) and "same cause" in str(roster.failure)
+
+
+def samplers_on(nodes: str, seed: int = 0) -> dict[SamplerHandle, str | None]:
+    """Return ready samplers with random loads, one on the node named by each letter of `nodes`."""
+    rng = random.Random(seed)
+    return {
+        SamplerHandle(slot, fake_sampler(f"s{slot}"), None, SamplerState.READY, load=rng.random()): node
+        for slot, node in enumerate(nodes)
+    }
+
+
+def nodes_kept(nodes: dict[SamplerHandle, str | None], count: int, in_other_use: str = "") -> str:
+    removed = choose_to_remove(nodes, count, set(in_other_use))
+    assert len(set(removed)) == count
+    return "".join(sorted(str(node) for sampler, node in nodes.items() if sampler not in removed))
+
+
+@pytest.mark.parametrize("layout", ["abcd" * 4, "aaaabbbbccccdddd"])
+@pytest.mark.parametrize(("num_removed", "num_nodes_kept"), [(4, 3), (8, 2), (10, 2), (12, 1)])
+def test_scaling_down_empties_whole_nodes(layout: str, num_removed: int, num_nodes_kept: int) -> None:
+    for seed in range(20):
+        assert len(set(nodes_kept(samplers_on(layout, seed), num_removed))) == num_nodes_kept
+
+
+def test_scaling_down_starts_with_the_emptiest_node_that_can_be_released() -> None:
+    assert nodes_kept(samplers_on("abbccc"), 3) == "ccc"
+    assert nodes_kept(samplers_on("abbccc"), 2, in_other_use="a") == "accc"
+
+
+def test_scaling_down_removes_unplaced_and_starting_samplers_first() -> None:
+    nodes = samplers_on("abbb")
+    starting, unplaced = list(nodes)[1:3]
+    starting.state = unplaced.state = SamplerState.STARTING
+    nodes[unplaced] = None
+    assert choose_to_remove(nodes, 2, set()) == [unplaced, starting]
 
 
 exceptions = pytest.importorskip("ray.exceptions")

@@ -53,8 +53,8 @@ def make(num_samplers: int, autoscale: AutoscaleSection | None = None) -> tuple[
     said = Told()
     pool, control = Pool(num_samplers), Played()
     stack = SimpleNamespace(
-        cluster=SimpleNamespace(request_nodes=lambda bundles: ""),
-        plan=SimpleNamespace(bundles=lambda count: [{}] * count),
+        cluster=SimpleNamespace(request_nodes=lambda demands: ""),
+        plan=SimpleNamespace(demands=lambda count: [{}] * count),
     )
     policy = None if autoscale is None else Autoscaler(autoscale)
     return Scaling(stack, pool, control, policy=policy), pool, control, said  # type: ignore[arg-type]
