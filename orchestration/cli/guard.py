@@ -78,15 +78,15 @@ def _replay(source: str, columns: list[str], config: str | None) -> None:
     if config is not None:
         section = load_run_config(config).guard
     elif path.is_dir():
-        section = _guard_of(read_config(path))
-    rows = read_source(path, dict(map(_pair, columns)))
+        section = _load_guard_settings(read_config(path))
+    rows = read_source(path, dict(map(_parse_column_option, columns)))
     is_run = path.is_dir() or path.name == METRICS_FILE
     found = replay(rows, section.detectors, section.alarm_at, counts_from_0=is_run)
     tell(found.table())
     tell_result("guard", found.figures())
 
 
-def _guard_of(run: RunConfig) -> GuardSection:
+def _load_guard_settings(run: RunConfig) -> GuardSection:
     """Return a run's guard settings.
 
     The run's plug-ins are imported only if it uses a detector that is not built in.
@@ -99,7 +99,7 @@ def _guard_of(run: RunConfig) -> GuardSection:
     return run.guard
 
 
-def _pair(text: str) -> tuple[str, str]:
+def _parse_column_option(text: str) -> tuple[str, str]:
     metric, found, name = text.partition("=")
     if not (metric and found and name):
         raise ConfigError(f"--column must be METRIC=COLUMN, such as vote/reward_mean=reward, got {text!r}.")

@@ -87,8 +87,8 @@ class Display:
         """The metrics of the previous step and of the latest step."""
         self._events: deque[str] = deque(maxlen=EVENTS_SHOWN)
         self._live: Any = None
-        self._log = _log_of(run_path)
-        self._handlers = [_Shown(self), self._log]
+        self._log = _open_log_handler(run_path)
+        self._handlers = [_DisplayHandler(self), self._log]
 
     def __enter__(self) -> Display:
         logger = logging.getLogger("quorum")
@@ -116,16 +116,16 @@ class Display:
     ) -> None:
         # Write the error to the log file only. The command prints it, with a traceback only on request.
         if error is not None:
-            is_asked_for = isinstance(error, (Interrupted, KeyboardInterrupt, StoppedByGuard))
+            is_requested_stop = isinstance(error, (Interrupted, KeyboardInterrupt, StoppedByGuard))
             text = f"The run was ended by {type(error).__name__}: {first_line(error)}"
-            where = None if is_asked_for else (type(error), error, trace)
-            level = logging.INFO if is_asked_for else logging.ERROR
+            where = None if is_requested_stop else (type(error), error, trace)
+            level = logging.INFO if is_requested_stop else logging.ERROR
             self._log.handle(logging.LogRecord("quorum", level, "", 0, text, None, where))
         for handler in self._handlers:
             logging.getLogger("quorum").removeHandler(handler)
             handler.close()
         if self._live is not None:  # The final state of the panel stays on the screen.
-            with self._unfailing():
+            with self._ignore_output_errors():
                 self._live.stop()
             self._live = None
 
@@ -137,7 +137,7 @@ class Display:
         if name != self._phase[0]:
             self._phase_began = time.monotonic()
             if not self._is_live and name not in TIME_PARTS:
-                self._line(inert(f"{name}: {detail}" if detail else name))
+                self._write_line(inert(f"{name}: {detail}" if detail else name))
         self._phase = (name, inert(detail))
 
     def describe_phase(self) -> str:
@@ -151,22 +151,22 @@ class Display:
         self._values = self._values[1], measured
         if not self._is_live:
             shown = (f"{SHOWN[name]} {format_value(name, measured[name])}" for name in PLAIN if name in measured)
-            self._line(f"step {step + 1}/{self._num_steps}: " + ", ".join(shown))
+            self._write_line(f"step {step + 1}/{self._num_steps}: " + ", ".join(shown))
 
     def event(self, text: str) -> None:
         """Show a one-time message, such as an alarm or a saved checkpoint."""
         text = inert(text)
-        self._events.append(f"{_clock(time.monotonic() - self._began)}  {text}")
+        self._events.append(f"{_format_elapsed(time.monotonic() - self._began)}  {text}")
         if not self._is_live:
-            self._line(text)
+            self._write_line(text)
 
-    def _line(self, text: str) -> None:
-        with self._unfailing():
-            self._stream.write(f"[{_clock(time.monotonic() - self._began)}] {text}\n")
+    def _write_line(self, text: str) -> None:
+        with self._ignore_output_errors():
+            self._stream.write(f"[{_format_elapsed(time.monotonic() - self._began)}] {text}\n")
             self._stream.flush()
 
     @contextmanager
-    def _unfailing(self) -> Iterator[None]:
+    def _ignore_output_errors(self) -> Iterator[None]:
         """Redirect the output to /dev/null if writing fails, so that the run can still save its checkpoint and result.
 
         Writing fails when the terminal is closed, when Ctrl-C also ends a `tee`, or when the output's disk is full.
@@ -174,9 +174,9 @@ class Display:
         try:
             yield
         except OSError:
-            nowhere = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(nowhere, self._stream.fileno())
-            os.close(nowhere)
+            devnull_fd = os.open(os.devnull, os.O_WRONLY)
+            os.dup2(devnull_fd, self._stream.fileno())
+            os.close(devnull_fd)
 
     def _render(self) -> RenderableType:
         from rich.console import Group
@@ -189,7 +189,7 @@ class Display:
         name, detail = self._phase
         head = Table.grid(padding=(0, 2))
         bar = ProgressBar(total=self._num_steps, completed=min(self.steps_done, self._num_steps), width=40)
-        head.add_row(bar, f"step {self.steps_done}/{self._num_steps}", f"{_clock(now - self._began)} elapsed")
+        head.add_row(bar, f"step {self.steps_done}/{self._num_steps}", f"{_format_elapsed(now - self._began)} elapsed")
         phase = Text.assemble((name, "bold"), f"  {detail}  ", (f"{now - self._phase_began:.0f} s", "dim"))
         parts: list[RenderableType] = [head, phase]
         if self._values[1]:
@@ -220,7 +220,7 @@ def two_columns(cells: Sequence[tuple[str, str]]) -> RenderableType:
     return table
 
 
-class _Shown(logging.Handler):
+class _DisplayHandler(logging.Handler):
     """A logging handler that shows the driver's log messages as display events."""
 
     def __init__(self, display: Display) -> None:
@@ -231,7 +231,7 @@ class _Shown(logging.Handler):
         self._display.event(record.getMessage())
 
 
-def _log_of(run_path: Path) -> logging.Handler:
+def _open_log_handler(run_path: Path) -> logging.Handler:
     """Return a handler that writes to the run's log file, or a null handler if the run directory does not exist."""
     if not run_path.is_dir():
         return logging.NullHandler()
@@ -247,7 +247,7 @@ def _trend(now: float, before: float | None) -> str:
     return f"[dim]{'=' if now == before else '+' if now > before else '-'}[/dim]"
 
 
-def _clock(seconds: float) -> str:
+def _format_elapsed(seconds: float) -> str:
     minutes, rest = divmod(int(seconds), 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours}:{minutes:02d}:{rest:02d}" if hours else f"{minutes:02d}:{rest:02d}"

@@ -204,7 +204,7 @@ REVEALED = ("ground_truth", "table")
 """The label origins that count as supplied labels rather than voted ones (see `data.references`)."""
 OUTCOME_METRICS = {outcome: f"vote/{outcome.value}_share" for outcome in Outcome}
 """Maps each completion outcome to the metric for its fraction of the step's completions. The fractions sum to 1."""
-JURY_METRICS = {
+EXTERNAL_VOTE_METRICS = {
     "vote/teacher_agreement": ("teacher", "pooled_teacher", "ema_teacher", "momentum", "anchored"),
     "vote/view_agreement": ("cross_view",),
 }
@@ -242,14 +242,14 @@ def entropy(counts: Iterable[int]) -> float:
     return math.fsum(count / total * math.log(total / count) for count in positive)
 
 
-def share_noise(count: int, of: int) -> float:
+def fraction_standard_error(count: int, of: int) -> float:
     """Return the standard error of the fraction `count / of`.
 
     One success and one failure are added (Laplace smoothing), so that a small sample with a fraction of 0 or 1 does not
     get a standard error of 0.
 
     Example:
-        >>> round(share_noise(8, 8), 2)
+        >>> round(fraction_standard_error(8, 8), 2)
         0.11
     """
     likely = (count + 1) / (of + 2)
@@ -312,7 +312,7 @@ def vote_metrics(
     known = [is_supported for is_supported in supported if is_supported is not None]
     if known:
         values["vote/supported_share"] = sum(known) / len(known)
-        values["vote/supported_noise"] = share_noise(sum(known), len(known))
+        values["vote/supported_noise"] = fraction_standard_error(sum(known), len(known))
     rewarded = sum(len(receipt.completion_tokens) for receipt in receipts)
     rewarded -= sum(tally.num_stopped for tally, resolution in pairs if not resolution.end_state)
     if rewarded:
@@ -321,7 +321,7 @@ def vote_metrics(
     if receipts:
         values["vote/weight_mean"] = sum(receipt.weight for receipt in receipts) / len(receipts)
         values["vote/penalised_share"] = sum(receipt.penalty > 0 for receipt in receipts) / len(receipts)
-    for name, provenances in JURY_METRICS.items():
+    for name, provenances in EXTERNAL_VOTE_METRICS.items():
         judged = [t for t in tallies if t.jury_provenance in provenances and max(t.jury, default=-1) >= 0]
         if judged:
             values[name] = sum(_agrees_with_jury(tally) for tally in judged) / len(judged)
@@ -364,17 +364,17 @@ MOST_GAP = 0.1
 
 A larger mismatch always raises an alarm, because the update no longer fits the sampled data.
 """
-LEAST_GAP = 1e-4
+MIN_GAP_LIMIT = 1e-4
 """The lowest limit, in nats, on the log-probability mismatch.
 
 A smaller mismatch does not affect updates. In float32 it is rounding error, which grows with the sequence length.
 """
 GAP_FACTOR = 5.0
-NUM_FIRST = 10
+NUM_CALIBRATION_STEPS = 10
 REARMED_AT = 0.5
 """An alarm can be raised again after its metric has fallen to this fraction of the limit or below."""
 
-_LONGER = (
+_TRUNCATION_ADVICE = (
     "Increase rollout.max_completion_tokens, or set rollout.stop to the text that ends an answer. "
     "The completions are stored in groups/"
 )
@@ -383,7 +383,7 @@ ADVICE = {
         "Set voting.extractor=auto to recognize the common answer formats, or request a format with "
         "data.prompt_suffix. The completions are stored in groups/"
     ),
-    "vote/truncated_share": _LONGER,
+    "vote/truncated_share": _TRUNCATION_ADVICE,
     "vote/timed_out_share": (
         "Check the answers with the outcome timed_out in groups/, or increase voting.service.cpu_seconds"
     ),
@@ -400,7 +400,7 @@ ADVICE = {
     "vote/modal_answer_share": (
         "The same answer wins on many prompts. Check the samples in report.html for signs of collapse"
     ),
-    "rollout/truncated_share": _LONGER,
+    "rollout/truncated_share": _TRUNCATION_ADVICE,
     GAP: (
         "Check rollout.dtype, learner.precision and rollout.engine.options. Set sync.verify_every=1 to verify that "
         "the samplers receive the correct weights"
@@ -449,17 +449,17 @@ class Alarms:
         A message gives the metric, its value, its limit and advice. A metric is reported again only after it has fallen
         to half its limit or below, so a value that oscillates around the limit raises one alarm.
         """
-        said = []
+        messages = []
         for name, limit in self._limits.items():
             value = values.get(name)
             if value is None:
                 continue
             if value > limit and name not in self._raised:
-                said.append(_sentence(name, value, limit))
+                messages.append(_alarm_message(name, value, limit))
                 self._raised.add(name)
             elif value <= REARMED_AT * limit:
                 self._raised.discard(name)
-        return said
+        return messages
 
 
 def alarms(values: Mapping[str, float | None], limits: Mapping[str, float]) -> list[str]:
@@ -467,11 +467,11 @@ def alarms(values: Mapping[str, float | None], limits: Mapping[str, float]) -> l
     return Alarms(limits).check(values)
 
 
-def _sentence(name: str, value: float, limit: float) -> str:
+def _alarm_message(name: str, value: float, limit: float) -> str:
     shown, bound = format_value(name, value), format_value(name, limit)
-    what = METRICS[name].help.partition(";")[0]
+    description = METRICS[name].help.partition(";")[0]
     advice = ADVICE.get(name, "Check its curve in report.html")
-    return f"{name} is {shown}, above its limit of {bound} ({what[0].lower()}{what[1:]}). {advice}."
+    return f"{name} is {shown}, above its limit of {bound} ({description[0].lower()}{description[1:]}). {advice}."
 
 
 def alarm_limits(section: AlarmSection) -> dict[str, float]:
@@ -482,8 +482,9 @@ def alarm_limits(section: AlarmSection) -> dict[str, float]:
 class GapLimit:
     """Derives the alarm limit for the sampler-learner log-probability mismatch from a run's first steps.
 
-    Precision and kernel differences cause a steady mismatch that differs between setups. After NUM_FIRST measurements,
-    the limit is GAP_FACTOR times their median, clamped to [LEAST_GAP, MOST_GAP].
+    Precision and kernel differences cause a steady mismatch that differs between setups. After the first
+    NUM_CALIBRATION_STEPS measurements, the limit is GAP_FACTOR times their median, clamped to
+    [MIN_GAP_LIMIT, MOST_GAP].
     """
 
     def __init__(self, first: Sequence[float], *, has_usual: bool) -> None:
@@ -494,12 +495,12 @@ class GapLimit:
             has_usual: whether training is on-policy. If not, the limit stays at MOST_GAP, because the mismatch then
                 mostly reflects updates made since sampling and grows with the learning rate.
         """
-        self.first, self._has_usual = tuple(first), has_usual
+        self.first, self._is_on_policy = tuple(first), has_usual
 
     def see(self, gap: float | None) -> float:
         """Record a step's mismatch and return the limit for that step. `gap` is None if the step made no update."""
-        if self._has_usual and len(self.first) == NUM_FIRST:
-            return min(MOST_GAP, max(LEAST_GAP, GAP_FACTOR * median(self.first)))
+        if self._is_on_policy and len(self.first) == NUM_CALIBRATION_STEPS:
+            return min(MOST_GAP, max(MIN_GAP_LIMIT, GAP_FACTOR * median(self.first)))
         if gap is not None:
-            self.first = (*self.first, gap)[:NUM_FIRST]
+            self.first = (*self.first, gap)[:NUM_CALIBRATION_STEPS]
         return MOST_GAP

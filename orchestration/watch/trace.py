@@ -25,7 +25,7 @@ SAMPLER_WAITS = {
     "wait": "waits for the driver",
 }
 """Maps each driver phase to the timeline label of a sampler that is idle during that phase."""
-LEARNER_DOES = {
+LEARNER_ACTIVITIES = {
     "rollout": "waits for samplers",
     "vote": "waits for the vote",
     "learn": "learn",
@@ -118,7 +118,7 @@ def step_trace(step: StepSpan, groups: Iterable[tuple[str, Span]], origin: float
         A trace object with times in microseconds. Events on a track are either nested or disjoint. The driver's phases
         cover the whole step. So do the learner's events, and each sampler's idle and busy times together.
     """
-    waits = [Span("wait", *gap) for gap in _gaps(step.phases, step)]
+    waits = [Span("wait", *gap) for gap in _uncovered_intervals(step.phases, step)]
     phases = sorted([*(phase for phase in step.phases if phase.ended > phase.began), *waits], key=lambda p: p.began)
     by_sampler: dict[str, list[Span]] = {sampler: [] for sampler in step.samplers}
     for sampler, group in sorted(groups, key=lambda one: one[1].began):
@@ -138,22 +138,22 @@ def step_trace(step: StepSpan, groups: Iterable[tuple[str, Span]], origin: float
 
     whole = Span(f"step {step.step}", step.began, step.ended, {"step": step.step})
     track(DRIVER, "driver and learner", PHASES, "driver", [whole, *phases])
-    done = [phase._replace(name=LEARNER_DOES[phase.name]) for phase in phases]
+    done = [phase._replace(name=LEARNER_ACTIVITIES[phase.name]) for phase in phases]
     track(DRIVER, "driver and learner", LEARNER, "learner", done)
     for pid, (sampler, own) in enumerate(sorted(by_sampler.items()), FIRST_SAMPLER):
         idle = [
             Span(SAMPLER_WAITS[phase.name], max(phase.began, began), min(phase.ended, ended))
-            for began, ended in _gaps(own, step)
+            for began, ended in _uncovered_intervals(own, step)
             for phase in phases
             if max(phase.began, began) < min(phase.ended, ended)
         ]
         track(pid, f"sampler {sampler}", WAITS, "waits", idle)
-        for number, lane in enumerate(_lanes(own), 1):
+        for number, lane in enumerate(_assign_tracks(own), 1):
             track(pid, f"sampler {sampler}", WAITS + number, f"groups {number}", lane)
     return {"traceEvents": events, "displayTimeUnit": "ms", "otherData": {"step": step.step}}
 
 
-def _gaps(spans: Iterable[Span], step: StepSpan) -> Iterator[tuple[float, float]]:
+def _uncovered_intervals(spans: Iterable[Span], step: StepSpan) -> Iterator[tuple[float, float]]:
     """Yield the intervals of the step that no span covers. The spans must be sorted by start time."""
     at = step.began
     for span in [*spans, Span("", step.ended, step.ended)]:
@@ -162,7 +162,7 @@ def _gaps(spans: Iterable[Span], step: StepSpan) -> Iterator[tuple[float, float]
         at = max(at, span.ended)
 
 
-def _lanes(groups: Iterable[Span]) -> list[list[Span]]:
+def _assign_tracks(groups: Iterable[Span]) -> list[list[Span]]:
     """Distribute the groups over as few tracks as possible, so that groups on the same track do not overlap."""
     lanes: list[list[Span]] = []
     for group in groups:

@@ -25,7 +25,7 @@ from quorum.orchestration.watch.metrics import majority_of
 from quorum.types import Outcome, Role
 from quorum.voting.library import Voting
 
-_KNOWN_PAIRS = 1 << 20
+_MAX_CACHED_PAIRS = 1 << 20
 """The grader's cache of (ground truth, answer) comparisons is cleared when it exceeds this size."""
 _COLUMNS = [
     *("group_id", "prompt_id", "data_source", "answers", "cluster", "sizes", "representatives", "pseudo_label"),
@@ -81,7 +81,7 @@ class Grader:
         """
         used = Plugin(name="math_verify") if section.equivalence.name == "raw" else section.equivalence
         self._voting = Voting(VotingSection(equivalence=used, service=section.service), plugins=plugins)
-        self._known: dict[tuple[str, str], bool] = {}
+        self._cache: dict[tuple[str, str], bool] = {}
 
     def grade(self, reference: str, answers: Sequence[str | None]) -> list[bool]:
         """Return whether each extracted answer is equivalent to the ground truth `reference`.
@@ -91,22 +91,22 @@ class Grader:
         Raises:
             VotingError: no worker process can be started.
         """
-        self.grade_ahead([(reference, answers)])
-        return [answer is not None and self._known[reference, answer] for answer in answers]
+        self.compare_batch([(reference, answers)])
+        return [answer is not None and self._cache[reference, answer] for answer in answers]
 
-    def grade_ahead(self, rows: Iterable[tuple[str, Sequence[str | None]]]) -> None:
+    def compare_batch(self, rows: Iterable[tuple[str, Sequence[str | None]]]) -> None:
         """Compare many (ground truth, answers) rows in parallel and cache the results for later `grade` calls."""
-        if len(self._known) > _KNOWN_PAIRS:
-            self._known.clear()
+        if len(self._cache) > _MAX_CACHED_PAIRS:
+            self._cache.clear()
         pairs = {
             (reference, answer): None
             for reference, answers in rows
             for answer in answers
-            if answer is not None and (reference, answer) not in self._known
+            if answer is not None and (reference, answer) not in self._cache
         }
         comparable = [pair for pair in pairs if all(self._voting.key(text) for text in pair)]
         verdicts = zip(comparable, self._voting.same(comparable), strict=True)
-        self._known |= dict.fromkeys(pairs, False) | dict(verdicts)
+        self._cache |= dict.fromkeys(pairs, False) | dict(verdicts)
 
     @property
     def pids(self) -> list[int]:
@@ -129,7 +129,7 @@ def score_rows(rows: pa.Table, references: References, grader: Grader) -> list[P
     token_ids = rows.column("completions").combine_chunks()
     entries = rows.drop_columns("completions").to_pylist()
     known = [() if row["answers"] is None else references.accepted(row["prompt_id"]) for row in entries]
-    grader.grade_ahead(
+    grader.compare_batch(
         (reference, row["answers"]) for row, accepted in zip(entries, known, strict=True) for reference in accepted
     )
     scores = []
@@ -139,21 +139,21 @@ def score_rows(rows: pa.Table, references: References, grader: Grader) -> list[P
         majority, label = majority_of(row["sizes"], row["representatives"]), row["pseudo_label"]
         asked = [*row["answers"], majority, label]
         verdicts = [any(one) for one in zip(*(grader.grade(reference, asked) for reference in accepted), strict=True)]
-        whole = [outcome != Outcome.STOPPED for outcome in row["outcomes"]]
+        is_finished = [outcome != Outcome.STOPPED for outcome in row["outcomes"]]
         scores.append(
             PromptScore(
                 group_id=row["group_id"],
                 prompt_id=row["prompt_id"],
                 data_source=row["data_source"],
                 reference=accepted[0],
-                correct=tuple(compress(verdicts, whole)),
+                correct=tuple(compress(verdicts, is_finished)),
                 majority_answer=majority,
                 majority_correct=verdicts[-2],
                 majority_ratio=max(row["sizes"], default=0) / len(row["answers"]),
                 label=label,
                 label_correct=verdicts[-1],
-                rewards=None if row["rewards"] is None else tuple(compress(row["rewards"], whole)),
-                num_abstained=sum(cluster < 0 for cluster in compress(row["cluster"], whole)),
+                rewards=None if row["rewards"] is None else tuple(compress(row["rewards"], is_finished)),
+                num_abstained=sum(cluster < 0 for cluster in compress(row["cluster"], is_finished)),
                 num_tokens=sum(len(completion["token_ids"]) for completion in token_ids[index]),
             )
         )
@@ -169,7 +169,7 @@ def read_scored(path: Path, references: References, grader: Grader) -> list[Prom
 # each data source the same weight, whatever its size.
 
 NUM_RESAMPLES = 2000
-_AT_ONCE = 100
+_RESAMPLE_BATCH = 100
 """The number of bootstrap resamples computed per batch. It must divide NUM_RESAMPLES."""
 
 
@@ -208,9 +208,9 @@ def bootstrap(scores: Sequence[np.ndarray], seed: int) -> list[Interval]:
     resampled = np.zeros((NUM_RESAMPLES, len(value)))
     for source in scores:
         num_prompts = len(source)
-        for start in range(0, NUM_RESAMPLES, _AT_ONCE):
-            counts = generator.multinomial(num_prompts, np.full(num_prompts, 1 / num_prompts), size=_AT_ONCE)
-            resampled[start : start + _AT_ONCE] += counts @ source / num_prompts
+        for start in range(0, NUM_RESAMPLES, _RESAMPLE_BATCH):
+            counts = generator.multinomial(num_prompts, np.full(num_prompts, 1 / num_prompts), size=_RESAMPLE_BATCH)
+            resampled[start : start + _RESAMPLE_BATCH] += counts @ source / num_prompts
     low, high = np.percentile(resampled / len(scores), [2.5, 97.5], axis=0)
     return [Interval(*(float(x) for x in triple)) for triple in zip(value, low, high, strict=True)]
 
@@ -318,27 +318,27 @@ PASS_RATE_BINS = {
 """Maps the metric of each pass-rate bin to its label in the report. Each bin starts where the previous one ends."""
 
 
-def paid_by(rewards: Sequence[float]) -> list[bool]:
+def favored_by_reward(rewards: Sequence[float]) -> list[bool]:
     """Return whether the reward favors each completion of a group, which means that it is above the group mean.
 
     If all rewards in the group are equal, a completion is favored when its reward is above 0.5. For rewards of 0 and 1,
     the result therefore always equals the reward.
 
     Example:
-        >>> paid_by([1, 0, 0]), paid_by([0.5, 0.5, 0.25, 0.25]), paid_by([1, 1])
+        >>> favored_by_reward([1, 0, 0]), favored_by_reward([0.5, 0.5, 0.25, 0.25]), favored_by_reward([1, 1])
         ([True, False, False], [True, True, False, False], [True, True])
     """
     if not rewards:
         return []
-    is_even = max(rewards) - min(rewards) <= REWARD_TOLERANCE
-    level = 0.5 if is_even else math.fsum(rewards) / len(rewards) + REWARD_TOLERANCE
+    all_equal = max(rewards) - min(rewards) <= REWARD_TOLERANCE
+    level = 0.5 if all_equal else math.fsum(rewards) / len(rewards) + REWARD_TOLERANCE
     return [reward > level for reward in rewards]
 
 
 def right_payments(score: PromptScore) -> list[bool]:
     """Return whether each completion's reward matches its correctness. Empty if the group was not rewarded."""
-    paid = paid_by(score.rewards or ())
-    return [is_paid == ok for is_paid, ok in zip(paid, score.correct, strict=True)] if paid else []
+    favored = favored_by_reward(score.rewards or ())
+    return [is_favored == ok for is_favored, ok in zip(favored, score.correct, strict=True)] if favored else []
 
 
 def label_metrics(scores: Sequence[PromptScore]) -> dict[str, float | None]:
@@ -380,18 +380,18 @@ class PromptHistory:
 
     def __init__(self, rows: Iterable[Mapping[str, Any]] = ()) -> None:
         """Restore the history from the `audit/prompts.jsonl` rows that an earlier audit of the run wrote."""
-        self._visits: dict[tuple[str, str], array[int]] = {}
+        self._occurrences: dict[tuple[str, str], array[int]] = {}
         """The occurrences of each (role, prompt ID) in step order, each encoded as `2 * step + is_correct`."""
         for row in rows:
-            self._visit(row["role"], row["prompt_id"], row["step"], row["is_correct"])
+            self._record_occurrence(row["role"], row["prompt_id"], row["step"], row["is_correct"])
 
-    def _visit(self, role: str, prompt_id: str, step: int, is_correct: bool) -> str | None:
+    def _record_occurrence(self, role: str, prompt_id: str, step: int, is_correct: bool) -> str | None:
         """Record an occurrence. Return "gained" or "lost" if correctness changed since the last one, else None."""
-        visits = self._visits.setdefault((role, prompt_id), array("q"))
-        while visits and visits[-1] >> 1 >= step:  # The step is repeated after a resume or a rollback.
-            visits.pop()
-        has_changed = bool(visits) and (visits[-1] & 1) != is_correct
-        visits.append(2 * step + is_correct)
+        occurrences = self._occurrences.setdefault((role, prompt_id), array("q"))
+        while occurrences and occurrences[-1] >> 1 >= step:  # The step is repeated after a resume or a rollback.
+            occurrences.pop()
+        has_changed = bool(occurrences) and (occurrences[-1] & 1) != is_correct
+        occurrences.append(2 * step + is_correct)
         return ("gained" if is_correct else "lost") if has_changed else None
 
     def add(self, place: Mapping[str, int], role: Role, scores: Sequence[PromptScore]) -> list[dict[str, Any]]:
@@ -414,7 +414,7 @@ class PromptHistory:
                 "is_correct": score.majority_correct,
                 "average_accuracy": score.accuracy,
                 "majority_ratio": score.majority_ratio,
-                "change": self._visit(role.value, score.prompt_id, place["step"], score.majority_correct),
+                "change": self._record_occurrence(role.value, score.prompt_id, place["step"], score.majority_correct),
             }
             for score in scores
         ]

@@ -75,7 +75,7 @@ class Auditor:
         self._files = ClosedFiles(run_dir)
         self._waiting: list[tuple[bool, GroupFile]] = []
         """A heap of (is not an evaluation, file) pairs that await scoring, so that evaluations come first."""
-        self._looked_at = 0
+        self._scanned_mtime_ns = 0
         """The modification time of `groups/` at the last scan, in nanoseconds."""
 
     def poll(self, should_stop: Callable[[], bool] = lambda: False) -> None:
@@ -84,22 +84,22 @@ class Auditor:
         Evaluations are scored before training steps, because the driver waits for their results.
         """
         while not should_stop():
-            self._look()
+            self._scan_for_new_files()
             if not self._waiting:
                 return
             file = heapq.heappop(self._waiting)[-1]
             if self._files.counts(file) and (file.role, file.step, file.branch, file.incarnation) not in self._done:
                 self._score(file)
 
-    def _look(self) -> None:
+    def _scan_for_new_files(self) -> None:
         """Queue newly finished group files if `groups/` has changed since the last scan."""
         folder = self._run_dir / "groups"
         changed = folder.stat().st_mtime_ns if folder.is_dir() else 0
-        if changed == self._looked_at:
+        if changed == self._scanned_mtime_ns:
             return
         # Otherwise another file could still appear with the same timestamp.
         if time.time_ns() - changed > _CLOCK_TICK_NS:
-            self._looked_at = changed
+            self._scanned_mtime_ns = changed
         for file in self._files.look():
             if file.role in FILES:
                 heapq.heappush(self._waiting, (file.role is not Role.EVAL, file))
@@ -130,15 +130,15 @@ def follow(auditor: Auditor, driver: int) -> None:
     If the driver wrote FINISH before closing the pipe, the remaining files are scored. Otherwise the driver has died,
     and the audit stops after the current file.
     """
-    said: list[bytes] = []
+    received: list[bytes] = []
     listener = threading.Thread(
-        target=lambda: said.append(b"".join(iter(lambda: os.read(driver, 64), b""))), daemon=True
+        target=lambda: received.append(b"".join(iter(lambda: os.read(driver, 64), b""))), daemon=True
     )
     listener.start()
-    while not said:
-        auditor.poll(lambda: said == [b""])
+    while not received:
+        auditor.poll(lambda: received == [b""])
         listener.join(POLL_SECONDS)
-    if said == [FINISH]:
+    if received == [FINISH]:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)  # The driver may no longer be there to stop this process.
         auditor.poll()
 
@@ -201,7 +201,7 @@ def write_pass_rates(run_dir: Path, config: RunConfig) -> tuple[Path, int] | Non
     if not rows:
         return None
     path = run_dir / "audit" / FILE_NAME
-    with replacing(path) as beside:
+    with replacing(path) as temporary:
         path.parent.mkdir(exist_ok=True)
-        pq.write_table(pa.Table.from_pylist(rows), beside, compression="zstd")
+        pq.write_table(pa.Table.from_pylist(rows), temporary, compression="zstd")
     return path, len(rows)

@@ -102,7 +102,7 @@ class PeakLoss:
     _last: deque[float] = field(init=False)
     _peak: float = -1.0
     _peak_step: int = 0
-    _excuse: float = -math.inf
+    _best_override: float = -math.inf
     """The best value of the `unless_best` metric so far."""
 
     def __post_init__(self) -> None:
@@ -113,20 +113,20 @@ class PeakLoss:
         value = row.get(options.metric)
         if value is None:
             return None
-        excuse = None if options.unless_best is None else row.get(options.unless_best)
-        is_excused = excuse is not None and excuse >= self._excuse
-        self._excuse = max(self._excuse, -math.inf if excuse is None else excuse)
+        override = None if options.unless_best is None else row.get(options.unless_best)
+        is_overridden = override is not None and override >= self._best_override
+        self._best_override = max(self._best_override, -math.inf if override is None else override)
         self._recent.append(value)
         if len(self._recent) < options.smooth:
             return None
         self._last.append(statistics.median(self._recent))
-        held = _held(self._last)
+        held = _sustained_minimum(self._last)
         if held >= self._peak:
             self._peak, self._peak_step = held, step
-        drop = self._peak - max(self._last) if len(self._last) == options.persist and not is_excused else 0.0
+        drop = self._peak - max(self._last) if len(self._last) == options.persist and not is_overridden else 0.0
         noise = (row.get(options.noise or "") or 0.0) * math.sqrt(2.0)
         level = _level(drop, max(options.loss * self._peak, options.min_drop, 2.5 * noise))
-        return _against_best(level, options.metric, self._last[-1], self._peak, self._peak_step)
+        return _reading_against_best(level, options.metric, self._last[-1], self._peak, self._peak_step)
 
 
 class DeclineOptions(LossOptions):
@@ -179,7 +179,7 @@ class Decline:
             found.append((_level(drop, max(options.loss * best, options.min_drop, noise)), now, best, at))
         level, now, best, at = max(found, key=lambda one: one[0])
         self._last.append(level)
-        return _against_best(_held(self._last), options.metric, now, best, at)
+        return _reading_against_best(_sustained_minimum(self._last), options.metric, now, best, at)
 
 
 class DriftOptions(DetectorOptions):
@@ -239,7 +239,7 @@ class Drift:
             self._onset = step
         now, usual = (format_value(options.metric, x) for x in (value, middle))
         when = f"of the {'first' if options.baseline == 'first' else 'last'} {len(self._past)} values"
-        level = min(1.0, max(0.0, _held(self._last)))
+        level = min(1.0, max(0.0, _sustained_minimum(self._last)))
         return Reading(
             level, f"{options.metric} is {now}, while the median {when} is {usual}", self._onset, options.metric
         )
@@ -319,7 +319,7 @@ class Scissors:
             f"since step {at}, {options.agreement} went from {shown[0]} to {shown[1]} "
             f"while {options.metric} went from {then_now[0]} to {then_now[1]}"
         )
-        return Reading(_held(self._last), reason, at, options.metric)
+        return Reading(_sustained_minimum(self._last), reason, at, options.metric)
 
 
 def _level(amount: float, threshold: float) -> float:
@@ -327,12 +327,12 @@ def _level(amount: float, threshold: float) -> float:
     return min(1.0, max(0.0, amount / threshold)) if threshold > 0 else float(amount > 0)
 
 
-def _held(last: deque[float]) -> float:
+def _sustained_minimum(last: deque[float]) -> float:
     """Return the minimum of the recent readings, or 0 until the deque is full."""
     return min(last) if len(last) == last.maxlen else 0.0
 
 
-def _against_best(level: float, metric: str, now: float, best: float, at: int) -> Reading:
+def _reading_against_best(level: float, metric: str, now: float, best: float, at: int) -> Reading:
     """Build a reading that compares a metric's current value with its best value, which it had at step `at`."""
     shown = [format_value(metric, x) for x in (now, best)]
     return Reading(level, f"{metric} is {shown[0]}, compared with its best of {shown[1]} at step {at}", at, metric)
@@ -341,7 +341,9 @@ def _against_best(level: float, metric: str, now: float, best: float, at: int) -
 # ---- The built-in detectors and their default thresholds. docs/guard.md explains what each one detects.
 
 
-def _ships(detector: type[Detector], options: type[DetectorOptions], metric: str, **defaults: Any) -> Entry[Any]:
+def _detector_entry(
+    detector: type[Detector], options: type[DetectorOptions], metric: str, **defaults: Any
+) -> Entry[Any]:
     """Build a registry entry for a detector on `metric`, with new defaults for some of its options.
 
     The options keep their types, bounds and descriptions.
@@ -354,12 +356,12 @@ def _ships(detector: type[Detector], options: type[DetectorOptions], metric: str
     return Entry(detector, create_model(options.__name__, __base__=options, **fields))
 
 
-_FIRST: dict[str, Any] = {"baseline": "first", "window": 30, "min_history": 5}
-_AT_ONCE: dict[str, Any] = {"baseline": "first", "window": 2, "min_history": 2, "sigmas": 0.0}
+_EARLY_BASELINE: dict[str, Any] = {"baseline": "first", "window": 30, "min_history": 5}
+_TWO_VALUE_BASELINE: dict[str, Any] = {"baseline": "first", "window": 2, "min_history": 2, "sigmas": 0.0}
 DETECTORS: Registry = {
     # Compare the policy with the baseline evaluation on held-out prompts. These detectors catch slow declines.
-    "health": _ships(Decline, DeclineOptions, "eval/health", noise="eval/health_noise", loss=0.05, weight=1.0),
-    "support": _ships(
+    "health": _detector_entry(Decline, DeclineOptions, "eval/health", noise="eval/health_noise", loss=0.05, weight=1.0),
+    "support": _detector_entry(
         PeakLoss,
         PeakLossOptions,
         "eval/supported_share",
@@ -370,7 +372,7 @@ DETECTORS: Registry = {
         noise="eval/supported_noise",
     ),
     # Make the same comparison at every step, on training prompts that have occurred before.
-    "vote_support": _ships(
+    "vote_support": _detector_entry(
         Decline,
         DeclineOptions,
         "vote/supported_share",
@@ -380,18 +382,22 @@ DETECTORS: Registry = {
         window=10,
         weight=1.0,
     ),
-    "teacher_scissors": _ships(
+    "teacher_scissors": _detector_entry(
         Scissors, ScissorsOptions, "vote/teacher_agreement", agreement="vote/agreement_mean", change=0.1, smooth=10
     ),
     # Detect a policy that gives the same answer to different prompts.
-    "modal_answer": _ships(Drift, DriftOptions, "vote/modal_answer_share", change=0.2, persist=2, weight=1.0, **_FIRST),
-    "probe_modal_answer": _ships(Drift, DriftOptions, "eval/modal_answer_share", change=0.2, weight=1.0, **_AT_ONCE),
-    "distinct_answers": _ships(
-        Drift, DriftOptions, "vote/distinct_answers", direction="down", factor=2.0, persist=2, **_FIRST
+    "modal_answer": _detector_entry(
+        Drift, DriftOptions, "vote/modal_answer_share", change=0.2, persist=2, weight=1.0, **_EARLY_BASELINE
+    ),
+    "probe_modal_answer": _detector_entry(
+        Drift, DriftOptions, "eval/modal_answer_share", change=0.2, weight=1.0, **_TWO_VALUE_BASELINE
+    ),
+    "distinct_answers": _detector_entry(
+        Drift, DriftOptions, "vote/distinct_answers", direction="down", factor=2.0, persist=2, **_EARLY_BASELINE
     ),
     # Compare the training statistics with their earlier values.
-    "entropy": _ships(Drift, DriftOptions, "learn/entropy_mean", factor=1.5, persist=3),
-    "entropy_scissors": _ships(
+    "entropy": _detector_entry(Drift, DriftOptions, "learn/entropy_mean", factor=1.5, persist=3),
+    "entropy_scissors": _detector_entry(
         Scissors,
         ScissorsOptions,
         "learn/entropy_mean",
@@ -401,16 +407,20 @@ DETECTORS: Registry = {
         smooth=15,
         min_history=50,
     ),
-    "kl": _ships(Drift, DriftOptions, "learn/kl_mean", factor=2.0, change=0.03, persist=3),
-    "reward": _ships(Drift, DriftOptions, "vote/reward_mean", change=0.15, persist=3),
+    "kl": _detector_entry(Drift, DriftOptions, "learn/kl_mean", factor=2.0, change=0.03, persist=3),
+    "reward": _detector_entry(Drift, DriftOptions, "vote/reward_mean", change=0.15, persist=3),
     # Watch label stability, completion length and abstentions.
-    "label_flips": _ships(Drift, DriftOptions, "vote/label_flip_share", change=0.2, persist=3),
-    "probe_flips": _ships(Drift, DriftOptions, "eval/label_flip_share", change=0.15, sigmas=3.0, min_history=3),
-    "length": _ships(Drift, DriftOptions, "rollout/completion_tokens_mean", direction="both", factor=1.5, persist=3),
-    "abstention": _ships(Drift, DriftOptions, "vote/abstain_share", change=0.2, persist=3, **_FIRST),
+    "label_flips": _detector_entry(Drift, DriftOptions, "vote/label_flip_share", change=0.2, persist=3),
+    "probe_flips": _detector_entry(
+        Drift, DriftOptions, "eval/label_flip_share", change=0.15, sigmas=3.0, min_history=3
+    ),
+    "length": _detector_entry(
+        Drift, DriftOptions, "rollout/completion_tokens_mean", direction="both", factor=1.5, persist=3
+    ),
+    "abstention": _detector_entry(Drift, DriftOptions, "vote/abstain_share", change=0.2, persist=3, **_EARLY_BASELINE),
     # Check whether the answer holds at another temperature or for a paraphrased prompt.
-    "consistency": _ships(PeakLoss, PeakLossOptions, "eval/consistency_share", loss=0.15),
-    "view_agreement": _ships(PeakLoss, PeakLossOptions, "vote/view_agreement", loss=0.15, smooth=10),
+    "consistency": _detector_entry(PeakLoss, PeakLossOptions, "eval/consistency_share", loss=0.15),
+    "view_agreement": _detector_entry(PeakLoss, PeakLossOptions, "vote/view_agreement", loss=0.15, smooth=10),
 }
 """The registry of detectors. Each entry's target takes a `DetectorOptions` instance and returns a `Detector`."""
 
@@ -534,8 +544,8 @@ class Guard:
         score = min(1.0, max(sum(by_metric.values()), *near.values(), 0.0))
         was_alarmed = self._is_alarmed
         self._is_alarmed = score >= (min(REARMED_BELOW, self._alarm_at) if was_alarmed else self._alarm_at)
-        speaking = tripped or ([max(near, key=near.__getitem__)] if near else [])
-        newest = max((self._readings[name][1] for name in speaking), default=0)
+        deciding = tripped or ([max(near, key=near.__getitem__)] if near else [])
+        newest = max((self._readings[name][1] for name in deciding), default=0)
         return Verdict(step, score, tripped, self._is_alarmed, self._is_alarmed and not was_alarmed, newest)
 
     def abstained(self) -> tuple[str, ...]:
@@ -576,10 +586,10 @@ def rows_of_run(path: Path, branch: int | None = None, names: Sequence[str] | No
 
 def in_order(rows: Sequence[Mapping[str, Any]]) -> Rows:
     """Drop superseded rows, sort the rest by step, and keep only the finite values of registered metrics."""
-    return [(step, _numbers(row)) for step, found in current_rows(rows).items() for row in found]
+    return [(step, _finite_metrics(row)) for step, found in current_rows(rows).items() for row in found]
 
 
-def _numbers(row: Mapping[str, Any]) -> dict[str, float]:
+def _finite_metrics(row: Mapping[str, Any]) -> dict[str, float]:
     numbers = {name: float(row[name]) for name in METRICS.keys() & row.keys() if row[name] is not None}
     return {name: value for name, value in numbers.items() if math.isfinite(value)}
 

@@ -19,19 +19,19 @@ import numpy as np
 
 from quorum.orchestration.records.jsonl import append_rows, current_rows, place_of, stream_rows
 from quorum.orchestration.records.run_dir import on_other_prompts
-from quorum.orchestration.watch.metrics import modal_answers, share_noise
+from quorum.orchestration.watch.metrics import fraction_standard_error, modal_answers
 from quorum.types import Outcome, Tally
 from quorum.voting.resolve import largest_cluster
 
 FILE_NAME = "probe.jsonl"
-MIN_GIVEN, FEW = 2, 4
-"""A baseline answer counts if at least MIN_GIVEN completions gave it, because a single one may be an accident.
+MIN_ANSWER_VOTES, SMALL_GROUP_SIZE = 2, 4
+"""A baseline answer counts if at least MIN_ANSWER_VOTES completions gave it, because a single one may be an accident.
 
-One completion is enough if at most FEW of the prompt's completions have an answer.
+One completion is enough if at most SMALL_GROUP_SIZE of the prompt's completions have an answer.
 """
-LEAST_ANSWERED = 0.5
+MIN_ANSWERED_FRACTION = 0.5
 """The fraction of completions that must have an answer for an evaluation to be a permanent baseline."""
-REDRAWS = 100
+NUM_BOOTSTRAP_SAMPLES = 100
 """The number of bootstrap samples for eval/health_noise. The estimate has a relative error of about 7%."""
 Answers = Mapping[str, frozenset[str]]
 """Maps a prompt ID to a set of answer texts."""
@@ -44,7 +44,7 @@ class Answered:
     majorities: Answers = field(default_factory=dict)
     """All spellings of each prompt's majority answer. Prompts without a majority are omitted."""
     given: Answers = field(default_factory=dict)
-    """All spellings of the answers that enough completions gave (see MIN_GIVEN). Unanswered prompts are omitted."""
+    """All spellings of the answers with enough votes (see MIN_ANSWER_VOTES). Unanswered prompts are omitted."""
     share: float = 1.0
     """The fraction of all completions that have an answer."""
 
@@ -54,7 +54,7 @@ def answered(tallies: Sequence[Tally], prompt_ids: Sequence[str]) -> Answered:
     given = {}
     for name, tally in zip(prompt_ids, tallies, strict=True):
         if any(tally.sizes):
-            least = MIN_GIVEN if sum(tally.sizes) > FEW else 1
+            least = MIN_ANSWER_VOTES if sum(tally.sizes) > SMALL_GROUP_SIZE else 1
             given[name] = _texts(tally, [number for number, size in enumerate(tally.sizes) if size >= least])
     num_answers = sum(sum(tally.sizes) for tally in tallies)
     share = num_answers / max(1, sum(len(tally.answers) for tally in tallies))
@@ -78,14 +78,14 @@ def _texts(tally: Tally, clusters: Sequence[int]) -> frozenset[str]:
     return frozenset(answer for answer, number in pairs if number in clusters and answer is not None)
 
 
-def same_share(answers: Answers, others: Answers) -> float | None:
+def matching_fraction(answers: Answers, others: Answers) -> float | None:
     """Return the fraction of prompts in `others` that have the same majority answer in `answers`.
 
     A prompt that is missing from `answers` counts as different, so a policy that stops answering scores 0. The result
     is None if `others` is empty.
 
     Example:
-        >>> same_share({"a": frozenset({"7"})}, {"a": frozenset({"7", "7.0"}), "b": frozenset({"8"})})
+        >>> matching_fraction({"a": frozenset({"7"})}, {"a": frozenset({"7", "7.0"}), "b": frozenset({"8"})})
         0.5
     """
     if not others:
@@ -99,7 +99,7 @@ def consistency(tallies: Sequence[Tally], others: Sequence[Tally]) -> float | No
     Both sequences hold the same prompts in the same order, for example sampled at two temperatures.
     """
     names = [str(index) for index in range(len(tallies))]
-    return same_share(majorities(tallies, names), majorities(others, names))
+    return matching_fraction(majorities(tallies, names), majorities(others, names))
 
 
 def probe_metrics(
@@ -130,39 +130,39 @@ def probe_metrics(
     if modal:
         values["eval/modal_answer_share"] = max(modal.values()) / sum(modal.values())
     now = majorities(tallies, prompt_ids)
-    agreement, unchanged = same_share(now, anchor.majorities), same_share(now, before)
+    agreement, unchanged = matching_fraction(now, anchor.majorities), matching_fraction(now, before)
     if agreement is not None:
-        values |= {"eval/anchor_agreement": agreement} | _support(tallies, prompt_ids, anchor.given)
+        values |= {"eval/anchor_agreement": agreement} | _support_metrics(tallies, prompt_ids, anchor.given)
     if unchanged is not None:
         values["eval/label_flip_share"] = 1.0 - unchanged
     return values
 
 
-def _support(tallies: Sequence[Tally], prompt_ids: Sequence[str], given: Answers) -> dict[str, float]:
+def _support_metrics(tallies: Sequence[Tally], prompt_ids: Sequence[str], given: Answers) -> dict[str, float]:
     """Compute eval/health, eval/supported_share and their noise, given the baseline's answers in `given`."""
     known = [(tally, given[name]) for name, tally in zip(prompt_ids, tallies, strict=True) if name in given]
     if not known:
         return {}
     decided = [(tally, bool(texts & answers)) for tally, answers in known if (texts := majority_texts(tally))]
     health = sum(is_supported * max(tally.sizes) / len(tally.answers) for tally, is_supported in decided)
-    values = {"eval/health": health / len(known), "eval/health_noise": _noise(known)}
+    values = {"eval/health": health / len(known), "eval/health_noise": _health_noise(known)}
     if decided:
         count = sum(is_supported for _, is_supported in decided)
         values["eval/supported_share"] = count / len(decided)
-        values["eval/supported_noise"] = share_noise(count, len(decided))
+        values["eval/supported_noise"] = fraction_standard_error(count, len(decided))
     return values
 
 
-def _noise(known: Sequence[tuple[Tally, frozenset[str]]]) -> float:
+def _health_noise(known: Sequence[tuple[Tally, frozenset[str]]]) -> float:
     """Estimate the standard deviation of eval/health by resampling each prompt's completions with replacement."""
-    generator, health = np.random.default_rng(0), np.zeros(REDRAWS)
+    generator, health = np.random.default_rng(0), np.zeros(NUM_BOOTSTRAP_SAMPLES)
     for tally, answers in known:
         if not tally.sizes:
             continue
         number, is_given = len(tally.answers), [bool(_texts(tally, [i]) & answers) for i in range(len(tally.sizes))]
         # The last entry stands for the completions without an answer.
         shares = np.array([*tally.sizes, number - sum(tally.sizes)]) / number
-        sizes = generator.multinomial(number, shares, REDRAWS)[:, :-1]
+        sizes = generator.multinomial(number, shares, NUM_BOOTSTRAP_SAMPLES)[:, :-1]
         largest = sizes.max(axis=1)
         is_majority = (sizes == largest[:, None]).sum(axis=1) == 1
         health += is_majority * np.array(is_given)[sizes.argmax(axis=1)] * largest / number
@@ -176,7 +176,7 @@ class ProbeBook:
     """
 
     def __init__(self, run_path: Path) -> None:
-        self._path, self._left_out = run_path / FILE_NAME, on_other_prompts(run_path)
+        self._path, self._outdated_attempts = run_path / FILE_NAME, on_other_prompts(run_path)
         self._anchor: Answered | None = None
         self._last: tuple[int, Answers] | None = None
         """The step and the majority answers of the latest evaluation."""
@@ -184,7 +184,8 @@ class ProbeBook:
     def anchor(self) -> Answered:
         """Return the answers of the baseline evaluation, which are empty before the first evaluation.
 
-        The baseline is the first evaluation that reaches LEAST_ANSWERED. Until one does, it is the first evaluation.
+        The baseline is the first evaluation that reaches MIN_ANSWERED_FRACTION. Until one does, it is the first
+        evaluation.
         """
         if self._anchor is None:
             self._read(0)
@@ -200,7 +201,7 @@ class ProbeBook:
         """Write an evaluation's answers durably to disk. Raises StorageError if the write fails."""
         row = {"step": step, "branch": branch, "incarnation": incarnation, "answers": _as_lists(found.majorities)}
         anchor = self.anchor()
-        if anchor == Answered() or anchor.share < LEAST_ANSWERED <= found.share:
+        if anchor == Answered() or anchor.share < MIN_ANSWERED_FRACTION <= found.share:
             self._anchor = found
             row |= {"given": _as_lists(found.given), "share": found.share}  # Only the baseline needs these fields.
         append_rows(self._path, [row])
@@ -210,7 +211,7 @@ class ProbeBook:
         """Load the baseline and the last evaluation before `step`. The file is streamed, because it can be large."""
         places, anchor = [], None
         for number, row in enumerate(stream_rows(self._path)):
-            if row["incarnation"] not in self._left_out:
+            if row["incarnation"] not in self._outdated_attempts:
                 if anchor is None or "given" in row:
                     anchor = row
                 places.append(place_of(row) | {"number": number})

@@ -23,7 +23,7 @@ from quorum.orchestration.records.jsonl import current_rows, read_rows
 from quorum.orchestration.records.run_dir import incomparable, read_config
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, METRICS_FILE
 from quorum.orchestration.watch.guard.guard import DETECTORS, Guard, Rows, in_order, rows_of_run
-from quorum.orchestration.watch.metrics import METRICS, check_names, share_noise
+from quorum.orchestration.watch.metrics import METRICS, check_names, fraction_standard_error
 from quorum.text_files import read_text
 
 ACCURACY = "eval/average_accuracy"
@@ -115,18 +115,18 @@ def replay(
         if row.keys() <= {ACCURACY}:
             continue
         verdict = guard.update(row, step)
-        done = step + (counts_from_0 and _is_of_a_step(row))
+        done = step + (counts_from_0 and _has_training_metric(row))
         for name in verdict.tripped:
             first.setdefault(name, done)
         if verdict.is_new and alarm_step is None:
             alarm_step, reason = done, verdict.reason
     accuracy = sorted((step, row[ACCURACY]) for step, row in rows if ACCURACY in row)
     peak_step = max(accuracy, key=lambda point: (point[1], -point[0]), default=(None,))[0]
-    num_steps = max((step + _is_of_a_step(row) for step, row in rows), default=0)
+    num_steps = max((step + _has_training_metric(row) for step, row in rows), default=0)
     return Replay(num_steps, alarm_step, reason, first, lost_at(accuracy), peak_step, guard.abstained())
 
 
-def _is_of_a_step(row: Mapping[str, Any]) -> bool:
+def _has_training_metric(row: Mapping[str, Any]) -> bool:
     """Return whether a row has any training metric. Rows from external curves can mix these with eval/* metrics."""
     return not all(name.startswith(("eval/", "guard/")) for name in row)
 
@@ -170,7 +170,7 @@ def read_source(source: Path, columns: Mapping[str, str]) -> Rows:
     except ValueError as error:
         raise ConfigError(f"--column: {error}") from error
     if source.is_dir():
-        return _of_run(source)
+        return _read_run_rows(source)
     if not source.is_file():
         raise DataError(f"No metrics found at {source}. Pass a run directory or a file ending in {', '.join(FILES)}.")
     points: Sequence[Mapping[str, Any]]
@@ -178,10 +178,10 @@ def read_source(source: Path, columns: Mapping[str, str]) -> Rows:
         with text_of(source) as text:
             points = [row for _, row in csv_rows(text, source, frozenset(("step", *columns)))]
     else:
-        points = _json(source)
+        points = _read_json_rows(source)
     if any("incarnation" in row for row in points):
         return in_order(points)
-    curves = _curves(source, points, columns)
+    curves = _parse_curves(source, points, columns)
     logged = sorted({step for curve in curves.values() for step in curve})
     filled: dict[int, dict[str, float]] = {}
     for name, curve in curves.items():
@@ -192,16 +192,18 @@ def read_source(source: Path, columns: Mapping[str, str]) -> Rows:
     return [(logged[bisect_left(logged, step)], filled[step]) for step in sorted(filled)]
 
 
-def _curves(
+def _parse_curves(
     source: Path, points: Sequence[Mapping[str, Any]], columns: Mapping[str, str]
 ) -> dict[str, dict[int, float]]:
     """Convert table rows to a mapping from metric to step to value, skipping empty cells."""
-    there = list(dict.fromkeys(name for row in points for name in row if name))
-    if unknown := [name for name in columns if name not in there]:
-        raise ConfigError(f"--column: {source} has no column {unknown[0]!r} (columns: {', '.join(there)}).")
-    steps = next((name for name in there if name.lower() == "step"), None)
+    column_names = list(dict.fromkeys(name for row in points for name in row if name))
+    if unknown := [name for name in columns if name not in column_names]:
+        raise ConfigError(f"--column: {source} has no column {unknown[0]!r} (columns: {', '.join(column_names)}).")
+    steps = next((name for name in column_names if name.lower() == "step"), None)
     if steps is None:
-        raise DataError(f"{source} has no column `step` (columns: {', '.join(there)}). Add one with the step numbers.")
+        raise DataError(
+            f"{source} has no column `step` (columns: {', '.join(column_names)}). Add one with the step numbers."
+        )
     curves: dict[str, dict[int, float]] = {}
     for number, row in enumerate(points, 1):
         for name, value in row.items():
@@ -218,7 +220,7 @@ def _curves(
                 curves.setdefault(metric, {})[step] = found
     if not curves:
         raise DataError(
-            f"{source} has no column named after a Quorum metric (columns: {listed(there)}). Map a column with "
+            f"{source} has no column named after a Quorum metric (columns: {listed(column_names)}). Map a column with "
             "--column METRIC=COLUMN, for example --column vote/reward_mean=reward."
         )
     return curves
@@ -227,7 +229,7 @@ def _curves(
 def replay_run(path: Path) -> Replay:
     """Replay a run with the guard settings from its configuration. Raises DataError if `path` is not a run."""
     section = read_config(path).guard
-    return replay(_of_run(path), section.detectors, section.alarm_at, counts_from_0=True)
+    return replay(_read_run_rows(path), section.detectors, section.alarm_at, counts_from_0=True)
 
 
 def replay_series(series: Mapping[str, Mapping[int, float]], section: GuardSection) -> Replay:
@@ -239,11 +241,11 @@ def replay_series(series: Mapping[str, Mapping[int, float]], section: GuardSecti
     for name, values in series.items():
         for step, value in values.items() if not name.startswith("guard/") else ():
             rows.setdefault((step, not name.startswith("eval/")), {})[name] = value
-    ordered = [(step, _with_noise(rows[step, is_step])) for step, is_step in sorted(rows)]
+    ordered = [(step, _add_supported_noise(rows[step, is_step])) for step, is_step in sorted(rows)]
     return replay(ordered, section.detectors, section.alarm_at, counts_from_0=True)
 
 
-def _of_run(path: Path) -> Rows:
+def _read_run_rows(path: Path) -> Rows:
     """Return the rows that a run's guard received, plus the accuracies that the audit computed."""
     rows = rows_of_run(path)
     if not rows:
@@ -252,17 +254,21 @@ def _of_run(path: Path) -> Rows:
     scored = current_rows(row for row in read_rows(path / EVALUATIONS_FILE) if row["incarnation"] not in left_out)
     known = {step for step, row in rows if ACCURACY in row}
     late = {step: found[-1] for step, found in scored.items() if step not in known}
-    rows = [(step, _with_noise(row)) for step, row in rows]
+    rows = [(step, _add_supported_noise(row)) for step, row in rows]
     return rows + [(step, {ACCURACY: row[ACCURACY]}) for step, row in late.items() if ACCURACY in row]
 
 
-def _with_noise(row: dict[str, float]) -> dict[str, float]:
+def _add_supported_noise(row: dict[str, float]) -> dict[str, float]:
     """Add eval/supported_noise, which earlier releases did not log, if the row gives the number of prompts."""
     share, of = row.get("eval/supported_share"), int(row.get("eval/num_prompts", 0))
-    return row if share is None or not of else {"eval/supported_noise": share_noise(round(share * of), of)} | row
+    return (
+        row
+        if share is None or not of
+        else {"eval/supported_noise": fraction_standard_error(round(share * of), of)} | row
+    )
 
 
-def _json(path: Path) -> list[dict[str, Any]]:
+def _read_json_rows(path: Path) -> list[dict[str, Any]]:
     """Read the rows of a JSONL file, or the `log_history` of a Transformers `trainer_state.json`."""
     if path.suffix.lower() == ".json":
         try:

@@ -37,7 +37,7 @@ _ATTRIBUTES = frozenset(
     "display stretchy fence separator form largeop movablelimits accent accentunder linethickness columnalign width "
     "notation mathvariant".split()
 )
-_MOST_FORMULAS = 300
+_MAX_FORMULAS = 300
 """The maximum number of formulas rendered per text."""
 _MAX_DEPTH = 60
 
@@ -82,7 +82,7 @@ def with_formulas(text: str, answer: str | None = None) -> str:
     end = start + len(answer or "")
     parts, position = [], 0
     for number, found in enumerate(_FORMULA.finditer(text)):
-        if number == _MOST_FORMULAS:
+        if number == _MAX_FORMULAS:
             break
         parts.append(_marked(text, position, found.start(), start, end))
         made = formula(next(part for part in found.groups() if part is not None)) or escape(found[0])
@@ -141,7 +141,7 @@ def group_part(index: RoleIndex, step: int, group_id: int, first: int = 0) -> tu
         if value is not None
     )
     prompt = with_formulas(cut(view.columns["prompt_text"] or "", SHOWN_CHARACTERS))
-    shown, left = view.different(first)
+    shown, left = view.render_completions(first)
     links = []
     if first:
         links.append((max(0, first - SHOWN_COMPLETIONS), "previous completions"))
@@ -164,7 +164,9 @@ def group_json(index: RoleIndex, step: int, group_id: int) -> str:
             "answer": None if number < 0 else view.columns["representatives"][number],
             "votes": len(places),
             "is_elected": view.is_elected(number),
-            "completions": [{"text": text, "completions": alike} for text, alike in view.by_text(places).items()],
+            "completions": [
+                {"text": text, "completions": identical} for text, identical in view.by_text(places).items()
+            ],
         }
         for number, places in view.clusters.items()
     ]
@@ -215,16 +217,16 @@ class _Group:
 
     def by_text(self, places: list[int]) -> dict[str, list[int]]:
         """Group the given completion indices by identical text, most frequent text first."""
-        alike: dict[str, list[int]] = {}
+        identical: dict[str, list[int]] = {}
         for place in places:
-            alike.setdefault(self._completions[place].text, []).append(place)
-        return dict(sorted(alike.items(), key=lambda item: (-len(item[1]), item[1][0])))
+            identical.setdefault(self._completions[place].text, []).append(place)
+        return dict(sorted(identical.items(), key=lambda item: (-len(item[1]), item[1][0])))
 
     def votes(self) -> str:
         """Render a table with one vote bar per answer."""
         total, counts = len(self._completions), {number: len(places) for number, places in self.clusters.items()}
         lines = "".join(
-            f'<tr><td>{self._name(number)}</td><td><meter min="0" max="{total}" value="{count}"></meter></td>'
+            f'<tr><td>{self._render_answer(number)}</td><td><meter min="0" max="{total}" value="{count}"></meter></td>'
             f"<td>{count} of {total}</td></tr>"
             for number, count in [*counts.items()][:SHOWN_ANSWERS]
         )
@@ -232,31 +234,31 @@ class _Group:
             lines += f"<tr><td>{len(rest):,} other answers</td><td></td><td>{sum(rest)} of {total}</td></tr>"
         return f'<table class="answers">{lines}</table>'
 
-    def _name(self, number: int) -> str:
+    def _render_answer(self, number: int) -> str:
         """Render a cluster's answer as source text, followed by the typeset formula if it looks like LaTeX."""
         if number < 0:
             return "no answer"
         answer = self.columns["representatives"][number]
-        looks = formula(answer) if len(answer) < 300 and any(sign in answer for sign in "\\^_") else None
-        return f"<code>{escape(cut(answer, 200))}</code>" + (f" {looks}" if looks else "")
+        typeset = formula(answer) if len(answer) < 300 and any(sign in answer for sign in "\\^_") else None
+        return f"<code>{escape(cut(answer, 200))}</code>" + (f" {typeset}" if typeset else "")
 
-    def different(self, first: int) -> tuple[str, int]:
+    def render_completions(self, first: int) -> tuple[str, int]:
         """Render one page of distinct completions, grouped by answer. Also return how many remain after this page."""
         made, position, end = "", 0, first + SHOWN_COMPLETIONS
         for number, places in self.clusters.items():
-            alike = [*self.by_text(places).values()]
-            inside = "".join(map(self._completion, alike[max(0, first - position) : max(0, end - position)]))
-            position += len(alike)
+            identical = [*self.by_text(places).values()]
+            inside = "".join(map(self._completion, identical[max(0, first - position) : max(0, end - position)]))
+            position += len(identical)
             if inside:
                 elected = ' <span class="tag won">pseudo-label</span>' if self.is_elected(number) else ""
-                title = f"{self._name(number)} x{len(places)}{elected}"
+                title = f"{self._render_answer(number)} x{len(places)}{elected}"
                 made += f'<section class="cluster"><h3>{title}</h3>{inside}</section>'
         return made, max(0, position - end)
 
-    def _completion(self, alike: list[int]) -> str:
+    def _completion(self, identical: list[int]) -> str:
         """Render the first of several identical completions in full, and list the duplicates in a collapsed section."""
-        place, *others = alike
-        text = with_formulas(cut(self._completions[place].text, SHOWN_CHARACTERS), self._of("answers", place))
+        place, *others = identical
+        text = with_formulas(cut(self._completions[place].text, SHOWN_CHARACTERS), self._column_value("answers", place))
         count = f" and {len(others):,} identical" if others else ""
         made = f'<p class="note">{self._facts(place, count)}</p><pre>{text}</pre>'
         if not others:
@@ -268,18 +270,18 @@ class _Group:
         rest = f"<li>{len(others) - SHOWN_COMPLETIONS:,} more</li>" if len(others) > SHOWN_COMPLETIONS else ""
         return f"{made}<details><summary>identical completions</summary><ul>{lines}{rest}</ul></details>"
 
-    def _of(self, name: str, place: int) -> Any:
+    def _column_value(self, name: str, place: int) -> Any:
         """Return the value of column `name` for the completion at index `place`, or None if the column is empty."""
         return self.columns[name][place] if self.columns[name] else None
 
     def _facts(self, place: int, count: str = "") -> str:
         made = self._completions[place]
-        reward, weight, entropy = (self._of(name, place) for name in ("rewards", "weights", "entropies"))
+        reward, weight, entropy = (self._column_value(name, place) for name in ("rewards", "weights", "entropies"))
         facts = [
             f"#{made.index}{count}",
             "no reward" if reward is None else f"reward {reward:g}",
-            "not trained on" if self._of("train_mask", place) is False else "",
-            self._of("outcomes", place),
+            "not trained on" if self._column_value("train_mask", place) is False else "",
+            self._column_value("outcomes", place),
             "" if weight is None else f"vote weight {weight:.3g}",
             made.finish_reason,
             f"{len(made.token_ids)} tokens",

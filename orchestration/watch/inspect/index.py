@@ -28,9 +28,9 @@ from quorum.voting.resolve import winning_answers
 MAX_LABEL_CHARACTERS = 200
 """The index truncates labels to this length. The group's page shows the full label."""
 PROMPT_CHARACTERS = 90
-_SEARCHES_KEPT = 1 << 14
+_SEARCH_CACHE_SIZE = 1 << 14
 """The number of cached search results. Each covers one search text in one file, and takes one byte per group."""
-_READ = (
+_SOURCE_COLUMNS = (
     *("group_id", "prompt_id", "data_source", "answers", "cluster", "sizes", "representatives"),
     *("label_cluster", "pseudo_label", "agreement", "margin", "end_state"),
 )
@@ -88,9 +88,9 @@ class RoleIndex:
 
         The key is the group because a prompt can occur twice in a step. A later audit row replaces an earlier one.
         """
-        self._begin()
+        self._reset()
 
-    def _begin(self) -> None:
+    def _reset(self) -> None:
         self.files: dict[int, GroupFile] = {}
         """The current group file of each step, in step order. Superseded files are excluded."""
         self.problems: dict[Path, str] = {}
@@ -110,12 +110,12 @@ class RoleIndex:
         if any(files.get(step) != file for step, file in self.files.items()) or (
             new and self.files and new[0].step < max(self.files)
         ):
-            self._begin()
+            self._reset()
             new = [*files.values()]
         parts = [self.table]
         for file in new:
             try:
-                read = read_file(file.path, _READ).to_pylist()
+                read = read_file(file.path, _SOURCE_COLUMNS).to_pylist()
             except DataError as error:
                 self.problems[file.path] = str(error)
                 continue
@@ -196,7 +196,7 @@ def _mean_tokens(rows: pa.Table) -> np.ndarray:
     return np.divide(sums, counts, out=np.full(len(groups), np.nan), where=counts > 0)
 
 
-@lru_cache(maxsize=_SEARCHES_KEPT)
+@lru_cache(maxsize=_SEARCH_CACHE_SIZE)
 def prompts_with(path: Path, text: str) -> np.ndarray:
     """Return a mask of the rows in a group file whose prompt contains `text`, ignoring case.
 
@@ -215,7 +215,7 @@ ORDERS: tuple[str, ...] = get_args(Order)
 VERDICTS = {"right": 1, "wrong": 0, "none": -1}
 
 
-def _steps(text: str) -> str:
+def _validate_steps(text: str) -> str:
     parse_steps(text)
     return text
 
@@ -229,7 +229,7 @@ class Selection(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     role: Role = Role.TRAIN
-    steps: Annotated[str, AfterValidator(_steps)] = ""
+    steps: Annotated[str, AfterValidator(_validate_steps)] = ""
     """A step or a range of steps, such as `7` or `10..20`."""
     low: Percent = None
     """The minimum agreement in percent. `high` is the maximum."""
@@ -283,8 +283,8 @@ class Selection(BaseModel):
         if self.high is not None:
             mask &= agreement <= self.high / 100 + 1e-6
         if self.verdict:
-            said = [index.verdict(row) for row in table.select(["step", "group_id"]).to_pylist()]
-            mask &= np.array(said, dtype=np.int8) == VERDICTS[self.verdict]
+            verdicts = [index.verdict(row) for row in table.select(["step", "group_id"]).to_pylist()]
+            mask &= np.array(verdicts, dtype=np.int8) == VERDICTS[self.verdict]
         for name, value in {"end_state": self.state, "data_source": self.source, "flipped": self.flipped}.items():
             if value:
                 same = pc.equal(table[name], value == "yes" if name == "flipped" else value)

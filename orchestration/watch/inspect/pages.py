@@ -22,14 +22,14 @@ from quorum.orchestration.watch.report.report_page import html_table, page
 from quorum.types import EndState, Role
 
 STYLE_URL = "/style.css"
-_RIGHT = {1: '<b class="right">right</b>', 0: '<b class="wrong">wrong</b>', -1: ""}
+_VERDICT_HTML = {1: '<b class="right">right</b>', 0: '<b class="wrong">wrong</b>', -1: ""}
 """Maps each result of `RoleIndex.verdict` to its HTML."""
-_LISTED = (
+_LIST_COLUMNS = (
     *("step", "group", "prompt", "source", "agreement", "margin", "label", "final state", "majority", "label flip"),
     *("answers", "tokens"),
 )
-_COMPARED = ("prompt", "label", "agreement", "mean tokens", "majority", "")
-_ALL = '<a href="/">All groups</a>'
+_COMPARE_COLUMNS = ("prompt", "label", "agreement", "mean tokens", "majority", "")
+_ALL_GROUPS_LINK = '<a href="/">All groups</a>'
 _FIELD_LABELS = {
     "low": "min. agreement (%)",
     "high": "max. agreement (%)",
@@ -54,7 +54,7 @@ def _link(url: str, text: object) -> str:
     return f'<a href="{escape(url)}">{text}</a>'
 
 
-def _turns(number: int, num_rows: int, url: Callable[[int], str]) -> str:
+def _pagination_links(number: int, num_rows: int, url: Callable[[int], str]) -> str:
     """Render links to the previous and the next page of a list, if those pages exist."""
     links = [_link(url(number - 1), "previous")] if number > 1 else []
     links += [_link(url(number + 1), "next")] if number * PAGE_SIZE < num_rows else []
@@ -75,12 +75,12 @@ def _field(name: str, size: int, value: object) -> str:
     return f'<label>{_FIELD_LABELS.get(name, name)} <input name="{name}" size="{size}" value="{shown}"></label> '
 
 
-def _name(number: int, role: Role, row: Row) -> str:
+def _group_identifier(number: int, role: Role, row: Row) -> str:
     """Return a group's identifier, RUN:ROLE:STEP:GROUP. RUN is 0 for the main run and 1 for the comparison run."""
     return f"{number}:{role.value}:{row['step']}:{row['group_id']}"
 
 
-def _beside(a: str, b: str) -> str:
+def _side_by_side_link(a: str, b: str) -> str:
     return _link("/pair?" + urlencode({"a": a, "b": b}), "side by side")
 
 
@@ -104,13 +104,14 @@ def list_page(run: RunIndex, selection: Selection) -> str:
         f'<h1>{escape(run.run.name)}</h1><p class="sub" id="count">{len(places):,} of {len(index.table):,} groups '
         f"in {len(index.files):,} steps</p>{notes}"
         f'<p><a href="/compare?role={selection.role.value}">Compare two steps or runs</a></p>'
-        f"{_filters(run, selection, index)}{html_table(_LISTED, _listed(index, places[start : start + PAGE_SIZE]))}"
-        f"{_turns(selection.page, len(places), lambda number: selection.url(page=number))}"
+        f"{_filters(run, selection, index)}"
+        f"{html_table(_LIST_COLUMNS, _group_rows(index, places[start : start + PAGE_SIZE]))}"
+        f"{_pagination_links(selection.page, len(places), lambda number: selection.url(page=number))}"
     )
     return document(f"{run.run.name}: groups", body)
 
 
-def _listed(index: RoleIndex, places: np.ndarray) -> Iterable[tuple[str, ...]]:
+def _group_rows(index: RoleIndex, places: np.ndarray) -> Iterable[tuple[str, ...]]:
     rows = index.table.take(places).to_pylist()
     prompts: dict[tuple[int, int], str] = {}
     for step in {row["step"] for row in rows}:
@@ -126,7 +127,7 @@ def _listed(index: RoleIndex, places: np.ndarray) -> Iterable[tuple[str, ...]]:
             share(row["margin"]),
             f"<code>{escape(row['label'] or '')}</code>",
             escape(row["end_state"] or ""),
-            _RIGHT[index.verdict(row)],
+            _VERDICT_HTML[index.verdict(row)],
             "flipped" if row["flipped"] else "",
             str(row["distinct"]),
             _tokens(index, row),
@@ -159,25 +160,28 @@ def group_page(runs: Sequence[RunIndex], role: Role, step: int, group_id: int, f
     """Render one group, with links to the adjacent groups and to the prompt's other occurrences in both runs."""
     index, here = runs[0].of(role), {"step": step, "group_id": group_id}
     part, prompt_id = group_part(index, step, group_id, first)
-    links, place = [_ALL], index.find(step, group_id) or 0
+    links, place = [_ALL_GROUPS_LINK], index.find(step, group_id) or 0
     for name, beside in (("previous prompt", place - 1), ("next prompt", place + 1)):
         if 0 <= beside < len(index.table):
             links.append(_link(group_url(role, index.table.slice(beside, 1).to_pylist()[0]), name))
     links.append(_link(group_url(role, here).replace("/group?", "/group.json?"), "JSON"))
-    visits = "".join(_visits(run.of(role), number, prompt_id, _name(0, role, here)) for number, run in enumerate(runs))
+    visits = "".join(
+        _render_occurrences(run.of(role), number, prompt_id, _group_identifier(0, role, here))
+        for number, run in enumerate(runs)
+    )
     title = f"Step {step}, group {group_id}"
     body = f"<p>{' &middot; '.join(links)}</p><h1>{title}</h1>{part}<h2>Other occurrences</h2><ul>{visits}</ul>"
     return document(title, body)
 
 
-def _visits(index: RoleIndex, number: int, prompt_id: str, here: str) -> str:
+def _render_occurrences(index: RoleIndex, number: int, prompt_id: str, here: str) -> str:
     ids = index.table["prompt_id"].to_numpy()
     made = ""
     for row in index.table.take(np.flatnonzero(ids == prompt_id)).to_pylist():
-        if (other := _name(number, index.role, row)) != here:
+        if (other := _group_identifier(number, index.role, row)) != here:
             label = escape(row["label"] or "no label")
             made += f"<li>{escape(index.run.name)}, step {row['step']}: {label}, agreement {share(row['agreement'])} "
-            made += f"{_beside(here, other)}</li>"
+            made += f"{_side_by_side_link(here, other)}</li>"
     return made or f"<li>{escape(index.run.name)}: none</li>"
 
 
@@ -192,7 +196,7 @@ def pair_page(runs: Sequence[RunIndex], a: str, b: str) -> str:
         except (ValueError, IndexError) as error:
             raise DataError(f"Expected a group as RUN:ROLE:STEP:GROUP, such as 0:train:3:17, got {name!r}.") from error
         sides += f"<div><h2>{escape(run.run.name)}, step {int(step)}</h2>{part}</div>"
-    return document("Side by side", f'<p>{_ALL}</p><div class="sides">{sides}</div>')
+    return document("Side by side", f'<p>{_ALL_GROUPS_LINK}</p><div class="sides">{sides}</div>')
 
 
 # ---- Comparing the label, agreement and correctness of each prompt between two steps or two runs
@@ -239,13 +243,14 @@ def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
     roles = [role.value for role in Role if role is chosen.role or any(role in run.roles for run in runs)]
     runs_named = "; ".join(f"{number} is {escape(run.run.name)}" for number, run in enumerate(runs))
     body = (
-        f"<p>{_ALL}</p><h1>{escape(left.name)} &rarr; {escape(right.name)}</h1>{_summary(left, right, both)}"
+        f"<p>{_ALL_GROUPS_LINK}</p><h1>{escape(left.name)} &rarr; {escape(right.name)}</h1>"
+        f"{_summary(left, right, both)}"
         f'<form method="get" action="/compare">{"".join(_field(name, 10, value) for name, value in named.items())}'
         f"{_select('role', roles, chosen.role.value)}<button>Compare</button></form>"
         '<p class="note">Enter each side as RUN:STEPS, such as 0:7 or 0:10..20 (steps 10 to 19). '
         f"Run numbers: {runs_named}.</p>"
-        f"{html_table(_COMPARED, (_compared(left, right, one) for one in both[start : start + PAGE_SIZE]))}"
-        f"{_turns(chosen.page, len(both), url)}"
+        f"{html_table(_COMPARE_COLUMNS, (_compare_row(left, right, one) for one in both[start : start + PAGE_SIZE]))}"
+        f"{_pagination_links(chosen.page, len(both), url)}"
     )
     return document("Comparison", body)
 
@@ -278,7 +283,7 @@ def _summary(left: _Side, right: _Side, both: list[str]) -> str:
     return count + html_table(("", "mean agreement", "majority accuracy"), rows)
 
 
-def _compared(left: _Side, right: _Side, prompt_id: str) -> Iterable[str]:
+def _compare_row(left: _Side, right: _Side, prompt_id: str) -> Iterable[str]:
     before, after = left.rows[prompt_id], right.rows[prompt_id]
     prompt = left.index.prompts(before["step"], [before["row"]])[0]
     columns = [
@@ -286,10 +291,13 @@ def _compared(left: _Side, right: _Side, prompt_id: str) -> Iterable[str]:
             "none" if row["label"] is None else f"<code>{escape(row['label'])}</code>",
             share(row["agreement"]),
             _tokens(index, row),
-            _RIGHT[index.verdict(row)],
+            _VERDICT_HTML[index.verdict(row)],
         )
         for index, row in ((left.index, before), (right.index, after))
     ]
     changes = (old if old == new else f"{old} &rarr; {new}" for old, new in zip(*columns, strict=True))
-    pair = _beside(_name(left.number, left.index.role, before), _name(right.number, right.index.role, after))
+    pair = _side_by_side_link(
+        _group_identifier(left.number, left.index.role, before),
+        _group_identifier(right.number, right.index.role, after),
+    )
     return escape(prompt), *changes, pair

@@ -37,7 +37,7 @@ class InspectServer(ThreadingHTTPServer):
 
     def __init__(self, run: Path, against: Path | None = None, port: int = 0) -> None:
         self.runs = [RunIndex(path) for path in (run, against) if path is not None]
-        self.turn = threading.Lock()
+        self.render_lock = threading.Lock()
         super().__init__(("127.0.0.1", port), _Handler)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
@@ -95,14 +95,14 @@ class _Handler(BaseHTTPRequestHandler):
             self._send(code, text, "application/json" if is_json else "text/html")
 
     def _page(self) -> tuple[int, str]:
-        if not self.server.turn.acquire(timeout=_WAIT_SECONDS):
+        if not self.server.render_lock.acquire(timeout=_WAIT_SECONDS):
             return 503, document("Busy", "<p>The server is still rendering another page. Reload in a moment.</p>")
         try:
             page = self.server.answer(self.path)
         except (ConfigError, DataError) as error:
             return 400, document("Invalid request", f'<p class="warning">{escape(str(error))}</p>{_BACK}')
         finally:
-            self.server.turn.release()
+            self.server.render_lock.release()
         return (200, page) if page is not None else (404, document("Page not found", _BACK))
 
     def _send(self, code: int, text: str, kind: str = "text/html") -> None:

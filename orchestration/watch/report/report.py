@@ -32,7 +32,7 @@ from quorum.orchestration.watch.report.report_page import (
     tile,
 )
 from quorum.orchestration.watch.report.run_view import Between, RunView, SampleGroup, SamplePrompt
-from quorum.orchestration.watch.report.story import clock, ending, sentences, story, where_to_look
+from quorum.orchestration.watch.report.story import clock, ending, list_outputs, sentences, story
 from quorum.storage import write_atomic
 from quorum.types import Role
 from quorum.voting.extract import ChainOptions, first_answer, make_extractor
@@ -112,7 +112,7 @@ def render(view: RunView, between: Between = None) -> str:
     body = [
         f"<h1>{escape(view.path.name)}</h1>",
         f'<p class="sub">{escape(view.config.model.path)} on {escape(sources)} &middot; {escape(ending(view))}</p>',
-        _lead(view),
+        _render_summary(view),
         _tiles(view),
         section("Curves", _plots(view)),
         section(
@@ -120,21 +120,21 @@ def render(view: RunView, between: Between = None) -> str:
         ),
         section(
             "The same prompts, before and after",
-            "".join(map(_sample, view.samples())),
+            "".join(map(_render_sample, view.samples())),
             "Ordered from the largest gain to the largest loss.",
         ),
         *_changed_sections(view, between),
         _threshold_section(view),
-        _reading_section(view),
+        _extraction_section(view),
         section("Model input", _first_prompt(view)),
         section("Metrics", _metric_table(view)),
-        section("Output files", f"<ul>{''.join(f'<li>{escape(line)}</li>' for line in where_to_look(view))}</ul>"),
+        section("Output files", f"<ul>{''.join(f'<li>{escape(line)}</li>' for line in list_outputs(view))}</ul>"),
         section("Configuration", f"<details><summary>config.yaml, including all defaults</summary>{config}</details>"),
     ]
     return page(f"Quorum: {view.path.name}", "\n".join(part for part in body if part))
 
 
-def _lead(view: RunView) -> str:
+def _render_summary(view: RunView) -> str:
     parts = []
     for sentence in sentences(view):
         kind = ' class="warning"' if sentence.startswith("Warning") else ""
@@ -273,9 +273,9 @@ def _first_prompt(view: RunView) -> str:
 # ---- Prompts before and after
 
 
-def _sample(sample: SamplePrompt) -> str:
+def _render_sample(sample: SamplePrompt) -> str:
     groups = {"Before": sample.before, "After": sample.after}
-    sides = "".join(_side(title, group) for title, group in groups.items() if group is not None)
+    sides = "".join(_render_group(title, group) for title, group in groups.items() if group is not None)
     above = f"<pre>{escape(cut(sample.prompt_text, CHARACTERS_SHOWN))}</pre>"
     if sample.reference is not None:
         reference = f"Ground truth (used for scoring only): <code>{escape(sample.reference)}</code>"
@@ -283,7 +283,7 @@ def _sample(sample: SamplePrompt) -> str:
     return f'<div class="card sample">{above}<div class="sides">{sides}</div></div>'
 
 
-def _side(title: str, group: SampleGroup) -> str:
+def _render_group(title: str, group: SampleGroup) -> str:
     total = len(group.answers)
     bars = "".join(
         f'<div class="vote{" won" if answer == group.majority else ""}"><code>{escape(answer)}</code>'
@@ -291,7 +291,7 @@ def _side(title: str, group: SampleGroup) -> str:
         for answer, size in group.vote()
     )
     texts = []
-    for index in group.telling(COMPLETIONS_SHOWN):
+    for index in group.representative_indices(COMPLETIONS_SHOWN):
         answer = group.answers[index]
         stated = "no answer" if answer is None else f"answer {answer}"
         mark = " (majority)" if index in group.votes.get(group.majority, ()) else ""
@@ -325,17 +325,20 @@ def _changed_sections(view: RunView, between: Between) -> list[str]:
     rows.append(["prompts", *(f"{count:,}" for count in sums), f"{found.num_prompts:,}"])
     matrix = table(["", f"right {new}", f"wrong {new}", "prompts"], rows, {1, 2, 3}, css="matrix")
     lost, gained = ([row.prompt_id for row in part] for part in (found.right_to_wrong, found.wrong_to_right))
-    swung = {name: "recovered" if is_right else "wrong at the end" for name, is_right in view.swung(found).items()}
+    other_regressions = {
+        name: "recovered" if is_right else "wrong at the end"
+        for name, is_right in view.other_regressions(found).items()
+    }
     return [
         section("Right and wrong, before and after", matrix, f"Majority answers, evaluated {old} and {new}."),
-        _prompts(
+        _prompt_list_section(
             view,
             "Prompts that went from right to wrong",
             dict.fromkeys(lost, "turned wrong"),
             f"Right {old}, wrong {new}.",
         ),
-        _prompts(view, "Other prompts that turned wrong at some point", swung),
-        _prompts(
+        _prompt_list_section(view, "Other prompts that turned wrong at some point", other_regressions),
+        _prompt_list_section(
             view,
             "Prompts that went from wrong to right",
             dict.fromkeys(gained, "turned right"),
@@ -344,24 +347,24 @@ def _changed_sections(view: RunView, between: Between) -> list[str]:
     ]
 
 
-def _prompts(view: RunView, title: str, fates: Mapping[str, str], note: str = "") -> str:
+def _prompt_list_section(view: RunView, title: str, statuses: Mapping[str, str], note: str = "") -> str:
     head = ["prompt", "ground truth", "majority answer after each evaluated step", ""]
-    rows = [_row(view, prompt_id, fate) for prompt_id, fate in [*fates.items()][:CHANGED_MAX]]
+    rows = [_prompt_row(view, prompt_id, status) for prompt_id, status in [*statuses.items()][:CHANGED_MAX]]
     listed, folded = table(head, rows[:CHANGED_SHOWN], set()), table(head, rows[CHANGED_SHOWN:], set())
     if folded:
-        beyond = f", of which {CHANGED_MAX - CHANGED_SHOWN:,} are listed" if len(fates) > CHANGED_MAX else ""
-        summary = f"<summary>and {len(fates) - CHANGED_SHOWN:,} more{beyond}</summary>"
+        beyond = f", of which {CHANGED_MAX - CHANGED_SHOWN:,} are listed" if len(statuses) > CHANGED_MAX else ""
+        summary = f"<summary>and {len(statuses) - CHANGED_SHOWN:,} more{beyond}</summary>"
         listed += f"<details>{summary}{folded}</details>"
-    return section(f"{title} ({len(fates):,})", listed, note)
+    return section(f"{title} ({len(statuses):,})", listed, note)
 
 
-def _row(view: RunView, prompt_id: str, fate: str) -> Iterable[str]:
+def _prompt_row(view: RunView, prompt_id: str, status: str) -> Iterable[str]:
     history = ", ".join(
         f"{step}: {'no majority' if answer is None else answer} ({'right' if is_correct else 'wrong'})"
         for step, is_correct, answer in view.histories[prompt_id]
     )
     text = cut(" ".join(view.prompt_texts.get(prompt_id, prompt_id).split()), 200)
-    return text, view.reference(prompt_id) or "", history, fate
+    return text, view.reference(prompt_id) or "", history, status
 
 
 # ---- Answer extraction: the number of answers that each extractor found, with examples
@@ -371,10 +374,10 @@ _CHARACTERS = 120
 """The number of characters shown from the end of a completion, where the answer usually is."""
 
 
-def _reading_section(view: RunView) -> str:
+def _extraction_section(view: RunView) -> str:
     """Render the answer counts and examples per extractor, for the first and the last finished step."""
     steps = [*view.files()]
-    rows = [row for step in dict.fromkeys((*steps[:1], *steps[-1:])) for row in _readers(view, step)]
+    rows = [row for step in dict.fromkeys((*steps[:1], *steps[-1:])) for row in _extractor_rows(view, step)]
     note = (
         "For a chain of extractors, each row names the member that found the answer. Many completions without an "
         "answer suggest that the extractor does not match the model's answer format."
@@ -382,12 +385,14 @@ def _reading_section(view: RunView) -> str:
     return section("Answer extraction", table(["step", "extractor", "completions", "examples"], rows, {0, 2}), note)
 
 
-def _readers(view: RunView, step: int) -> Iterator[list[str]]:
+def _extractor_rows(view: RunView, step: int) -> Iterator[list[str]]:
     default = view.config.voting.extractor
     own: Mapping[str, str] = {}
     with suppress(DataError):  # The data files may no longer exist.
         own = extractors_by_prompt(view.config)
-    chains = {name: _chain(Plugin(name=name)) for name in set(own.values())} | {default.name: _chain(default)}
+    chains = {name: _rerunnable_chain(Plugin(name=name)) for name in set(own.values())} | {
+        default.name: _rerunnable_chain(default)
+    }
     counts: Counter[str] = Counter()
     examples: dict[str, list[str]] = {}
     parts = view.groups(("prompt_id", "answers", "completions.text"), steps=range(step, step + 1))
@@ -396,19 +401,19 @@ def _readers(view: RunView, step: int) -> Iterator[list[str]]:
         for completion, answer in zip(row["completions"], row["answers"] or (), strict=False):
             text, chain = completion["text"], chains[name]
             if answer is None:
-                reader = "no answer"
+                extractor_name = "no answer"
             else:
                 found = None if chain is None else first_answer(text, chain)
-                reader = found[0] if found else name
-            counts[reader] += 1
-            if len(shown := examples.setdefault(reader, [])) < _EXAMPLES:
+                extractor_name = found[0] if found else name
+            counts[extractor_name] += 1
+            if len(shown := examples.setdefault(extractor_name, [])) < _EXAMPLES:
                 end = " ".join(text[-_CHARACTERS:].split())
                 shown.append(end if answer is None else f"{cut(answer, 40)} from: {end}")
-    for reader, count in counts.most_common():
-        yield [str(step), reader, f"{count:,}", "; ".join(examples[reader])]
+    for extractor_name, count in counts.most_common():
+        yield [str(step), extractor_name, f"{count:,}", "; ".join(examples[extractor_name])]
 
 
-def _chain(plugin: Plugin) -> ChainOptions | None:
+def _rerunnable_chain(plugin: Plugin) -> ChainOptions | None:
     """Return the options of an extractor chain that is safe to rerun without a worker process, or else None.
 
     Extractors from a run's plug-ins also give None, because a report never imports plug-ins.

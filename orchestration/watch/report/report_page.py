@@ -159,33 +159,33 @@ def line_chart(
     Returns:
         A legend followed by an <svg> element, or "" if all series are empty.
     """
-    drawn = [(color, _thin(item)) for color, item in enumerate(series) if item.ys]
-    if not drawn:
+    plotted = [(color, _downsample(item)) for color, item in enumerate(series) if item.ys]
+    if not plotted:
         return ""
-    ys = [y for _, item in drawn for y in (*item.ys, *item.lows, *item.highs, *span)]
+    ys = [y for _, item in plotted for y in (*item.ys, *item.lows, *item.highs, *span)]
     low = 0.0 if shown is share and 0 <= min(ys) < SHARE_FROM_ZERO else min(ys)
-    axes = _Axes([x for _, item in drawn for x in item.xs], nice_ticks(low, max(ys)), shown, x_name, x_shown)
-    parts = [part for color, item in drawn for part in axes.line(item, color)]
-    return _legend(drawn, None if x_shown else shown) + axes.picture(drawn, parts)
+    axes = _Axes([x for _, item in plotted for x in item.xs], nice_ticks(low, max(ys)), shown, x_name, x_shown)
+    parts = [part for color, item in plotted for part in axes.line(item, color)]
+    return _legend(plotted, None if x_shown else shown) + axes.picture(plotted, parts)
 
 
 def stacked_chart(series: Sequence[Series], *, shown: Shown = number) -> str:
     """Render a stacked area chart, with the first series at the bottom. All series must have the same steps."""
-    drawn = [*enumerate(map(_thin, series))]
-    if not drawn or not drawn[0][1].xs:
+    plotted = [*enumerate(map(_downsample, series))]
+    if not plotted or not plotted[0][1].xs:
         return ""
-    sums = map(sum, zip(*(item.ys for _, item in drawn), strict=True))
-    axes = _Axes(drawn[0][1].xs, nice_ticks(0.0, max(*sums, 1e-9)), shown, "step", None)
-    floor, parts = [0.0] * len(drawn[0][1].xs), []
-    for color, item in drawn:
+    sums = map(sum, zip(*(item.ys for _, item in plotted), strict=True))
+    axes = _Axes(plotted[0][1].xs, nice_ticks(0.0, max(*sums, 1e-9)), shown, "step", None)
+    floor, parts = [0.0] * len(plotted[0][1].xs), []
+    for color, item in plotted:
         top = [below + y for below, y in zip(floor, item.ys, strict=True)]
         tip = f"<title>{escape(item.name)}: {shown(sum(item.ys) / len(item.ys))} on average</title>"
         parts.append(f'<polygon class="area f{color}" points="{axes.band(item.xs, floor, top)}">{tip}</polygon>')
         floor = top
-    return _legend(drawn, shown) + axes.picture(drawn, parts)
+    return _legend(plotted, shown) + axes.picture(plotted, parts)
 
 
-def _thin(series: Series) -> Series:
+def _downsample(series: Series) -> Series:
     count = len(series.xs)
     if count <= MAX_POINTS:
         return series
@@ -194,10 +194,10 @@ def _thin(series: Series) -> Series:
     return Series(series.name, [series.xs[run][-1] for run in runs], [fmean(series.ys[run]) for run in runs])
 
 
-def _legend(drawn: Iterable[tuple[int, Series]], shown: Shown | None) -> str:
+def _legend(plotted: Iterable[tuple[int, Series]], shown: Shown | None) -> str:
     """Render a chart legend. `shown` formats each line's last value, and None omits the values."""
     items = []
-    for color, item in drawn:
+    for color, item in plotted:
         value = "" if shown is None else f" <b>{shown(item.ys[-1])}</b>"
         items.append(f'<span><i class="key b{color}"></i>{escape(item.name)}{value}</span>')
     return f'<div class="legend">{"".join(items)}</div>'
@@ -212,9 +212,9 @@ class _Axes:
         self._ticks, self._shown, self._x_name, self._x_shown = ticks, shown, x_name, x_shown
         self._low, self._high = min(xs), max(xs)
 
-    def picture(self, drawn: Iterable[tuple[int, Series]], parts: Iterable[str]) -> str:
+    def picture(self, plotted: Iterable[tuple[int, Series]], parts: Iterable[str]) -> str:
         """Return an <svg> element that contains the grid and the given SVG fragments."""
-        label = escape(", ".join(item.name for _, item in drawn))
+        label = escape(", ".join(item.name for _, item in plotted))
         inside = "".join([*self._grid(), *parts])
         return f'<svg viewBox="0 0 {WIDTH} {HEIGHT + 4}" role="img" aria-label="{label}">{inside}</svg>'
 

@@ -54,7 +54,7 @@ class SampleGroup:
         others = [("other answers", rest), ("no answer", len(self.answers) - given)]
         return [*shown[:ANSWERS_SHOWN], *(one for one in others if one[1])]
 
-    def telling(self, count: int) -> list[int]:
+    def representative_indices(self, count: int) -> list[int]:
         """Return the indices of up to `count` representative completions.
 
         One completion per distinct answer comes first, starting with the most common answer. The rest follow in order.
@@ -122,7 +122,7 @@ class RunView(RunReader):
                 found.setdefault(prompt_id, []).append((step, row["is_correct"], row["answer"]))
         return found
 
-    def swung(self, found: Transitions) -> dict[str, bool]:
+    def other_regressions(self, found: Transitions) -> dict[str, bool]:
         """Find the prompts that turned from right to wrong at some evaluation but are not in `found.right_to_wrong`.
 
         The result maps each prompt ID to whether the prompt was right in its last evaluation.

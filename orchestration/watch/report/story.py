@@ -27,15 +27,15 @@ _HEADER = re.compile(r"(?:assistant|model)(?:<\|end_header_id\|>)?(?: ?<\w+>)?")
 
 def sentences(view: RunView) -> list[str]:
     """Return the statements of a run's summary. The run does not need to have evaluations or audit results."""
-    parts = [_what_was_done(view), *_evaluated(view)]
+    parts = [_describe_training(view), *_describe_evaluations(view)]
     if agreement := view.ends("vote/agreement_mean"):
-        parts.append(f"Agreement with the majority answer {_moved(*agreement)} during training.")
+        parts.append(f"Agreement with the majority answer {_describe_change(*agreement)} during training.")
     if labels := view.ends("audit/label_accuracy"):
         parts.append(
             f"Pseudo-label accuracy, measured against ground truth, was {share(labels[0])} in the first steps and "
             f"{share(labels[1])} in the last steps."
         )
-    return [*parts, *_changed(view), *_signs(view)]
+    return [*parts, *_describe_transitions(view), *_describe_warnings(view)]
 
 
 def ending(view: RunView) -> str:
@@ -64,7 +64,7 @@ def clock(seconds: float) -> str:
     return f"{whole // 3600} h {whole % 3600 // 60:02d} min"
 
 
-def _what_was_done(view: RunView) -> str:
+def _describe_training(view: RunView) -> str:
     config, steps = view.config, view.steps_done
     if not steps:
         return f"No training step was completed. Run status: {ending(view)}."
@@ -72,22 +72,22 @@ def _what_was_done(view: RunView) -> str:
     completions = f"It generated {round(groups) * config.rollout.completions_per_prompt:,} completions"
     if seconds := view.series("time/step_seconds").values():
         completions += f", and the steps took {clock(sum(seconds))} in total"
-    stands = "" if ending(view) == "finished" else f" Run status: {ending(view)}."
+    status = "" if ending(view) == "finished" else f" Run status: {ending(view)}."
     if config.run.mode == "rollout_only":
         return (
             f"{config.model.path} ran generation and voting for {steps} of {config.run.num_steps} steps. "
-            f"{completions}. Nothing was learned, because run.mode is rollout_only.{stands}"
+            f"{completions}. Nothing was learned, because run.mode is rollout_only.{status}"
         )
     labels = config.voting.labels.name
     on = "without labels" if labels == "vote" else f"with voting.labels={labels}"
     return (
         f"{config.model.path} was trained for {steps} of {config.run.num_steps} steps {on}, using "
         f"{config.rollout.prompts_per_step} prompts x {config.rollout.completions_per_prompt} completions per step. "
-        f"{completions}.{stands}"
+        f"{completions}.{status}"
     )
 
 
-def _moved(before: float, after: float, interval: tuple[float, float] | None = None) -> str:
+def _describe_change(before: float, after: float, interval: tuple[float, float] | None = None) -> str:
     """Describe how a fraction changed, as in "rose from 50% to 60% (+10.0 points)".
 
     `interval` is the confidence interval of `after`. If it contains `before`, the change is described as noise.
@@ -101,13 +101,14 @@ def _moved(before: float, after: float, interval: tuple[float, float] | None = N
     return f"{verb} from {share(before)} to {share(after)} ({points:+.1f} points)"
 
 
-def _evaluated(view: RunView) -> list[str]:
+def _describe_evaluations(view: RunView) -> list[str]:
     if not view.evaluations:
         health = [*view.health.values()]
         estimated = (
             [
-                f"The label-free estimate (eval/health) {_moved(health[0], health[-1])}. It cannot detect errors that "
-                "the base model already makes, so it can rise while the true accuracy falls."
+                f"The label-free estimate (eval/health) {_describe_change(health[0], health[-1])}. "
+                "It cannot detect errors that the base model already makes, so it can rise while the true accuracy "
+                "falls."
             ]
             if health
             else []
@@ -127,7 +128,7 @@ def _evaluated(view: RunView) -> list[str]:
         ]
     low, high = last["macro"]["average_accuracy"][1:]
     average, majority = (
-        _moved(first[f"eval/{name}"], last[f"eval/{name}"], last["macro"][name][1:])
+        _describe_change(first[f"eval/{name}"], last[f"eval/{name}"], last["macro"][name][1:])
         for name in ("average_accuracy", "majority_accuracy")
     )
     return [
@@ -137,11 +138,15 @@ def _evaluated(view: RunView) -> list[str]:
     ]
 
 
-def _changed(view: RunView) -> list[str]:
+def _describe_transitions(view: RunView) -> list[str]:
     found = view.transitions()
     if found is None:
         return []
-    gained, lost, back = len(found.wrong_to_right), len(found.right_to_wrong), sum(view.swung(found).values())
+    gained, lost, back = (
+        len(found.wrong_to_right),
+        len(found.right_to_wrong),
+        sum(view.other_regressions(found).values()),
+    )
     if not gained and not lost and not back:
         return []
     return [
@@ -151,7 +156,7 @@ def _changed(view: RunView) -> list[str]:
     ]
 
 
-def _signs(view: RunView) -> list[str]:
+def _describe_warnings(view: RunView) -> list[str]:
     signs = []
     alarms = [row for row in GuardRecord(view.path).standing if row.kind == "alarm"]
     if alarms:
@@ -180,7 +185,7 @@ def _signs(view: RunView) -> list[str]:
     return signs
 
 
-def where_to_look(view: RunView) -> list[str]:
+def list_outputs(view: RunView) -> list[str]:
     """Return one line per output of the run, plus the commands to view its plots and to resume it if they apply."""
     places = {
         "report": "report.html",
@@ -223,27 +228,27 @@ def story(run_dir: str | Path, between: Between = None) -> str:
         lines += ["", same if is_paired else "Sample prompts from the first and the last step"]
     for sample in samples:
         lines += ["", *_sample_lines(sample)]
-    lines += ["", "Output files", "", *(f"  {line}" for line in where_to_look(view))]
+    lines += ["", "Output files", "", *(f"  {line}" for line in list_outputs(view))]
     return "\n".join(lines)
 
 
 def _sample_lines(sample: SamplePrompt) -> list[str]:
     reference = "" if sample.reference is None else f"   [ground truth, used for scoring only: {sample.reference}]"
-    lines = [f"  prompt: {question_of(sample.prompt_text, 160)}{reference}"]
+    lines = [f"  prompt: {extract_question(sample.prompt_text, 160)}{reference}"]
     for title, group in (("before", sample.before), ("after ", sample.after)):
         if group is not None:
-            vote = ", ".join(f"{_short(answer, 24)} x{size}" for answer, size in group.vote())
+            vote = ", ".join(f"{_truncate(answer, 24)} x{size}" for answer, size in group.vote())
             lines.append(f"    {title} vote: {vote}")
-            lines += [f"           {_short(group.texts[index], 90)}" for index in group.telling(2)]
+            lines += [f"           {_truncate(group.texts[index], 90)}" for index in group.representative_indices(2)]
     return lines
 
 
-def _short(text: str, width: int) -> str:
+def _truncate(text: str, width: int) -> str:
     flat = " ".join(text.split())
     return flat if len(flat) <= width else flat[: width - 3] + "..."
 
 
-def question_of(text: str, width: int) -> str:
+def extract_question(text: str, width: int) -> str:
     """Extract the user's last message from a prompt in a chat template, keeping at most its last `width` characters."""
     *turns, last = [" ".join(turn.split()) for turn in _TURN.split(text)]
     flat = next((turn for turn in reversed(turns) if turn and not _HEADER.fullmatch(turn)), last)

@@ -30,13 +30,13 @@ from quorum.storage import write_atomic
 
 _LOG = logging.getLogger(__name__)
 
-PLACES_FILE = "sinks.json"
+PROGRESS_FILE = "sinks.json"
 """The file in the run directory that stores each tracker's progress (`Place`) for a resume."""
 FIRST_PAUSE, LONGEST_PAUSE = 5.0, 300.0
 """The retry delay in seconds. It doubles after each failure, up to the maximum, and resets after a success."""
-SURE_TRIES = 3
+TRIES_BEFORE_SKIP = 3
 """After a row has failed this many times, the next row is tried. If that succeeds, the failing row is skipped."""
-MOST_FACTS = 1000
+MAX_QUEUED_FACTS = 1000
 """The maximum number of `StepFacts` queued in memory for a tracker. They are not stored in `metrics.jsonl`."""
 WAKE_SECONDS = 60.0
 """The interval at which a tracker's thread checks for new rows if it is not notified."""
@@ -58,30 +58,30 @@ class Place(NamedTuple):
     """The byte offset in `metrics.jsonl` up to which the tracker has received all rows."""
 
 
-class Lane:
+class SinkThread:
     """A background thread that sends metric rows and `StepFacts` to one tracker, in order, and retries failures.
 
     The thread blocks on calls to the tracker, on the retry delay, and while there are no new rows. `wake` signals a new
-    row, and `end` signals the end of the run. The driver's thread reads status messages from `news` and progress from
-    `place`.
+    row, and `end` signals the end of the run. The driver's thread reads status messages from `messages` and progress
+    from `place`.
     """
 
     def __init__(self, name: str, sink: MetricSink, table: Path, place: Place) -> None:
-        self.name, self.news, self.place = name, deque[str](), place
+        self.name, self.messages, self.place = name, deque[str](), place
         self._sink, self._table = sink, table
         self._facts = deque[tuple[int, StepFacts]]()
         """Queued step facts, each with the size that `metrics.jsonl` had when it was queued."""
         self._failures = Counter[int]()
         """The number of failures of each row, keyed by the row's end offset."""
         self._pause = FIRST_PAUSE
-        self._is_failing = self._is_cut = self._is_run_failed = self._has_answered = False
+        self._is_failing = self._is_abandoned = self._is_run_failed = self._has_open_returned = False
         self._new, self._ended = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"sink-{name}", daemon=True)
         self._thread.start()
 
     def wake(self, facts: StepFacts | None = None) -> None:
         """Notify the thread of a new row, and optionally queue the facts of the step that was logged last."""
-        if facts is not None and len(self._facts) < MOST_FACTS:
+        if facts is not None and len(self._facts) < MAX_QUEUED_FACTS:
             self._facts.append((_size(self._table), facts))
         self._new.set()
 
@@ -96,21 +96,21 @@ class Lane:
 
         The timeout counts from the monotonic time `began`.
         """
-        seconds = CLOSE_SECONDS if self._has_answered else max(CLOSE_SECONDS, OPEN_SECONDS)
+        seconds = CLOSE_SECONDS if self._has_open_returned else max(CLOSE_SECONDS, OPEN_SECONDS)
         self._thread.join(max(0.0, began + seconds - time.monotonic()))
         if self._thread.is_alive():
-            self._is_cut = True
-            self.news.append(f"did not finish within {seconds:g} s.{self._rest()}")
+            self._is_abandoned = True
+            self.messages.append(f"did not finish within {seconds:g} s.{self._unsent_hint()}")
 
     def _run(self) -> None:
-        while not self._is_cut:
+        while not self._is_abandoned:
             is_last = self._ended.is_set()
             try:
                 self._open()
                 self._feed()
                 return
             except Exception as error:  # noqa: BLE001 - a tracker error is logged and must not stop the run
-                self._tell(error, is_last)
+                self._report_failure(error, is_last)
             if is_last:
                 return
             self._ended.wait(self._pause)
@@ -120,10 +120,10 @@ class Lane:
         try:
             kept = self._sink.open()
         finally:
-            self._has_answered = True
+            self._has_open_returned = True
         if kept != self.place.kept:
             if self.place.kept:
-                self.news.append("no longer has this run. All metrics so far are sent to a new run.")
+                self.messages.append("no longer has this run. All metrics so far are sent to a new run.")
             self.place = Place(kept, 0)
 
     def _feed(self) -> None:
@@ -135,16 +135,16 @@ class Lane:
             if not is_end:
                 self._new.wait(WAKE_SECONDS)
                 self._new.clear()
-        if not self._is_cut:
+        if not self._is_abandoned:
             self._sink.close(self._is_run_failed)
-            self._works()
+            self._mark_healthy()
 
     def _send(self) -> None:
         """Send all unsent rows and their facts in order. Skip a row that keeps failing if the next one succeeds."""
         self._send_facts()
-        doubted: Exception | None = None
+        pending_error: Exception | None = None
         for end, row in rows_from(self._table, self.place.sent):
-            if self._is_cut:
+            if self._is_abandoned:
                 return
             values = {name: value for name, value in row.items() if "/" in name and value is not None}
             try:
@@ -152,38 +152,40 @@ class Lane:
                     self._sink.write(row["step"], values)
             except Exception as error:
                 self._failures[end] += 1
-                if doubted is not None or self._failures[end] < SURE_TRIES:
+                if pending_error is not None or self._failures[end] < TRIES_BEFORE_SKIP:
                     raise
-                doubted = error
+                pending_error = error
                 continue
-            if doubted is not None:
-                self.news.append(f"keeps rejecting a row of metrics.jsonl, so it is skipped: {_said(doubted)}")
-                doubted = None
+            if pending_error is not None:
+                self.messages.append(
+                    f"keeps rejecting a row of metrics.jsonl, so it is skipped: {_describe_error(pending_error)}"
+                )
+                pending_error = None
             self.place = self.place._replace(sent=end)
-            self._works()
+            self._mark_healthy()
             self._send_facts()
-        if doubted is not None:
-            raise doubted
+        if pending_error is not None:
+            raise pending_error
 
     def _send_facts(self) -> None:
         """Send the queued facts of the steps whose rows have been sent. Facts are supplementary and are not retried."""
-        while self._facts and self._facts[0][0] <= self.place.sent and not self._is_cut:
+        while self._facts and self._facts[0][0] <= self.place.sent and not self._is_abandoned:
             self._sink.observe(self._facts.popleft()[1])
 
-    def _works(self) -> None:
+    def _mark_healthy(self) -> None:
         self._pause = FIRST_PAUSE
         if self._is_failing:
             self._is_failing = False
-            self.news.append("works again and is receiving the metrics that it missed.")
+            self.messages.append("works again and is receiving the metrics that it missed.")
 
-    def _tell(self, error: Exception, is_last: bool) -> None:
+    def _report_failure(self, error: Exception, is_last: bool) -> None:
         if is_last:
-            self.news.append(f"failed at the end of the run ({_said(error)}).{self._rest()}")
+            self.messages.append(f"failed at the end of the run ({_describe_error(error)}).{self._unsent_hint()}")
         elif not self._is_failing:
-            self.news.append(f"failed ({_said(error)}). Training continues, and sending will be retried.")
+            self.messages.append(f"failed ({_describe_error(error)}). Training continues, and sending will be retried.")
         self._is_failing = True
 
-    def _rest(self) -> str:
+    def _unsent_hint(self) -> str:
         """Return a sentence that says where to find the unsent metrics, or "" if all were sent."""
         if self.place.sent >= _size(self._table):
             return ""
@@ -196,12 +198,12 @@ def _size(table: Path) -> int:
     return table.stat().st_size if table.is_file() else 0
 
 
-def _said(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     return f"{type(error).__name__}: {first_line(error)}"
 
 
-def _place(known: Any, size: int) -> Place:
-    """Parse a tracker's entry in PLACES_FILE. `size` is the current size of `metrics.jsonl`.
+def _parse_progress(known: Any, size: int) -> Place:
+    """Parse a tracker's entry in PROGRESS_FILE. `size` is the current size of `metrics.jsonl`.
 
     Older files have no offset. The tracker then receives only new rows.
     """
@@ -231,11 +233,11 @@ class MetricsWriter:
         self._run_dir = Path(run_dir)
         self._path = self._run_dir / METRICS_FILE
         try:
-            found = json.loads((self._run_dir / PLACES_FILE).read_text(encoding="utf-8"))
+            found = json.loads((self._run_dir / PROGRESS_FILE).read_text(encoding="utf-8"))
         except (OSError, ValueError):
             found = None
         self._places: dict[str, Any] = found if isinstance(found, dict) else {}
-        self._lanes: list[Lane] = []
+        self._sink_threads: list[SinkThread] = []
         if config is not None:
             self._connect(config, run_id, registry)
 
@@ -246,15 +248,15 @@ class MetricsWriter:
         if config.report.tensorboard:
             own = SinkRun(self._run_dir / "tensorboard", run_id)  # The events go to RUN_DIR/tensorboard.
             sink = TensorBoardSink(own, TensorBoardOptions(log_dir=str(self._run_dir)))
-            self._lanes.append(Lane("tensorboard", sink, self._path, Place({}, size)))
+            self._sink_threads.append(SinkThread("tensorboard", sink, self._path, Place({}, size)))
         run = SinkRun(self._run_dir, run_id, config.model_dump(mode="json") if config.report.sinks else {})
         seen = Counter[str]()
         for plugin in config.report.sinks:
             seen[plugin.name] += 1
             name = plugin.name if seen[plugin.name] == 1 else f"{plugin.name} {seen[plugin.name]}"
-            entry, place = registry[plugin.name], _place(self._places.get(name), size)
+            entry, place = registry[plugin.name], _parse_progress(self._places.get(name), size)
             sink = entry.target(replace(run, kept=place.kept), entry.options.model_validate(plugin.options))
-            self._lanes.append(Lane(name, sink, self._path, place))
+            self._sink_threads.append(SinkThread(name, sink, self._path, place))
 
     def log(self, step: int, branch: int, incarnation: int, values: Mapping[str, float | None]) -> None:
         """Append one row durably. Readers merge rows that have the same step, branch and incarnation.
@@ -272,31 +274,35 @@ class MetricsWriter:
         check_names(values)
         numbers = {name: None if value is None else float(value) for name, value in values.items()}
         append_rows(self._path, [{"step": step, "branch": branch, "incarnation": incarnation, **numbers}])
-        for lane in self._lanes:
-            lane.wake()
-        self._look_after()
+        for sink_thread in self._sink_threads:
+            sink_thread.wake()
+        self._report_and_save_progress()
 
     def observe(self, facts: StepFacts) -> None:
         """Send a step's per-sampler and per-group values to the trackers. They are not written to `metrics.jsonl`."""
-        for lane in self._lanes:
-            lane.wake(facts)
+        for sink_thread in self._sink_threads:
+            sink_thread.wake(facts)
 
     def close(self, is_failed: bool = False) -> None:
         """Send the remaining rows and close the trackers. `is_failed` says whether the run ended with an error."""
         began = time.monotonic()
-        for lane in self._lanes:
-            lane.end(is_failed)
-        for lane in self._lanes:
-            lane.join(began)
-        self._look_after()
+        for sink_thread in self._sink_threads:
+            sink_thread.end(is_failed)
+        for sink_thread in self._sink_threads:
+            sink_thread.join(began)
+        self._report_and_save_progress()
 
-    def _look_after(self) -> None:
+    def _report_and_save_progress(self) -> None:
         """Log the trackers' status messages and save their progress."""
-        for lane in self._lanes:
-            while lane.news:
-                _LOG.info(f"Tracker {lane.name} {lane.news.popleft()}")
-        places = self._places | {lane.name: lane.place._asdict() for lane in self._lanes if lane.place.kept}
+        for sink_thread in self._sink_threads:
+            while sink_thread.messages:
+                _LOG.info(f"Tracker {sink_thread.name} {sink_thread.messages.popleft()}")
+        places = self._places | {
+            sink_thread.name: sink_thread.place._asdict()
+            for sink_thread in self._sink_threads
+            if sink_thread.place.kept
+        }
         if places != self._places:
             self._places = places
             with suppress(StorageError):  # At worst, a tracker receives some rows again after a resume.
-                write_atomic(self._run_dir / PLACES_FILE, json.dumps(places, indent=2) + "\n")
+                write_atomic(self._run_dir / PROGRESS_FILE, json.dumps(places, indent=2) + "\n")

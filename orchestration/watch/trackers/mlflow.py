@@ -15,15 +15,15 @@ from typing import Any
 from quorum.orchestration.watch.trackers.sink import Kept, SinkRun, StepFacts
 from quorum.registry import Options
 
-MOST_VALUE = 500
+MAX_PARAM_LENGTH = 500
 """The maximum length of a parameter value in characters. Servers reject longer values."""
-MOST_PARAMS = 100
+MAX_PARAMS_PER_CALL = 100
 """The maximum number of parameters per request."""
 URI = "MLFLOW_TRACKING_URI"
 _MISSING = "RESOURCE_DOES_NOT_EXIST"
 """MLflow's error code for a run that is not in the store."""
 
-_LAST: dict[str, tuple[int, Mapping[str, float], int]] = {}
+_LAST_SENT: dict[str, tuple[int, Mapping[str, float], int]] = {}
 """Maps an MLflow run ID to the step, values and timestamp (in milliseconds) of the last row sent to it.
 
 MLflow ignores duplicates with the same timestamp. Reusing the timestamp makes it safe to send a row twice, either in a
@@ -54,18 +54,18 @@ class MlflowSink:
         from mlflow.tracking import MlflowClient
 
         self._client = MlflowClient()
-        if self._id and self._is_there():
+        if self._id and self._run_exists():
             self._client.update_run(self._id, status="RUNNING")
         else:
             self._id, self._has_params = self._new_run(), False
         if not self._has_params:
-            params = [Param(name, value[:MOST_VALUE]) for name, value in flat(self._run.config)]
-            for first in range(0, len(params), MOST_PARAMS):
-                self._client.log_batch(self._id, params=params[first : first + MOST_PARAMS])
+            params = [Param(name, value[:MAX_PARAM_LENGTH]) for name, value in flat(self._run.config)]
+            for first in range(0, len(params), MAX_PARAMS_PER_CALL):
+                self._client.log_batch(self._id, params=params[first : first + MAX_PARAMS_PER_CALL])
             self._has_params = True
         return {"run_id": self._id}
 
-    def _is_there(self) -> bool:
+    def _run_exists(self) -> bool:
         """Return whether the MLflow run still exists. It may have been deleted, or the store may have changed."""
         from mlflow.exceptions import MlflowException
 
@@ -85,9 +85,9 @@ class MlflowSink:
     def write(self, step: int, values: Mapping[str, float]) -> None:
         from mlflow.entities import Metric
 
-        if _LAST.get(self._id, ())[:2] != (step, values):
-            _LAST[self._id] = step, values, int(time.time() * 1000)
-        now = _LAST[self._id][2]
+        if _LAST_SENT.get(self._id, ())[:2] != (step, values):
+            _LAST_SENT[self._id] = step, values, int(time.time() * 1000)
+        now = _LAST_SENT[self._id][2]
         self._client.log_batch(self._id, metrics=[Metric(name, value, now, step) for name, value in values.items()])
 
     def observe(self, facts: StepFacts) -> None:
@@ -99,15 +99,15 @@ class MlflowSink:
             self._client.set_terminated(self._id, status="FAILED" if is_failed else "FINISHED")
 
 
-def relative_store() -> str | None:
+def relative_store_problem() -> str | None:
     """Describe the problem if MLflow's store depends on the working directory. Return None if it does not."""
     uri = os.environ.get(URI, "")
     scheme, colon, rest = uri.partition(":")
     if colon:
-        lasts = rest.startswith({"file": "/", "sqlite": "////"}.get(scheme.partition("+")[0], ""))
+        is_persistent = rest.startswith({"file": "/", "sqlite": "////"}.get(scheme.partition("+")[0], ""))
     else:
-        lasts = Path(uri).is_absolute() or uri in ("databricks", "uc", "databricks-uc")
-    if lasts:
+        is_persistent = Path(uri).is_absolute() or uri in ("databricks", "uc", "databricks-uc")
+    if is_persistent:
         return None
     return f"{URI} is {uri}, a relative path" if uri else f"{URI} is not set"
 

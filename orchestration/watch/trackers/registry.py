@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from quorum.configs.schema import Plugin
-from quorum.orchestration.watch.trackers.mlflow import URI, MlflowOptions, MlflowSink, relative_store
+from quorum.orchestration.watch.trackers.mlflow import URI, MlflowOptions, MlflowSink, relative_store_problem
 from quorum.orchestration.watch.trackers.prometheus import PrometheusOptions, PrometheusSink
 from quorum.orchestration.watch.trackers.tensorboard import TensorBoardOptions, TensorBoardSink
 from quorum.orchestration.watch.trackers.wandb import WandbOptions, WandbSink
@@ -39,7 +39,7 @@ def lost_stores(sinks: Iterable[Plugin], folder: Path) -> list[str]:
     problems = []
     for sink in sinks:
         lost = "so the metrics would be written to Ray's temporary job folder and deleted with it"
-        if sink.name == "mlflow" and (reason := relative_store()):
+        if sink.name == "mlflow" and (reason := relative_store_problem()):
             problems.append(
                 f"report.sinks: mlflow: {reason}, {lost}. Set {URI} on the cluster's nodes to a server address or an "
                 "absolute location, such as sqlite:////shared/mlflow.db."

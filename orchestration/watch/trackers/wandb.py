@@ -58,7 +58,7 @@ class WandbSink:
     def open(self) -> Kept:
         os.environ.setdefault(*_FLUSH)
         if self._wandb is not None:
-            self._leave()
+            self._teardown()
         try:
             self._wandb = self._init(self._id)
         except Exception as error:
@@ -86,7 +86,7 @@ class WandbSink:
             allow_val_change=True,
         )
 
-    def _leave(self) -> None:
+    def _teardown(self) -> None:
         """Shut down wandb's background process. If that process has died, `init` would return the same unusable run."""
         import wandb
 

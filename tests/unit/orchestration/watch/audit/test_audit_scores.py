@@ -16,8 +16,8 @@ from quorum.orchestration.driver.generation import evaluation_sampling
 from quorum.orchestration.watch.audit.audit_scores import (
     Grader,
     bootstrap,
+    favored_by_reward,
     label_metrics,
-    paid_by,
     pass_at_k,
     pooled,
     score_table,
@@ -137,7 +137,7 @@ def test_soft_rewards_without_a_label_affect_only_reward_accuracy() -> None:
     ],
 )
 def test_reward_favors_completions_above_the_group_mean(rewards: list[float], paid: list[bool]) -> None:
-    assert paid_by(rewards) == paid
+    assert favored_by_reward(rewards) == paid
 
 
 def at(curve: dict[str, list[float | None]], threshold: float) -> tuple[float | None, ...]:

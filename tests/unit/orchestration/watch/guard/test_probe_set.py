@@ -21,8 +21,8 @@ from quorum.orchestration.watch.guard.probe_set import (
     answered,
     consistency,
     majority_texts,
+    matching_fraction,
     probe_metrics,
-    same_share,
 )
 from quorum.orchestration.watch.metrics import METRICS
 from quorum.types import Tally
@@ -86,7 +86,7 @@ def test_policy_without_answers_has_zero_baseline_agreement() -> None:
 def test_metrics_without_a_comparison_are_omitted() -> None:
     values = probe_metrics([tally("1", "1")], ["p"], NO_ANCHOR, NOBODY)
     assert not {"eval/anchor_agreement", "eval/health", "eval/label_flip_share"} & values.keys()
-    assert probe_metrics([], [], NO_ANCHOR, NOBODY) == {} and same_share({}, {}) is None
+    assert probe_metrics([], [], NO_ANCHOR, NOBODY) == {} and matching_fraction({}, {}) is None
 
 
 def test_consistency_is_the_fraction_of_prompts_with_the_same_majority_in_both_samples() -> None:

@@ -17,7 +17,7 @@ from quorum.orchestration.records.run_dir import note_evaluation
 from quorum.orchestration.watch.report.report import story, write_report
 from quorum.orchestration.watch.report.report_page import MAX_POINTS, Series, line_chart, number, share
 from quorum.orchestration.watch.report.run_view import RunView
-from quorum.orchestration.watch.report.story import clock, question_of, sentences
+from quorum.orchestration.watch.report.story import clock, extract_question, sentences
 from quorum.orchestration.watch.trackers.fan_out import MetricsWriter
 from quorum.types import Role
 from tests.builders import make_prompt
@@ -240,8 +240,8 @@ def test_directory_that_is_not_a_run_raises_data_error(tmp_path: Path) -> None:
     ],
 )
 def test_a_summary_shows_the_question_without_its_template(before: str, after: str) -> None:
-    assert question_of(f"{before}model 1:\nis it so?{after}", 40) == "model 1: is it so?"
-    assert question_of(f"{before}{'so ' * 20}?{after}", 10) == "...so so ?"
+    assert extract_question(f"{before}model 1:\nis it so?{after}", 40) == "model 1: is it so?"
+    assert extract_question(f"{before}{'so ' * 20}?{after}", 10) == "...so so ?"
 
 
 def test_durations_are_formatted_in_seconds_minutes_or_hours() -> None:
