@@ -216,9 +216,8 @@ class SamplerPool:
         """
         while self.roster.num_wanted < num_samplers:
             self.roster.add()
-        for _ in range(self.roster.num_wanted - num_samplers):
-            if (sampler := self.roster.send_one_away()) is not None:
-                self._retire_if_idle(sampler)
+        for sampler in self.roster.remove(self.roster.num_wanted - num_samplers):
+            self._retire_if_idle(sampler)
 
     def retire_leaving(self) -> None:
         """Samplers on their way out hand back what they run, before weights that they are not to get any more."""

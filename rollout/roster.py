@@ -432,10 +432,6 @@ class Roster:
             sampler.enter(SamplerState.DRAINING)
         return leaving
 
-    def send_one_away(self) -> SamplerHandle | None:
-        """Shrink the pool by one. Return the sampler that is now DRAINING, or None if a replacement was cancelled."""
-        return next(iter(self.remove(1)), None)
-
     def retire(self, sampler: SamplerHandle) -> None:
         """A sampler leaves; what it still runs waits again."""
         self._give_back(sampler, False)

@@ -3,6 +3,7 @@ stopped together, every process id known."""
 
 from __future__ import annotations
 
+import logging
 import sys
 import time
 import uuid
@@ -18,7 +19,7 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import QuorumError, ResourceError
 from quorum.learner.ranks import LearnerRanks, read_seconds
-from quorum.orchestration.cluster.cluster import Cluster, nodes_of_cluster
+from quorum.orchestration.cluster.cluster import Cluster
 from quorum.orchestration.cluster.downloads import fetch_models, hub_models
 from quorum.orchestration.cluster.fleet import (
     Fleet,
@@ -28,7 +29,7 @@ from quorum.orchestration.cluster.fleet import (
     sampler_fleet,
     teacher_fleet,
 )
-from quorum.orchestration.cluster.nodes import check_nodes
+from quorum.orchestration.cluster.nodes import check_cluster, check_new_nodes, prepare_learner_nodes
 from quorum.orchestration.cluster.plan import ResourcePlan, Teacher, make_plan
 from quorum.orchestration.cluster.running_cluster import in_all, nodes_at
 from quorum.orchestration.records.start_times import ACTORS, MODELS, NODES, RAY, StartTimes
@@ -37,6 +38,8 @@ from quorum.rollout.pool import SamplerPool
 from quorum.signals import StopSignals
 from quorum.types import Role
 from quorum.voting.service import VotingService
+
+_LOG = logging.getLogger(__name__)
 
 ABANDON_SECONDS = 20.0
 """For the other parts to give up after one failed to start."""
@@ -85,13 +88,15 @@ class Stack:
             QuorumError: of the first part that failed, with everything stopped again.
         """
         config, plan, teacher, times = with_absolute_model(request.config), request.plan, request.teacher, request.times
+        if note := plan.unused_gpus_note():
+            _LOG.info(note)
         cluster = Cluster.start(config, plan, request.namespace)
         times.mark(RAY)
         parts: dict[str, Future[Any]] = {}
         executor = ThreadPoolExecutor(max_workers=4, thread_name_prefix="start")
         try:
             if not cluster.is_local:
-                check_nodes(config, plan, nodes_of_cluster())
+                check_cluster(config, cluster)
                 times.mark(NODES)
             places, began = _reserve(config, plan, cluster, teacher, times), time.monotonic()
             keeps_average = teacher is not None and teacher.is_average
@@ -105,7 +110,7 @@ class Stack:
             if plan.teachers and teacher is not None:
                 fleet, count = teacher_fleet(config, plan, cluster, teacher, places), len(plan.teachers)
                 parts["teachers"] = executor.submit(_start_pool, config, cluster, fleet, count, min_samplers=1)
-            parts["voting"] = executor.submit(_start_voting, config, request.namespace)
+            parts["voting"] = executor.submit(_start_voting, config, plan, request.namespace)
             if plan.num_ranks:
                 # vLLM measures the GPU's free memory while it starts, so colocated ranks start afterwards.
                 before = parts.get("samplers") if plan.colocate else None
@@ -141,7 +146,7 @@ class Stack:
         """End all voting replicas and start others for another `voting` section, in a namespace in which none was named
         before. Raises ResourceError when they do not come up."""
         self.voting.stop(config.deadlines.stop_seconds)
-        self.voting = _start_voting(config, namespace)
+        self.voting = _start_voting(config, self.plan, namespace)
 
     def restart_learner(self, config: RunConfig, namespace: str, checkpoint: Path | None) -> None:
         """End all ranks and start them again in their places; samplers and voters go on.
@@ -158,6 +163,7 @@ class Stack:
         self.learner.kill()
         self.learner.stop()  # kills nobody any more: waits until the processes are gone and their memory is free
         self.give_gpus_to_learner()
+        prepare_learner_nodes(config, self.cluster)
         self.learner = self.start_learner(with_absolute_model(config), namespace, checkpoint)
 
     def give_gpus_to_learner(self, check: Callable[[], None] = lambda: None) -> None:
@@ -234,8 +240,10 @@ def _reserve(
 ) -> Places:
     """Places of all actors, on nodes that have the models."""
     places, models = reserve_places(cluster, plan), hub_models(config, teacher)
-    if any(models.values()):
+    if any(models.values()) or not cluster.is_local:
         reserve_samplers(cluster, plan, places)
+        check_new_nodes(config, cluster, list(models))
+    if any(models.values()):
         fetch_models(models, cluster)
         times.mark(MODELS)
     return places
@@ -251,12 +259,12 @@ def _start_pool(config: RunConfig, cluster: Cluster, fleet: Fleet, num_samplers:
     )
 
 
-def _start_voting(config: RunConfig, namespace: str) -> VotingService:
+def _start_voting(config: RunConfig, plan: ResourcePlan, namespace: str) -> VotingService:
     return VotingService(
         config.voting,
         plugins=config.run.plugins,
         deadlines=config.deadlines,
-        actor_options={"num_cpus": 1},
+        actor_options={"num_cpus": 1, "label_selector": dict(plan.labels_for("voter"))},
         namespace=namespace,
     )
 

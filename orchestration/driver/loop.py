@@ -106,7 +106,9 @@ class TrainingLoop:
                 self._evaluate()
                 self._guard_acts()
                 is_last = self.state.step == self.config.run.num_steps
-                if is_last or self.checkpoints.is_due(self.state.step, self._evaluated):
+                if self.stack.cluster.is_learner_draining():
+                    self.save()  # The node may vanish during the next step, so complete the checkpoint now.
+                elif is_last or self.checkpoints.is_due(self.state.step, self._evaluated):
                     self._begin_save()
             self.log.settle()
             self.checkpoints.settle()

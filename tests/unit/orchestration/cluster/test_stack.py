@@ -60,7 +60,7 @@ def test_ranks_alone_find_the_model_from_any_directory_and_are_stopped_before_ra
     (tmp_path / "base").mkdir()
     monkeypatch.chdir(tmp_path)
     calls = []
-    cluster = SimpleNamespace(stop=lambda: calls.append("Ray was left"))
+    cluster = SimpleNamespace(is_local=True, stop=lambda: calls.append("Ray was left"))
     learner = SimpleNamespace(stop=lambda: calls.append("stopped"))
     monkeypatch.setattr(stack.Cluster, "start", lambda *given: cluster)
     monkeypatch.setattr(stack, "reserve_places", lambda *given: Places(ranks=[]))
