@@ -1,11 +1,12 @@
-"""Causal attention over one row of several packed sequences: no token sees another sequence, and nothing is padded.
+"""Causal attention over several sequences packed into one row, without padding or attention across sequences.
 
-Sequences of equal length that lie side by side become one batch by a change of view, so that a row sorted by length
-needs one call of the kernel per distinct length. A GPU has a kernel in half precision that takes them all.
+Adjacent sequences of equal length are viewed as one batch, so a row sorted by length needs one kernel call per distinct
+length. On a GPU in half precision, a variable-length kernel handles the whole row in one call.
 
-A sequence may continue another one, as completions do their prompt: it sees that one too, which stands in the row once.
+A sequence may continue a shared prefix, as completions continue their prompt. The prefix is stored once in the row, and
+every sequence that continues it attends to it.
 
-Neighbouring ranks may share each row (sequence parallelism, below).
+The second half of this module implements sequence parallelism, which splits each row across adjacent ranks.
 """
 
 from __future__ import annotations
@@ -27,58 +28,61 @@ from quorum.errors import DataError
 from quorum.learner import devices
 
 PACKED = "quorum_packed"
-"""Of the attention function among those of transformers."""
+"""Name under which `packed_attention` is registered with transformers."""
 
 KINDS = frozenset({"full_attention", "sliding_attention"})
-"""Kinds of layers whose attention `packed_attention` computes."""
+"""The transformers layer types that `packed_attention` supports."""
 
 
 class Packing:
-    """Where the sequences of a packed row lie. Handed through the model's keyword arguments to every layer.
+    """The layout of the S sequences in a packed row of T tokens.
 
-    That way activation checkpointing, which runs layers again after the forward pass is over, still has it.
+    It reaches every layer as a keyword argument of the model. It is therefore still available when activation
+    checkpointing reruns a layer after the forward pass.
     """
 
     def __init__(self, lengths: tuple[int, ...], device: torch.device, continues: tuple[int, ...] = ()) -> None:
-        """Lay a row out.
+        """Compute the position IDs and sequence boundaries of a packed row.
 
         Args:
-            lengths: [S] tokens of each sequence; equal ones side by side are computed together.
-            device: of the row.
-            continues: [S] index of the sequence that each one continues, -1: none. Empty: none of them does.
+            lengths: [S] the length of each sequence. Adjacent sequences of equal length are batched together.
+            device: the device that holds the row.
+            continues: [S] for each sequence, the index of its shared prefix, or -1. Empty if no prefixes are shared.
         """
-        assert all(i < 0 or continues[i] < 0 for i in continues), "what is continued continues another"
+        assert all(i < 0 or continues[i] < 0 for i in continues), "A shared prefix cannot have a prefix itself."
         parents = continues or (-1,) * len(lengths)
         self.lengths = lengths
         self.pasts = tuple(0 if i < 0 else lengths[i] for i in parents)
-        """[S] tokens of the sequence that it continues"""
+        """[S] length of each sequence's shared prefix, or 0 if it has none."""
         positions = [torch.arange(past, past + length) for past, length in zip(self.pasts, lengths, strict=True)]
         self.positions = torch.cat(positions).unsqueeze(0).to(device)
-        """[1, T] position of every token in its sequence, counted from the start of the one that it continues"""
+        """[1, T] position ID of each token, counted from the start of its sequence's prefix."""
         self.bounds = torch.tensor([0, *itertools.accumulate(lengths)], dtype=torch.int32).to(device)
-        """[S + 1] first token of every sequence, and T"""
+        """[S + 1] start offset of each sequence in the row, followed by T."""
         self.keys = Keys.of(lengths, parents, device) if any(self.pasts) else None
-        """What the sequences see; None: each its own tokens."""
+        """Indices that copy the keys and values of shared prefixes to each sequence. None if no prefix is shared."""
 
     @property
     def runs(self) -> list[tuple[int, int, int]]:
-        """Of neighbouring sequences that are alike: how many, the length of each, and the tokens before it."""
+        """(count, sequence length, prefix length) for each block of adjacent sequences with equal shape."""
         alike = itertools.groupby(zip(self.lengths, self.pasts, strict=True))
         return [(len(list(run)), length, past) for (length, past), run in alike]
 
 
 class Keys(NamedTuple):
-    """The row's tokens once for every sequence that sees them: [K] of what it continues and its own, sequence by
-    sequence."""
+    """Indices that expand the keys and values of a packed row so that each sequence has a copy of its shared prefix.
+
+    The row has T tokens and S sequences. The expanded layout has K tokens: each sequence's prefix, then its own tokens.
+    """
 
     tokens: Tensor
-    """[K] where each stands in the row"""
+    """[K] for each expanded token, its position in the packed row."""
     uses: Tensor
-    """[K] the inverse: where in `tokens` the row's tokens stand, token by token"""
+    """[K] the inverse mapping: positions in the expanded layout, grouped by the row token that they copy."""
     starts: Tensor
-    """[T] where in `uses` each of the row's tokens begins"""
+    """[T] for each row token, the offset in `uses` at which its copies are listed."""
     bounds: Tensor
-    """[S + 1] int32 where in `tokens` each sequence begins, and K"""
+    """[S + 1] int32 start offset of each sequence in the expanded layout, followed by K."""
 
     @classmethod
     def of(cls, lengths: tuple[int, ...], parents: tuple[int, ...], device: torch.device) -> Keys:
@@ -92,12 +96,12 @@ class Keys(NamedTuple):
         return cls(*(torch.from_numpy(array).to(device) for array in arrays))
 
     def of_row(self, states: Tensor) -> Tensor:
-        """[1, K, heads, head_dim] of the row's [1, T, heads, head_dim]."""
+        """Expand keys or values from [1, T, heads, head_dim] to [1, K, heads, head_dim]."""
         return _Repeat.apply(states, self.tokens, self.uses, self.starts)
 
 
 class _Repeat(torch.autograd.Function):
-    """Picks tokens, some of them several times; the gradient sums each one's uses in one pass."""
+    """Gathers tokens with repetition. The backward pass sums the gradients of each token's copies in one operation."""
 
     @staticmethod
     def forward(ctx: Any, states: Tensor, tokens: Tensor, uses: Tensor, starts: Tensor) -> Tensor:
@@ -124,27 +128,30 @@ def packed_attention(
     softcap: float | None = None,
     **kwargs: Any,
 ) -> tuple[Tensor, None]:
-    """Attention function in the sense of transformers' AttentionInterface: ([1, T, heads, head_dim], None).
+    """Compute causal attention within each packed sequence. This implements transformers' `AttentionInterface`.
 
     Args:
-        module: the attention layer; unused.
+        module: the attention layer, which is not used.
         query: [1, heads, T, head_dim]
-        key: [1, key_heads, T, head_dim], where key_heads divides heads; so has `value`.
-        value: see `key`.
-        attention_mask: must be None: `packing`, which must be there, says who sees whom.
-        packing: the row's sequences.
-        scaling: factor of the scores; None: head_dim ** -0.5.
-        sliding_window: tokens that a token sees, itself included; None or 0: all before it.
-        softcap: scores are bent to softcap * tanh(score / softcap).
-        **kwargs: what else the model hands over; a TypeError names what is not computed here.
+        key: [1, key_heads, T, head_dim], where key_heads divides heads.
+        value: has the same shape as `key`.
+        attention_mask: must be None, because `packing` determines which tokens attend to each other.
+        packing: the layout of the row's sequences, which is required.
+        scaling: the factor applied to the attention scores. None means head_dim ** -0.5.
+        sliding_window: how many tokens each token attends to, including itself. None or 0 means no limit.
+        softcap: if set, each score becomes softcap * tanh(score / softcap).
+        **kwargs: other arguments from the model. Attention sinks and position biases raise a TypeError.
+
+    Returns:
+        The attention output [1, T, heads, head_dim], and None in place of the attention weights.
     """
     if packing is None:
-        raise TypeError("a model under packed attention runs through learner.packed, which tells it the packing")
+        raise TypeError("Packed attention needs the `packing` argument. Run the model through learner.packed.")
     unknown = [name for name in ("s_aux", "position_bias") if kwargs.get(name) is not None]
     if attention_mask is not None or unknown:
-        raise TypeError(f"packed attention computes neither masks nor {unknown}")
+        raise TypeError(f"Packed attention supports neither attention masks nor these arguments: {unknown}.")
     device, window = query.device, sliding_window or 0
-    if torch.is_autocast_enabled(device.type):  # the rotary embedding left them in float32
+    if torch.is_autocast_enabled(device.type):  # The rotary embedding returns float32 tensors even under autocast.
         query, key, value = (states.to(torch.get_autocast_dtype(device.type)) for states in (query, key, value))
     q, k, v = (states.transpose(1, 2) for states in (query, key, value))
     if packing.keys is not None:
@@ -160,7 +167,10 @@ def packed_attention(
 def _variable_lengths(
     packing: Packing, query: Tensor, key: Tensor, value: Tensor, scaling: float | None, window: int
 ) -> Tensor:
-    """[1, T, heads, head_dim] by one kernel. Of a sequence that sees more tokens than it has, its are the last."""
+    """Compute attention [1, T, heads, head_dim] for all sequences with one call of the variable-length kernel.
+
+    If a sequence has more keys than queries because of a shared prefix, its queries align with the last keys.
+    """
     bounds = packing.bounds if packing.keys is None else packing.keys.bounds
     rows = [states.squeeze(0) for states in (query, key, value)]
     options = {"scale": scaling, "window_size": (window - 1, 0) if window else (-1, 0)}
@@ -178,8 +188,11 @@ def _equal_lengths(
     window: int,
     softcap: float | None,
 ) -> Tensor:
-    """[1, count * length, heads, head_dim] of `count` sequences of equal length, given in that layout too; key and
-    value with the `past` tokens before each."""
+    """Compute attention [1, count * length, heads, head_dim] for a block of sequences of equal shape.
+
+    `run` is (count, length, prefix length). The inputs have the same layout as the output, except that `key` and
+    `value` also contain each sequence's prefix.
+    """
     count, length, past = run
     q, k, v = (states.squeeze(0).unflatten(0, (count, -1)).transpose(1, 2) for states in (query, key, value))
     mask: Tensor | None = None
@@ -201,36 +214,39 @@ def _equal_lengths(
     return out.transpose(1, 2).reshape(1, count * length, *out.shape[1::2])
 
 
-# ---- Sequence parallelism (DeepSpeed-Ulysses, arXiv 2309.14509): neighbouring ranks share each packed row.
+# ---- Sequence parallelism (DeepSpeed-Ulysses, arXiv 2309.14509): each packed row is split across adjacent ranks.
 #
-# Everything but attention works on a rank's slice of the row. Around attention an all-to-all exchanges slices of the
-# row for heads, so that each rank attends over whole sequences with its share of the heads. What is computed at
-# completion tokens is gathered again: every rank of a group sees the whole row's values, and its gradient is that of
-# its slice.
+# All layers except attention work on one rank's slice of the row. Before and after attention, an all-to-all exchanges
+# sequence slices for heads, so that each rank attends over complete sequences with a subset of the heads. The outputs
+# at completion tokens are then gathered. Every rank in the group sees the values of the full row, but computes
+# gradients only for its own slice.
 
 ULYSSES = "quorum_packed_ulysses"
-"""Of the attention function among those of transformers."""
+"""Name under which the sequence-parallel attention function is registered with transformers."""
 
 
 @dataclass(frozen=True)
 class Groups:
-    """This rank's place among those that share sequences."""
+    """This rank's process groups for sequence parallelism."""
 
     size: int
     rank: int
-    """In the group that shares a row."""
+    """This rank's index within its sequence-parallel group."""
     sequence: dist.ProcessGroup
-    """Ranks that share a row."""
+    """The sequence-parallel group: the ranks that split one packed row among them."""
     data: dist.ProcessGroup
-    """Ranks of the same place in every such group: together they hold each completion once."""
+    """The data-parallel group, with one rank from each sequence-parallel group. It covers each completion once."""
 
 
 _groups: Groups | None = None
 
 
 def set_up(size: int, timeout: timedelta) -> None:
-    """Form groups of `size` neighbouring ranks, once the process group is up. A collective; 1 turns it off."""
-    global _groups  # noqa: PLW0603 - one process group per process, as torch.distributed keeps its own
+    """Create sequence-parallel groups of `size` adjacent ranks. A size of 1 disables sequence parallelism.
+
+    All ranks must call this together, after the default process group is initialized.
+    """
+    global _groups  # noqa: PLW0603 - process groups are per-process state, as in torch.distributed
     _groups = None
     if size == 1:
         return
@@ -243,43 +259,44 @@ def set_up(size: int, timeout: timedelta) -> None:
 
 
 def groups() -> Groups | None:
-    """Where this process shares sequences; None where every rank has rows of its own."""
+    """Return this rank's sequence-parallel process groups, or None if sequence parallelism is disabled."""
     return _groups
 
 
 def data_group() -> dist.ProcessGroup | None:
-    """Ranks over which sums count each completion once; None: all ranks."""
+    """Return the data-parallel group, over which a sum counts each completion once. None stands for all ranks."""
     return _groups.data if _groups is not None else None
 
 
 def own_slice(row: Tensor, length: int) -> Tensor:
-    """[1, length] this rank's part of what belongs to a row; all of it where rows are not shared."""
+    """Return this rank's slice [1, length] of a per-token tensor. Without sequence parallelism, return all of it."""
     if row.shape[1] == length:
         return row
-    assert _groups is not None, "a row was cut up, and no ranks share rows"
+    assert _groups is not None, "A row was split although sequence parallelism is disabled."
     return row[:, _groups.rank * length : (_groups.rank + 1) * length]
 
 
 def share_rows(model: Any) -> None:
-    """Let a model whose attention has been chosen work on slices of rows, where ranks share them.
+    """Switch a model to sequence-parallel attention if sequence parallelism is on. Call `choose_attention` first.
 
     Raises:
-        DataError: the number of its heads does not allow it, or its attention is not the packed one.
+        DataError: the model does not support packed attention, or its heads cannot be divided among the ranks.
     """
     if _groups is None:
         return
     if model.config._attn_implementation != PACKED:
         raise DataError(
-            f"{type(model).__name__} cannot attend within packed sequences, so ranks cannot share them: set "
-            "learner.sequence_parallel_size to 1"
+            f"{type(model).__name__} does not support packed attention, which sequence parallelism requires. Set "
+            "learner.sequence_parallel_size to 1."
         )
     size, config = _groups.size, model.config.get_text_config()
     heads = config.num_attention_heads
     key_heads = getattr(config, "num_key_value_heads", None) or heads
     if heads % size or (key_heads % size and size % key_heads):
         raise DataError(
-            f"learner.sequence_parallel_size {size} does not divide the model's {heads} attention heads and "
-            f"{key_heads} key heads (or the key heads it): choose a size that does"
+            f"learner.sequence_parallel_size {size} does not fit the model's {heads} attention heads and {key_heads} "
+            "key-value heads. Choose a size that divides the number of attention heads, and that divides or is a "
+            "multiple of the number of key-value heads."
         )
     model.set_attn_implementation(ULYSSES)
 
@@ -287,8 +304,10 @@ def share_rows(model: Any) -> None:
 def shared_attention(
     module: nn.Module, query: Tensor, key: Tensor, value: Tensor, attention_mask: Tensor | None, **kwargs: Any
 ) -> tuple[Tensor, None]:
-    """`packed_attention` over a row of which each rank holds a slice: T / size tokens in the place of T. The packing is
-    that of the whole row."""
+    """Compute `packed_attention` under sequence parallelism.
+
+    The inputs and the output cover only this rank's T / size tokens. The `packing` argument describes the full row.
+    """
     assert _groups is not None
     size = _groups.size
     if key.shape[1] % size:
@@ -303,7 +322,7 @@ def shared_attention(
 
 
 class _AllToAll(torch.autograd.Function):
-    """[size, ...]: part i goes to rank i, part i of the result came from it. The gradient goes back the same way."""
+    """Differentiable all-to-all over the first dimension. Input i goes to rank i, and output i comes from rank i."""
 
     @staticmethod
     def forward(ctx: Any, parts: Tensor) -> Tensor:
@@ -319,10 +338,10 @@ class _AllToAll(torch.autograd.Function):
 
 
 class Slice:
-    """This rank's part of a packed row and of its completion tokens."""
+    """This rank's slice of a packed row and its completion tokens under sequence parallelism."""
 
     def __init__(self, row: Tensor, lengths: Sequence[int], positions: Tensor, targets: Tensor) -> None:
-        """Cut up what `Policy.forward` takes of a whole row; `positions` ascend."""
+        """Slice the `Policy.forward` inputs of a full row for this rank. `positions` must be in ascending order."""
         assert _groups is not None
         self._groups = _groups
         length = -(-row.shape[1] // _groups.size)
@@ -337,10 +356,11 @@ class Slice:
             positions[own] - _groups.rank * length,
             targets[own],
         )
-        """Likewise, but for the lengths: those of the whole row, whose padding is a sequence of its own."""
+        """The arguments (input_ids, lengths, positions, targets) for this rank's forward pass. The lengths still
+        describe the full row, with any padding as an extra sequence."""
 
     def whole(self, values: Tensor) -> Tensor:
-        """[N] from every rank's [n]; the gradient of this rank's part goes back to it."""
+        """Gather all ranks' per-token values into one tensor [N]. Gradients flow only through this rank's part."""
         padded = nn.functional.pad(values.detach(), (0, max(self._counts) - values.numel()))
         parts = [torch.empty_like(padded) for _ in self._counts]
         dist.all_gather(parts, padded, group=self._groups.sequence)

@@ -1,6 +1,7 @@
-"""Learner checkpoints and exports on disk: complete or absent, and verified when read.
+"""Atomic writing and verification of learner checkpoints and exported models.
 
-A checkpoint is written beside its place, hashed, fsynced and renamed. It needs a file system that all ranks share.
+A checkpoint is written to a staging directory, hashed, fsynced and then renamed, so it is either complete or absent.
+All ranks must share the file system.
 """
 
 from __future__ import annotations
@@ -20,25 +21,28 @@ from quorum.storage import fsync_dir, nearest_folder, storage_errors
 
 DIRECTORY = "learner"
 MANIFEST = "manifest.json"
-OLDER = "write the name of an older checkpoint into checkpoints/latest and resume"
+OLDER = "To resume from an older checkpoint, write its name into checkpoints/latest."
 ALMOST_FULL_BYTES = 1 << 22
-"""With less free space than this a failed write is taken for a full disk."""
+"""A failed write is attributed to a full disk if fewer than this many bytes are free."""
 
 
 def beside(final: Path) -> Path:
-    """Where a directory is written before it is whole."""
+    """Return the temporary path at which a directory is written before it is renamed to `final`."""
     return final.with_name(f"{final.name}.partial")
 
 
 def staging_directory(path: Path) -> Path:
-    """Where a checkpoint is written before it is complete."""
+    """Return the temporary directory in which the ranks write the learner's files for the checkpoint at `path`."""
     return beside(path / DIRECTORY)
 
 
 @contextmanager
 def writing(path: Path) -> Iterator[None]:
-    """`storage_errors` for weights. torch's writers raise RuntimeError for a full disk, and have freed nothing by then:
-    the file system is asked."""
+    """Convert failures to write weights into `StorageError`.
+
+    Torch's writers report a full disk as a generic RuntimeError. The partial file still occupies the disk at that
+    point, so the remaining free space shows whether a full disk was the cause.
+    """
     with storage_errors(path):
         try:
             yield
@@ -49,10 +53,10 @@ def writing(path: Path) -> Iterator[None]:
 
 
 def clear_staging(path: Path) -> None:
-    """Start from an empty staging directory, before the ranks write.
+    """Create an empty staging directory before the ranks write a checkpoint, removing any leftover files.
 
     Raises:
-        StorageError: the disk refused.
+        StorageError: the directory could not be created.
     """
     with writing(path):
         shutil.rmtree(staging_directory(path), ignore_errors=True)
@@ -60,23 +64,26 @@ def clear_staging(path: Path) -> None:
 
 
 def hash_file(path: Path) -> str:
-    """blake2b-128 of a file, which is fsynced on the way."""
+    """Fsync a file and return its 128-bit BLAKE2b hash."""
     with path.open("rb") as file:
         os.fsync(file.fileno())
         return hashlib.file_digest(file, lambda: hashlib.blake2b(digest_size=16)).hexdigest()
 
 
 def hash_share(directory: Path, rank: int, world_size: int) -> dict[str, str]:
-    """Hashes of this rank's share of the files below `directory`, by relative path."""
+    """Hash the files under `directory` that are assigned to this rank. Return the hashes keyed by relative path."""
     files = sorted(file for file in directory.rglob("*") if file.is_file() and file.name != MANIFEST)
     return {str(file.relative_to(directory)): hash_file(file) for file in files[rank::world_size]}
 
 
 def publish_checkpoint(path: Path, hashes: Mapping[str, str], description: Mapping[str, Any]) -> Path:
-    """Write the manifest and move the staged checkpoint to its place, which is returned, replacing an older one.
+    """Write the manifest and rename the staged checkpoint to its final path, replacing any existing one.
+
+    Returns:
+        The final path of the learner's files.
 
     Raises:
-        StorageError: the disk refused.
+        StorageError: the checkpoint could not be written.
     """
     staged, final = staging_directory(path), path / DIRECTORY
     with writing(final):
@@ -96,27 +103,29 @@ def publish_checkpoint(path: Path, hashes: Mapping[str, str], description: Mappi
 
 
 def read_manifest(path: Path) -> dict[str, Any]:
-    """The manifest of the checkpoint below `path`.
+    """Read the learner's manifest from the checkpoint at `path`.
 
     Raises:
-        LearnerError: there is none: the checkpoint is missing or was never completed.
+        LearnerError: the manifest cannot be read, because the checkpoint is missing or incomplete.
     """
     manifest = path / DIRECTORY / MANIFEST
     try:
         return dict(json.loads(manifest.read_text()))
     except (OSError, ValueError) as error:
-        raise LearnerError(f"{path} holds no complete learner checkpoint ({manifest}: {error})") from error
+        raise LearnerError(
+            f"{path} holds no complete learner checkpoint, because {manifest} cannot be read ({error}). {OLDER}"
+        ) from error
 
 
 def verify_share(path: Path, manifest: Mapping[str, Any], rank: int, world_size: int) -> None:
-    """Check this rank's share of the files against the manifest.
+    """Verify the checkpoint files that are assigned to this rank against the hashes in the manifest.
 
     Raises:
-        LearnerError: a file is missing or damaged; names it.
+        LearnerError: a file is missing or damaged. The message names the file.
     """
     for name in sorted(manifest["files"])[rank::world_size]:
         file = path / DIRECTORY / name
         if not file.is_file():
-            raise LearnerError(f"checkpoint file {file} is missing; {OLDER}")
+            raise LearnerError(f"Checkpoint file {file} is missing. {OLDER}")
         if hash_file(file) != manifest["files"][name]:
-            raise LearnerError(f"checkpoint file {file} is damaged: its hash is not the manifest's; {OLDER}")
+            raise LearnerError(f"Checkpoint file {file} is damaged: its hash does not match the manifest. {OLDER}")

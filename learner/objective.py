@@ -1,7 +1,7 @@
-"""The loss of one micro-batch: policy loss, importance weights, KL, entropy, and tokens held back.
+"""The training objective: policy loss, importance correction, KL penalty, entropy bonus, Clip-Cov and KL-Cov.
 
-Every term is a sum of token losses times weights that were worked out for the whole update, so that neither the split
-over ranks nor the one into micro-batches changes it.
+Every term is a weighted sum of token losses, and the weights are computed for the whole update. The loss therefore does
+not depend on how the batch is split across ranks or micro-batches.
 """
 
 from __future__ import annotations
@@ -23,20 +23,23 @@ from quorum.learner.packed import TokenArrays
 from quorum.learner.plan import StepTable, UpdateShare
 
 KL_CLAMP = 10.0
-"""Largest estimate of a token, so that a single one does not decide a completion's reward."""
+"""Bound on per-token KL estimates, which keeps a single token from dominating a completion's reward."""
 
 
 def penalised(section: KLSection) -> str:
-    """The estimator that is penalised. What is logged, and steered to the target, is k3, which is never negative."""
+    """Return the name of the KL estimator used in the penalty. The default is k1 in the reward and k3 in the loss.
+
+    Logging and the adaptive KL controller always use k3, which is never negative.
+    """
     return section.estimator or ("k1" if section.place == "reward" else "k3")
 
 
 def kl_per_token(reference: Tensor, policy: Tensor, estimator: str) -> Tensor:
-    """Estimate KL(policy || reference) from log-probabilities of sampled tokens (Schulman, "Approximating KL").
+    """Estimate KL(policy || reference) from the log-probabilities of sampled tokens (Schulman, "Approximating KL").
 
-    With d = reference - policy k1 is -d, k2 d^2 / 2 and k3 exp(d) - d - 1. For k1 and k2 d is kept in [-10, 10]; k3,
-    which grows exponentially, is at most 10 itself. A token that the reference would hardly give has the gradient of
-    that bound, not none: it is the one to be held back most.
+    With d = reference - policy, k1 is -d, k2 is d^2 / 2, and k3 is exp(d) - d - 1. For k1 and k2, d is clamped to [-10,
+    10]. k3 grows exponentially, so its value is capped at 10 instead. Under k2 and k3, a clamped token that is very
+    unlikely under the reference keeps the gradient at the bound, because it needs the penalty most.
     """
     d = reference - policy
     if estimator == "k3":
@@ -50,30 +53,35 @@ def kl_per_token(reference: Tensor, policy: Tensor, estimator: str) -> Tensor:
 
 
 def _pull(policy: Tensor, is_bounded: Tensor, d: Tensor, slope: float) -> Tensor:
-    """0 with the gradient `slope` for the policy's log-probability, where a value was cut off below d = 0."""
+    """Return zeros whose gradient with respect to `policy` is `slope` for clamped tokens with d < 0, and 0
+    elsewhere."""
     return torch.where(is_bounded & (d < 0), slope * (policy - policy.detach()), torch.zeros_like(policy))
 
 
 @dataclass(frozen=True, slots=True)
 class MicroBatchTokens(LossInputs):
-    """With all that the objective needs of them."""
+    """The policy loss inputs of a micro-batch, plus the tensors that the other terms of the objective need."""
 
     entropies: Tensor
-    """[N] with gradient where the entropy has a coefficient"""
+    """[N] policy entropy at each token. It has a gradient only if the entropy coefficient is nonzero."""
     rollout_logprobs: Tensor
-    """[N]"""
+    """[N] log-probabilities that the sampler reported during generation."""
     weights: Tensor
-    """[N] of each token in the loss"""
+    """[N] weight of each token in the loss."""
     has_kl: Tensor
-    """[N] float: 1 where the KL penalty applies."""
+    """[N] float mask that is 1 where the KL penalty applies."""
     reference: Tensor | None = None
-    """[N] log-probabilities under the reference model, where the loss or a metric needs them."""
+    """[N] log-probabilities under the reference model, or None if neither the loss nor a metric needs them."""
     is_held: Tensor | None = None
-    """[N] bool: chosen by covariance."""
+    """[N] bool mask of the tokens selected by Clip-Cov or KL-Cov, or None if both are disabled."""
 
 
 def importance_weights(tokens: MicroBatchTokens, section: ImportanceSection) -> Tensor:
-    """[N] learner's over sampler's probability before the update, bounded, without gradient; 0 for masked tokens."""
+    """Return importance weights [N], without gradient, that correct the training-inference mismatch.
+
+    A weight is the learner's probability before the update divided by the sampler's, per token or per sequence. Mode
+    "truncate" caps it at `section.high`. Otherwise, weights outside [low, high] are set to 0.
+    """
     difference = (tokens.old_logprobs - tokens.rollout_logprobs).detach()
     if section.level == "sequence":
         difference = difference.new_zeros(tokens.num_rows).index_add(0, tokens.rows, difference)[tokens.rows]
@@ -85,7 +93,7 @@ def importance_weights(tokens: MicroBatchTokens, section: ImportanceSection) -> 
 
 
 class Objective:
-    """What the learner minimises."""
+    """Combines the policy loss, importance weights, KL penalty and entropy bonus into the loss that is minimized."""
 
     def __init__(self, section: LearnerSection) -> None:
         entry = LOSSES[section.loss.name]
@@ -93,10 +101,10 @@ class Objective:
         self._options = entry.options.model_validate(section.loss.options)
 
     def __call__(self, tokens: MicroBatchTokens, kl_coefficient: float) -> tuple[Tensor, dict[str, Tensor]]:
-        """The micro-batch's share of the loss.
+        """Compute one micro-batch's contribution to the loss of an update.
 
         Returns:
-            ([N] weighted token losses with gradient, which sum up to that share; named sums, see `SUMS`)
+            The weighted token losses [N], whose sum is the contribution, and summed statistics named as in `SUMS`.
         """
         section = self.section
         policy = self._policy_loss(tokens, self._options)
@@ -134,23 +142,23 @@ def hold(
     rng: np.random.Generator,
     device: torch.device,
 ) -> TokenArrays:
-    """Choose the tokens that KL-Cov and Clip-Cov hold back: those whose log-probability and advantage rise together
-    most (arXiv 2505.22617, section 4.2), among all tokens of an update, whichever rank trains on them. A collective.
+    """Select the tokens that Clip-Cov masks or KL-Cov penalizes (arXiv 2505.22617, section 4.2).
 
-    kl takes the `share` of largest covariance, at least one token; clip draws as many among those in [low, high], or
-    all of them where there are fewer.
+    Tokens are ranked by the covariance of log-probability and advantage over the whole update, so all ranks must call
+    this together. KL-Cov selects the fraction `section.share` with the highest covariance, and at least one token.
+    Clip-Cov selects up to the same number at random among the tokens whose covariance lies in [low, high].
 
     Args:
-        table: of the step.
+        table: the lengths and masks of all completions in the step.
         share: this rank's part of the update.
-        old_logprobs: [T] of each of this rank's completions.
-        advantages: [T] likewise.
-        section: how to choose.
-        rng: in the same state on every rank.
-        device: of the process group.
+        old_logprobs: per-token log-probabilities of this rank's completions before the update.
+        advantages: per-token advantages of the same completions.
+        section: the Clip-Cov or KL-Cov settings.
+        rng: a random generator that is in the same state on every rank.
+        device: the device that the process group communicates on.
 
     Returns:
-        [T] of each of this rank's completions, 1 where a token is held back.
+        A per-token mask for each of this rank's completions, with 1 for selected tokens.
     """
     places, used = {}, 0
     for row in table.rows(share.positions):
@@ -162,7 +170,7 @@ def hold(
     everyone = torch.from_numpy(columns).to(device)
     dist.all_reduce(everyone, group=data_group())
     logprobs, values = everyone.cpu().numpy()
-    covariance = (logprobs - logprobs.mean()) * (values - values.mean())  # equation 11 there
+    covariance = (logprobs - logprobs.mean()) * (values - values.mean())  # arXiv 2505.22617, equation 11
     wanted = max(1, int(section.share * used))
     if section.mode == "kl":
         chosen = np.argsort(-covariance, kind="stable")[:wanted]
@@ -174,41 +182,51 @@ def hold(
     return {row.key: held[places[row.key]] for row in share.rows}
 
 
-# ---- What an update adds up over tokens and ranks, and the check that its loss is finite.
+# ---- Reducing an update's statistics over tokens and ranks, and checking that its loss is finite.
 
 SUMS = ("entropy", "gap", "unknown", "kl", "clipped", "importance", "masked", "held", "value_loss", "value_clipped")
-"""Named sums over trained tokens: policy entropy (nats); |learner - sampler| log-probability; tokens of which the
-sampler's is no number; KL to the reference; tokens whose ratio was clipped; importance weights; tokens that importance
-masks; tokens held back by covariance; the critic's loss; values that were clipped."""
+"""Names of the statistics that an update sums over its trained tokens.
+
+entropy: policy entropy in nats.
+gap: absolute difference between the learner's and the sampler's log-probability.
+unknown: number of tokens whose sampler log-probability is not finite.
+kl: k3 estimate of the KL to the reference model.
+clipped: number of tokens whose policy ratio was clipped.
+importance: importance weight that corrects the training-inference mismatch.
+masked: number of tokens whose importance weight is 0.
+held: number of tokens selected by Clip-Cov or KL-Cov.
+value_loss: the critic's loss.
+value_clipped: number of tokens whose critic value was clipped.
+"""
 MAX_NAMED = 8
-"""Groups named in an error."""
+"""Maximum number of group IDs listed in an error message."""
 
 
 class LocalSums:
-    """This rank's loss and sums of one update, and the groups in which the loss is not finite."""
+    """Accumulates one rank's loss and statistics over an update, and tracks which groups have a non-finite loss."""
 
     def __init__(self, num_groups: int, device: torch.device) -> None:
         self._loss = torch.zeros((), dtype=torch.float64, device=device)
         self._sums = torch.zeros(len(SUMS), dtype=torch.float64, device=device)
         self._num_bad = torch.zeros(num_groups, dtype=torch.float64, device=device)
-        """Tokens whose loss is not finite, by group."""
+        """Number of tokens with a non-finite loss in each group."""
 
     def add_losses(self, losses: Tensor, groups: Tensor) -> None:
-        """Add a micro-batch's token losses [N]; `groups` [N] are their groups' positions in the batch."""
+        """Accumulate a micro-batch's token losses [N]. `groups` [N] gives the batch position of each token's group."""
         self._loss += losses.double().sum()
         self._num_bad.index_add_(0, groups, (~losses.isfinite()).double())
 
     def add(self, sums: Mapping[str, Tensor]) -> None:
-        """Add named sums, each a scalar."""
+        """Accumulate scalar statistics, keyed by the names in `SUMS`."""
         for name, value in sums.items():
             self._sums[SUMS.index(name)] += value
 
     def reduced(self, group_ids: tuple[int, ...]) -> tuple[float, dict[str, float]]:
-        """Loss and sums over all ranks, or where some share rows over one of each.
+        """Sum the loss and statistics across the data-parallel ranks and return both. All ranks must call this.
 
         Raises:
-            LearnerError: the samplers do not know what they drew.
-            NonFiniteLoss: naming ranks and groups.
+            LearnerError: the samplers reported log-probabilities that are not finite.
+            NonFiniteLoss: the loss is not finite. The message names the affected ranks and groups.
         """
         group = data_group()
         world_size = dist.get_world_size(group)
@@ -220,15 +238,15 @@ class LocalSums:
         sums = dict(zip(SUMS, values.tolist(), strict=True))
         if sums["unknown"]:
             raise LearnerError(
-                f"the samplers' log-probabilities of {int(sums['unknown']):,} trained tokens are no numbers, so the "
-                "policy did not draw them. Likely causes: weights that did not arrive whole (sync.verify_every=1 "
-                "checks them), an engine that overflows in its precision (rollout.dtype), or a kernel that does not "
-                "fit the device, chosen in rollout.engine.options"
+                f"The samplers reported non-finite log-probabilities for {int(sums['unknown']):,} trained tokens, so "
+                "these tokens were not sampled from the policy. Likely causes are an incomplete weight sync (check "
+                "with sync.verify_every=1), numerical overflow in the engine (change rollout.dtype), or a kernel in "
+                "rollout.engine.options that does not suit the device."
             )
         share = dist.get_world_size() // world_size
         bad = [f"rank {rank * share}: {loss}" for rank, loss in enumerate(losses) if not np.isfinite(loss)]
         if not np.isfinite(sums["value_loss"]):
-            bad.append(f"the critic's: {sums['value_loss']}")
+            bad.append(f"critic: {sums['value_loss']}")
         if bad:
             named = named_groups([group_ids[position] for position in np.flatnonzero(num_bad)])
             raise NonFiniteLoss(f"the loss is not finite ({', '.join(bad)}; groups {named})")

@@ -1,7 +1,8 @@
-"""Offline training on fixed completions with TRL's trainers: supervised, DPO, and ScPO's weighted preference loss.
+"""Offline training on fixed completions with TRL's trainers: SFT, DPO and ScPO's weighted preference loss.
 
-Token ids go in as they were sampled: nothing is tokenised, no template is applied and no end of text is added. One
-process; on a GPU where there is one. Needs the extra `distill` (trl).
+The trainers receive the token IDs exactly as they were sampled. Nothing is tokenized, no chat template is applied and
+no EOS token is added. Training runs in one process, on a GPU if one is available. It requires the `distill` extra,
+which installs TRL.
 """
 
 from __future__ import annotations
@@ -32,42 +33,44 @@ SAY_SECONDS = 10.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OfflineSettings:
-    """How an offline training goes."""
+    """Hyperparameters of one offline training run."""
 
     method: Method
     model: ModelSection
-    """The model to start from; also DPO's and ScPO's reference."""
+    """The initial model. DPO and ScPO also use it as the reference model."""
     learning_rate: float
-    """Constant."""
+    """The learning rate, which stays constant throughout training."""
     batch_size: int
-    """Examples or pairs per update."""
+    """Number of examples (SFT) or preference pairs (DPO, ScPO) per optimizer update."""
     micro_batch_size: int
-    """Examples or pairs per forward pass; divides batch_size."""
+    """Number of examples or pairs per forward pass. It must divide `batch_size`."""
     epochs: float
     max_tokens: int | None
-    """Training ends with the update that reaches so many tokens; None: with the last epoch."""
+    """Token budget. Training stops after the update that reaches it. With None, all epochs run."""
     beta: float
-    """Strength of the reference in DPO and ScPO."""
+    """The DPO and ScPO coefficient beta. Larger values keep the policy closer to the reference model."""
     nll_weight: float
-    """Weight of the chosen completions' negative log-likelihood in DPO and ScPO."""
+    """Weight of the chosen completion's negative log-likelihood in the DPO and ScPO losses."""
     seed: int
-    """Of the order of examples."""
+    """Random seed for shuffling the examples."""
     precision: Literal["float32", "bfloat16"]
-    """bfloat16: autocast over float32 weights, and a reference in bfloat16."""
+    """Compute precision. With bfloat16, the policy keeps float32 weights under autocast and the reference model is
+    loaded in bfloat16."""
     gradient_checkpointing: bool
 
 
 @dataclass(frozen=True, slots=True)
 class OfflineResult:
-    """What an offline training did."""
+    """Statistics of a finished offline training run."""
 
     num_updates: int
     num_tokens: int
-    """Prompt and completion tokens that went through the policy, without padding and without the reference's passes."""
+    """Number of prompt and completion tokens that the policy processed, excluding padding and reference model
+    passes."""
     losses: tuple[float, ...]
-    """[num_updates]"""
+    """The loss of each optimizer update, in order."""
     seconds: float
-    """Of training alone."""
+    """Wall-clock time of training, excluding model loading and saving."""
 
 
 def train_offline(
@@ -77,18 +80,18 @@ def train_offline(
     dtype: torch.dtype,
     say: Callable[[str], None] = lambda text: None,
 ) -> OfflineResult:
-    """Train and write a Hugging Face directory.
+    """Train a model on fixed completions and save it as a Hugging Face model directory.
 
     Args:
-        settings: how.
-        columns: token ids as lists. sft: `prompt_ids`, `completion_ids`; dpo and scpo: `prompt_ids`, `chosen_ids`,
-            `rejected_ids`, and for scpo `weight`.
-        out: the directory, which does not exist.
-        dtype: type of the weights in it.
-        say: told how far training is, every SAY_SECONDS.
+        settings: the method and its hyperparameters.
+        columns: the training data, with token IDs as lists. SFT needs `prompt_ids` and `completion_ids`. DPO and ScPO
+            need `prompt_ids`, `chosen_ids` and `rejected_ids`. ScPO also needs `weight`.
+        out: the output directory, which must not exist yet.
+        dtype: the data type in which the weights are saved.
+        say: receives a progress message every SAY_SECONDS.
 
     Raises:
-        StorageError: the disk refused.
+        StorageError: the model could not be written.
     """
     transformers.utils.logging.disable_progress_bar()
     disable_progress_bars()
@@ -115,15 +118,16 @@ def scpo_loss(
     beta: float,
     nll_weight: float,
 ) -> Tensor:
-    """ScPO (arXiv 2411.04109): mean of w * (-log sigmoid(beta * margin) - nll_weight * log p(chosen) / |chosen|).
+    """Compute the self-consistency preference optimization (ScPO) loss of B pairs (arXiv 2411.04109).
 
-    The margin is the policy's log-odds of chosen over rejected less the reference's.
+    The loss is the mean of w * (-log sigmoid(beta * margin) - nll_weight * log p(chosen) / |chosen|). The margin is log
+    p(chosen) - log p(rejected) under the policy, minus the same difference under the reference model.
 
     Args:
-        policy: [B] and [B] summed log-probabilities of the chosen and the rejected completions.
-        reference: the same under the reference model.
-        num_chosen_tokens: [B]
-        weights: [B] w(x), the share of votes by which the chosen answer leads.
+        policy: summed log-probabilities of the chosen completions [B] and of the rejected completions [B].
+        reference: the same two tensors under the reference model.
+        num_chosen_tokens: [B] length of each chosen completion.
+        weights: [B] the pair weight w, which is the chosen answer's lead as a fraction of all votes.
     """
     margin = (policy[0] - policy[1]) - (reference[0] - reference[1])
     losses = -functional.logsigmoid(beta * margin) - nll_weight * policy[0] / num_chosen_tokens
@@ -131,19 +135,19 @@ def scpo_loss(
 
 
 class PreferenceTrainer(DPOTrainer):
-    """TRL's DPOTrainer over token ids."""
+    """A TRL `DPOTrainer` that accepts tokenized data and skips TRL's preprocessing."""
 
     def _prepare_dataset(self, dataset: Dataset, *_: Any) -> Dataset:
         return dataset
 
 
 class WeightedTrainer(PreferenceTrainer):
-    """PreferenceTrainer with ScPO's loss."""
+    """A `PreferenceTrainer` that uses the weighted ScPO loss instead of the DPO loss."""
 
     nll_weight = 1.0
 
     def compute_loss(self, model: Any, inputs: dict[str, Any], *_: Any, **__: Any) -> Tensor:
-        """`scpo_loss` of a batch whose first half is chosen and whose second half is rejected."""
+        """Compute `scpo_loss` for a batch that holds the chosen completions first and the rejected ones second."""
         mask = inputs["completion_mask"][:, 1:]
         policy = _summed_logprobs(model, inputs, mask).chunk(2)
         with torch.no_grad():
@@ -153,7 +157,7 @@ class WeightedTrainer(PreferenceTrainer):
 
 
 def _summed_logprobs(model: Any, inputs: Mapping[str, Tensor], mask: Tensor) -> Tensor:
-    """[2B] log-probability of each completion."""
+    """Return the summed token log-probabilities of each completion, with shape [2B] for B pairs."""
     logits = model(input_ids=inputs["input_ids"], attention_mask=inputs["attention_mask"], use_cache=False).logits
     targets = inputs["input_ids"][:, 1:]
     losses = functional.cross_entropy(logits[:, :-1].float().transpose(1, 2), targets, reduction="none")
@@ -167,7 +171,7 @@ class _WithWeights(DataCollatorForPreference):
 
 
 class _Course(TrainerCallback):
-    """Ends training at the token limit, and tells how far it is."""
+    """Trainer callback that reports progress and stops training when the token budget is reached."""
 
     def __init__(self, limit: int | None, say: Callable[[str], None]) -> None:
         self.limit, self.say = limit, say
@@ -179,7 +183,7 @@ class _Course(TrainerCallback):
             control.should_training_stop = True
         if time.monotonic() - self._said >= SAY_SECONDS:
             self._said = time.monotonic()
-            self.say(f"update {state.global_step} of at most {state.max_steps}: {done:,} tokens")
+            self.say(f"Finished update {state.global_step} of at most {state.max_steps} ({done:,} tokens so far).")
         return control
 
 
@@ -216,7 +220,8 @@ def _trainer(
     else:
         losses = {"loss_type": ["sigmoid", "sft"], "loss_weights": [1.0, settings.nll_weight]}
         config = DPOConfig(scratch, beta=settings.beta, **losses, **arguments)
-    config._n_gpu = min(config.n_gpu, 1)  # else each batch would be spread over every GPU, and so multiplied
+    # Use at most one GPU. Otherwise the trainer multiplies the batch size by the number of visible GPUs.
+    config._n_gpu = min(config.n_gpu, 1)
     common = {"args": config, "processing_class": tokenizer, "callbacks": [_Course(settings.max_tokens, say)]}
     model = _load(settings.model)
     if is_supervised:

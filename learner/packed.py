@@ -1,4 +1,4 @@
-"""Packed rows: made from the completions of a micro-batch, and run through a Hugging Face model."""
+"""Sequence packing: collates a micro-batch into one unpadded row of tokens and runs a Hugging Face model on it."""
 
 from __future__ import annotations
 
@@ -22,17 +22,21 @@ from quorum.learner.attention import KINDS, PACKED, ULYSSES, Packing, own_slice,
 from quorum.learner.plan import MicroBatch, RowKey
 from quorum.types import RolloutGroup
 
-# ---- Runs a Hugging Face model on a packed row, whatever attention it has.
+# ---- Running a Hugging Face model on a packed row, for any attention implementation.
 #
-# A model is probed once: its own eager attention in float32, one sequence at a time, says what is right. Where packed
-# attention differs from that (state space layers, chunked attention, code that goes around transformers' attention
-# interface), the row is padded for it instead.
+# Each model is tested once on a few short probe sequences. The expected output comes from the model's eager attention
+# in float32, run on one sequence at a time. If packed attention gives a different output, the model receives padded
+# batches instead. This happens with state space layers, chunked attention and model code that bypasses the attention
+# interface of transformers.
 
 logger = logging.getLogger(__name__)
 
 EXACT = "quorum_exact"
-"""A model's own eager attention, computed in float32. In bfloat16 it is no measure: Qwen2 adds a large constant to
-every score of a row, which rounds their differences away, while fused kernels keep the scores in float32."""
+"""Registered name of the attention function that runs a model's eager attention in float32.
+
+Eager attention in bfloat16 is too inaccurate to compare against. For example, Qwen2 adds a large constant to every
+attention score of a query, so bfloat16 rounds away the differences between scores. Fused kernels keep them in float32.
+"""
 
 
 def _exact_attention(module: Any, query: Tensor, key: Tensor, value: Tensor, mask: Any, **options: Any) -> Any:
@@ -47,31 +51,32 @@ AttentionInterface.register(PACKED, packed_attention)
 AttentionInterface.register(ULYSSES, shared_attention)
 
 PROBE_LENGTHS, PROBE_CONTINUES = (7, 3, 3, 2, 2, 1), (-1, -1, -1, 0, 0, 1)
-"""Sequences that a model is probed with: of different and of equal lengths, and some that continue others."""
+"""Layout of the probe sequences. It covers different lengths, equal lengths and shared prefixes."""
 TOLERANCES = {torch.float32: 1e-4, torch.float64: 1e-4}
-"""Largest relative distance of the probe's hidden states from the right ones, by the weights' type."""
+"""Largest accepted relative error of the probe's hidden states, keyed by data type."""
 HALF_TOLERANCE = 5e-2
-"""For the other types. Attention across sequences is further off, unless it hardly matters to the model."""
+"""Largest accepted relative error in half precision. Attention that leaks across sequences causes a larger error,
+unless the model barely depends on attention."""
 _NOT_SERVED = (TypeError, ValueError, KeyError, AttributeError, RuntimeError)
-"""What a model raises under an attention function that it does not take."""
+"""Exception types that a model may raise when it does not support an attention function."""
 
 
 def run_body(model: Any, input_ids: Tensor, lengths: Sequence[int], continues: Sequence[int] = ()) -> Tensor:
-    """[T, H] last hidden states of a packed row.
+    """Run the model without its output layer on a packed row and return the last hidden states [T, H].
 
     Args:
-        model: Hugging Face model, with or without a head, after `choose_attention`.
-        input_ids: [1, T] sequences, one after another; equal lengths side by side are fastest. Where ranks share rows:
-            this rank's slice.
-        lengths: tokens of each sequence; they sum to the row's.
-        continues: of each sequence the index of the one that it continues, which continues none itself; -1: none.
-            Empty: no sequence continues another, as must be where ranks share rows.
+        model: a Hugging Face model, with or without a head, already prepared by `choose_attention`.
+        input_ids: [1, T] the concatenated sequences. Placing sequences of equal length next to each other is fastest.
+            Under sequence parallelism, pass only this rank's slice.
+        lengths: the length of each sequence. The lengths sum to the length of the full row.
+        continues: for each sequence, the index of its shared prefix, or -1 if it has none. A prefix cannot have a
+            prefix itself. Leave this empty if no prefixes are shared, as sequence parallelism requires.
     """
     return _run(model.base_model, input_ids, lengths, continues, "last_hidden_state")
 
 
 def run_model(model: Any, input_ids: Tensor, lengths: Sequence[int], continues: Sequence[int] = ()) -> Tensor:
-    """[T, V] logits of a packed row; arguments as in `run_body`."""
+    """Run the full model on a packed row and return the logits [T, V]. See `run_body` for the arguments."""
     return _run(model, input_ids, lengths, continues, "logits")
 
 
@@ -82,13 +87,14 @@ def _run(module: Any, input_ids: Tensor, lengths: Sequence[int], continues: Sequ
         made = module(input_ids=input_ids, position_ids=positions, packing=packing, use_cache=False)
         return getattr(made, output).squeeze(0)
     whole = _each_whole(input_ids.squeeze(0), lengths, continues)
-    padded = pad_sequence(whole, batch_first=True)  # causal: nothing sees padding
+    # Causal attention never reaches the padding on the right, so no mask is needed.
+    padded = pad_sequence(whole, batch_first=True)
     made = getattr(module(input_ids=padded, use_cache=False), output)
     return torch.cat([row[len(ids) - n : len(ids)] for row, ids, n in zip(made, whole, lengths, strict=True)])
 
 
 def _each_whole(tokens: Tensor, lengths: Sequence[int], continues: Sequence[int]) -> list[Tensor]:
-    """The sequences of a row [T], each after the one that it continues."""
+    """Split a packed row [T] into its sequences and prepend each sequence's shared prefix, if it has one."""
     parts = tokens.split(list(lengths))
     parents = continues or (-1,) * len(parts)
     return [part if i < 0 else torch.cat([parts[i], part]) for part, i in zip(parts, parents, strict=True)]
@@ -96,8 +102,10 @@ def _each_whole(tokens: Tensor, lengths: Sequence[int], continues: Sequence[int]
 
 @contextlib.contextmanager
 def first_layers(model: Any) -> Iterator[None]:
-    """Leave a model its first layers, two at least and one of each kind: they show how it treats a row, in a time that
-    does not grow with the model."""
+    """Temporarily truncate a model to its first layers, keeping at least two layers and one of each layer type.
+
+    These layers are enough to test how the model handles packed rows, and the test time does not grow with model depth.
+    """
     config = model.config.get_text_config()
     kinds, count = getattr(config, "layer_types", None) or (), getattr(config, "num_hidden_layers", 0)
     stacks = (
@@ -119,9 +127,10 @@ def first_layers(model: Any) -> Iterator[None]:
 
 
 def choose_attention(model: Any) -> None:
-    """Set the fastest attention function that gives packed sequences what each gets alone. Before ZeRO takes over.
+    """Select the fastest attention function under which packing leaves each sequence's output unchanged.
 
-    Under any but `learner.attention.PACKED` rows are padded.
+    Call this before wrapping the model in ZeRO. If the model does not support packed attention, it falls back to SDPA
+    or eager attention on padded batches.
     """
     if model.config._attn_implementation == PACKED or not model._can_set_attn_implementation():
         return
@@ -137,15 +146,17 @@ def choose_attention(model: Any) -> None:
     chosen = model.config._attn_implementation
     if chosen != PACKED:
         logger.warning(
-            "%s cannot attend within packed sequences: rows are padded to the longest of their micro-batch, under "
-            "attention %r, which costs time and memory; a lower learner.max_tokens_per_micro_batch pads less",
+            "%s does not support packed attention. Sequences will be padded to the longest one in their micro-batch "
+            "and use %r attention, which is slower and needs more memory. Lower learner.max_tokens_per_micro_batch "
+            "to reduce the padding.",
             type(model).__name__,
             chosen,
         )
 
 
 def _right_states(model: Any, tokens: Tensor) -> Tensor:
-    """[T, H] last hidden states of the probe's sequences, each alone after what it continues."""
+    """Compute the expected last hidden states [T, H] of the probe by running each sequence separately with its
+    prefix."""
 
     def under(name: str) -> Tensor:
         model.set_attn_implementation(name)
@@ -155,73 +166,80 @@ def _right_states(model: Any, tokens: Tensor) -> Tensor:
 
     try:
         return under(EXACT)
-    except _NOT_SERVED as error:  # code that goes around transformers' attention interface
-        logger.info("%s attends in its own type alone: %r", type(model).__name__, error)
+    except _NOT_SERVED as error:  # The model bypasses the attention interface of transformers.
+        logger.info(
+            "%s cannot run its attention in float32, so it is tested in its native precision: %r",
+            type(model).__name__,
+            error,
+        )
         return under("eager")
 
 
 def _is_right(model: Any, name: str, tokens: Tensor, right: Tensor) -> bool:
     kinds = getattr(model.config.get_text_config(), "layer_types", None) or ()
     if name == PACKED and not KINDS.issuperset(kinds):
-        return False  # they cut long sequences in another way than a sliding window, which short probes cannot show
+        return False  # Other layer types restrict attention in long sequences, which the short probe cannot test.
     try:
         model.set_attn_implementation(name)
         got = run_body(model, tokens, PROBE_LENGTHS, PROBE_CONTINUES)
     except _NOT_SERVED as error:
-        logger.info("attention %r does not serve %s: %r", name, type(model).__name__, error)
+        logger.info("Attention implementation %r does not work with %s: %r", name, type(model).__name__, error)
         return False
     distance = (got.float() - right.float()).norm() / right.float().norm()
     return bool(distance <= TOLERANCES.get(right.dtype, HALF_TOLERANCE))
 
 
-# ---- From the rows of a micro-batch to the arrays of one forward pass, and back.
+# ---- Collating a micro-batch into the input arrays of a forward pass, and splitting outputs by completion.
 
 TokenArrays = dict[RowKey, NDArray[np.float32]]
-"""[T] per completion of this rank."""
+"""Maps each completion on this rank to an array with one value per completion token."""
 
 
 @dataclass(frozen=True, slots=True)
 class Collated:
-    """One micro-batch as arrays: its rows packed into one, and where their completion tokens are predicted."""
+    """The input arrays of one packed micro-batch, with T tokens, S sequences and N completion tokens."""
 
     micro_batch: MicroBatch
     row_tokens: int
-    """No rank has more in this micro-batch. The same on all, which so compute logits in as many parts."""
+    """Upper bound on any rank's token count in this micro-batch. All ranks use the same value, so they split the logit
+    computation into the same number of chunks."""
     input_ids: NDArray[np.int64]
-    """[1, T] prompt and completion of every row, one after another; shared prompts first, then completions alone"""
+    """[1, T] the packed tokens, each prompt followed by its completion. If prompts are shared, all prompts come first
+    and the completions follow."""
     lengths: tuple[int, ...]
-    """[S] tokens of each sequence: shared prompts, then rows; they sum to T"""
+    """[S] length of each sequence, with shared prompts first. The lengths sum to T."""
     positions: NDArray[np.int64]
-    """[N] index into T of the position that predicts each completion token, row after row; the end of a shared prompt
-    stands there once for each of its completions"""
+    """[N] for each completion token, the position in `input_ids` whose output predicts it. The last position of a
+    shared prompt appears once for each of its completions."""
     targets: NDArray[np.int64]
-    """[N] the completion tokens"""
+    """[N] token IDs of the completions."""
     rows: NDArray[np.int64]
-    """[N] which row of the micro-batch each token belongs to"""
+    """[N] for each completion token, the index of its completion in the micro-batch."""
     continues: tuple[int, ...] = ()
-    """[S] index of the prompt that each sequence continues, -1: none. Empty where no prompt is shared."""
+    """[S] for each sequence, the index of its shared prompt, or -1 if it has none. Empty if no prompt is shared."""
 
     def split(self, values: NDArray[np.float32]) -> TokenArrays:
-        """[N] values by completion."""
+        """Split per-token values [N] into one array per completion."""
         ends = itertools.accumulate(row.completion_tokens for row in self.micro_batch)
         return {
             row.key: values[end - row.completion_tokens : end] for row, end in zip(self.micro_batch, ends, strict=True)
         }
 
     def joined(self, arrays: TokenArrays) -> NDArray[np.float32]:
-        """[N] of the arrays of its completions."""
+        """Concatenate the per-completion arrays of this micro-batch into one array [N]. This is the inverse of
+        `split`."""
         return _join([arrays[row.key] for row in self.micro_batch], np.float32)
 
 
 def collate(micro_batch: MicroBatch, groups: Mapping[int, RolloutGroup], row_tokens: int = 0) -> Collated:
-    """Packed arrays of one micro-batch.
+    """Pack the prompts and completions of one micro-batch into the arrays for a forward pass.
 
     Args:
-        micro_batch: rows of the plan; empty gives a dummy of one token without targets.
-        groups: those of its rows, by position in the batch.
-        row_tokens: see `Collated`.
+        micro_batch: the completions to pack. An empty micro-batch yields one dummy token and no targets.
+        groups: the rollout groups that contain these completions, keyed by position in the batch.
+        row_tokens: upper bound on any rank's token count in this micro-batch.
     """
-    # Shared prompts of the same length stand side by side, which attention computes together.
+    # Shared prompts of equal length are placed next to each other, so that attention can batch them.
     shared = sorted({(-row.prompt_tokens, row.group) for row in micro_batch if row.is_shared})
     place = {group: index for index, (_, group) in enumerate(shared)}
     sequences = [groups[group].prompt_token_ids for group in place]

@@ -1,11 +1,13 @@
-"""What the driver tells the ranks in one step, and what they answer: which rank trains on which completions, together
-with which others.
+"""Batch planning: assigns the completions of a training step to optimizer updates, ranks and micro-batches.
 
-Pure and deterministic. The plan is made from scalars alone, so the driver never touches tokens. Where prompts are a
-large part of all tokens, a group's rows stay together, and a micro-batch computes each prompt once for all of them.
+Planning is pure and deterministic. It uses only per-completion scalars such as lengths and rewards, so the driver never
+loads tokens. If prompts make up a large fraction of the tokens, a group's completions stay together and each
+micro-batch computes their prompt only once.
 
-Every rank knows the scalars of all completions of a step, from which advantages and loss weights follow: nothing
-depends on how completions are split over ranks and micro-batches.
+Every rank receives the scalars of all completions in the step and derives advantages and loss weights from them. The
+result therefore does not depend on how completions are split across ranks and micro-batches.
+
+This module also defines the plan that the driver sends to each rank and the statistics that the ranks return.
 """
 
 from __future__ import annotations
@@ -27,31 +29,32 @@ from quorum.learner.devices import DEVICES
 from quorum.types import ScoreReceipt, TrainingBatch
 
 MIN_REPEATED_SHARE = 0.1
-"""Prompts are shared where repeating them would make up more of all tokens. A group's rows differ more in length than
-neighbours in the order of length, so that attention takes more calls: where 6 to 8% were repeated an update was 1.00 to
-1.10 times as fast on a CPU, with 11 to 15% 1.05 to 1.20, with 24% 1.16 to 1.34, with 38% 1.55, with 70% 2.8."""
+"""Prompts are computed once per group when their repeated copies would exceed this fraction of all tokens.
+
+Keeping a group together mixes different lengths in one micro-batch, so attention needs more kernel calls than with
+sequences sorted by length. Below this threshold, that overhead cancels most of the saving.
+"""
 ATTENTION_TOKENS = 8192
-"""Sequence length at which attention costs as much as everything else."""
+"""Sequence length at which the cost model makes attention as expensive as the rest of the model."""
 REPEATED_WEIGHT = 4
-"""A repeated prompt token counts this much less towards a micro-batch's limit than one that is computed: only its keys
-and values are copied."""
+"""This many reused prompt tokens count as one token toward the micro-batch limit. A reused token is cheaper than a
+computed one because only its keys and values are copied."""
 
 RowKey = tuple[int, int]
-"""(position of the group in the batch, index of the completion)"""
+"""Identifies a completion as (position of its group in the batch, index of the completion in the group)."""
 
 
 class Row(NamedTuple):
-    """One completion with its prompt: a sequence to train on."""
+    """The identity and token counts of one training sequence, which is a prompt followed by one completion."""
 
     group: int
-    """Position of its group in the batch."""
+    """Position of the completion's group in the batch."""
     completion: int
     num_tokens: int
-    """Prompt and completion."""
+    """Total number of prompt and completion tokens."""
     prompt_tokens: int
-    """Of them."""
     is_shared: bool = False
-    """Whether its prompt is computed once for all of the group's rows in a micro-batch."""
+    """Whether the prompt is computed once for all of the group's completions in a micro-batch."""
 
     @property
     def key(self) -> RowKey:
@@ -63,16 +66,17 @@ class Row(NamedTuple):
 
 
 MicroBatch = tuple[Row, ...]
-"""Rows packed into one forward pass, longest first. Empty: a dummy, which keeps its rank in step with the others."""
+"""The sequences packed into one forward pass, longest first. An empty micro-batch is a dummy that keeps its rank's
+collective calls aligned with those of the other ranks."""
 
 
 def micro_batch_tokens(section: LearnerSection, device: str) -> int:
-    """Most tokens of a micro-batch: as configured, or what suits the device."""
+    """Return the token limit per micro-batch: the configured limit or the device's limit, whichever is lower."""
     return min(section.max_tokens_per_micro_batch, DEVICES[device].max_tokens)
 
 
 def computed_tokens(micro_batch: Iterable[Row]) -> int:
-    """Tokens of a micro-batch's packed row: completions, and prompts as often as they are computed."""
+    """Count the tokens of a micro-batch after packing. A shared prompt counts only once."""
     rows = list(micro_batch)
     shared = {row.group: row.prompt_tokens for row in rows if row.is_shared}
     return sum(row.completion_tokens if row.is_shared else row.num_tokens for row in rows) + sum(shared.values())
@@ -81,21 +85,21 @@ def computed_tokens(micro_batch: Iterable[Row]) -> int:
 def plan_rows(
     rows: Sequence[Row], num_ranks: int, max_tokens: int, *, may_share: bool = True
 ) -> list[tuple[MicroBatch, ...]]:
-    """Spread rows over ranks, and each rank's over as many micro-batches as the others have.
+    """Distribute sequences across ranks and return each rank's micro-batches. All ranks get equally many.
 
-    Rows go to ranks by largest cost first to the least loaded (LPT), where a row's cost is its tokens plus a
-    square term for attention. Each rank then cuts its rows, sorted by length, into as many micro-batches as the
-    rank that needs most of them, of at most `max_tokens` each and as equal as their rows allow; a longer row goes
-    alone. A rank with too few rows gets dummies. Nothing is padded: `learner.attention` packs the rows.
+    Each sequence goes to the least loaded rank, in order of decreasing cost (longest-processing-time scheduling). The
+    cost is the token count plus a quadratic term for attention. Each rank's sequences are then sorted by length and
+    split into micro-batches of similar size. A sequence longer than `max_tokens` forms a micro-batch by itself. A rank
+    with too few sequences receives empty dummy micro-batches. Sequences are packed, not padded.
 
-    Where repeated prompts are more than MIN_REPEATED_SHARE of all tokens, rows are dealt and cut group after group
-    instead, so that few groups are divided; a prompt is then computed once in each micro-batch that has rows of it.
+    If repeated prompts exceed MIN_REPEATED_SHARE of all tokens, sequences are assigned group by group instead, so that
+    few groups are split. Each micro-batch then computes each of its prompts once.
 
     Args:
-        rows: in order of groups.
-        num_ranks: among which they are spread.
-        max_tokens: limit of one micro-batch: tokens that are computed, and a REPEATED_WEIGHTth of repeated ones.
-        may_share: whether prompts may be shared at all.
+        rows: the sequences, in group order.
+        num_ranks: the number of data-parallel ranks.
+        max_tokens: the token limit per micro-batch. A reused prompt token counts as 1 / REPEATED_WEIGHT of a token.
+        may_share: whether completions may share the computation of their prompt.
     """
     if may_share and _should_share(rows):
         shared = [row._replace(is_shared=True) for row in rows]
@@ -109,7 +113,8 @@ def plan_rows(
 
 
 def _by_length(row: Row) -> tuple[int, int, int, int]:
-    """Longest first; of the same prompt length side by side, which attention computes together."""
+    """Return a sort key that puts the longest sequence first. Ties are ordered by shared prompt length, so that
+    attention can batch sequences of equal shape."""
     return -row.num_tokens, -row.prompt_tokens if row.is_shared else 0, row.group, row.completion
 
 
@@ -120,7 +125,7 @@ def _should_share(rows: Sequence[Row]) -> bool:
 
 
 def _balance(rows: Sequence[Row], num_ranks: int) -> list[list[Row]]:
-    """LPT: rows, costliest first, each to the rank with the least cost so far."""
+    """Assign each sequence to the rank with the lowest total cost so far. `rows` must be sorted longest first."""
     shares: list[list[Row]] = [[] for _ in range(num_ranks)]
     loads = [(0.0, rank) for rank in range(num_ranks)]
     for row in rows:
@@ -131,7 +136,8 @@ def _balance(rows: Sequence[Row], num_ranks: int) -> list[list[Row]]:
 
 
 def _deal(rows: Sequence[Row], num_ranks: int) -> list[list[Row]]:
-    """Consecutive rows to each rank, of about the same cost: no more than `num_ranks - 1` groups are divided."""
+    """Give each rank a contiguous range of sequences of similar total cost. At most `num_ranks - 1` groups are
+    split."""
     shares: list[list[Row]] = [[] for _ in range(num_ranks)]
     costs = []
     for row, previous in zip(rows, [None, *rows], strict=False):
@@ -148,7 +154,7 @@ def _repeats(row: Row, previous: Row | None) -> bool:
 
 
 def _cut(rows: Sequence[Row], max_tokens: int) -> list[MicroBatch]:
-    """Consecutive rows in micro-batches of at most `max_tokens`; a longer row alone."""
+    """Split sequences, in order, into micro-batches of at most `max_tokens`. A longer sequence forms one by itself."""
     micro_batches: list[list[Row]] = []
     used = 0
     for row, previous in zip(rows, [None, *rows], strict=False):
@@ -163,9 +169,10 @@ def _cut(rows: Sequence[Row], max_tokens: int) -> list[MicroBatch]:
 
 
 def _cut_into(rows: Sequence[Row], count: int, max_tokens: int) -> list[MicroBatch]:
-    """`count` micro-batches under the smallest limit that needs no more: then the largest are halved, or dummies added.
+    """Split sequences into exactly `count` micro-batches of similar size.
 
-    A rank with a row longer than `max_tokens` counts it as it is, so the search ends at `max_tokens` all the same.
+    A binary search finds the smallest token limit, up to `max_tokens`, that yields at most `count` micro-batches. If it
+    yields fewer, those with the most sequences are halved, and empty dummies fill the remainder.
     """
     limit = 1 + bisect_left(range(1, max_tokens), True, key=lambda limit: len(_cut(rows, limit)) <= count)
     micro_batches = _cut(rows, limit)
@@ -181,28 +188,31 @@ def _cut_into(rows: Sequence[Row], count: int, max_tokens: int) -> list[MicroBat
 
 @dataclass(frozen=True, slots=True)
 class StepTable:
-    """P groups, at most K completions each; shorter groups are filled up with untrained completions of no tokens."""
+    """Rewards, lengths and masks of all completions in a step, for P groups of at most K completions.
+
+    Smaller groups are padded to K with zero-length completions that are not trained on.
+    """
 
     group_ids: tuple[int, ...]
-    """[P]"""
+    """[P] ID of each group."""
     prompt_tokens: tuple[int, ...]
-    """[P]"""
+    """[P] prompt length of each group."""
     rewards: NDArray[np.float64]
-    """[P, K] after the penalty for overlong completions"""
+    """[P, K] reward of each completion, after subtracting the overlong penalty."""
     is_trained: NDArray[np.bool_]
-    """[P, K]"""
+    """[P, K] whether each completion is trained on."""
     num_tokens: NDArray[np.int64]
-    """[P, K] of each completion"""
+    """[P, K] length of each completion in tokens."""
     has_kl: NDArray[np.bool_]
-    """[P] whether the KL penalty applies to the group"""
+    """[P] whether the KL penalty applies to the group."""
     weights: NDArray[np.float64]
-    """[P] what the group's advantages are multiplied by, after `penalties`"""
+    """[P] factor that multiplies the group's advantages after `penalties` is subtracted."""
     penalties: NDArray[np.float64]
-    """[P] what is taken off every advantage of the group"""
+    """[P] amount subtracted from every advantage in the group."""
 
     @classmethod
     def of(cls, receipts: Sequence[ScoreReceipt], overlong: OverlongSection, limit: int) -> StepTable:
-        """Collect the receipts of a step, of whose completions none has more than `limit` tokens."""
+        """Build the table from each group's reward metadata. `limit` is the maximum completion length in tokens."""
         shape = (len(receipts), max((len(receipt.trained) for receipt in receipts), default=0))
         table = cls(
             group_ids=tuple(receipt.group_id for receipt in receipts),
@@ -225,25 +235,28 @@ class StepTable:
 
     @property
     def is_weighed(self) -> bool:
-        """Whether any group's advantages are changed by a weight or a penalty."""
+        """Whether any group has a weight other than 1 or a nonzero penalty."""
         return bool((self.weights != 1.0).any() or self.penalties.any())
 
     def trained_groups(self) -> list[int]:
-        """Positions of the groups with anything to train on."""
+        """Return the positions of the groups that have at least one completion to train on."""
         return [int(position) for position in np.flatnonzero(self.is_trained.any(axis=1))]
 
     def advantages(self, section: LearnerSection, rewards: NDArray[np.float64]) -> NDArray[np.float64]:
-        """[P, K] advantages of completions that earned `rewards` [P, K], under an algorithm of that level."""
+        """Compute advantages [P, K] from `rewards` [P, K]. The configured estimator must be a per-completion one."""
         entry = ALGORITHMS[section.algorithm.name]
         options = entry.options.model_validate(section.algorithm.options)
         found = [entry.target.estimate(*group, options) for group in zip(rewards, self.is_trained, strict=True)]
         return np.array(found, dtype=np.float64)
 
     def moving_groups(self, section: LearnerSection) -> NDArray[np.bool_]:
-        """[P] whether a group's completions may have a gradient: most algorithms give them none where all earn alike,
-        as after a vote that all agree on."""
+        """Return a mask [P] of the groups that may contribute a gradient.
+
+        Under most algorithms, a group with equal rewards (as after a unanimous vote) has zero advantages and needs no
+        backward pass.
+        """
         algorithm: Algorithm = ALGORITHMS[section.algorithm.name].target
-        # A plug-in's loss may do more than its advantages say, and its algorithm is the ranks' alone to call.
+        # A plug-in loss may have a gradient at zero advantage, and a plug-in estimator may run only on the ranks.
         is_own = {algorithm.estimate.__module__, LOSSES[section.loss.name].target.__module__} == {ppo_clip.__module__}
         has_more = section.entropy_coefficient or section.covariance.mode != "off" or not is_own
         if has_more or algorithm.level != "completion" or algorithm.is_standardized:
@@ -252,7 +265,7 @@ class StepTable:
         return has_advantages | (self.penalties != 0) | (self.has_kl & (section.kl.coefficient > 0))
 
     def rows(self, positions: Iterable[int]) -> list[Row]:
-        """What is trained on in the groups at `positions`."""
+        """Return the sequences to train on from the groups at the given batch positions."""
         return [
             Row(group, completion, self.prompt_tokens[group] + num_tokens, self.prompt_tokens[group])
             for group in positions
@@ -262,9 +275,9 @@ class StepTable:
 
 
 def overlong_penalty(num_tokens: NDArray[np.int64], section: OverlongSection, limit: int) -> NDArray[np.float64]:
-    """What is taken off the reward of completions near the limit (DAPO, arXiv 2503.14476, equation 13).
+    """Return the length penalty to subtract from each completion's reward (DAPO, arXiv 2503.14476, equation 13).
 
-    0 up to `limit - penalty_tokens` tokens, then rising linearly to `penalty` at the limit.
+    The penalty is 0 up to `limit - penalty_tokens` tokens and then rises linearly to `penalty` at `limit` tokens.
     """
     if not section.penalty_tokens:
         return np.zeros(len(num_tokens))
@@ -273,40 +286,42 @@ def overlong_penalty(num_tokens: NDArray[np.int64], section: OverlongSection, li
 
 
 def needs_reference(section: KLSection) -> bool:
-    """Whether a reference model stands beside the policy."""
+    """Return whether the learner must load a reference model, either to penalize the KL or to log it."""
     return section.coefficient > 0 or section.measure
 
 
 @dataclass(frozen=True, slots=True)
 class UpdateShare:
-    """One rank's part of one update."""
+    """The micro-batches that one rank processes in one optimizer update, with the update's global counts."""
 
     micro_batches: tuple[MicroBatch, ...]
-    """Those without a gradient first."""
+    """This rank's micro-batches. The first `num_still` of them need no gradient."""
     row_tokens: tuple[int, ...]
-    """Per micro-batch the most tokens that any rank has in it, under ZeRO-3 in any: sets the number of logit chunks."""
+    """The largest token count on any rank, per micro-batch. It determines the number of logit chunks. Under
+    ZeRO-3, every entry is the maximum over all micro-batches."""
     positions: tuple[int, ...]
-    """Of the update's groups in the batch, over all ranks."""
+    """Batch positions of all groups in the update, across all ranks."""
     num_tokens: int
-    """Trained completion tokens of the update, over all ranks."""
+    """Number of trained completion tokens in the update, across all ranks."""
     num_completions: int
-    """Trained completions of the update, over all ranks."""
+    """Number of trained completions in the update, across all ranks."""
     num_still: int = 0
-    """Micro-batches without a gradient, which are only measured."""
+    """Number of leading micro-batches that contribute no gradient and run only to compute metrics."""
 
     @property
     def rows(self) -> list[Row]:
-        """Of all its micro-batches."""
+        """All sequences in this rank's micro-batches, in order."""
         return [row for micro_batch in self.micro_batches for row in micro_batch]
 
 
 def token_weights(table: StepTable, section: LearnerSection, limit: int, share: UpdateShare) -> NDArray[np.float64]:
-    """Weight of each completion's tokens in the loss of an update: the loss is the weighted sum of token losses.
+    """Return the per-token loss weight of each completion, according to `learner.aggregation`.
 
-    `limit` is the constant length where `aggregation_length` is None.
+    The loss of an update is the sum of the token losses times these weights. Constant-length aggregation divides by
+    `limit`, the maximum completion length, unless `aggregation_length` is set.
 
     Returns:
-        [P, K]; meaningless for completions outside the update.
+        Weights of shape [P, K]. Entries for completions outside this update are meaningless.
     """
     if section.aggregation == "token_mean":
         return np.full(table.num_tokens.shape, 1.0 / share.num_tokens)
@@ -317,7 +332,7 @@ def token_weights(table: StepTable, section: LearnerSection, limit: int, share: 
 
 @dataclass(frozen=True, slots=True)
 class StepFactors:
-    """What a step multiplies two of its settings with."""
+    """Multipliers that the collapse guard applies to a step's learning rate and KL coefficient."""
 
     learning_rate: float = 1.0
     kl: float = 1.0
@@ -325,68 +340,70 @@ class StepFactors:
 
 @dataclass(frozen=True, slots=True)
 class StepOrders:
-    """What one rank does in one step."""
+    """The work that the driver assigns to one learner rank for one training step."""
 
     step: int
     table: StepTable
     updates: tuple[UpdateShare, ...]
-    """Of one epoch."""
+    """This rank's part of each optimizer update in one epoch. Every epoch repeats the same updates."""
     num_epochs: int = 1
     factors: StepFactors = StepFactors()
     groups: Mapping[int, Any] = field(default_factory=dict)
-    """References of the groups that this rank needs, by position in the batch."""
+    """Ray object references to the rollout groups that this rank needs, keyed by position in the batch."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepSums:
-    """What one step came to over all ranks; equal on each."""
+    """Statistics of one training step, reduced across ranks. Every rank returns the same values."""
 
     num_updates: int
-    """Optimizer calls."""
+    """Number of optimizer updates that were applied."""
     num_skipped: int
-    """Updates left out because something was not finite."""
+    """Number of updates skipped because the loss or gradient was not finite."""
     num_tokens: int
-    """Trained completion tokens over all updates."""
+    """Number of trained completion tokens, summed over the applied updates."""
     loss: float
-    """Mean over the updates."""
+    """Mean loss of the applied updates."""
     grad_norm: float
-    """Before clipping; mean over the updates."""
+    """Mean gradient norm of the applied updates, before clipping."""
     learning_rate: float
-    """Of the last update."""
+    """Learning rate of the step's last update."""
     kl_coefficient: float
-    """Used in this step."""
+    """KL coefficient used in this step."""
     sums: Mapping[str, float]
-    """Over the trained tokens of all updates, by name; see `learner.objective.SUMS`."""
+    """Per-token statistics summed over all applied updates, keyed by the names in `learner.objective.SUMS`."""
     left_out: tuple[int, ...] = ()
-    """See `UpdateStats`."""
+    """Batch positions of the groups that no applied update trained on, because their updates were skipped."""
 
     def mean(self, name: str) -> float:
-        """Per trained token."""
+        """Return the statistic `name` from `sums`, averaged over the trained tokens."""
         return self.sums[name] / max(1, self.num_tokens)
 
 
 def plan_step(
     batch: TrainingBatch, config: RunConfig, device: str = "cpu", *, may_share: bool = True
 ) -> list[StepOrders]:
-    """Split a step's batch into updates, and each update over ranks and micro-batches.
+    """Split a step's batch into optimizer updates, and split each update across ranks and micro-batches.
 
-    Groups with anything to train on are divided evenly between the updates of an epoch, in group order.
+    Groups that have completions to train on are divided evenly among the updates of an epoch, in group order.
 
     Args:
-        batch: of the step.
-        config: of the run.
-        device: "cpu" or "cuda"; see `micro_batch_tokens`.
-        may_share: whether the model can compute a prompt once for several completions; ranks that share rows cannot.
+        batch: the step's rewarded groups.
+        config: the run's configuration.
+        device: "cpu" or "cuda". The device limits the size of a micro-batch.
+        may_share: whether the model can compute a prompt once for several completions. Sequence parallelism always
+            disables this.
 
     Returns:
-        By rank, without references to groups yet; empty where no completion is trained on.
+        One plan per rank, with `groups` left empty for the caller to fill. The list is empty if there is no completion
+            to train on.
     """
     section = config.learner
     table = StepTable.of(batch.receipts, section.overlong, config.rollout.max_completion_tokens)
     trained = table.trained_groups()
     if not trained:
         return []
-    # ZeRO-3 fetches parameters ahead only where every pass calls the same modules equally often: there all are alike.
+    # ZeRO-3 prefetches parameters only if all passes make the same module calls, so every pass gets a gradient.
     is_moving = table.moving_groups(section) | (section.stage == 3)
     together, max_tokens = section.sequence_parallel_size, micro_batch_tokens(section, device)
     updates: list[list[UpdateShare]] = [[] for _ in range(section.num_ranks)]
@@ -404,8 +421,9 @@ def plan_step(
             )
             for wanted in (False, True)
         )
-        plan = [one + (other or ((),)) for one, other in zip(still, moving, strict=True)]  # an update needs a gradient
-        # Logits are computed in as many parts as the most tokens of any rank need.
+        # Each update needs at least one backward pass, so add a dummy if no micro-batch has a gradient.
+        plan = [one + (other or ((),)) for one, other in zip(still, moving, strict=True)]
+        # The rank with the most tokens determines the number of logit chunks for all ranks.
         row_tokens = [max(map(computed_tokens, parts)) for parts in zip(*plan, strict=True)]
         if section.stage == 3:
             row_tokens = [max(row_tokens)] * len(row_tokens)
@@ -417,21 +435,27 @@ def plan_step(
 
 
 MAX_COALESCED_BYTES = 1 << 28
-"""Float32 gradients up to this size are kept whole and reduced once per update under ZeRO-2 too; larger ones are
-reduced and partitioned after every micro-batch, which is what ZeRO-2 saves memory by. So are those of bfloat16 weights:
-kept whole they would add up in bfloat16, and small ones be rounded away."""
+"""Under ZeRO-2, float32 gradients up to this size are accumulated unsharded and reduced once per update.
+
+Larger gradients are reduced and sharded after every micro-batch, which is how ZeRO-2 saves memory. The gradients of
+bfloat16 weights always are, because accumulating them in bfloat16 would round away small contributions.
+"""
 MOST_ELEMENTS, FEWEST_ELEMENTS = 500_000_000, 1 << 24
-"""Of the buffer: DeepSpeed's own number, which is 2 GB of float32, and one below which the calls would show."""
+"""Bounds on the size of the gradient bucket, in elements. The upper bound is DeepSpeed's default (2 GB in float32).
+Below the lower bound, the overhead of the additional collective calls becomes noticeable."""
 
 
 def bucket_elements(trained: int, largest: int, section: LearnerSection) -> int:
-    """Elements of the buffer in which ZeRO gathers gradients: an eighth of the model's, and at least the largest.
+    """Return the number of elements in the bucket that ZeRO uses to reduce gradients.
+
+    The size is one eighth of the trained parameters, clamped to [FEWEST_ELEMENTS, MOST_ELEMENTS], but never less than
+    the largest parameter.
 
     Args:
-        trained: elements of all trained parameters.
-        largest: of the largest one, which is reduced where it lies if it does not fit; the backward pass may already
-            write there. Under ZeRO-3 it may be left out: 0.
-        section: the learner's; a `reduce_bucket_size` in its `deepspeed` takes the place of the eighth.
+        trained: the total number of elements in all trained parameters.
+        largest: the number of elements in the largest parameter. A gradient that does not fit in the bucket is reduced
+            in place, where the backward pass may already be writing. Under ZeRO-3, this may be 0.
+        section: the learner settings. A `reduce_bucket_size` in `learner.deepspeed` replaces the default of one eighth.
     """
     wanted = int(section.deepspeed.get("zero_optimization", {}).get("reduce_bucket_size", 0))
     return max(largest, wanted or min(MOST_ELEMENTS, max(FEWEST_ELEMENTS, trained // 8)))

@@ -1,6 +1,7 @@
-"""The policy as the learner sees it: packed token ids in, log-probabilities and entropies of completion tokens out.
+"""The learner's policy model, which maps packed token IDs to log-probabilities and entropies of completion tokens.
 
-Logits are computed at completion positions only, in chunks, and never kept whole for a large vocabulary.
+Logits are computed only at completion positions and in chunks, so a large vocabulary never requires the full logit
+tensor in memory.
 """
 
 from __future__ import annotations
@@ -26,17 +27,17 @@ from quorum.learner.packed import Collated, TokenArrays, choose_attention, colla
 from quorum.learner.plan import MicroBatch, Row, StepOrders, computed_tokens, plan_rows
 from quorum.types import GroupScores, RolloutGroup
 
-# ---- The output layer in half precision: logits are summed and kept in float32, as samplers on GPUs do it too.
+# ---- Float32 logits from a half-precision output layer, matching what the samplers compute on GPUs.
 #
-# In bfloat16 a logit of 20 is rounded by up to 0.06, and on either side after another sum.
+# In bfloat16, a logit of 20 has a rounding error of up to 0.06, and its sign can change with the summation order.
 
 _HALF = (torch.bfloat16, torch.float16)
 
 
 def keep_logits_precise(model: Any) -> None:
-    """Have a language model's output layer return float32 wherever it computes in half precision.
+    """Patch a language model's output layer so that it returns float32 logits when it computes in half precision.
 
-    A linear layer does, that below an adapter too; others and other types stay as they are.
+    Only an `nn.Linear` output layer is patched, including one wrapped by a LoRA adapter. Other layers are unchanged.
     """
     head = model.get_output_embeddings()
     head = getattr(head, "base_layer", head)
@@ -56,8 +57,10 @@ def _forward(self: nn.Linear, hidden: Tensor) -> Tensor:
 
 
 class _Product(torch.autograd.Function):
-    """[N, V] float32 x w^T of half-precision x [N, H] and w [V, H]. Gradients are products in half precision, as those
-    of any layer."""
+    """Multiplies half-precision hidden states [N, H] by a weight [V, H] and returns float32 logits [N, V].
+
+    The backward pass runs in half precision, like that of any other layer.
+    """
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor) -> Tensor:
@@ -71,22 +74,27 @@ class _Product(torch.autograd.Function):
         return grad @ weight, grad.T @ x if ctx.needs_input_grad[1] else None
 
 
-# ---- Log-probability, entropy and self-certainty from logits, in the logits' own memory: they are the largest tensor
-# of an update of a small model, and the second and third of that size would be its peak.
+# ---- Log-probability, entropy and self-certainty, computed in place on the logits.
+#
+# For a small model, the logits are the largest tensor of an update, so copies of them would dominate peak memory.
 
 
 def score(
     logits: Tensor, targets: Tensor, want_entropy_gradient: bool = False, want_self_certainty: bool = False
 ) -> tuple[Tensor, ...]:
-    """Score [N] targets under the softmax of [N, V] float32 logits, which are overwritten; see `Policy.forward`."""
+    """Return the log-probabilities of `targets` [N], the entropies and, if requested, the self-certainties.
+
+    The float32 `logits` [N, V] are overwritten. `Policy.forward` describes the outputs.
+    """
     logprobs, entropies, certainties = _Scores.apply(logits, targets, want_entropy_gradient, want_self_certainty)
     return (logprobs, entropies, certainties) if want_self_certainty else (logprobs, entropies)
 
 
 class _Scores(torch.autograd.Function):
-    """With p = softmax(z): d log p_t / dz = onehot(t) - p, and d H / dz = -p (log p + H).
+    """Computes token log-probabilities and entropies, and their gradients, without copying the logits.
 
-    The logits become log p, and that the gradient.
+    The forward pass overwrites the logits z with log p, where p = softmax(z). The backward pass overwrites log p with
+    the gradient, using d log p_t / dz = onehot(t) - p and dH / dz = -p (log p + H).
     """
 
     @staticmethod
@@ -103,7 +111,7 @@ class _Scores(torch.autograd.Function):
             logprobs[rows] = log_p.gather(-1, targets[rows].unsqueeze(-1)).squeeze(-1)
             if certainty:
                 certainties[rows] = -log_p.mean(-1) - math.log(logits.shape[-1])
-            log_p.clamp_min_(torch.finfo(log_p.dtype).min)  # a logit of -inf: 0 * -inf must count 0
+            log_p.clamp_min_(torch.finfo(log_p.dtype).min)  # Clamp -inf so that 0 * log p is 0 instead of NaN.
             logits[rows] = log_p
             entropies[rows] = -log_p.mul_(log_p.exp()).sum(-1)
         ctx.save_for_backward(logits, targets, entropies)
@@ -128,7 +136,7 @@ logger = logging.getLogger(__name__)
 
 
 class Policy(nn.Module):
-    """A causal language model behind `forward(input_ids, lengths, positions, targets) -> (logprobs, entropies)`."""
+    """Wraps a causal language model to return the log-probabilities and entropies of tokens in packed sequences."""
 
     def __init__(
         self,
@@ -139,14 +147,15 @@ class Policy(nn.Module):
         use_reentrant: bool = False,
         max_logits: int = devices.DEVICES["cpu"].max_logits,
     ) -> None:
-        """Wrap a Hugging Face model, and choose its attention function; see `learner.packed`.
+        """Wrap a Hugging Face model and select its attention implementation.
 
         Args:
-            model: causal language model.
-            temperature: what logits are divided by, so that log-probabilities are those of the sampled distribution.
-            autocast: compute type under which float32 weights are used; None computes in the weights' type.
-            use_reentrant: kind of activation checkpointing; ZeRO-3 needs the reentrant one.
-            max_logits: logits held at once.
+            model: a causal language model.
+            temperature: the sampling temperature. Logits are divided by it, so that log-probabilities match the
+                distribution that was sampled.
+            autocast: the autocast data type for float32 weights. With None, the model computes in its weights' type.
+            use_reentrant: whether to use reentrant activation checkpointing, which ZeRO-3 requires.
+            max_logits: the maximum number of logit elements held in memory at a time.
         """
         super().__init__()
         self.model = model
@@ -161,10 +170,10 @@ class Policy(nn.Module):
         share_rows(model)
 
     def shares_prompts(self, device: torch.device) -> bool:
-        """Whether a prompt costs less where several completions continue it.
+        """Return whether computing a prompt once for several completions is supported and worthwhile on `device`.
 
-        Not where rows are padded or shared between ranks, nor on a GPU without the variable-length kernel, where a mask
-        would take memory.
+        It is not supported with padded batches or sequence parallelism. It is also disabled on GPUs without the
+        variable-length attention kernel, where it would need a large attention mask.
         """
         if self.model.config._attn_implementation != PACKED:
             return False
@@ -172,7 +181,7 @@ class Policy(nn.Module):
         return device.type == "cpu" or devices.has_varlen_kernel(device, dtype)
 
     def num_chunks(self, num_tokens: int) -> int:
-        """In how many parts the logits of `num_tokens` positions are computed."""
+        """Return the number of chunks needed to compute the logits of `num_tokens` positions within `max_logits`."""
         return max(1, -(-num_tokens // self.max_chunk))
 
     def forward(
@@ -187,23 +196,25 @@ class Policy(nn.Module):
         want_entropy_gradient: bool = False,
         want_self_certainty: bool = False,
     ) -> tuple[Tensor, ...]:
-        """Log-probabilities of `targets` and the entropies of the distributions they were drawn from.
+        """Compute the log-probability of each target token and the entropy of the distribution that predicts it.
 
         Args:
-            input_ids: [1, T] sequences, one after another; none sees another. Where ranks share rows: this rank's
-                slice, and of the completion tokens those in it.
-            lengths: tokens of each sequence; they sum to the row's.
-            positions: [N] indices into T whose next token is a target; the last one of a prompt may be there several
-                times.
-            targets: [N]
-            num_chunks: calls of the output layer. Equal on all ranks, because under ZeRO-3 each is a collective.
-            continues: of each sequence the index of the one that it continues; see `learner.packed.run_body`.
-            want_entropy_gradient: whether the entropies carry a gradient too.
-            want_self_certainty: whether to return self-certainty as well.
+            input_ids: [1, T] packed sequences that do not attend to each other. Under sequence parallelism, pass this
+                rank's slice, and only the positions and targets within it.
+            lengths: the length of each sequence. The lengths sum to the length of the full row.
+            positions: [N] the positions in `input_ids` that predict the targets. The last position of a shared prompt
+                may appear several times.
+            targets: [N] the token IDs to score.
+            num_chunks: the number of calls to the output layer. It must be equal on all ranks, because each call is a
+                collective operation under ZeRO-3.
+            continues: for each sequence, the index of its shared prefix, or -1. See `learner.packed.run_body`.
+            want_entropy_gradient: whether the entropies must be differentiable.
+            want_self_certainty: whether to return self-certainty as a third tensor.
 
         Returns:
-            [N] float32 log-probabilities with gradient, [N] float32 entropies in nats, and if wanted [N] self-certainty
-            without gradient: KL(uniform || p) = -mean(log p) - log(vocabulary) in nats (arXiv 2505.19590).
+            Float32 tensors of shape [N]: differentiable log-probabilities, entropies in nats, and optionally
+                self-certainty. Self-certainty is KL(uniform || p) = -mean(log p) - log(vocabulary size) in nats (arXiv
+                2505.19590) and has no gradient.
         """
         options = (want_entropy_gradient, want_self_certainty)
         with torch.autocast(input_ids.device.type, dtype=self.autocast, enabled=self.autocast is not None):
@@ -226,15 +237,21 @@ class Policy(nn.Module):
             return tuple(torch.cat(pieces) for pieces in zip(*parts, strict=True))
 
     def _part_of_head(self, index: int, hidden: Tensor, targets: Tensor, *options: bool) -> tuple[Tensor, ...]:
-        """One of several chunks. Each is computed again and adds to the head's gradient in a backward pass of its own,
-        the first chunk last; ZeRO-3 may take that gradient once, when it is whole."""
+        """Apply the output layer to one chunk of hidden states and score its targets.
+
+        Under reentrant checkpointing, each chunk has a separate backward pass that adds to the output layer's gradient,
+        with chunk 0 last. ZeRO-3 must reduce that gradient only once, after it is complete.
+        """
         if self.use_reentrant and torch.is_grad_enabled():
             head = self.model.get_output_embeddings().weight
             self._release_head(index == 0 and head is not self.model.get_input_embeddings().weight)
         return self._score(self.model.get_output_embeddings()(hidden), targets, *options)
 
     def _release_head(self, is_whole: bool) -> None:
-        """Say whether ZeRO-3 may take the gradient of the output layer; where it is tied, the embedding adds to it."""
+        """Mark whether the output layer's gradient is complete, so that ZeRO-3 may reduce it.
+
+        With tied weights, the gradient is complete only after the input embedding has added its part.
+        """
         for weight in self.model.get_output_embeddings().parameters():
             weight.ds_grad_is_ready = is_whole
 
@@ -248,10 +265,10 @@ class Policy(nn.Module):
 def load_policy_model(
     section: ModelSection, dtype: torch.dtype, *, gradient_checkpointing: bool = False, use_reentrant: bool = False
 ) -> nn.Module:
-    """Load a causal language model for training: dropout off, so that the ratio to the old policy is exactly 1.
+    """Load a causal language model for training. Dropout is disabled so that the on-policy ratio is exactly 1.
 
     Raises:
-        DataError: the directory or hub name holds no usable model.
+        DataError: no usable model was found in the directory or under the hub name.
     """
     from transformers import AutoModelForCausalLM
 
@@ -263,7 +280,9 @@ def load_policy_model(
             dtype=dtype,
         )
     except (OSError, ValueError, KeyError) as error:
-        raise DataError(f"cannot load a causal language model from {section.path!r}: {error}") from error
+        raise DataError(
+            f"Cannot load a causal language model from {section.path!r}. Check model.path. The loader reported: {error}"
+        ) from error
     _turn_dropout_off(model)
     if gradient_checkpointing:
         model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": use_reentrant})
@@ -281,7 +300,8 @@ def _turn_dropout_off(model: nn.Module) -> None:
 
 
 def _has_plain_head(model: Any) -> bool:
-    """Whether logits are just the output embedding of the last hidden state (no scaling, no soft cap)."""
+    """Return whether the logits are exactly the output layer applied to the last hidden state, without scaling or
+    soft-capping."""
     head = model.get_output_embeddings()
     if head is None or model.base_model is model:
         return False
@@ -290,7 +310,10 @@ def _has_plain_head(model: Any) -> bool:
         plain, full = head(run_body(model, tokens, lengths)), run_model(model, tokens, lengths)
     same = torch.equal(plain, full) or torch.allclose(plain.float(), full.float(), rtol=1e-3, atol=1e-4)
     if not same:
-        logger.warning("this model does more to its logits than its output layer: they are computed at every position")
+        logger.warning(
+            "This model transforms its logits after the output layer. Logits will be computed at every position, "
+            "which needs more memory."
+        )
     return same
 
 
@@ -298,16 +321,16 @@ def _has_plain_head(model: Any) -> bool:
 
 
 class Forward:
-    """Calls a module that lives under ZeRO, or a frozen one, with what it needs of a micro-batch."""
+    """Runs a policy, reference or critic model on collated micro-batches, handling devices and sequence parallelism."""
 
     def __init__(self, module: Any, policy: Policy, device: Any) -> None:
         self._module, self._policy, self._device = module, policy, device
 
     def __call__(self, batch: Collated, **options: bool) -> tuple[Tensor, ...]:
-        """[N] log-probabilities and entropies at the completion tokens (a critic: values alone); `options` are those of
-        the module's forward pass.
+        """Return the log-probabilities [N] and entropies [N] of the completion tokens. A critic returns only values.
 
-        Where ranks share rows each of them gets all N, with a gradient through those of its own slice.
+        `options` are passed to the model's forward method. Under sequence parallelism, every rank receives all N
+        values, but gradients flow only through its own slice.
         """
         row, positions, targets = (
             torch.from_numpy(array).to(self._device) for array in (batch.input_ids, batch.positions, batch.targets)
@@ -316,12 +339,12 @@ class Forward:
         if groups() is None:
             inputs = (row, batch.lengths, positions, targets, num_chunks)
             return self._module.forward(*inputs, continues=batch.continues, **options)
-        assert not batch.continues, "ranks that share rows were given a plan with shared prompts"
+        assert not batch.continues, "Sequence parallelism does not support a plan with shared prompts."
         part = Slice(row, batch.lengths, positions, targets)
         return tuple(part.whole(values) for values in self._module.forward(*part.inputs, num_chunks, **options))
 
     def may_share(self) -> bool:
-        """Whether a prompt can be computed once for several completions."""
+        """Return whether the model can compute a prompt once for several completions."""
         return self._policy.shares_prompts(self._device)
 
 
@@ -331,9 +354,12 @@ def run_passes(
     forwards: Mapping[str, Forward],
     on_progress: Callable[[str], None],
 ) -> dict[str, TokenArrays]:
-    """Run each of `forwards` over this rank's rows once, before a step's first update: what it says of them, by name.
+    """Run each model in `forwards` over this rank's completions, without gradients, before a step's first update.
 
-    A collective under ZeRO-3.
+    Under ZeRO-3, all ranks must call this together.
+
+    Returns:
+        For each model name, the per-token log-probabilities (for a critic, the values) of each completion.
     """
     passes: dict[str, TokenArrays] = {name: {} for name in forwards}
     for share in orders.updates if forwards else ():
@@ -354,9 +380,10 @@ def score_groups(
     device: torch.device,
     on_progress: Callable[[str], None],
 ) -> list[GroupScores]:
-    """Score this rank's groups, possibly none, under the policy as it is; 0 for completions without tokens.
+    """Compute each completion's mean entropy and mean self-certainty under the current policy.
 
-    A collective: all ranks make equally many passes, of at most `max_tokens`.
+    Empty completions score 0. All ranks must call this together, even with no groups, because they run the same number
+    of forward passes. Each pass holds at most `max_tokens` tokens.
     """
     rows = [
         Row(i, completion.index, len(group.prompt_token_ids) + len(completion.token_ids), len(group.prompt_token_ids))
@@ -379,7 +406,10 @@ def score_groups(
 
 
 def _in_step(own: tuple[MicroBatch, ...], device: torch.device) -> list[tuple[MicroBatch, int]]:
-    """This rank's micro-batches with dummies up to the most that any rank has, and the most tokens of each."""
+    """Pad this rank's micro-batches with dummies so that all ranks have equally many. All ranks must call this.
+
+    Each micro-batch is returned with the largest token count that any rank has at the same index.
+    """
     count = torch.tensor([len(own)], device=device)
     dist.all_reduce(count, op=dist.ReduceOp.MAX)
     micro_batches = [*own, *[()] * (int(count) - len(own))]

@@ -1,7 +1,7 @@
-"""One rank's share of a step: passes before it, advantages, then its updates, each a loss, a gradient and a step.
+"""Runs one rank's part of a training step: preliminary forward passes, advantage estimation and optimizer updates.
 
-In the strict schedule with one update per step the old log-probabilities are the current ones, detached: the ratio is
-exactly 1 and no pass is spent on it.
+In synchronous training with one update per step, the old log-probabilities are the current ones, detached. The
+importance ratio is then exactly 1, and no extra forward pass is needed.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ from quorum.learner.zero import NOT_STEPPED
 from quorum.types import RolloutGroup
 
 MAX_ERROR = 0.2
-"""An adaptive KL coefficient answers to relative errors of at most this size (arXiv 1909.08593, section 2.2)."""
+"""The adaptive KL controller clips its relative error to this magnitude (arXiv 1909.08593, section 2.2)."""
 
-# ---- A step's advantages: from rewards, the KL penalty in them, and a critic's values, by the configured algorithm.
+# ---- Advantage estimation from rewards, the KL reward penalty and critic values.
 #
-# Computed once per step, before its first update, and the same however completions are split over ranks.
+# Advantages are computed once per step, before the first update. They do not depend on the split across ranks.
 
 EPSILON = 1e-8
-"""Added to the standard deviation of all tokens."""
+"""Added to the standard deviation to avoid division by zero when advantages are standardized."""
 
 _PerToken = dict[RowKey, NDArray[np.float64]]
 
@@ -54,18 +54,19 @@ _PerToken = dict[RowKey, NDArray[np.float64]]
 def step_advantages(
     section: LearnerSection, table: StepTable, passes: Mapping[str, TokenArrays], kl_weight: float, device: torch.device
 ) -> tuple[TokenArrays, TokenArrays, float]:
-    """Advantages of this rank's completions. A collective.
+    """Compute the per-token advantages of this rank's completions. All ranks must call this together.
 
     Args:
-        section: the learner's configuration.
-        table: of the step.
-        passes: "policy", "reference" where the KL is part of the reward, and "values" where a critic is asked.
-        kl_weight: coefficient of the KL in the reward.
-        device: of the process group.
+        section: the learner settings.
+        table: the rewards and masks of all completions in the step.
+        passes: per-token model outputs. "policy" holds log-probabilities and is required. "reference" is present if the
+            KL penalty is part of the reward, and "values" is present if there is a critic.
+        kl_weight: the coefficient of the KL penalty in the reward.
+        device: the device that the process group communicates on.
 
     Returns:
-        [T] advantage of each token; [T] what the critic should have said, nothing without one; KL (k3) summed over all
-        trained tokens of all ranks, nats.
+        The per-token advantages of each completion, the critic's per-token target returns (empty without a critic), and
+            the k3 KL estimate in nats, summed over the trained tokens of all ranks.
     """
     entry = ALGORITHMS[section.algorithm.name]
     algorithm: Algorithm = entry.target
@@ -111,18 +112,19 @@ def _kl(passes: Mapping[str, TokenArrays], estimator: str) -> _PerToken:
 
 
 def _standardized(tokens: _PerToken, table: StepTable, device: torch.device) -> _PerToken:
-    """Mean 0 and deviation 1 over all tokens of all ranks."""
+    """Standardize advantages to mean 0 and standard deviation 1 over the tokens of all ranks."""
     flat = np.concatenate([np.zeros(0), *tokens.values()])
     count, total, squares = _summed(np.array([len(flat), flat.sum(), np.square(flat).sum()]), device)
     mean = total / count
     deviation = np.sqrt(max(squares / count - mean * mean, 0.0)) + EPSILON
-    if len(np.unique(table.rewards[table.is_trained])) == 1:  # what is left is the KL's: not to be blown up
+    # With equal rewards, only the small KL term varies. Do not scale it up to unit variance.
+    if len(np.unique(table.rewards[table.is_trained])) == 1:
         deviation = max(deviation, 1.0)
     return {key: (values - mean) / deviation for key, values in tokens.items()}
 
 
 def _summed(values: NDArray[np.float64], device: torch.device) -> NDArray[np.float64]:
-    """`values` summed over all ranks."""
+    """Sum `values` elementwise across the data-parallel ranks."""
     tensor = torch.from_numpy(values).to(device)
     dist.all_reduce(tensor, group=data_group())
     return tensor.cpu().numpy()
@@ -133,41 +135,45 @@ def _summed(values: NDArray[np.float64], device: torch.device) -> NDArray[np.flo
 
 @dataclass(frozen=True, slots=True)
 class _Step:
-    """What stays the same over a step's updates."""
+    """The inputs that all optimizer updates of one step share."""
 
     orders: StepOrders
     groups: Mapping[int, RolloutGroup]
     arrays: Mapping[str, TokenArrays]
-    """Of this rank's completions: log-probabilities of the "rollout", "policy" and "reference", a critic's "values" and
-    "returns", "advantages", and which tokens are "held" back; those that the configuration needs."""
+    """Per-token arrays for this rank's completions, keyed by name. Only those that the configuration needs are set.
+
+    "rollout", "policy" and "reference" hold log-probabilities. "values" and "returns" belong to the critic.
+    "advantages" holds the advantages, and "held" marks the tokens selected by Clip-Cov or KL-Cov.
+    """
     kl_weight: float
     kl_sum: float
-    """See `step_advantages`."""
+    """The k3 KL estimate summed over the step's trained tokens. It is 0 unless the KL is part of the reward."""
 
 
 class Updater:
-    """Runs steps on one rank."""
+    """Runs the forward passes, backward passes and optimizer updates of each training step on one rank."""
 
     def __init__(self, models: LearnerModels, config: RunConfig, on_progress: Callable[[str], None]) -> None:
-        """Bind the parts; `on_progress` is told the phase after each micro-batch."""
+        """Create the updater. `on_progress` is called with the name of the current phase after each micro-batch."""
         self.models, self.config, self.section, self.on_progress = models, config, config.learner, on_progress
         self.engine, self.device = models.engine, models.engine.device
         self.num_updates = 0
-        """Optimizer calls of the run so far. Part of the checkpoint."""
+        """Number of optimizer updates applied so far in the run. It is saved in checkpoints."""
         self.kl_coefficient = self.section.kl.coefficient
-        """Weight of the penalty: fixed, or steered towards a target. Part of the checkpoint."""
+        """Current KL coefficient, either fixed or adapted toward `learner.kl.target`. It is saved in checkpoints."""
         self.has_policy_pass = config.has_policy_pass
         self._objective = Objective(self.section)
 
     def run(self, orders: StepOrders, groups: Mapping[int, RolloutGroup]) -> StepSums:
-        """Take a step's updates. A collective.
+        """Run all optimizer updates of one training step. All ranks must call this together.
 
         Args:
-            orders: of this rank.
-            groups: those in them, by position in the batch.
+            orders: this rank's plan for the step.
+            groups: the rollout groups that the plan refers to, keyed by position in the batch.
 
         Raises:
-            NonFiniteLoss: on every rank, before the optimizer is stepped; unless `non_finite` is skip.
+            NonFiniteLoss: the loss or gradient is not finite and `learner.non_finite` is "stop". Every rank raises it
+                before the optimizer step.
         """
         section, step = self.section, self._prepare(orders, groups)
         totals = dict.fromkeys(SUMS, 0.0)
@@ -186,7 +192,7 @@ class Updater:
                 continue
             loss, norm, sums = taken
             left_out.difference_update(share.positions)
-            if not losses:  # later updates have moved away from the policy that sampled
+            if not losses:  # Measure the sampler mismatch only in the first update, before the weights change.
                 gap = sums["gap"] / share.num_tokens
             self.num_updates += 1
             losses.append(loss)
@@ -240,7 +246,7 @@ class Updater:
     def _update(
         self, step: _Step, share: UpdateShare, rate: float, critic_rate: float
     ) -> tuple[float, float, dict[str, float]] | None:
-        """One optimizer call: (loss, gradient norm, sums by name); None where it was skipped."""
+        """Run one optimizer update. Return (loss, gradient norm, named sums), or None if the update was skipped."""
         table = step.orders.table
         weights = token_weights(table, self.section, self.config.rollout.max_completion_tokens, share)
         local = LocalSums(len(table.group_ids), self.device)
@@ -261,17 +267,21 @@ class Updater:
         return loss, norm, sums
 
     def _step(self, rate: float, critic_rate: float) -> float:
-        """Step policy and critic, both or neither; returns the policy's gradient norm."""
+        """Step the optimizers of policy and critic, either both or neither, and return the policy's gradient norm."""
         critic = self.models.critic_engine
         if critic is not None:
-            is_finite = [engine.has_finite_gradient() for engine in (self.engine, critic)]  # collectives: ask both
+            # Each check is a collective operation, so run both without short-circuiting.
+            is_finite = [engine.has_finite_gradient() for engine in (self.engine, critic)]
             if not all(is_finite):
-                raise NonFiniteLoss(f"the gradient of policy or critic is not finite; {NOT_STEPPED}")
+                raise NonFiniteLoss(f"the gradient of the policy or the critic is not finite; {NOT_STEPPED}")
             critic.step(critic_rate)
         return self.engine.step(rate)
 
     def _not_finite(self, step: _Step, share: UpdateShare, error: NonFiniteLoss) -> None:
-        """Stop or skip, by setting; on every rank alike, since all saw the same sums."""
+        """Discard the gradients, then raise the error or skip the update, according to `learner.non_finite`.
+
+        All ranks take the same action because they see the same reduced values.
+        """
         for engine in (self.engine, self.models.critic_engine):
             if engine is not None:
                 engine.discard()
@@ -326,7 +336,8 @@ class Updater:
         local.add({"value_loss": losses.detach().double().sum(), "value_clipped": is_clipped.double().sum()})
 
     def _joined(self, step: _Step, batch: Collated, name: str) -> Tensor:
-        """[N] float32 of the micro-batch's completion tokens, row after row."""
+        """Return the per-token array `name` for the micro-batch, concatenated into a float32 tensor [N] on the
+        device."""
         return self._on_device(batch.joined(step.arrays[name]))
 
     def _on_device(self, array: NDArray[Any]) -> Tensor:
@@ -334,18 +345,18 @@ class Updater:
 
 
 def learning_rate(section: LearnerSection, num_updates: int, peak: float) -> float:
-    """Learning rate of the next update after so many.
+    """Return the learning rate of the next update, given that `num_updates` updates have been applied.
 
-    With W = warmup_steps and D = decay_updates, update i (from 0) has peak * (i + 1) / W while i < W. Linear and
-    cosine then fall over the share x = (i - W) / (D - W) of the way, from the peak at i = W to min_learning_rate
-    at i = D, and stay there. A rate below min_learning_rate is possible during warm-up, and where the peak is below it.
+    Let W = warmup_steps and D = decay_updates. During warm-up (i < W), update i uses peak * (i + 1) / W, counting from
+    0. The linear and cosine schedules then decay from the peak at i = W to min_learning_rate at i = D, and stay there.
+    The rate can be below min_learning_rate during warm-up, or if the peak itself is lower.
     """
     lowest = section.min_learning_rate
     if num_updates < section.warmup_steps:
         return peak * min(1.0, (num_updates + 1) / section.warmup_steps)
     if section.schedule == "constant":
         return peak
-    assert section.decay_updates is not None, "the configuration refuses this schedule without decay_updates"
+    assert section.decay_updates is not None, "Configuration validation requires decay_updates for this schedule."
     share = min(1.0, (num_updates - section.warmup_steps) / (section.decay_updates - section.warmup_steps))
     if section.schedule == "linear":
         return peak + (lowest - peak) * share

@@ -1,4 +1,7 @@
-"""Advantage estimators and policy losses by name. A new one is a pure function, and an entry at the end."""
+"""Advantage estimators and policy losses.
+
+To add one, write a pure function and register it in `ALGORITHMS` or `LOSSES` at the end of this module.
+"""
 
 from __future__ import annotations
 
@@ -18,17 +21,22 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Algorithm:
-    """How rewards become advantages."""
+    """An advantage estimator, together with the properties that the learner needs to know about it."""
 
     estimate: Callable[..., Any]
-    """Per completion: estimate(rewards [k], train_mask [k], options) -> advantages [k] of one group, finite float64, 0
-    where `train_mask` is False. Per token: estimate(rewards [T], values [T] or None, options) -> [T] of one
-    completion, whose own reward stands at its last token and whose KL penalty at every one."""
+    """The estimator function. Its signature depends on `level`.
+
+    At level "completion", `estimate(rewards [k], train_mask [k], options)` returns the advantages [k] of one group.
+    They must be finite float64 values, and 0 where `train_mask` is False.
+
+    At level "token", `estimate(rewards [T], values [T] or None, options)` returns the advantages [T] of one completion.
+    The completion's reward is placed on its last token, and every token's reward includes the KL penalty.
+    """
     level: Literal["completion", "token"] = "completion"
     is_relative: bool = True
-    """Whether all advantages of a group are 0 where its trained rewards are equal."""
+    """Whether a group's advantages are all 0 when its trained completions have equal rewards."""
     is_standardized: bool = False
-    """Whether advantages are brought to mean 0 and standard deviation 1 over all tokens of the step."""
+    """Whether the learner standardizes advantages to mean 0 and standard deviation 1 over all tokens of the step."""
     needs_critic: bool = False
 
 
@@ -37,38 +45,41 @@ def _among_different(
     train_mask: NDArray[np.bool_],
     estimate: Callable[[NDArray[np.float64]], NDArray[np.float64]],
 ) -> NDArray[np.float64]:
-    """[k] `estimate` of the trained rewards; 0 for untrained completions, and for all where the trained rewards are
-    equal or there is a single one, which has nobody to beat."""
+    """Apply `estimate` to the rewards of a group's trained completions and return advantages [k].
+
+    Untrained completions get 0. All completions get 0 if the trained rewards are equal or there is only one.
+    """
     advantages = np.zeros(len(rewards), dtype=np.float64)
     trained = np.asarray(rewards, dtype=np.float64)[train_mask]
-    if len(trained) > 1 and (trained != trained[0]).any():  # also where one is nan, which the loss then reports
+    # A NaN reward passes this test too, so that the loss check reports it.
+    if len(trained) > 1 and (trained != trained[0]).any():
         advantages[train_mask] = estimate(trained)
     return advantages
 
 
 def above_mean(rewards: NDArray[np.float64], train_mask: NDArray[np.bool_], options: Options) -> NDArray[np.float64]:
-    """GRPO without the division by the group's standard deviation: A_i = r_i - mean, RLOO's times (n - 1) / n.
+    """Compute Dr. GRPO advantages, A_i = r_i - mean (arXiv 2503.20783, section 3.2).
 
-    Dr. GRPO (arXiv 2503.20783, section 3.2), whose other half, no division by a completion's own length, is
-    `learner.aggregation: sequence_constant`.
+    This is GRPO without division by the group's standard deviation, and equals RLOO times (n - 1) / n. Dr. GRPO also
+    drops the per-completion length normalization. Set `learner.aggregation: sequence_constant` for that part.
     """
     return _among_different(rewards, train_mask, lambda trained: trained - trained.mean())
 
 
 class GRPOOptions(Options):
-    """Options of `group_standardized`."""
+    """Options of the GRPO advantage estimator."""
 
     epsilon: Annotated[float, Field(gt=0)] = 1e-6
-    """Added to the standard deviation; TRL adds 1e-4."""
+    """Added to the standard deviation to avoid division by zero. TRL uses 1e-4."""
 
 
 def group_standardized(
     rewards: NDArray[np.float64], train_mask: NDArray[np.bool_], options: GRPOOptions
 ) -> NDArray[np.float64]:
-    """Group relative policy optimization (GRPO, arXiv 2402.03300, equation 4 and section 4.1.2).
+    """Compute GRPO advantages, A_i = (r_i - mean) / (std + epsilon) (arXiv 2402.03300, equation 4 and section 4.1.2).
 
-    A_i = (r_i - mean) / (std + epsilon), with the sample standard deviation (n - 1) over the trained completions. The
-    division makes a group count more the less its rewards differ; `dr_grpo` leaves it out.
+    The mean and the sample standard deviation (divisor n - 1) are taken over the group's trained completions. The
+    division gives more weight to groups whose rewards vary less. `dr_grpo` omits it.
     """
 
     def standardized(trained: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -78,9 +89,9 @@ def group_standardized(
 
 
 def leave_one_out(rewards: NDArray[np.float64], train_mask: NDArray[np.bool_], options: Options) -> NDArray[np.float64]:
-    """REINFORCE with a leave-one-out baseline (RLOO, arXiv 2402.14740): over the mean reward of the others.
+    """Compute RLOO advantages: each reward minus the mean reward of the other completions (arXiv 2402.14740).
 
-    With n trained completions, A_i = r_i - mean of the other trained rewards = n / (n - 1) * (r_i - mean).
+    With n trained completions, this equals A_i = n / (n - 1) * (r_i - mean).
     """
 
     def over_others(trained: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -91,24 +102,27 @@ def leave_one_out(rewards: NDArray[np.float64], train_mask: NDArray[np.bool_], o
 
 
 def plain(rewards: NDArray[np.float64], train_mask: NDArray[np.bool_], options: Options) -> NDArray[np.float64]:
-    """Plain REINFORCE (Williams 1992): A_i = r_i, unbiased, of high variance, and never silent where all agree."""
+    """Compute REINFORCE advantages without a baseline, A_i = r_i (Williams 1992).
+
+    The estimate is unbiased but has high variance. Unlike group-relative estimators, it trains on unanimous groups too.
+    """
     return np.where(train_mask, np.asarray(rewards, dtype=np.float64), 0.0)
 
 
 class GAEOptions(Options):
-    """Options of `generalized`."""
+    """Options of generalized advantage estimation (GAE), which PPO uses."""
 
     discount: Annotated[float, Field(gt=0, le=1)] = 1.0
-    """gamma, per token."""
+    """Per-token discount factor gamma."""
     trace: Annotated[float, Field(ge=0, le=1)] = 1.0
-    """lambda: 1 trusts returns alone, 0 the critic's next value alone."""
+    """GAE lambda. A value of 1 uses Monte Carlo returns, and 0 uses only the critic's value of the next token."""
 
 
 def generalized(rewards: NDArray[np.float64], values: NDArray[np.float64], options: GAEOptions) -> NDArray[np.float64]:
-    """Proximal policy optimization with a critic: generalized advantage estimation (arXiv 1506.02438, 1707.06347).
+    """Compute per-token advantages by generalized advantage estimation, as in PPO (arXiv 1506.02438, 1707.06347).
 
-    delta_t = r_t + gamma V_(t+1) - V_t and A_t = delta_t + gamma lambda A_(t+1), with V after the last token 0. The
-    critic learns the returns A + V; the caller then standardises A over all tokens of the batch.
+    Here delta_t = r_t + gamma V_(t+1) - V_t and A_t = delta_t + gamma lambda A_(t+1), with V = 0 after the last token.
+    The caller trains the critic on the returns A + V and then standardizes A over all tokens of the batch.
     """
     advantages = np.zeros(len(rewards), dtype=np.float64)
     ahead, value_ahead = 0.0, 0.0
@@ -120,46 +134,49 @@ def generalized(rewards: NDArray[np.float64], values: NDArray[np.float64], optio
 
 
 class ReturnOptions(Options):
-    """Options of `returns_to_go`."""
+    """Options of the REINFORCE++ advantage estimator."""
 
     discount: Annotated[float, Field(gt=0, le=1)] = 1.0
-    """gamma, per token."""
+    """Per-token discount factor gamma."""
 
 
 def returns_to_go(rewards: NDArray[np.float64], values: None, options: ReturnOptions) -> NDArray[np.float64]:
-    """REINFORCE++ (arXiv 2501.03262, equation 8): A_t = sum over i >= t of gamma^(i - t) r_i, as without a critic.
+    """Compute REINFORCE++ advantages, the discounted return from each token onward (arXiv 2501.03262, equation 8).
 
-    The caller subtracts the mean and divides by the standard deviation of all tokens of the batch (equation 9).
+    A_t is the sum of gamma^(i - t) r_i over i >= t, with no critic. The caller then standardizes the advantages over
+    all tokens of the batch (equation 9).
     """
     return generalized(rewards, np.zeros(len(rewards)), GAEOptions(discount=options.discount))
 
 
-# ---- What every policy loss takes and gives. Losses import torch when called: the driver reads their options only.
+# ---- Policy losses. They import torch only when called, because the driver needs only their options.
 
 MAX_LOG_RATIO = 20.0
-"""Log-ratios are clamped to +-20 before exp: exp(20) is 5e8, far beyond any clip range, and finite."""
+"""Log-ratios are clamped to this magnitude to keep exp finite. exp(20) is about 5e8, far outside any clip range."""
 
 
 @dataclass(frozen=True, slots=True)
 class LossInputs:
-    """The completion tokens of one micro-batch, whole completions after one another; N of them."""
+    """The inputs of a policy loss: the N completion tokens of one micro-batch, concatenated completion by
+    completion."""
 
     logprobs: Tensor
-    """[N] float32 under the policy now, with gradient."""
+    """[N] float32 log-probabilities under the current policy, with gradient."""
     old_logprobs: Tensor
-    """[N] before the step's first update; equal to `logprobs` where there is one update per step."""
+    """[N] log-probabilities before the step's first update. They equal `logprobs` with one on-policy update per
+    step."""
     advantages: Tensor
-    """[N]"""
+    """[N] advantage of each token."""
     rows: Tensor
-    """[N] int64: which completion each token belongs to."""
+    """[N] int64 index of the completion that each token belongs to."""
     num_rows: int
 
     def ratio(self) -> Tensor:
-        """[N] probability now over probability then, with gradient."""
+        """Return the importance ratio [N] of the current policy to the old policy, with gradient."""
         return (self.logprobs - self.old_logprobs).clamp(-MAX_LOG_RATIO, MAX_LOG_RATIO).exp()
 
     def row_mean(self, values: Tensor) -> Tensor:
-        """[N] each token's `values` [N] averaged over its completion."""
+        """Average per-token `values` [N] within each completion and broadcast the means back to the tokens [N]."""
         zeros = values.new_zeros(self.num_rows)
         total = zeros.index_add(0, self.rows, values)
         count = zeros.index_add(0, self.rows, values.new_ones(len(values)))
@@ -168,27 +185,28 @@ class LossInputs:
 
 @dataclass(frozen=True, slots=True)
 class TokenLosses:
-    """What a policy loss makes of them."""
+    """The per-token output of a policy loss."""
 
     losses: Tensor
-    """[N] with gradient; to be minimised."""
+    """[N] loss of each token, with gradient. The learner minimizes it."""
     is_clipped: Tensor
-    """[N] bool: tokens without gradient because their ratio left its range."""
+    """[N] bool mask of the tokens whose importance ratio was clipped. Under PPO and GSPO, they have no gradient."""
 
 
 class WeightClipOptions(Options):
-    """Options of `cispo`."""
+    """Options of the CISPO loss."""
 
     min_ratio: Annotated[float, Field(ge=0)] = 0.0
-    """Smallest weight; the paper sets no lower bound."""
+    """Lower bound on the importance weight. The CISPO paper uses no lower bound."""
     max_ratio: Annotated[float, Field(gt=0)] = 5.0
-    """Largest weight; 5 as in arXiv 2510.13786."""
+    """Upper bound on the importance weight. The default of 5 follows arXiv 2510.13786."""
 
 
 def cispo(tokens: LossInputs, options: WeightClipOptions) -> TokenLosses:
-    """Clipped importance-sampling policy optimization (CISPO, MiniMax-M1, arXiv 2506.13585, equations 4 and 5).
+    """Compute the clipped importance-sampling loss CISPO (MiniMax-M1, arXiv 2506.13585, equations 4 and 5).
 
-    -sg(clip(ratio)) A log p per token: the weight is bounded, as `is_clipped` tells, and no token loses its gradient.
+    The token loss is -stop_gradient(clip(ratio)) * A * log p. Clipping bounds the weight, but every token keeps its
+    gradient. `is_clipped` marks the tokens whose weight was bounded.
     """
     ratio = tokens.ratio().detach()
     weight = ratio.clamp(options.min_ratio, options.max_ratio)
@@ -196,25 +214,26 @@ def cispo(tokens: LossInputs, options: WeightClipOptions) -> TokenLosses:
 
 
 class SequenceClipOptions(Options):
-    """Options of `gspo`; the ratio's range is much narrower than a token's."""
+    """Options of the GSPO loss. Its sequence-level ratio needs a much narrower clip range than a token-level ratio."""
 
     clip_low: Annotated[float, Field(gt=0, le=1)] = 3e-4
-    """As in section 5.1 there."""
+    """The sequence ratio is clipped below at 1 - clip_low. The default follows arXiv 2507.18071, section 5.1."""
     clip_high: Annotated[float, Field(gt=0)] = 4e-4
-    """As in section 5.1 there."""
+    """The sequence ratio is clipped above at 1 + clip_high. The default follows arXiv 2507.18071, section 5.1."""
 
 
 def gspo(tokens: LossInputs, options: SequenceClipOptions) -> TokenLosses:
-    """Group sequence policy optimization (GSPO, arXiv 2507.18071, equations 5 to 7): one ratio per completion.
+    """Compute the GSPO loss, which clips one importance ratio per completion (arXiv 2507.18071, equations 5 to 7).
 
-    -min(s A, clip(s) A) at every token, where s = exp(mean over the completion of log p - log p_old). Written per token
-    as in equation 13 (GSPO-token): the value of s, with the gradient of the token's own share, so that completions need
-    not be summed up first. With `learner.aggregation: sequence_mean` it is equation 5.
+    The token loss is -min(s A, clip(s) A), where s = exp(mean of log p - log p_old over the completion). It is
+    implemented as GSPO-token (equation 13): each token uses the value of s, but its gradient flows only through its own
+    log-probability. With `learner.aggregation: sequence_mean`, the result equals equation 5.
     """
     import torch
 
     mean = tokens.row_mean((tokens.logprobs - tokens.old_logprobs).detach()).clamp(-MAX_LOG_RATIO, MAX_LOG_RATIO)
-    ratio = (mean + (tokens.logprobs - tokens.logprobs.detach())).exp()  # exactly exp(mean): inside, nothing is clipped
+    # The value is exactly exp(mean), so rounding cannot trigger clipping inside the range.
+    ratio = (mean + (tokens.logprobs - tokens.logprobs.detach())).exp()
     objective = ratio * tokens.advantages
     bounded = mean.exp().clamp(1 - options.clip_low, 1 + options.clip_high) * tokens.advantages
     is_clipped = bounded < objective.detach()
@@ -222,29 +241,33 @@ def gspo(tokens: LossInputs, options: SequenceClipOptions) -> TokenLosses:
 
 
 def policy_gradient(tokens: LossInputs, options: Options) -> TokenLosses:
-    """The policy gradient (REINFORCE, Williams 1992), without a bound: -A per token, with the gradient -A grad log p;
-    what sampled the token does not matter."""
+    """Compute the unclipped policy-gradient loss (REINFORCE, Williams 1992).
+
+    Each token's loss has the value -A and the gradient -A * grad log p. There is no off-policy correction.
+    """
     ratio = (tokens.logprobs - tokens.logprobs.detach()).exp()
     return TokenLosses(-ratio * tokens.advantages, tokens.rows < 0)
 
 
 class ClipOptions(Options):
-    """Options of `ppo_clip`."""
+    """Options of the clipped PPO loss."""
 
     clip_low: Annotated[float, Field(gt=0, le=1)] = 0.2
-    """Ratios below 1 - clip_low give no gradient where the advantage is negative."""
+    """Tokens with a negative advantage get no gradient if their ratio is below 1 - clip_low."""
     clip_high: Annotated[float, Field(gt=0)] = 0.2
-    """Ratios above 1 + clip_high give none where it is positive; DAPO raises it to 0.28 (clip-higher)."""
+    """Tokens with a positive advantage get no gradient if their ratio is above 1 + clip_high. DAPO's clip-higher uses
+    0.28."""
     dual_clip: Annotated[float, Field(gt=1)] | None = None
-    """Ratios above it give none where the advantage is negative either; verl's default is 3. None: no such bound."""
+    """Tokens with a negative advantage get no gradient if their ratio is above this value. verl's default is 3. None
+    disables the dual clip."""
 
 
 def ppo_clip(tokens: LossInputs, options: ClipOptions) -> TokenLosses:
-    """PPO's clipped surrogate (arXiv 1707.06347, equation 7), with separate bounds (DAPO, arXiv 2503.14476, equation 8)
-    and the dual clip (arXiv 1912.09729, equation 3).
+    """Compute PPO's clipped surrogate loss (arXiv 1707.06347, equation 7).
 
-    -min(ratio A, clip(ratio, 1 - low, 1 + high) A) per token; with `dual_clip` c at least c A where A < 0. Equal to the
-    policy gradient, in value and gradient, where every ratio is 1.
+    The token loss is -min(ratio * A, clip(ratio, 1 - clip_low, 1 + clip_high) * A), with separate bounds as in DAPO
+    (arXiv 2503.14476, equation 8). With `dual_clip` = c, the loss is at most -c * A where A < 0 (arXiv 1912.09729,
+    equation 3). If every ratio is 1, the value and gradient equal those of `policy_gradient`.
     """
     import torch
 
@@ -270,7 +293,7 @@ ALGORITHMS: Registry = {
     "reinforce_pp_baseline": Entry(Algorithm(above_mean, **_GLOBAL)),
     "ppo": Entry(Algorithm(generalized, level="token", needs_critic=True, **_GLOBAL), GAEOptions),
 }
-"""Every target is an `Algorithm`."""
+"""Advantage estimators by name. Each entry's target is an `Algorithm`."""
 
 LOSSES: Registry = {
     "policy_gradient": Entry(policy_gradient),
@@ -278,4 +301,4 @@ LOSSES: Registry = {
     "gspo": Entry(gspo, SequenceClipOptions),
     "cispo": Entry(cispo, WeightClipOptions),
 }
-"""Called as target(LossInputs, options) -> TokenLosses."""
+"""Policy losses by name. Each entry's target is called as `target(LossInputs, options)` and returns `TokenLosses`."""

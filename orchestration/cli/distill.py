@@ -1,4 +1,4 @@
-"""`quorum distill`: offline training on a run's stored groups."""
+"""The `quorum distill` command, which trains a model offline on the completions that a run has stored."""
 
 from __future__ import annotations
 
@@ -12,58 +12,72 @@ from quorum.orchestration.cli.common import Run, say, tell_result
 from quorum.orchestration.records.run_dir import parse_steps
 from quorum.terminal import tell
 
-_Out = Annotated[Path, typer.Option(help="Hugging Face directory to make.")]
+_Out = Annotated[Path, typer.Option(help="Directory to create for the trained Hugging Face model.")]
 _Model = Annotated[
     str | None,
-    typer.Option(help="Start from this model; also the reference of dpo and scpo.  [default: the run's base model]"),
+    typer.Option(
+        help="Initial model, which dpo and scpo also use as the reference model.  [default: the run's base model]"
+    ),
 ]
 _MaxTokens = Annotated[
-    int | None, typer.Option(min=1, help="Stop with the update that reaches so many tokens: equal compute.")
+    int | None,
+    typer.Option(
+        min=1, help="Stop after the update that reaches this many tokens. Use it to compare methods at equal compute."
+    ),
 ]
 _NllWeight = Annotated[
-    float, typer.Option(min=0.0, help="dpo, scpo: weight of the chosen completion's log-likelihood.")
+    float,
+    typer.Option(min=0.0, help="Weight of the chosen completion's negative log-likelihood in the loss (dpo and scpo)."),
 ]
 _MinVotes = Annotated[
     int | None,
     typer.Option(
         min=0,
-        help="dpo, scpo: a group gives a pair where more than so many completions gave the chosen answer.  "
-        "[default: 2]",
+        help="Use a group only if its chosen answer has more than this many votes (dpo and scpo).  [default: 2]",
     ),
 ]
 _Steps = Annotated[
     str | None,
-    typer.Option(metavar="A..B", help="Take the groups of steps A to B-1 alone.  [default: all closed steps]"),
+    typer.Option(metavar="A..B", help="Use only the groups of steps A to B-1.  [default: all completed steps]"),
 ]
 
 
 def distill(
     run: Run,
-    method: Annotated[str, typer.Option(help="sft, dpo or scpo.")],
+    method: Annotated[str, typer.Option(help="Training method: sft, dpo or scpo.")],
     out: _Out,
     model: _Model = None,
-    epochs: Annotated[float, typer.Option(min=0.0, help="Passes over the examples.")] = 1.0,
+    epochs: Annotated[float, typer.Option(min=0.0, help="Number of passes over the training examples.")] = 1.0,
     max_tokens: _MaxTokens = None,
-    learning_rate: Annotated[float, typer.Option(min=0.0, help="Constant.")] = 1e-6,
-    batch_size: Annotated[int, typer.Option(min=1, help="Completions (sft) or pairs per update.")] = 64,
-    micro_batch_size: Annotated[int, typer.Option(min=1, help="Of them, in one forward pass.")] = 8,
-    beta: Annotated[float, typer.Option(min=0.0, help="dpo, scpo: strength of the reference.")] = 0.1,
+    learning_rate: Annotated[float, typer.Option(min=0.0, help="Learning rate, which stays constant.")] = 1e-6,
+    batch_size: Annotated[
+        int, typer.Option(min=1, help="Number of completions (sft) or pairs (dpo and scpo) per update.")
+    ] = 64,
+    micro_batch_size: Annotated[int, typer.Option(min=1, help="Number of completions or pairs per forward pass.")] = 8,
+    beta: Annotated[
+        float,
+        typer.Option(
+            min=0.0, help="DPO beta. Larger values keep the model closer to the reference model (dpo and scpo)."
+        ),
+    ] = 0.1,
     nll_weight: _NllWeight = 1.0,
     min_votes: _MinVotes = None,
     steps: _Steps = None,
-    seed: Annotated[int, typer.Option(min=0, help="Of the choice of pairs and their order.")] = 0,
+    seed: Annotated[int, typer.Option(min=0, help="Random seed for choosing pairs and shuffling the examples.")] = 0,
 ) -> None:
-    """Train offline on the groups of a run, by their stored votes: the baselines that self-training is compared with.
+    """Train a model offline on a run's stored completions and votes, as a baseline for self-training.
 
     \b
-    sft    supervised training on every completion that agrees with its group's pseudo-label
-    dpo    pairs: a completion with the pseudo-label against one with the answer that fewest gave (arXiv 2305.18290)
-    scpo   the same pairs, each weighted by (votes of the chosen - votes of the rejected) / k (arXiv 2411.04109)
+    sft    Supervised training on every completion that matches its group's pseudo-label.
+    dpo    Prefer a completion with the pseudo-label over one with the least common answer (arXiv 2305.18290).
+    scpo   Like dpo, with each pair weighted by (chosen votes - rejected votes) / group size (arXiv 2411.04109).
 
-    Groups whose answers all agree, or that elected nobody, give no pair; completions without an answer, or cut at the
-    limit, are in none. Token ids go in as sampled. Labels are the run's own: where it trained on reference answers, so
-    does this, and says so. Trains in one process, with TRL (pip install '.[distill]'), on one GPU with room for 16
-    bytes per parameter; dpo and scpo take 2 more for the reference.
+    A group yields no pair if all its answers agree or if it has no pseudo-label. Truncated completions and completions
+    without an answer are never used. The token IDs are used exactly as sampled. The labels are those of the run: if the
+    run trained on ground-truth labels, this command does too and reports it.
+
+    Training runs in one process and requires TRL (pip install '.[distill]'). It uses at most one GPU, which needs 16
+    bytes of memory per parameter. The reference model of dpo and scpo needs 2 more bytes per parameter.
 
     \b
     Examples:
@@ -72,8 +86,8 @@ def distill(
       quorum distill runs/my-run --method scpo --out runs/scpo --max-tokens 20000000
       quorum eval runs/scpo test.jsonl
 
-    Writes OUT with distill.json beside the weights: pairs, tokens, updates, seconds, and why groups gave nothing. The
-    last line is a RESULT line.
+    The weights are saved in OUT. OUT/distill.json records the numbers of examples, tokens and updates, the training
+    time, and why groups were skipped. The last line of output is RESULT followed by a JSON summary.
     """
     _distill(
         run,
@@ -99,19 +113,23 @@ def _distill(run: str, out: Path, **given: Any) -> None:
     from quorum.orchestration.records.run_dir import resolve_run
 
     if given["method"] not in METHODS:
-        raise ConfigError(f"--method {given['method']}: there are {', '.join(METHODS)}")
+        raise ConfigError(f"Unknown --method {given['method']}. Choose one of: {', '.join(METHODS)}.")
     options = DistillOptions(**given)
     made = run_distill(resolve_run(run), out, options, say=say)
     for reason, count in sorted(made.left_out.items()):
-        tell(f"{count:,} of {made.num_groups:,} groups gave nothing: {reason}")
+        tell(f"Skipped {count:,} of {made.num_groups:,} groups: {reason}")
     for provenance, count in sorted(made.provenances.items()):
         if provenance != "majority":
-            tell(f"{count:,} groups have a label that is not their own vote: {provenance}")
+            tell(
+                f"{count:,} groups have a label that did not come from their own majority vote. Label source: "
+                f"{provenance}"
+            )
     tell(
         f"{made.method}: {made.num_examples:,} {'completions' if made.method == 'sft' else 'pairs'}, "
-        f"{made.num_updates:,} updates, {made.num_tokens:,} tokens; loss {made.first_loss:.4g} to {made.last_loss:.4g}"
+        f"{made.num_updates:,} updates, {made.num_tokens:,} tokens; "
+        f"loss went from {made.first_loss:.4g} to {made.last_loss:.4g}"
     )
-    tell(f"model: {made.path}")
+    tell(f"Saved the model to {made.path}")
     shown = ("method", "num_groups", "num_examples", "mean_weight", "num_updates", "num_tokens")
     figures = {name: getattr(made, name) for name in (*shown, "first_loss", "last_loss", "seconds")}
     tell_result("distill", figures, seed=options.seed)

@@ -1,4 +1,4 @@
-"""`quorum experiment`: arms and seeds that share one base model, compared."""
+"""The `quorum experiment` command, which trains and compares several configurations (arms) over several seeds."""
 
 from __future__ import annotations
 
@@ -21,48 +21,72 @@ if TYPE_CHECKING:
 
 
 def experiment(
-    name: Annotated[str | None, typer.Argument(help="Shipped experiment (--list names them) or YAML file.")] = None,
-    overrides: Annotated[list[str] | None, typer.Argument(help="section.field=value of every arm.")] = None,
+    name: Annotated[
+        str | None, typer.Argument(help="Name of a built-in experiment (see --list) or path to a YAML file.")
+    ] = None,
+    overrides: Annotated[
+        list[str] | None, typer.Argument(help="Setting overrides for every arm, as section.field=value.")
+    ] = None,
     seeds: Annotated[
-        int | None, typer.Option("--seeds", min=1, help="Runs of each arm.  [default: the file's]")
+        int | None,
+        typer.Option(
+            "--seeds", min=1, help="Number of seeds to run for each arm.  [default: set by the experiment file]"
+        ),
     ] = None,
     out: Annotated[
-        Path | None, typer.Option("--out", help="Directory of runs and results.  [default: runs/experiments/NAME]")
+        Path | None, typer.Option("--out", help="Directory for the runs and results.  [default: runs/experiments/NAME]")
     ] = None,
     arm: Annotated[
         list[str] | None,
         typer.Option(
-            "--arm", help="Only the runs of this arm, without results; repeat for several. For running side by side."
+            "--arm",
+            help="Run only this arm and skip the report. Repeat the option for several arms. Use it to run arms "
+            "in parallel processes.",
         ),
     ] = None,
-    cold: Annotated[bool, typer.Option("--cold", hidden=True, help="Every run does.")] = False,
+    cold: Annotated[
+        bool, typer.Option("--cold", hidden=True, help="Has no effect, because every run starts with new processes.")
+    ] = False,
     publish: Annotated[
         bool,
-        typer.Option("--publish", help="Write results to docs/results after every run; runs there are not made again."),
+        typer.Option(
+            "--publish",
+            help="Write the results to docs/results after every run, and skip runs that are already published there.",
+        ),
     ] = False,
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Check everything, print the runs, start nothing.")
+        bool, typer.Option("--dry-run", help="Validate the experiment and list its runs without starting them.")
     ] = False,
-    list_all: Annotated[bool, typer.Option("--list", help="Name the shipped experiments.")] = False,
+    list_all: Annotated[bool, typer.Option("--list", help="List the built-in experiments.")] = False,
     address: Annotated[
-        str | None, typer.Option("--address", help="http://HEAD:8265 of a cluster: runs become jobs of it.")
+        str | None,
+        typer.Option(
+            "--address", help="Submit the runs as jobs to the Ray cluster at this address (http://HEAD:8265)."
+        ),
     ] = None,
-    at_once: Annotated[int, typer.Option("--at-once", min=1, help="--address: jobs that run together.")] = 1,
+    at_once: Annotated[
+        int, typer.Option("--at-once", min=1, help="With --address: the maximum number of concurrent jobs.")
+    ] = 1,
     working_dir: Annotated[
-        str, typer.Option("--working-dir", help="--address: uploaded for all nodes, or `none`.")
+        str, typer.Option("--working-dir", help="With --address: the directory to upload to all nodes, or `none`.")
     ] = ".",
     check: Annotated[
-        str | None, typer.Option("--check", metavar="RUN", help="Compare a run with the paper's numbers for --preset.")
+        str | None,
+        typer.Option("--check", metavar="RUN", help="Compare this run with the published results for --preset."),
     ] = None,
-    preset: Annotated[str | None, typer.Option("--preset", help="--check: whose numbers.")] = None,
+    preset: Annotated[
+        str | None, typer.Option("--preset", help="With --check: the preset whose published results to compare with.")
+    ] = None,
     variant: Annotated[
-        str | None, typer.Option("--variant", help="--check: of which model, where a preset has several.")
+        str | None,
+        typer.Option("--variant", help="With --check: the model variant to compare, if the preset has several."),
     ] = None,
 ) -> None:
-    """Run a comparison: several arms and seeds on one base model, measured alike; then its figure and table.
+    """Train and compare several configurations (arms) over several seeds, then write plots and a results table.
 
-    Runs that are done are left alone and begun ones go on, so the same command continues after Ctrl-C. A run that fails
-    holds up no other; the exit code is then its own. The last line is a RESULT line with every figure that is decided.
+    All arms are evaluated with the same settings. Finished runs are skipped and interrupted runs resume, so you can
+    repeat the command after Ctrl-C. If a run fails, the others continue, and the command exits with that run's exit
+    code. The last line of output is RESULT followed by the experiment's summary metrics as JSON.
     """
     if list_all:
         _list()
@@ -71,7 +95,7 @@ def experiment(
         _check(check, preset, variant)
         return
     if name is None:
-        raise ConfigError("nothing to run: name an experiment (--list shows them) or a YAML file")
+        raise ConfigError("No experiment was given. Name a built-in experiment (see --list) or a YAML file.")
     from quorum.configs.experiment import load_experiment
     from quorum.orchestration.experiments.figures import FIGURES
     from quorum.orchestration.experiments.runner import arm_runs, directory_of, run_all
@@ -94,7 +118,7 @@ def experiment(
     else:
         outcomes = run_all(left, say, lambda: as_they_come and _results(found, loaded, runs, root, [], publish=True))
     if arm and not publish:
-        say("for figure and table call the command again without --arm, once all arms are done")
+        say("When all arms have finished, run the command again without --arm to write the plots and the table.")
     else:
         may_publish = as_they_come or all(outcome.error is None for outcome in outcomes)
         _conclude(found, loaded, runs, root, is_here=address is None, publish=publish and may_publish)
@@ -107,7 +131,7 @@ def _unpublished(name: str, runs: list[ArmRun]) -> list[ArmRun]:
 
     path = RESULTS / f"{name}.parquet"
     if earlier := stored_runs(path, runs):
-        say(f"{len(earlier)} of {len(runs)} runs are in {path} and are not made again")
+        say(f"Skipping {len(earlier)} of {len(runs)} runs, which are already published in {path}.")
     return [run for run in runs if (run.arm, run.seed) not in earlier]
 
 
@@ -119,27 +143,31 @@ def _check_needs(loaded: ExperimentConfig, runs: list[ArmRun], root: Path, *, is
         check_needs(runs)
     elif not root.is_absolute():
         raise ConfigError(
-            "--address: the runs' directory must be mounted on all nodes: give it in full, as in --out /shared/NAME"
+            "With --address, the runs must be in a directory that is mounted on all nodes. Give its absolute path, "
+            "for example --out /shared/NAME."
         )
 
 
 def _check_publish(loaded: ExperimentConfig, *, is_whole: bool, is_here: bool) -> None:
     if not is_whole and loaded.needs_models:
         raise ConfigError(
-            "--publish needs all arms where some learn offline or have other temperatures; leave --arm out"
+            "--publish needs all arms, because this experiment trains offline or evaluates at several temperatures. "
+            "Remove --arm."
         )
     if not is_here and loaded.needs_models:
         raise ConfigError(
-            "--publish --address: arms that learn offline and other temperatures are finished on one machine; call the "
-            "command again without --address, once all runs are done"
+            "--publish cannot be combined with --address here, because offline training and evaluation at further "
+            "temperatures run on one machine. When all runs have finished, run the command again without --address."
         )
 
 
 def _conclude(
     name: str, loaded: ExperimentConfig, runs: list[ArmRun], root: Path, *, is_here: bool, publish: bool
 ) -> None:
-    """What comes after the last run, on actors of its own: offline learning, and the other temperatures. Then the
-    results are written; where that fails, without it."""
+    """Run the offline training and the evaluations at further temperatures, then write the report.
+
+    If either stage fails, the results so far are written, but not published, before the error is raised.
+    """
     from quorum.orchestration.experiments.runner import finish_offline, measure_others
 
     done = [run for run in runs if run.standing() == "done"] if is_here else []
@@ -158,13 +186,13 @@ def _list() -> None:
 
     for name in experiment_names():
         _, loaded = load_experiment(name, FIGURES)
-        tell(f"{name:20} {loaded.title} ({', '.join(loaded.arms)}; decides {', '.join(loaded.figures) or 'nothing'})")
+        tell(f"{name:20} {loaded.title} ({', '.join(loaded.arms)}; metrics: {', '.join(loaded.figures) or 'none'})")
 
 
 def _of_arms(runs: list[ArmRun], arms: list[str]) -> list[ArmRun]:
     known = dict.fromkeys(run.arm for run in runs)
     if unknown := [name for name in arms if name not in known]:
-        raise ConfigError(f"--arm {unknown[0]}: the experiment has no such arm (arms: {', '.join(known)})")
+        raise ConfigError(f"Unknown --arm {unknown[0]}. The experiment has these arms: {', '.join(known)}.")
     return [run for run in runs if run.arm in arms]
 
 
@@ -186,9 +214,9 @@ def _print_runs(loaded: ExperimentConfig, runs: list[ArmRun]) -> None:
         tell(f"  {run.arm:16} seed {run.seed}  {steps:6,} steps, {left:6,} left  {standing:7} {run.path}")
     if seconds:
         left_seconds = total * sum(seconds) / len(seconds)
-        tell(f"left to run, by the steps measured so far: {left_seconds:,.0f} s, one run after the other")
+        tell(f"Estimated time left: {left_seconds:,.0f} s for sequential runs, based on the step times so far.")
     else:
-        tell("left to run: not known, no run of it has measured a step yet")
+        tell("Estimated time left: unknown, because no run has completed a step yet.")
 
 
 def _on_cluster(
@@ -205,7 +233,7 @@ def _on_cluster(
 def _results(
     name: str, loaded: ExperimentConfig, runs: list[ArmRun], root: Path, others: list[Cell], *, publish: bool
 ) -> tuple[Results, list[Path]]:
-    """What is done, and the files that it was written to."""
+    """Collect the results of the finished runs and write the report. Return the results and the written paths."""
     from quorum.orchestration.cli.common import machine
     from quorum.orchestration.experiments import report
     from quorum.orchestration.experiments.stored_runs import stored_runs
@@ -235,7 +263,7 @@ def _write(
 
 
 def _end(outcomes: list[Outcome]) -> None:
-    # Another process may have finished meanwhile what it was driving then.
+    # A run that was locked by another process may have finished since then.
     failed = [outcome for outcome in outcomes if outcome.error is not None and outcome.run.standing() != "done"]
     for outcome in failed:
         say(f"failed: {outcome.run.name}: {outcome.error}")
@@ -245,20 +273,22 @@ def _end(outcomes: list[Outcome]) -> None:
 
 def _check(run: str, preset: str | None, variant: str | None) -> None:
     if preset is None:
-        raise ConfigError("--check compares with the numbers of a preset: name it with --preset")
+        raise ConfigError("--check needs a preset to compare with. Name one with --preset.")
     from quorum.orchestration.experiments.targets import check_targets, load_targets, read_run_rows
     from quorum.orchestration.records.run_dir import resolve_run
 
     known = load_targets()
     if preset not in known:
-        raise ConfigError(f"--preset {preset}: the paper's numbers are known for {', '.join(known)}")
+        raise ConfigError(f"There are no published results for --preset {preset}. Choose one of: {', '.join(known)}.")
     targets = known[preset]
     if isinstance(targets, str):
-        raise ConfigError(f"--preset {preset} has no numbers: {targets}")
+        raise ConfigError(f"--preset {preset} has no published results to compare with: {targets}")
     variants = dict.fromkeys(target.variant for target in targets)
     if variant not in variants:
         wanted = ", ".join(name or "the run itself (without --variant)" for name in variants)
-        raise ConfigError(f"--variant {variant or 'is missing'}: {preset} has numbers for {wanted}")
+        raise ConfigError(
+            f"--variant {variant or 'is missing'}: choose a model of {preset} that has published results: {wanted}."
+        )
     checks = check_targets(read_run_rows(resolve_run(run)), targets, variant=variant)
     for one in checks:
         tell(one.sentence)

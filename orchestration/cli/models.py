@@ -1,4 +1,4 @@
-"""`quorum eval`, `label` and `probe`: what a model answers, and whether it is worth training."""
+"""The commands `quorum eval`, `quorum label` and `quorum probe`, which assess a model on a set of prompts."""
 
 from __future__ import annotations
 
@@ -13,12 +13,18 @@ from quorum.orchestration.cli.common import Overrides, Prompts, tell_result
 from quorum.terminal import tell
 
 MANY_UNANSWERED = 0.1
-"""Share of completions without an answer from which on the scores say little about the model."""
+"""`quorum eval` warns that its scores are unreliable if at least this fraction of completions has no answer."""
 
 
 def evaluate(
-    model: Annotated[str, typer.Argument(help="Hugging Face directory or hub name, e.g. runs/my-run/model.")],
-    data: Annotated[str, typer.Argument(help="JSONL, Parquet, datasets directory or hub name, with answers.")],
+    model: Annotated[str, typer.Argument(help="Hugging Face model directory or Hub name, such as runs/my-run/model.")],
+    data: Annotated[
+        str,
+        typer.Argument(
+            help="Prompts with ground-truth answers, as a JSONL file, Parquet file, datasets directory or Hugging Face "
+            "Hub name."
+        ),
+    ],
     overrides: Overrides = None,
     n: Annotated[
         int | None,
@@ -26,38 +32,42 @@ def evaluate(
             "--n",
             "--completions",
             min=1,
-            help="Completions per prompt, the n of avg@n and maj@n.  [default: of the preset]",
+            help="Number of completions per prompt, which is the n in avg@n and maj@n.  [default: set by the preset]",
         ),
     ] = None,
     temperature: Annotated[
         list[float] | None,
-        typer.Option(help="Sampling temperature; repeat for several, 0 is greedy.  [default: of the preset]"),
+        typer.Option(
+            help="Sampling temperature, where 0 means greedy. Repeat the option for several temperatures.  [default: "
+            "set by the preset]"
+        ),
     ] = None,
     preset: Annotated[
         str,
         typer.Option(
-            help="Preset or YAML file to take prompt suffix, limits, voting and sampler settings from, "
-            "e.g. runs/my-run/config.yaml."
+            help="Preset or YAML file that supplies the prompt suffix, length limits, voting and sampler "
+            "settings, such as runs/my-run/config.yaml."
         ),
     ] = "eval",
     out: Annotated[
-        Path | None, typer.Option(help="Directory for groups and scores.  [default: runs/eval-TIME]")
+        Path | None, typer.Option(help="Directory for the completions and scores.  [default: runs/eval-TIME]")
     ] = None,
 ) -> None:
-    """Score a model: avg@n, maj@n and unbiased pass@k with 95% bootstrap intervals, per data source and on average.
+    """Evaluate a model's accuracy on prompts with ground-truth answers.
 
-    Completions are drawn by the same samplers as in training, with the same seeds each time; the groups are kept
-    as Parquet beside the scores. The last line is a RESULT line.
+    Reports mean accuracy (avg@n), majority-vote accuracy (maj@n) and unbiased pass@k with 95% bootstrap intervals, for
+    each data source and on average. Completions come from the same samplers as in training, with fixed seeds, and are
+    saved as Parquet files next to the scores. The last line of output is RESULT followed by the scores as JSON.
     """
     temperatures = temperature or []
     if wrong := [value for value in temperatures if not 0 <= value <= 2]:
-        raise ConfigError(f"--temperature {wrong[0]:g}: want 0 (greedy) to 2")
+        raise ConfigError(f"--temperature must be between 0 (greedy) and 2, got {wrong[0]:g}.")
     from quorum.data.model_files import asks_as_trained
     from quorum.orchestration.offline.evaluate_model import evaluate as run_evaluation
     from quorum.orchestration.watch.audit.audit_scores import score_table
 
     if asks_as_trained(model):
-        tell("the model is asked as its training run asked it: suffix and system prompt are in its chat template")
+        tell("The model is prompted as in training: its chat template contains the prompt suffix and system prompt.")
     result = run_evaluation(
         model, data, temperatures=temperatures, num_completions=n, out=out, preset=preset, overrides=overrides or ()
     )
@@ -66,38 +76,48 @@ def evaluate(
         tell(score_table(row))
         if (unanswered := row.get("eval/abstain_share", 0.0)) >= MANY_UNANSWERED:
             tell(
-                f"{unanswered:.0%} of the completions have no answer that could be read, and count as wrong; if they "
-                "were cut off, raise rollout.max_completion_tokens; --preset takes a training run's suffix and limits"
+                f"{unanswered:.0%} of the completions have no extractable answer and count as wrong. If they were "
+                "truncated, raise rollout.max_completion_tokens. To use a training run's prompt suffix and length "
+                "limits, pass its config.yaml to --preset."
             )
-    tell(f"groups and scores: {result.path}")
+    tell(f"Saved the completions and scores to {result.path}")
     figures = {f"temperature_{value:g}": row for value, row in result.scores.items()}
     tell_result("eval", figures, seed=result.seed)
 
 
 def label(
-    model: Annotated[str, typer.Argument(help="Hugging Face directory or hub name of the model that answers.")],
+    model: Annotated[
+        str, typer.Argument(help="Hugging Face model directory or Hub name of the model that labels the prompts.")
+    ],
     data: Prompts,
     overrides: Overrides = None,
-    n: Annotated[int, typer.Option("--n", "--completions", min=2, help="Completions per prompt that vote.")] = 32,
-    temperature: Annotated[float, typer.Option(help="Sampling temperature, above 0.")] = 1.0,
+    n: Annotated[
+        int, typer.Option("--n", "--completions", min=2, help="Number of completions that vote on each prompt.")
+    ] = 32,
+    temperature: Annotated[float, typer.Option(help="Sampling temperature, which must be greater than 0.")] = 1.0,
     preset: Annotated[
-        str, typer.Option(help="Preset or YAML file to take prompt suffix, limits, voting and sampler settings from.")
+        str,
+        typer.Option(
+            help="Preset or YAML file that supplies the prompt suffix, length limits, voting and sampler settings."
+        ),
     ] = "eval",
     out: Annotated[
-        Path | None, typer.Option(help="Directory for groups and table.  [default: runs/label-TIME]")
+        Path | None, typer.Option(help="Directory for the completions and the label table.  [default: runs/label-TIME]")
     ] = None,
 ) -> None:
-    """Answer every prompt n times, vote, and write OUT/labels.parquet: prompt_id, label, agreement and more.
+    """Label each prompt by a majority vote over n completions, and write the labels to OUT/labels.parquet.
 
-    Where the data has references, OUT/audit/pass_rates.parquet says how many answers of each prompt were right; it is
-    made after the vote, and no label depends on it. Both choose easier or harder parts: quorum data subset.
+    The table's columns include prompt_id, label and agreement. If the data has ground-truth answers,
+    OUT/audit/pass_rates.parquet records how many completions of each prompt were correct. That file is written after
+    voting and does not affect the labels. `quorum data subset` can use either file to select easier or harder prompts.
 
-    Train on it with voting.labels.name=table voting.labels.options.path=OUT/labels.parquet and the same data. The
-    last line is a RESULT line.
+    To train on the labels, use the same data with voting.labels.name=table
+    voting.labels.options.path=OUT/labels.parquet. The last line of output is RESULT followed by a JSON summary.
     """
     if not 0 < temperature <= 2:
         raise ConfigError(
-            f"--temperature {temperature:g}: want more than 0 and at most 2; greedy completions would all be equal"
+            f"--temperature must be greater than 0 and at most 2, got {temperature:g}. Voting needs sampling, because "
+            "greedy completions would all be identical."
         )
     from quorum.orchestration.offline.label_model import label as run_labelling
 
@@ -105,9 +125,9 @@ def label(
     result = run_labelling(
         model, data, num_completions=n, temperature=temperature, out=where, preset=preset, overrides=overrides or ()
     )
-    tell(f"{result.num_labels:,} of {result.num_prompts:,} prompts have a label: {result.path}")
+    tell(f"Labeled {result.num_labels:,} of {result.num_prompts:,} prompts: {result.path}")
     if result.pass_rates is not None:
-        tell(f"pass rates against the references, for the audit alone: {result.pass_rates}")
+        tell(f"Pass rates against the ground truth (not used for the labels): {result.pass_rates}")
     figures = {
         "num_prompts": result.num_prompts,
         "num_labels": result.num_labels,
@@ -117,20 +137,26 @@ def label(
 
 
 def probe(
-    model: Annotated[str, typer.Argument(help="Hugging Face directory or hub name of the model to train.")],
+    model: Annotated[str, typer.Argument(help="Hugging Face model directory or Hub name of the model to train.")],
     data: Prompts,
     overrides: Annotated[
-        list[str] | None, typer.Argument(help="section.field=value, e.g. learner.learning_rate=1e-6")
+        list[str] | None,
+        typer.Argument(help="Setting overrides as section.field=value, for example learner.learning_rate=1e-6."),
     ] = None,
-    preset: Annotated[str, typer.Option(help="Preset or YAML file that the long run would start from.")] = "srt",
-    steps: Annotated[int, typer.Option("--steps", min=1, help="Training steps; fewer when the policy collapses.")] = 40,
-    prompts: Annotated[int, typer.Option("--prompts", min=1, help="Prompts to evaluate on.")] = 100,
-    out: Annotated[Path | None, typer.Option(help="Directory of the short run.  [default: runs/probe-TIME]")] = None,
+    preset: Annotated[str, typer.Option(help="Preset or YAML file that you plan to use for the full run.")] = "srt",
+    steps: Annotated[
+        int,
+        typer.Option("--steps", min=1, help="Number of training steps. The trial stops early if the policy collapses."),
+    ] = 40,
+    prompts: Annotated[int, typer.Option("--prompts", min=1, help="Number of prompts to evaluate on.")] = 100,
+    out: Annotated[Path | None, typer.Option(help="Directory for the trial run.  [default: runs/probe-TIME]")] = None,
 ) -> None:
-    """Judge a model and prompts before a long run: what the vote knows, what a short run gains, when it collapses.
+    """Run a short training trial to check whether self-training is likely to work for a model and its prompts.
 
-    Says go, or why not and what to do. No labels are needed; with references it also tells how right single completions
-    and majorities are, by agreement. The last line is a RESULT line.
+    Reports how strongly the model's answers agree, the estimated gain in accuracy, and whether the policy collapsed.
+    The verdict is "go", or "no go" with reasons and suggested fixes. No labels are needed. If the data has ground-truth
+    answers, the report also shows single-sample and majority-vote accuracy by level of agreement. The last line of
+    output is RESULT followed by a JSON summary.
     """
     from quorum.orchestration.offline.probe import try_out
 
@@ -139,5 +165,5 @@ def probe(
         model, data, num_steps=steps, num_prompts=prompts, out=where, preset=preset, overrides=overrides or ()
     )
     tell(found.text())
-    tell(f"the short run: {where}")
+    tell(f"Saved the trial run to {where}")
     tell_result("probe", found.figures())

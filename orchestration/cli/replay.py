@@ -1,4 +1,4 @@
-"""`quorum replay`: vote and learn stored steps again, and compare with what the run came to."""
+"""The `quorum replay` command, which repeats voting and training on stored completions and compares the results."""
 
 from __future__ import annotations
 
@@ -17,38 +17,43 @@ if TYPE_CHECKING:
 
 DIFFERENT_EXIT = 5
 _SHOWN = ("loss", "grad_norm", "entropy_mean", "kl_mean", "num_tokens")
-"""learn/* metrics of the table."""
+"""The `learn/*` metrics that appear in the comparison table."""
 
 
 def replay(
     run: Run,
     overrides: Annotated[
-        list[str] | None, typer.Argument(help="section.field=value: learn or vote with another setting")
+        list[str] | None, typer.Argument(help="Overrides of voting or learner settings, as section.field=value.")
     ] = None,
     *,
     steps: Annotated[
         str,
         typer.Option(
             metavar="N..M",
-            help="Steps N to M-1: from the checkpoint after N steps (0: the base model) to that after M. N.. goes on "
-            "to the next checkpoint; N is one step.",
+            help="Replay steps N to M-1, starting from the checkpoint saved after N steps (0 is the base model). "
+            "Use N.. to replay up to the next checkpoint, or N for a single step.",
         ),
     ],
     algorithm: Annotated[
         str | None,
         typer.Option(
-            metavar="NAME[,OPTION=VALUE...]", help="Learn with another advantage estimator, as learner.algorithm."
+            metavar="NAME[,OPTION=VALUE...]",
+            help="Train with a different advantage estimator. This sets learner.algorithm.",
         ),
     ] = None,
     settings: Annotated[
-        list[str] | None, typer.Option("--set", metavar="SECTION.FIELD=VALUE", help="The same as an override.")
+        list[str] | None,
+        typer.Option("--set", metavar="SECTION.FIELD=VALUE", help="Override a setting, like a positional override."),
     ] = None,
 ) -> None:
-    """Vote and learn again from a checkpoint and the stored groups, and compare with the run. Generates nothing.
+    """Repeat voting and training on a run's stored completions, and compare the results with the original run.
 
-    Left as it was, votes, update figures and (where the next checkpoint is at the end) all weights must be equal bit
-    for bit: exit code 0, or 5 where anything differs, with what it is. With --algorithm, or an override that changes
-    what is learned, the figures of both are shown side by side and the weights are not compared.
+    The replay starts from a checkpoint and generates no new completions. With unchanged settings, the votes and update
+    metrics must match the run bit for bit. So must the weights, if the replay ends at a checkpoint. The exit code is 0
+    if everything matches. Otherwise it is 5, and the differences are listed.
+
+    With --algorithm, or an override that changes training, the original and new metrics are shown side by side and the
+    weights are not compared.
 
     \b
     Examples:
@@ -57,8 +62,8 @@ def replay(
       quorum replay runs/my-run --steps 50..60 --algorithm grpo
       quorum replay runs/my-run learner.learning_rate=1e-5 voting.elect.min_agreement=0.5 --steps 50
 
-    Nothing in the run directory is changed. Where the labels came from a jury (voting.labels), its stored answers are
-    counted again but not read again. The last line is a RESULT line.
+    The run directory is not modified. If the labels came from external votes (voting.labels), the replay reuses the
+    stored answers instead of extracting them again. The last line of output is RESULT followed by a JSON summary.
     """
     chosen = parse_steps(steps)
     words = [*([_algorithm(algorithm)] if algorithm else []), *(settings or []), *(overrides or [])]
@@ -80,7 +85,7 @@ def replay(
 
 
 def _algorithm(text: str) -> str:
-    """`grpo,option=value` as an override of learner.algorithm."""
+    """Convert an --algorithm value such as `grpo,option=value` into an override of `learner.algorithm`."""
     from quorum.orchestration.offline.revote import named_options
 
     try:
@@ -100,7 +105,7 @@ def _table(made: Replay) -> str:
 
 
 def _pair(step: StepReplay, name: str) -> str:
-    """The run's figure and the replay's, or one of them where they are the same number."""
+    """Format a metric as "original > replayed". If the two are equal, show the value once, followed by "="."""
     before, after = step.before.get(name), step.after.get(name)
     if after is None:
         return "-"
@@ -113,21 +118,27 @@ def _verdict(made: Replay) -> str:
     span = made.span
     where = f"steps {span.first} to {span.last - 1}" if span.last - span.first > 1 else f"step {span.first}"
     if made.changed:
-        return f"{where}: changed on purpose ({', '.join(made.changed)}); weights {made.weights_hash} are not compared"
+        return (
+            f"{where}: replayed with changed settings ({', '.join(made.changed)}), so the weights (hash "
+            f"{made.weights_hash}) are not compared"
+        )
     differing = [f"{', '.join(step.differing)} of step {step.step}" for step in made.steps if step.differing]
     differing += [f"votes of step {step.step}" for step in made.steps if not step.votes.is_equal]
     if made.differing_tensors is None:
-        weights = f"weights {made.weights_hash}: no checkpoint after {span.last} steps to compare with"
+        weights = (
+            f"the weights (hash {made.weights_hash}) are not compared, because there is no checkpoint after "
+            f"{span.last} steps"
+        )
     elif made.differing_tensors:
         count = len(made.differing_tensors)
-        differing.append(f"{count} of {made.num_tensors} tensors, first {made.differing_tensors[0]}")
-        weights = f"weights {made.weights_hash} are not those of the checkpoint after {span.last} steps"
+        differing.append(f"{count} of {made.num_tensors} tensors, starting with {made.differing_tensors[0]}")
+        weights = f"the weights (hash {made.weights_hash}) differ from the checkpoint after {span.last} steps"
     else:
-        weights = f"weights {made.weights_hash}: all {made.num_tensors} tensors equal the checkpoint's"
+        weights = f"all {made.num_tensors} tensors equal the checkpoint's (hash {made.weights_hash})"
     if made.is_equal:
         silent = [str(step.step) for step in made.steps if not step.before]
-        figures = f" (the run logged none of step {', '.join(silent)})" if silent else ""
-        return f"{where}: EQUAL: votes, rewards and update figures are the run's{figures}; {weights}"
+        figures = f" (the run logged no metrics for step {', '.join(silent)})" if silent else ""
+        return f"{where}: EQUAL: votes, rewards and update metrics match the run{figures}; {weights}"
     return f"{where}: DIFFERENT in {'; '.join(differing)}; {weights}"
 
 

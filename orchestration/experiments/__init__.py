@@ -1,1 +1,1 @@
-"""Experiments with numbers to reach."""
+"""Experiments that compare training configurations (arms) over several seeds and report the results."""

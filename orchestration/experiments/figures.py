@@ -1,8 +1,11 @@
-"""What an experiment's runs measured, with means over seeds, and the numbers that it decides.
+"""The metric curves of an experiment's runs, and the summary metrics ("figures") computed from them.
 
-A number is a pure function of the runs' curves, named in the experiment's file: an entry's target is called with
-({arm: runs}, options) and returns it, or None where it is not defined, since a run is missing, or the arm that is the
-measure gained nothing. Accuracies are shares: 0.1 is ten points.
+An experiment file lists its summary metrics by their names in `FIGURES`. Each is a pure function that takes ({arm:
+runs}, options) and returns a number. It returns None if the number is undefined, for example because a run is missing.
+An arm is one training configuration, which is run once per seed. Accuracies are fractions, so 0.1 is ten percentage
+points.
+
+A run counts as collapsed once its accuracy has fallen 10% below its best value so far.
 """
 
 from __future__ import annotations
@@ -30,83 +33,85 @@ from quorum.orchestration.watch.metrics import METRICS, check_names
 from quorum.registry import Entry, Options, Registry
 from quorum.types import Role
 
-# ---- What runs measured, per step; finished and unfinished ones.
+# ---- The per-step measurements of finished and unfinished runs.
 
 _T = (
     *(12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228),
     *(2.201, 2.179, 2.160, 2.145, 2.131, 2.120, 2.110, 2.101, 2.093, 2.086),
     *(2.080, 2.074, 2.069, 2.064, 2.060, 2.056, 2.052, 2.048, 2.045, 2.042),
 )
-"""97.5% points of Student's t for 1 to 30 degrees of freedom."""
+"""The 97.5% quantiles of Student's t distribution for 1 to 30 degrees of freedom."""
 _Z = 1.959964
 TIMES = ("time/step_seconds", "time/evaluation_seconds")
 
 
 class Band(NamedTuple):
-    """A mean over seeds and its 95% t-interval."""
+    """A mean over seeds with its 95% t-interval."""
 
     mean: float
     low: float | None
-    """None with one seed: nothing is known of the spread then."""
+    """Lower bound of the interval. Both bounds are None if there is only one seed."""
     high: float | None
 
 
 @dataclass(frozen=True, slots=True)
 class RunCurves:
-    """One run."""
+    """The metric curves and metadata of one run, which is one arm of an experiment with one seed."""
 
     arm: str
     seed: int
     series: Mapping[str, Mapping[int, float]]
-    """Step -> value, by metric; an evaluation's step is the number of steps done before it."""
+    """The values of each metric by step. An evaluation's step is the number of training steps completed before it."""
     evaluations: Mapping[int, Mapping[str, Any]] = field(default_factory=dict)
-    """Rows of `audit/eval.jsonl` with scores, by step."""
+    """The rows of `audit/eval.jsonl` that have scores, by step."""
     guard: Replay | None = None
-    """What the guard made of it, and when its accuracy was lost."""
+    """The result of running the collapse detectors on these curves, including the step of the actual collapse."""
     model: str = ""
     """Path of the base model."""
     interventions: tuple[str, ...] = ()
-    """What the guard did, as in "rollback after 20"."""
+    """The actions that the guard took during the run, each described like "rollback after 20"."""
     last_scores: Mapping[str, float] = field(default_factory=dict)
-    """Share of right completions by prompt id, in the last evaluation."""
+    """Fraction of correct completions for each prompt ID in the last evaluation."""
     best_scores: Mapping[str, float] = field(default_factory=dict)
-    """The same of the best one."""
+    """Fraction of correct completions for each prompt ID in the evaluation with the highest accuracy."""
     seconds: float = 0.0
-    """Of all its steps and the evaluations between them, also of those that were made again."""
+    """Total time of all training steps and evaluations, including those repeated after a restart."""
     settings: Mapping[str, Any] = field(default_factory=dict)
-    """That its results follow from, by dotted name."""
+    """The settings that determine the run's results, keyed by dotted name."""
     commit: str = ""
     machine: str = ""
 
     def ending(self, step: int, row: Mapping[str, Any]) -> RunCurves:
-        """With another evaluation, a row of `audit/eval.jsonl`, as its last."""
+        """Return a copy with `row`, a row of `audit/eval.jsonl`, added as the final evaluation at `step`."""
         measured = {name: float(value) for name, value in row.items() if name in METRICS and value is not None}
         series = {name: {**self.series.get(name, {}), step: value} for name, value in measured.items()}
         evaluations = {**self.evaluations, step: row}
         return replace(self, series={**self.series, **series}, evaluations=evaluations, last_scores={}, best_scores={})
 
     def first_and_last(self, metric: str) -> tuple[float, float] | None:
-        """Values at the first and the last step that has one; None with fewer than two."""
+        """Return a metric's first and last values, or None if it has fewer than two."""
         values = self.series.get(metric, {})
         return None if len(values) < 2 else (values[min(values)], values[max(values)])
 
 
 def t_quantile(degrees: int) -> float:
-    """97.5% point of Student's t; beyond 30 degrees of freedom by Fisher's expansion.
+    """Return the 97.5% quantile of Student's t distribution, using Fisher's expansion above 30 degrees of freedom.
 
     Example:
         >>> t_quantile(2), round(t_quantile(60), 3)
         (4.303, 2.0)
     """
     if degrees < 1:
-        raise ValueError(f"{degrees} degrees of freedom: want at least 1")
+        raise ValueError(f"The degrees of freedom must be at least 1, got {degrees}.")
     if degrees <= len(_T):
         return _T[degrees - 1]
     return _Z + (_Z**3 + _Z) / (4 * degrees) + (5 * _Z**5 + 16 * _Z**3 + 3 * _Z) / (96 * degrees**2)
 
 
 def band(values: Sequence[float]) -> Band:
-    """Mean of one value per seed with its 95% t-interval: mean +- t * s / sqrt(n). Raises ValueError without values.
+    """Return the mean of one value per seed with its 95% t-interval, mean +- t * s / sqrt(n).
+
+    Raises ValueError if `values` is empty.
 
     Example:
         >>> band([1.0])
@@ -114,7 +119,7 @@ def band(values: Sequence[float]) -> Band:
     """
     count = len(values)
     if not count:
-        raise ValueError("a band over no seeds")
+        raise ValueError("A confidence interval needs at least one value, but there are no seeds.")
     mean = math.fsum(values) / count
     if count == 1:
         return Band(mean, None, None)
@@ -124,14 +129,14 @@ def band(values: Sequence[float]) -> Band:
 
 
 def arm_curve(runs: Sequence[RunCurves], metric: str) -> dict[int, Band]:
-    """Per step that every one of an arm's runs has measured, so that all means are over the same seeds."""
+    """Return a metric's mean and interval over the runs at each step that all of them have measured."""
     series = [run.series.get(metric, {}) for run in runs]
     common = set.intersection(*map(set, series)) if series else set()
     return {step: band([one[step] for one in series]) for step in sorted(common)}
 
 
 def read_run(arm: str, seed: int, path: Path) -> RunCurves:
-    """Everything a run has measured so far."""
+    """Load the metric curves, evaluations and guard results that a run has recorded so far."""
     run = RunReader(path)
     series = {name: run.series(name) for name in METRICS if name in run.metrics.column_names}
     scored = {row["step"]: row for row in run.evaluations}
@@ -146,7 +151,7 @@ def read_run(arm: str, seed: int, path: Path) -> RunCurves:
 
 
 Runs = Mapping[str, Sequence[RunCurves]]
-# ---- The numbers
+# ---- Summary metrics
 
 ACCURACY = "eval/average_accuracy"
 
@@ -158,14 +163,14 @@ def _registered(name: str) -> str:
 
 _Listed = BeforeValidator(lambda names: (names,) if isinstance(names, str) else names)
 Names = Annotated[tuple[str, ...], Field(min_length=1), _Listed]
-"""Arms, of which a single one may stand without a list: their runs count alike."""
+"""One or more arm names, whose runs are pooled. A single name does not need to be in a list."""
 Metric = Annotated[str, AfterValidator(_registered)]
-"""Registered in `orchestration.watch.metrics`."""
+"""The name of a metric that is registered in `orchestration.watch.metrics`."""
 
 
 class RunOptions(Options):
     arm: Annotated[tuple[str, ...], _Listed] = ()
-    """None named: all."""
+    """The arms whose runs are included. If empty, all arms are included."""
 
 
 class ArmOptions(RunOptions):
@@ -174,7 +179,7 @@ class ArmOptions(RunOptions):
 
 class KeptOptions(ArmOptions):
     worst: bool = False
-    """Of the run that kept least, instead of the mean over all."""
+    """Report the lowest ratio of any run instead of the mean over runs."""
 
 
 class ShareOptions(ArmOptions):
@@ -183,19 +188,20 @@ class ShareOptions(ArmOptions):
 
 class PickOptions(ArmOptions):
     by: Metric = HEALTH
-    """Metric that stands in for it, and needs no reference answer."""
+    """The label-free metric that serves as an estimate of `metric`."""
 
 
 class AlarmOptions(RunOptions):
     detectors: tuple[Plugin, ...] = ()
-    """Judge a guard of these, as in `guard.detectors`, instead of each run's own."""
+    """The detectors to evaluate, in the format of `guard.detectors`. If empty, each run's own detectors are used."""
     health: Metric = HEALTH
-    """What they are shown as `eval/health`. The true accuracy tells what a perfect estimate would achieve."""
+    """The metric that the detectors receive as `eval/health`. Passing the true accuracy simulates a perfect
+    estimate."""
 
     @model_validator(mode="after")
     def _check(self) -> AlarmOptions:
         if self.health != HEALTH and not self.detectors:
-            raise ValueError("`health` is shown to `detectors`: name some")
+            raise ValueError("`health` applies only to the detectors listed in `detectors`. List at least one.")
         for index, plugin in enumerate(self.detectors):
             if problems := check_plugin(plugin, DETECTORS, f"detectors.{index}"):
                 raise ValueError("\n".join(problems))
@@ -208,59 +214,64 @@ class AlarmOptions(RunOptions):
 
 class LongerOptions(RunOptions):
     than: Names
-    """Arms to compare with."""
+    """The baseline arms to compare with."""
 
 
 class PredictsOptions(RunOptions):
     by: Metric
-    """Metric that is to predict it."""
+    """The metric to test as a predictor of the gain in accuracy."""
     minus: Metric | None = None
-    """Metric to take from it."""
+    """A metric to subtract from the predictor `by`."""
     after: PositiveInt | None = None
-    """Predict the rest of the gain from what `by` gained in so many steps; None takes its value before the first."""
+    """If set, the change in `by` over this many steps predicts the remaining gain. If None, its initial value is
+    used."""
 
     @model_validator(mode="after")
     def _check(self) -> PredictsOptions:
         if self.minus is not None and self.after is not None:
-            raise ValueError("give `minus` or `after`, not both")
+            raise ValueError("Set either `minus` or `after`, not both.")
         return self
 
 
 def _ends(runs: Sequence[RunCurves], metric: str) -> list[tuple[float, float]]:
-    """First and last value of each run; empty unless all have both."""
+    """Return each run's first and last value of a metric, or an empty list if any run has fewer than two values."""
     ends = [both for run in runs if (both := run.first_and_last(metric)) is not None]
     return ends if len(ends) == len(runs) else []
 
 
 def gains(runs: Sequence[RunCurves], metric: str = ACCURACY) -> list[float]:
-    """Last minus first value of each run; empty unless all have both."""
+    """Return each run's last minus first value of a metric, or an empty list if any run has fewer than two values."""
     return [last - first for first, last in _ends(runs, metric)]
 
 
 def gain(runs: Runs, options: ArmOptions) -> float | None:
-    """What an arm gained from before the first to after the last step, mean over seeds."""
+    """Return the change in a metric from before training to the end, averaged over the selected runs."""
     return _mean(gains(_of(runs, options.arm), options.metric))
 
 
 def share_of(runs: Runs, options: ShareOptions) -> float | None:
-    """An arm's mean gain over another's; None unless the other gained something."""
+    """Return the mean gain of `arm` divided by the mean gain of the baseline `of`, or None if the baseline did not
+    gain."""
     one, other = (_mean(gains(_of(runs, arm), options.metric)) for arm in (options.arm, options.of))
     return None if one is None or other is None or other <= 0 else one / other
 
 
 def final(runs: Runs, options: ArmOptions) -> float | None:
-    """An arm's last value, mean over seeds; None where a run has fewer than two."""
+    """Return a metric's last value averaged over the selected runs, or None if any run has fewer than two values."""
     return _mean([last for _, last in _ends(_of(runs, options.arm), options.metric)])
 
 
 def ahead_of(runs: Runs, options: ShareOptions) -> float | None:
-    """An arm's last value minus another's, means over seeds."""
+    """Return the mean final value of `arm` minus the mean final value of the baseline `of`."""
     one, other = (final(runs, ArmOptions(arm=arm, metric=options.metric)) for arm in (options.arm, options.of))
     return None if one is None or other is None else one - other
 
 
 def final_over_peak(runs: Runs, options: KeptOptions) -> float | None:
-    """What runs keep of their best value in the end: 1 without a fall. None where a run has fewer than two values."""
+    """Return a metric's final value divided by its peak, as the mean (or with `worst`, the minimum) over runs.
+
+    A result of 1 means no decline. The result is None if any run has fewer than two values or no positive value.
+    """
     series = [run.series.get(options.metric, {}) for run in _of(runs, options.arm)]
     if not series or any(len(values) < 2 or max(values.values()) <= 0 for values in series):
         return None
@@ -269,14 +280,16 @@ def final_over_peak(runs: Runs, options: KeptOptions) -> float | None:
 
 
 def lost_from_peak(runs: Runs, options: ArmOptions) -> float | None:
-    """Best value of each seed minus its last one, mean over seeds."""
+    """Return a metric's peak value minus its final value, averaged over the selected runs."""
     series = [run.series.get(options.metric, {}) for run in _of(runs, options.arm)]
     return _mean([max(values.values()) - values[max(values)] for values in series]) if all(series) else None
 
 
 def pick_gap(runs: Runs, options: PickOptions) -> float | None:
-    """Best value of an arm minus that of the evaluation which another metric chooses, mean over seeds. 0: it chose the
-    best; of equal choices the first counts."""
+    """Return how much of `metric` is lost by selecting the checkpoint with the best `by`, averaged over runs.
+
+    A result of 0 means that `by` selects the best checkpoint. Ties go to the earliest step.
+    """
     gaps = []
     for run in _of(runs, options.arm):
         values, chooser = run.series.get(options.metric, {}), run.series.get(options.by, {})
@@ -289,61 +302,70 @@ def pick_gap(runs: Runs, options: PickOptions) -> float | None:
 
 
 def collapsed(runs: Runs, options: RunOptions) -> float | None:
-    """Number of runs whose accuracy lost a tenth."""
+    """Return the number of runs whose accuracy fell 10% below its peak."""
     return float(sum(one.lost_step is not None for one in _replays(runs, options)))
 
 
 def early_alarms(runs: Runs, options: AlarmOptions) -> float | None:
-    """Share of the collapsing runs in which the guard's alarm came before accuracy had lost a tenth; None
-    where none collapsed, or the guard did something about one."""
+    """Return the fraction of collapsed runs in which the guard raised its alarm before the collapse.
+
+    The result is None if no run collapsed or if the guard intervened in any run.
+    """
     found = _undisturbed(runs, options)
     leads = [one.lead(one.alarm_step) for one in found or () if one.lost_step is not None]
     return _mean([float(lead is not None and lead > 0) for lead in leads])
 
 
 def false_alarms(runs: Runs, options: AlarmOptions) -> float | None:
-    """Number of runs in which the guard raised an alarm though accuracy never lost a tenth; None where the
-    guard did something about one: what would have become of it is not known."""
+    """Return the number of runs in which the guard raised an alarm although accuracy never collapsed.
+
+    The result is None if the guard intervened in any run, because its outcome without the intervention is unknown.
+    """
     found = _undisturbed(runs, options)
     return None if found is None else float(sum(one.is_false_alarm is True for one in found))
 
 
 def healthy_steps(runs: Runs, options: RunOptions) -> float | None:
-    """Steps of the runs that never lost a tenth of their accuracy, all together."""
+    """Return the total number of training steps in the runs that did not collapse."""
     return float(sum(one.num_steps for one in _replays(runs, options) if one.lost_step is None))
 
 
 def false_alarm_rate(runs: Runs, options: AlarmOptions) -> float | None:
-    """`false_alarms` per thousand `healthy_steps`; None without either."""
+    """Return the false alarms per 1,000 steps of the runs that did not collapse, or None if that is undefined."""
     alarms, steps = false_alarms(runs, options), healthy_steps(runs, options)
     return None if alarms is None or not steps else 1000 * alarms / steps
 
 
 def estimate_error(runs: Runs, options: PickOptions) -> float | None:
-    """How far `by` is from the metric that it estimates, either way: mean over all evaluations of all runs."""
+    """Return the mean absolute difference between the estimate `by` and `metric`, over all evaluations of all runs."""
     pairs = [(run.series.get(options.by, {}), run.series.get(options.metric, {})) for run in _of(runs, options.arm)]
     return _mean([abs(said[step] - true[step]) for said, true in pairs for step in said.keys() & true.keys()])
 
 
 def alarm_lead(runs: Runs, options: AlarmOptions) -> float | None:
-    """Steps from the guard's alarm until accuracy had lost a tenth, mean over the collapsing runs that had one; None
-    where the guard did something about one."""
+    """Return the mean number of steps from the guard's alarm to the collapse, over the runs that had both.
+
+    The result is None if the guard intervened in any run.
+    """
     leads = [one.lead(one.alarm_step) for one in _undisturbed(runs, options) or ()]
     return _mean([lead for lead in leads if lead is not None])
 
 
 def times_as_long(runs: Runs, options: LongerOptions) -> float | None:
-    """How many times as long as others runs last: until a tenth of the accuracy is lost, or to their end. Means over
-    seeds."""
+    """Return how many times longer the runs of `arm` last than those of `than`, as a ratio of mean step counts.
+
+    A run lasts until it collapses or, if it never does, until its final step.
+    """
     one, other = (_mean([_lasted(run) for run in _of(runs, arms)]) for arms in (options.arm, options.than))
     return None if one is None or not other else one / other
 
 
 def predicts(runs: Runs, options: PredictsOptions) -> float | None:
-    """Spearman's rank correlation, over arms, of something known early with the gain in accuracy: 1 sorts them alike.
+    """Return Spearman's rank correlation, across arms, between an early predictor and the gain in accuracy.
 
-    A low accuracy before training leaves more to gain, so whatever goes with it correlates too: compare with `by:
-    eval/average_accuracy`. None with fewer than three arms, with a value missing, or where all are alike.
+    A low initial accuracy leaves more room to gain, so any metric related to it will correlate too. Use
+    `by: eval/average_accuracy` as a control. The result is None with fewer than three arms, missing values or constant
+    values.
     """
     arms = [_of(runs, [arm]) for arm in options.arm or runs]
     pairs = [[pair for run in arm if (pair := _early_and_late(run, options)) is not None] for arm in arms]
@@ -354,7 +376,7 @@ def predicts(runs: Runs, options: PredictsOptions) -> float | None:
 
 
 def rank_correlation(ones: Sequence[float], others: Sequence[float]) -> float | None:
-    """Spearman's: 1 where both sort alike, ties shared. None where all of one are equal.
+    """Return Spearman's rank correlation, giving ties their average rank, or None if either sequence is constant.
 
     Example:
         >>> rank_correlation([1, 2, 3], [10, 30, 20])
@@ -383,11 +405,11 @@ FIGURES: Registry = {
     "times_as_long": Entry(times_as_long, LongerOptions),
     "predicts": Entry(predicts, PredictsOptions),
 }
-"""Figure functions by name."""
+"""The functions that compute summary metrics, keyed by the name used in experiment files."""
 
 
 def decide(figures: Mapping[str, Plugin], runs: Runs, missing: Collection[str] = ()) -> dict[str, float | None]:
-    """Every figure of an experiment, by its name; None for those of arms that are `missing`, in whole or in part."""
+    """Compute an experiment's summary metrics by name. A metric is None if it needs an arm listed in `missing`."""
     decided = {}
     for name, plugin in figures.items():
         entry = FIGURES[plugin.name]
@@ -413,7 +435,7 @@ def _replays(runs: Runs, options: RunOptions) -> list[Replay]:
 
 
 def _undisturbed(runs: Runs, options: AlarmOptions) -> list[Replay] | None:
-    """None where the guard did something about a run."""
+    """Return the collapse detectors' results for the selected runs, or None if the guard intervened in any of them."""
     named = _of(runs, options.arm)
     if any(run.interventions for run in named):
         return None
@@ -424,7 +446,7 @@ def _undisturbed(runs: Runs, options: AlarmOptions) -> list[Replay] | None:
 
 
 def _early_and_late(run: RunCurves, options: PredictsOptions) -> tuple[float, float] | None:
-    """What `predicts` knows of a run, and what it is to predict."""
+    """Return a run's (early predictor value, subsequent gain in accuracy), or None if a measurement is missing."""
     accuracy, values = run.series.get(ACCURACY, {}), run.series.get(options.by, {})
     others = {0: 0.0} if options.minus is None else run.series.get(options.minus, {})
     begin = options.after or 0
@@ -435,7 +457,7 @@ def _early_and_late(run: RunCurves, options: PredictsOptions) -> tuple[float, fl
 
 
 def _ranks(values: Sequence[float]) -> list[float]:
-    """Twice the rank of each value, less one; equal ones share theirs."""
+    """Return 2 * rank - 1 for each value, where tied values get their average rank."""
     return [sum(other < value for other in values) + sum(other <= value for other in values) for value in values]
 
 

@@ -1,4 +1,4 @@
-"""An experiment's figure and table: SVG, Markdown and one HTML page, from the runs' curves."""
+"""Renders an experiment's results as a Markdown page, an SVG plot and an HTML page, and publishes them."""
 
 from __future__ import annotations
 
@@ -52,26 +52,35 @@ from quorum.orchestration.watch.report.report_page import (
 from quorum.storage import replacing, write_atomic
 from quorum.types import Role
 
-# ---- What the collapse guard made of an experiment's runs, run by run and detector by detector.
+# ---- Tables that show how the collapse guard performed, by run and by detector.
 
 Table = tuple[list[str], list[list[str]]]
-"""Head and rows."""
+"""A table as (column headings, rows of cells)."""
 
 
 def has_alarms(runs: Runs) -> bool:
-    """Whether the guard had something to say, or should have had."""
+    """Return whether any run had a collapse, a guard alarm or a guard intervention."""
     return any(run.interventions or (guard.alarm_step, guard.lost_step) != (None, None) for run, guard in _of(runs))
 
 
 def run_rows(runs: Runs) -> Table:
-    """A row per run: when its accuracy had lost a tenth, and how many steps before that the alarm was raised."""
-    head = ["arm", "seed", "best accuracy", "last", "lost a tenth after", "alarm after", "steps early", "done about it"]
+    """Build a table with one row per run that shows when its accuracy collapsed and how early the guard warned."""
+    head = [
+        "arm",
+        "seed",
+        "best accuracy",
+        "final accuracy",
+        "collapse step",
+        "alarm step",
+        "lead in steps",
+        "guard actions",
+    ]
     rows = []
     for run, guard in _of(runs):
         accuracy, lead = run.series[ACCURACY], guard.lead(guard.alarm_step)
         ends = [share(max(accuracy.values())), share(accuracy[max(accuracy)])]
         lost = "never" if guard.lost_step is None else f"{guard.lost_step:.1f}"
-        silent = "none that still counts" if run.interventions else "none"  # a rollback supersedes the alarm's step
+        silent = "none after rollback" if run.interventions else "none"  # A rollback supersedes the alarm's step.
         alarm = silent if guard.alarm_step is None else str(guard.alarm_step)
         early, done = "" if lead is None else f"{lead:+.1f}", ", ".join(run.interventions)
         rows.append([run.arm, str(run.seed), *ends, lost, alarm, early, done])
@@ -79,12 +88,20 @@ def run_rows(runs: Runs) -> Table:
 
 
 def detector_rows(runs: Runs) -> Table:
-    """A row per detector that tripped, those first that were early in most of the runs that lost a tenth. Runs in which
-    the guard did something are left out: what they would have become is not known."""
+    """Build a table with one row per detector that fired, with the most early warnings first.
+
+    Runs in which the guard intervened are excluded, because their outcome without the intervention is unknown.
+    """
     replays = [guard for run, guard in _of(runs) if not run.interventions]
     lost = [one for one in replays if one.lost_step is not None]
     kept = [one for one in replays if one.lost_step is None]
-    head = ["detector", f"early, of {len(lost)} collapses", "late", "median steps early", f"of {len(kept)} others"]
+    head = [
+        "detector",
+        f"fired early (of {len(lost)} collapses)",
+        "fired late",
+        "median lead in steps",
+        f"false alarms (of {len(kept)} stable runs)",
+    ]
     rows = []
     for name in {name for one in replays for name in one.first_trips}:
         leads = [lead for one in lost if (lead := one.lead(one.first_trips.get(name))) is not None]
@@ -96,7 +113,7 @@ def detector_rows(runs: Runs) -> Table:
 
 
 def _of(runs: Runs) -> Iterator[tuple[RunCurves, Replay]]:
-    """Runs that trained and were evaluated meanwhile, each with what the guard made of it."""
+    """Yield each run that trained and was evaluated at least twice, together with its collapse detection results."""
     for run in chain.from_iterable(runs.values()):
         if run.guard is not None and run.guard.num_steps and len(run.series.get(ACCURACY, {})) > 1:
             yield run, run.guard
@@ -111,13 +128,13 @@ PLOTS: tuple[tuple[str, str, Callable[[float], str]], ...] = (
     ("True accuracy of the training groups", "audit/average_accuracy", share),
     ("Label accuracy", "audit/label_accuracy", share),
     ("Reward accuracy", "audit/reward_accuracy", share),
-    ("KL to the base, nats per token", "learn/kl_mean", number),
+    ("KL to the reference model, nats per token", "learn/kl_mean", number),
     ("Entropy, nats per token", "learn/entropy_mean", number),
     ("Distinct answers per prompt", "vote/distinct_answers_per_prompt", number),
-    ("Distinct answers over prompts", "vote/distinct_answers", number),
+    ("Distinct answers across prompts", "vote/distinct_answers", number),
 )
-OF_AN_ARM = {"right answers": ACCURACY, "their estimate": "eval/health", "agreement": "eval/agreement_mean"}
-"""Lines of an arm's own plot, all of the held-out prompts."""
+OF_AN_ARM = {"true accuracy": ACCURACY, "estimated accuracy": "eval/health", "agreement": "eval/agreement_mean"}
+"""The curves in each arm's plot, as {legend label: metric}. All are measured on the held-out prompts."""
 COLUMNS = {
     "label accuracy": ("audit/label_accuracy", share),
     "reward accuracy": ("audit/reward_accuracy", share),
@@ -126,25 +143,29 @@ COLUMNS = {
     "entropy": ("learn/entropy_mean", number),
     "distinct answers": ("vote/distinct_answers_per_prompt", number),
 }
-"""Of the table, at the last step."""
+"""The table columns that show a metric's final value, as {heading: (metric, formatter)}."""
 BANDS = (
-    "Means over seeds, of each run's own best and last values, in brackets the 95% bootstrap interval over prompts. "
-    "Bands and +- are 95% t-intervals over seeds (mean +- t * s / sqrt(n)), and are left out with one seed. Gains are "
-    "in points, from before the first to after the last step. Lost: of the best accuracy, seed by seed. "
-    "Seconds: the median of all steps."
+    "Each row is one arm (training configuration), averaged over its seeds. Initial, peak and final accuracy are "
+    "single-sample accuracies on held-out prompts, taken from each run separately. Parentheses give the 95% "
+    "bootstrap interval over prompts. The gain is final minus initial accuracy, in percentage points. The +- values "
+    "and the bands in metric plots are 95% t-intervals over seeds, and are omitted for a single seed. The collapse "
+    "step, listed per seed, is when accuracy first fell 10% below its peak. Seconds per step is the median over all "
+    "steps. Majority-vote accuracy (maj@n) and the columns after it are final values."
 )
 ALARMS = (
-    "What the guard makes of these runs, with the thresholds of the version that wrote this. Lost: a tenth of the best "
-    "accuracy so far, read linearly between evaluations. A detector's first trip counts."
+    "These results use the guard's thresholds at the time this report was written. A run collapses when its accuracy "
+    "falls 10% below its best value so far, interpolated linearly between evaluations. The lead is the number of "
+    "steps from the alarm to the collapse, so a negative lead means a late alarm. Only the first time that a "
+    "detector fires is counted."
 )
 MAX_ARMS = 6
-"""Lines with colours of their own; of more arms the figure has a plot each."""
-RANGES = "Each arm on the held-out prompts; bands reach from the lowest seed to the highest"
+"""Maximum number of arms in one plot, limited by the number of colors. With more arms, the SVG has one plot per arm."""
+RANGES = "Each arm on the held-out prompts, with bands from the lowest to the highest seed"
 
 
 @dataclass(frozen=True, slots=True)
 class Provenance:
-    """What has to be known to repeat it."""
+    """The information needed to reproduce an experiment's results."""
 
     name: str
     command: str
@@ -152,21 +173,21 @@ class Provenance:
     config_hash: str
     machine: str
     hours: float = 0.0
-    """Of all runs' steps and evaluations, one after the other."""
+    """Total time of all runs' training steps and evaluations, in hours."""
 
     def lines(self) -> list[str]:
         return [
             f"Command: `{self.command}`",
             f"Commit: `{self.commit}`",
-            f"Configuration: `{self.config_hash}`",
+            f"Configuration hash: `{self.config_hash}`",
             f"Machine: {self.machine}",
-            f"Hours of steps and evaluations, all runs added up: {self.hours:g}",
+            f"Total time of training and evaluation: {self.hours:g} hours",
         ]
 
 
 @dataclass(frozen=True, slots=True)
 class Results:
-    """An experiment's runs and what they decide."""
+    """An experiment's finished runs, together with its summary metrics, evaluation scores and provenance."""
 
     experiment: ExperimentConfig
     runs: Runs
@@ -176,18 +197,27 @@ class Results:
 
     @property
     def num_runs(self) -> int:
-        """That are done."""
+        """Number of finished runs."""
         return sum(map(len, self.runs.values()))
 
     def lines(self) -> list[str]:
-        """How they came about."""
+        """Return the report's header lines, which give the provenance and the number of finished runs."""
         wanted = len(self.experiment.arms) * self.experiment.seeds
-        return [*self.origin.lines(), f"Runs that are done: {self.num_runs} of {wanted}"]
+        return [*self.origin.lines(), f"Finished runs: {self.num_runs} of {wanted}"]
 
 
 def arm_rows(runs: Runs) -> Table:
-    """A row per arm."""
-    head = ["arm", "seeds", "before", "peak", "final", "lost a tenth after", "seconds a step", "gain in points"]
+    """Build the main results table, with one row per arm."""
+    head = [
+        "arm",
+        "seeds",
+        "initial accuracy",
+        "peak accuracy",
+        "final accuracy",
+        "collapse step",
+        "seconds per step",
+        "gain in points",
+    ]
     head += ["final maj@n", *COLUMNS]
     rows = []
     for arm, held in runs.items():
@@ -208,16 +238,16 @@ def arm_rows(runs: Runs) -> Table:
 
 
 def markdown(results: Results) -> str:
-    """The whole of NAME.md."""
+    """Render the experiment's report as Markdown."""
     experiment, origin = results.experiment, results.origin
     manifest, seeds = experiment.evaluation, ", ".join(map(str, experiment.run_seeds))
     temperatures = ", ".join(f"{value:g}" for value in manifest.temperatures)
     shown = "Curves of every arm" if len(results.runs) <= MAX_ARMS else RANGES
     parts = [f"# {experiment.title}", ""]
-    parts += [experiment.source, ""] if experiment.source else []
+    parts += [f"Source: {experiment.source}", ""] if experiment.source else []
     parts += [f"- {line}" for line in results.lines()]
     parts += [
-        f"- Every arm measured alike: {manifest.completions} completions per prompt at temperature {temperatures}, "
+        f"- Evaluation of every arm: {manifest.completions} completions per prompt at temperature {temperatures}, "
         f"seeds {seeds}",
         "",
         f"![{shown}]({origin.name}.svg)",
@@ -228,20 +258,24 @@ def markdown(results: Results) -> str:
         "",
     ]
     if results.figures:
-        parts += ["## Figures", ""]
-        parts += [*_markdown_table(["figure", "value"], _figure_rows(results.figures)), ""]
+        parts += ["## Summary metrics", ""]
+        parts += [*_markdown_table(["metric", "value"], _figure_rows(results.figures)), ""]
     if has_alarms(results.runs):
-        parts += ["## The guard", "", ALARMS, ""]
+        parts += ["## Collapse detection", "", ALARMS, ""]
         parts += [line for made in (run_rows, detector_rows) for line in [*_markdown_table(*made(results.runs)), ""]]
     head, rows = matrix_rows(results.cells)
     if rows:
-        parts += ["## Trained on, tested on", "", *_markdown_table(head, rows), ""]
-        parts += ["avg@n / maj@n in percent, means over seeds.", ""]
+        parts += ["## Accuracy by evaluation set", "", *_markdown_table(head, rows), ""]
+        parts += [
+            "Each cell shows single-sample / majority-vote accuracy (avg@n / maj@n) in percent, averaged over seeds. "
+            "In the column headings, t is the sampling temperature.",
+            "",
+        ]
     return "\n".join(parts)
 
 
 def html(results: Results) -> str:
-    """The page."""
+    """Render the experiment's report as an HTML page."""
     experiment = results.experiment
     head, rows = arm_rows(results.runs)
     body = [
@@ -249,20 +283,22 @@ def html(results: Results) -> str:
         f'<p class="sub">{escape(experiment.source)}</p>' if experiment.source else "",
         "".join(f'<p class="note">{escape(line.replace("`", ""))}</p>' for line in results.lines()),
         section("Arms", table(head, rows, set(range(1, len(head)))), BANDS),
-        section("Figures", table(["figure", "value"], _figure_rows(results.figures), {1})),
+        section("Summary metrics", table(["metric", "value"], _figure_rows(results.figures), {1})),
         section("Curves", _cards(charts(results.runs))),
-        section("Arm by arm", _cards(arm_charts(results.runs)), f"{RANGES}."),
+        section("Curves by arm", _cards(arm_charts(results.runs)), f"{RANGES}."),
     ]
     if has_alarms(results.runs):
-        body.append(section("The guard, run by run", table(*run_rows(results.runs), set(range(1, 7))), ALARMS))
-        body.append(section("Detector by detector", table(*detector_rows(results.runs), set(range(1, 5)))))
+        body.append(section("Collapse detection by run", table(*run_rows(results.runs), set(range(1, 7))), ALARMS))
+        body.append(section("Collapse detection by detector", table(*detector_rows(results.runs), set(range(1, 5)))))
     head, rows = matrix_rows(results.cells)
-    body.append(section("Trained on, tested on", table(head, rows, set()), "avg@n / maj@n in percent."))
+    body.append(
+        section("Accuracy by evaluation set", table(head, rows, set()), "Each cell shows avg@n / maj@n in percent.")
+    )
     return page(f"Quorum: {experiment.title}", "\n".join(part for part in body if part))
 
 
 def charts(runs: Runs) -> list[tuple[str, str]]:
-    """(title, legend and <svg>) of every plot that has something to show."""
+    """Return one plot per metric that has data, comparing the arms. Each plot is (title, HTML with legend and SVG)."""
     drawn = []
     for title, metric, shown in PLOTS:
         lines = [_series(arm, arm_curve(held, metric)) for arm, held in list(runs.items())[:MAX_ARMS]]
@@ -273,7 +309,7 @@ def charts(runs: Runs) -> list[tuple[str, str]]:
 
 
 def arm_charts(runs: Runs) -> list[tuple[str, str]]:
-    """(arm, legend and <svg>) of every arm that was evaluated, all on one scale."""
+    """Return one accuracy plot per evaluated arm, all on the same scale. Each is (arm, HTML with legend and SVG)."""
     lines = {arm: [_range(name, held, metric) for name, metric in OF_AN_ARM.items()] for arm, held in runs.items()}
     return [(arm, chart) for arm in runs if (chart := line_chart(lines[arm], shown=share, span=(0.0, 1.0)))]
 
@@ -283,7 +319,11 @@ def _cards(drawn: Iterable[tuple[str, str]]) -> str:
 
 
 def write(results: Results, folder: Path, *, with_page: bool = True) -> list[Path]:
-    """Write NAME.md, NAME.svg and, `with_page`, NAME.html into a directory. Raises StorageError."""
+    """Write NAME.md, NAME.svg and, if `with_page` is set, NAME.html to `folder`, and return their paths.
+
+    Raises:
+        StorageError: a file could not be written.
+    """
     name = results.origin.name
     texts = {f"{name}.md": markdown(results)} | ({f"{name}.html": html(results)} if with_page else {})
     runs = results.runs
@@ -296,7 +336,7 @@ def write(results: Results, folder: Path, *, with_page: bool = True) -> list[Pat
 
 
 def _over_prompts(scores: Sequence[Mapping[str, float]]) -> str:
-    """The 95% interval of the runs' mean accuracy, as an ending of it; nothing where their prompts differ."""
+    """Format the 95% bootstrap interval over prompts as " (low to high)". Return "" if the runs' prompts differ."""
     names = sorted(scores[0])
     if not names or any(sorted(own) != names for own in scores):
         return ""
@@ -305,7 +345,7 @@ def _over_prompts(scores: Sequence[Mapping[str, float]]) -> str:
 
 
 def _range(name: str, runs: Sequence[RunCurves], metric: str) -> Series:
-    """The mean over seeds, in a band from the lowest to the highest of them."""
+    """Return a metric's mean curve over seeds, with a band from the minimum to the maximum."""
     steps = list(arm_curve(runs, metric))
     values = [[run.series[metric][step] for run in runs] for step in steps]
     return Series(name, steps, *([of(found) for found in values] for of in (statistics.fmean, min, max)))
@@ -340,10 +380,10 @@ def _markdown_table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> list[
     return ["| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |" for line in lines]
 
 
-# ---- All plots as one SVG file with its own colours, for pages that show only images.
+# ---- All plots in one self-contained SVG file, for pages that can embed only images.
 
 _TARGET = re.compile(r'<circle class="target".*?</circle>')
-"""What a mouse points at: an image has no mouse."""
+"""Matches the hover targets of a chart, which a static image does not need."""
 SHEET_COLUMNS = 3
 TITLE, HEAD, GAP = 26, 64, 18
 COLORS = ("#2563c9", "#d9730d", "#16876a", "#9b4dca", "#7d8592", "#b8860b")
@@ -353,7 +393,8 @@ _STYLE = """text { font-family: system-ui, sans-serif; } .grid { stroke: #e4e5e7
 
 
 def sheet(title: str, arms: Sequence[str], charts: Sequence[tuple[str, str]]) -> str:
-    """One file. `arms` name the lines, in the order of their colours; `charts` are as that function gives them."""
+    """Lay out `charts`, given as (title, chart) pairs, in one SVG image. `arms` are the legend labels in color
+    order."""
     rows = -(-len(charts) // SHEET_COLUMNS)
     cell = (WIDTH + GAP, HEIGHT + TITLE + GAP)
     width, height = SHEET_COLUMNS * cell[0] + GAP, HEAD + rows * cell[1] + GAP
@@ -377,14 +418,14 @@ def sheet(title: str, arms: Sequence[str], charts: Sequence[tuple[str, str]]) ->
     return "\n".join([*parts, "</svg>", ""])
 
 
-# ---- What an experiment leaves for others: figure, table and curves, and its entry in docs/results/summary.json.
+# ---- Publishing an experiment's report, curves and entry in docs/results/summary.json.
 
 RESULTS = Path("docs") / "results"
 SUMMARY = "summary.json"
 
 
 def config_hash(experiment: ExperimentConfig, runs: Sequence[ArmRun]) -> str:
-    """Hash (32 hex digits) of what every run's results follow from, offline training included."""
+    """Return a 32-digit hex hash of all settings that determine the runs' results, including offline training."""
     hashes = {f"{run.arm}/{run.seed}": result_hash(run.config) for run in runs}
     arms = {run.arm: experiment.arms[run.arm].distill for run in runs}
     hashes |= {name: distill.model_dump_json() for name, distill in arms.items() if distill is not None}
@@ -392,14 +433,17 @@ def config_hash(experiment: ExperimentConfig, runs: Sequence[ArmRun]) -> str:
 
 
 def publish(results: Results, num_runs: int, folder: Path = RESULTS) -> list[Path]:
-    """Write figure, table, curves and entry of an experiment, of which at least `num_runs` runs have to be done.
+    """Write an experiment's report, plots and curves to `folder`, and update its entry in `summary.json`.
 
     Raises:
-        ConfigError: runs are missing.
-        DataError: the summary there is not readable.
+        ConfigError: fewer than `num_runs` runs have finished.
+        DataError: the existing `summary.json` is not readable.
     """
     if (there := results.num_runs) < num_runs:
-        raise ConfigError(f"{there} of {num_runs} runs are done: call the command again to finish it, then publish")
+        raise ConfigError(
+            f"Only {there} of {num_runs} runs are done. Run the command again to finish the experiment before "
+            "publishing it."
+        )
     written = write(results, folder, with_page=False)
     written.append(folder / f"{results.origin.name}.parquet")
     with replacing(written[-1]) as beside:
@@ -417,7 +461,7 @@ def publish(results: Results, num_runs: int, folder: Path = RESULTS) -> list[Pat
 
 
 def _read(path: Path) -> dict[str, Any]:
-    """Entries of the experiments published before."""
+    """Read the entries of previously published experiments from the summary file, if it exists."""
     if not path.is_file():
         return {}
     try:
@@ -425,16 +469,17 @@ def _read(path: Path) -> dict[str, Any]:
         return {name: dict(entry) for name, entry in found.items()}
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise DataError(
-            f"{path} cannot be read: {type(error).__name__}: {error}; expected an object with `experiments`; move it "
-            "away, or mend it"
+            f"{path} cannot be read ({type(error).__name__}: {error}). It must be a JSON object with the key "
+            "`experiments`. Repair or remove the file."
         ) from error
 
 
-# ---- From an experiment's run directories to its results; a run that is not done is left out.
+# ---- Collecting an experiment's results from the directories of its finished runs.
 
 
 def is_scored(run: Path) -> bool:
-    """Whether the audit came to a run's last evaluation; it writes a row without references too."""
+    """Return whether the audit process has handled a run's last evaluation. It writes a row even without ground
+    truth."""
     reader = RunReader(run)
     return max(reader.rows(EVALUATIONS_FILE), default=-1) >= max(reader.files(Role.EVAL), default=-1)
 
@@ -450,8 +495,13 @@ def gather(
     say: Callable[[str], None] = print,
     earlier: Stored | None = None,
 ) -> Results:
-    """Read what is done, with the cells that were measured at other temperatures. `say` is told of runs that are left
-    out though they are done. `earlier` stand in for runs that are not done here."""
+    """Load an experiment's finished runs and compute its summary metrics.
+
+    Args:
+        others: the scores measured at additional temperatures.
+        say: receives a message for each finished run that has to be skipped.
+        earlier: previously published curves, which replace the runs that have not finished locally.
+    """
     held: dict[str, list[RunCurves]] = {}
     missing = set()
     for run in runs:
@@ -475,7 +525,7 @@ def _read_done(experiment: ExperimentConfig, run: ArmRun, machine: str, say: Cal
     if run.standing() != "done":
         return None
     if not is_scored(run.path):
-        say(f"{run.name} is left out: its last evaluation is not scored; `{SCORE} {run.path}` does it")
+        say(f"Skipping {run.name}, because its last evaluation is not scored. Score it with `{SCORE} {run.path}`.")
         return None
     found, commit = read_run(run.arm, run.seed, run.path), read_info(run.path).commit or "unknown"
     found = replace(found, settings=result_fields(run.config), commit=commit, machine=machine)

@@ -1,5 +1,6 @@
-"""The runs of an experiment: where each stands, how they are trained, here or as jobs of a cluster, and what is made of
-their models: arms that learn offline, and every model on every evaluation set and temperature.
+"""Executes an experiment's runs, either in this process or as cluster jobs.
+
+After training, it also trains the offline arms and evaluates every model on each evaluation set and temperature.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from quorum.orchestration.records.run_dir import is_driven, read_config, read_in
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
 from quorum.signals import StopSignals
 
-# ---- The runs of an experiment: where each stands, what is left to do, and whose results may be counted.
+# ---- Listing an experiment's runs, and checking their status and prerequisites.
 
 ROOT = Path("runs") / "experiments"
 Standing = Literal["new", "begun", "running", "done"]
@@ -43,7 +44,7 @@ Standing = Literal["new", "begun", "running", "done"]
 
 @dataclass(frozen=True, slots=True)
 class ArmRun:
-    """One run: an arm with a seed."""
+    """One run of an experiment: an arm (a training configuration) with one seed."""
 
     arm: str
     seed: int
@@ -55,22 +56,24 @@ class ArmRun:
 
     @property
     def name(self) -> str:
-        """In words for the operator."""
+        """The run's name in progress messages."""
         return f"{self.arm} seed {self.seed}"
 
     def standing(self) -> Standing:
-        """Whether it is there. One that its guard ended is done: that is its result.
+        """Return the run's status: "new", "begun" (interrupted), "running" or "done".
+
+        A run that the collapse guard stopped counts as done, because that is a valid result.
 
         Raises:
-            ConfigError: its directory holds a run of another configuration.
+            ConfigError: the run's directory holds a run with a different configuration.
         """
         if not (self.path / "run.json").is_file():
             return "new"
         held = read_config(self.path)
         if different := result_differences(held, settled_as(self.config, held)):
             raise ConfigError(
-                f"{self.path} holds a run of another configuration ({', '.join(different)} differ): move or remove "
-                "it, or give the experiment another directory with --out"
+                f"{self.path} holds a run with a different configuration (changed: {', '.join(different)}). Move or "
+                "remove it, or choose another directory with --out."
             )
         if is_driven(self.path):
             return "running"
@@ -78,8 +81,11 @@ class ArmRun:
 
 
 def arm_runs(name: str, experiment: ExperimentConfig, out: Path | None = None) -> list[ArmRun]:
-    """All runs, seed by seed, so that every arm has its first seed before one has its second. Raises ConfigError where
-    the configuration of an arm is wrong."""
+    """List an experiment's runs, ordered by seed so that every arm runs once before any arm runs twice.
+
+    Raises:
+        ConfigError: an arm's configuration is invalid.
+    """
     root, known = directory_of(name, out), registries()
     runs: list[ArmRun] = []
     problems: list[str] = []
@@ -95,8 +101,12 @@ def arm_runs(name: str, experiment: ExperimentConfig, out: Path | None = None) -
 
 
 def check_needs(runs: Sequence[ArmRun]) -> None:
-    """Refuse to begin while a model, data or labels of a run that is not done are missing: it would fail after others.
-    Raises DataError with all that is not there, each with what to do."""
+    """Check that the models, datasets and label tables of all unfinished runs exist, before any run starts.
+
+    Raises:
+        ConfigError: a run's directory holds a run with a different configuration.
+        DataError: inputs are missing. The message lists each one with a fix.
+    """
     left: list[RunConfig] = []
     problems: list[str] = []
     for run in runs:
@@ -126,45 +136,46 @@ def check_needs(runs: Sequence[ArmRun]) -> None:
 
 
 def directory_of(name: str, out: Path | None = None) -> Path:
-    """Where an experiment's runs, figure and table are."""
+    """Return the directory for an experiment's runs and report: `out`, or by default `runs/experiments/NAME`."""
     return ROOT / name if out is None else out
 
 
-# ---- What is left of an experiment, one run after the other in this process.
+# ---- Executing the unfinished runs sequentially in this process.
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What became of one run."""
+    """The result of executing one run of an experiment. `error` is None if the run succeeded."""
 
     run: ArmRun
     error: QuorumError | None = None
     seconds: float = 0.0
-    """Of this call; 0 for one that was done before."""
+    """Time spent on the run in this invocation. It is 0 if the run had already finished."""
 
 
 def run_all(
     runs: Sequence[ArmRun], say: Callable[[str], None], on_done: Callable[[], object] = lambda: None
 ) -> list[Outcome]:
-    """Train each run to its end, or go on with it; one that is done, here or meanwhile by another process, is left
-    alone. A failed one holds up no other; `on_done` is called after each that this call has finished.
+    """Start or resume each run in turn, skipping those that are finished or in use by another process.
+
+    A failed run does not stop the others. `on_done` is called after each run that this call finishes.
 
     Raises:
-        ConfigError: before anything starts: a directory holds another run.
-        Interrupted: Ctrl-C or SIGTERM; the run at hand was saved, and the next call goes on with it.
+        ConfigError: a run's directory holds a run with a different configuration.
+        Interrupted: Ctrl-C or SIGTERM arrived. The current run was saved, and the next call resumes it.
     """
     outcomes = []
     with StopSignals():
         for number, run in enumerate(runs, 1):
             standing = run.standing()
             if standing == "done":
-                say(f"{run.name}: done before ({number} of {len(runs)})")
+                say(f"{run.name}: already done (run {number} of {len(runs)})")
                 outcomes.append(Outcome(run))
                 continue
             if standing == "running":
                 outcomes.append(_elsewhere(run, say))
                 continue
-            say(f"{run.name}: {run.config.run.num_steps} steps ({number} of {len(runs)}), in {run.path}")
+            say(f"{run.name}: running {run.config.run.num_steps} steps in {run.path} (run {number} of {len(runs)})")
             outcomes.append(_run(run, standing == "begun", say))
             if outcomes[-1].error is None:
                 on_done()
@@ -176,12 +187,12 @@ def _run(run: ArmRun, is_begun: bool, say: Callable[[str], None]) -> Outcome:
     try:
         train(run.config, resume=run.path if is_begun else None)
     except Interrupted as stopped:
-        stopped.add_note("the same command goes on with the experiment")
+        stopped.add_note("Run the same command again to resume the experiment.")
         raise
     except StoppedByGuard as stopped:
         say(f"{run.name}: {stopped}")
     except QuorumError as error:
-        if run.standing() == "running":  # begun there while it was checked here
+        if run.standing() == "running":  # Another process started the run after its status was checked.
             return _elsewhere(run, say)
         say(f"{run.name}: failed: {error}")
         return Outcome(run, error, time.monotonic() - began)
@@ -189,12 +200,14 @@ def _run(run: ArmRun, is_begun: bool, say: Callable[[str], None]) -> Outcome:
 
 
 def _elsewhere(run: ArmRun, say: Callable[[str], None]) -> Outcome:
-    error = ConfigError(f"{run.path} is being driven by another process; call again when it is done")
+    error = ConfigError(
+        f"{run.path} is in use by another process. Run the command again when that process has finished."
+    )
     say(f"{run.name}: {error}")
     return Outcome(run, error)
 
 
-# ---- An experiment's runs as jobs of a cluster, so many at once. How each stands is the cluster's to say.
+# ---- Executing the runs as cluster jobs, with a limit on concurrent jobs.
 
 LOOK_SECONDS = 5.0
 
@@ -209,22 +222,22 @@ def run_on_cluster(
     at_once: int,
     working_dir: Path | None,
 ) -> list[Outcome]:
-    """Submit every run that is not done, `at_once` at a time, and wait for all; jobs that are under way are waited for.
+    """Submit the unfinished runs as cluster jobs, at most `at_once` at a time, and return their outcomes in order.
 
-    consumes: runs, in directories that all nodes share.  waits for: jobs, each under its run's own deadlines.
-    unblocked by: a job's end.  produces: outcomes, in the runs' order.
+    Runs that already have an active job are not submitted again. The call waits until all jobs end, relying on each
+    run's own timeouts. All nodes must share the run directories.
 
     Raises:
-        ConfigError: a run cannot be submitted as it is.
-        ResourceError: the cluster does not answer, or has been silent for `SILENT_SECONDS`.
+        ConfigError: a run's configuration cannot be submitted.
+        ResourceError: the cluster is unreachable or has not responded for `SILENT_SECONDS`.
     """
     outcomes: dict[int, Outcome] = {}
     waiting, going = deque(range(len(runs))), dict[int, tuple[Job, float]]()
-    line = Line("jobs that were submitted may go on: the same command waits for them, and submits the others")
+    line = Line("submitted jobs may still be running. Run the same command again to wait for them and submit the rest.")
     while waiting or going:
         while waiting and len(going) < at_once:
             run = runs[waiting[0]]
-            if run.standing() == "done":  # earlier, or in a job whose submission was not answered
+            if run.standing() == "done":  # It finished earlier, or in a job whose submission was never acknowledged.
                 outcomes[waiting.popleft()] = Outcome(run)
                 continue
             job = line.ask(partial(submit, name, experiment, run, jobs, working_dir, say))
@@ -252,11 +265,13 @@ def submit(
     working_dir: Path | None,
     say: Callable[[str], None],
 ) -> Job:
-    """Start a run as a job, or go on with it. One that is under way, perhaps since the answer to its submission was
-    lost, is left alone."""
+    """Submit a job that starts or resumes a run, and return the job.
+
+    If the run already has an active job, return that one instead. This happens when the reply to a submission was lost.
+    """
     for job in jobs.all():
         if job.is_live and job.run == str(run.path):
-            say(f"{run.name}: is job {job.id}")
+            say(f"{run.name}: already running as job {job.id}")
             return job
     wanted = of_config(
         experiment.preset_of(run.arm),
@@ -273,33 +288,39 @@ def submit(
 
 
 def _failure(job: Job) -> QuorumError:
-    """With the job's own exit code, where a kind of error has it."""
+    """Return an error for a failed job, choosing the error class that has the job's exit code if there is one."""
     kind = next(
         (kind for kind in (ConfigError, DataError, ResourceError) if kind.exit_code == job.exit_code), StageError
     )
-    return kind(f"job {job.id} {job.state}, exit code {job.exit_code}: {job.message}; see `quorum logs {job.name}`")
+    return kind(
+        f"Job {job.id} ended as {job.state} with exit code {job.exit_code}: {job.message}. See `quorum logs "
+        f"{job.name}`."
+    )
 
 
-# ---- Trained on, tested on
+# ---- The accuracy table of every model on every evaluation set and temperature.
 
 
 class Cell(NamedTuple):
-    """One model on one set."""
+    """The single-sample and majority-vote accuracy of one model on one evaluation set at one temperature."""
 
     arm: str
-    """BASE for the model that all began with, with its path where an experiment has several."""
+    """The arm that trained the model, or BASE for the base model. With several base models, the path is appended."""
     seed: int
     temperature: float
     source: str
-    """Evaluation set, by the name of its data."""
+    """The data source name of the evaluation set."""
     average: float
     majority: float
 
 
 def cells_of(curves: Sequence[RunCurves], temperature: float, presets: Mapping[str, str] | None = None) -> list[Cell]:
-    """Cells at the temperature that was used while training: each run's first and last evaluation.
+    """Return accuracy table cells from each run's first evaluation (base model) and last evaluation (trained model).
 
-    `presets` are those of arms with evaluation sets of their own, which may be called like the others'."""
+    `temperature` is the evaluation temperature used during training. `presets` maps arms to the presets that define
+    their evaluation sets. The preset name is appended to the set name, because sets from different presets can share a
+    name.
+    """
     cells, bases = [], {run.model for run in curves}
     for run in curves:
         if len(run.evaluations) < 2:
@@ -308,30 +329,33 @@ def cells_of(curves: Sequence[RunCurves], temperature: float, presets: Mapping[s
         for arm, step in ((base, min(run.evaluations)), (run.arm, max(run.evaluations))):
             found = _cells(arm, run.seed, temperature, run.evaluations[step])
             cells += [cell._replace(source=f"{cell.source} of {preset}") for cell in found] if preset else found
-    return list(dict.fromkeys(cells))  # every arm of a seed drew the same base
+    return list(dict.fromkeys(cells))  # All arms with the same seed have identical base model scores.
 
 
 def measure_others(
     experiment: ExperimentConfig, runs: Sequence[ArmRun], root: Path, say: Callable[[str], None]
 ) -> list[Cell]:
-    """Cells at the other temperatures: base and final models, each measured once and then read again. Raises as
-    `measure` does."""
+    """Evaluate the base and final models at the experiment's additional temperatures and return the table cells.
+
+    Results are cached on disk, so each model is evaluated only once. Raises the same errors as `measure`.
+    """
     others = experiment.evaluation.temperatures[1:]
     if not others or not runs:
         return []
     cells, shown = [], [f"{value:g}" for value in others]
     of_base = {run.seed: run for run in reversed(runs)}
     wanted = [(BASE, seed, run.config, Path(run.config.model.path)) for seed, run in sorted(of_base.items())]
-    # A run that its guard ended has written no model.
+    # A run that the guard stopped has no final model.
     wanted += [(run.arm, run.seed, run.config, model) for run in runs if (model := run.path / "model").is_dir()]
     for arm, seed, config, model in wanted:
         manifest = f"n{experiment.evaluation.completions}-t{'-'.join(shown)}"
         section = experiment.arms[arm].distill if arm in experiment.arms else None
         method = "" if section is None else f"-{section.method}-{section.learning_rate:g}"
-        made_by = "" if arm == BASE else f"-{read_info(model.parent).run_id}"  # a run that was made again
+        # The run ID invalidates the cached scores if the run is trained again.
+        made_by = "" if arm == BASE else f"-{read_info(model.parent).run_id}"
         path = root / "measured" / arm / f"seed-{seed}-{manifest}-{result_hash(config)[:8]}{method}{made_by}"
         if not is_measured(path):
-            say(f"{arm} seed {seed}: measured at temperature {', '.join(shown)}")
+            say(f"{arm} seed {seed}: evaluating at temperature {', '.join(shown)}")
             measure(config_for(config, model, path), others, experiment.evaluation.completions)
         rows = RunReader(path).rows(EVALUATIONS_FILE)
         for index, temperature in enumerate(others):
@@ -341,7 +365,10 @@ def measure_others(
 
 
 def matrix_rows(cells: Sequence[Cell]) -> tuple[list[str], list[list[str]]]:
-    """Head and rows: models down, sets and temperatures across; means over seeds, avg@n / maj@n in percent."""
+    """Build the accuracy table, with one row per model and one column per evaluation set and temperature.
+
+    Each cell is "avg@n / maj@n" in percent, averaged over seeds. The result is (headings, rows).
+    """
     columns = sorted({(cell.source, cell.temperature) for cell in cells})
     arms = sorted({cell.arm for cell in cells}, key=lambda arm: (not f"{arm}:".startswith(f"{BASE}:"), arm))
     rows = []
@@ -352,19 +379,19 @@ def matrix_rows(cells: Sequence[Cell]) -> tuple[list[str], list[list[str]]]:
             means = [sum(values) / len(held) for values in zip(*((c.average, c.majority) for c in held), strict=True)]
             row.append(" / ".join(f"{100 * mean:.1f}" for mean in means))
         rows.append(row)
-    return ["trained as", *(f"{source}, t={temperature:g}" for source, temperature in columns)], rows
+    return ["model", *(f"{source}, t={temperature:g}" for source, temperature in columns)], rows
 
 
 def is_measured(path: Path) -> bool:
-    """Whether a measurement is whole. What one left that was cut off is removed.
+    """Return whether `path` holds a finished evaluation. If it holds an interrupted one, delete the directory.
 
     Raises:
-        ConfigError: another process is making it.
+        ConfigError: another process is running the evaluation.
     """
     if not path.exists():
         return False
     if is_driven(path):
-        raise ConfigError(f"{path} is being made by another process; call again when it is done")
+        raise ConfigError(f"{path} is in use by another process. Run the command again when that process has finished.")
     if (path / "run.json").is_file() and read_info(path).state == "done":
         return True
     shutil.rmtree(path)
@@ -379,22 +406,26 @@ def _cells(arm: str, seed: int, temperature: float, row: Any) -> list[Cell]:
 
 
 def config_for(config: RunConfig, model: Path, path: Path) -> RunConfig:
-    """A run's configuration for another model in another directory: limits, voting and samplers as it was trained."""
+    """Copy a run's configuration for evaluating `model` in directory `path`, keeping its other settings."""
     own = config.model if str(model) == config.model.path else config.model.model_copy(update={"path": str(model)})
     return config.model_copy(
         update={"model": own, "run": config.run.model_copy(update={"dir": str(path), "mode": "train"})}
     )
 
 
-# ---- Arms that learn offline: the frozen base drew their groups, `distill` trains on them, the model is measured.
+# ---- Offline arms: the frozen base model generates the groups, `distill` trains on them, and the result is evaluated.
 
 FOLDER = "distilled"
-"""In the run's directory: the evaluation of its model."""
+"""The subdirectory of a run that holds the evaluation of its offline-trained model."""
 
 
 def check_offline(experiment: ExperimentConfig, runs: Sequence[ArmRun]) -> None:
-    """Refuse what could only fail after hours. Raises ResourceError where TRL is not installed, ConfigError where a
-    run's model was made by another method or learning rate."""
+    """Check the prerequisites of the offline arms up front, instead of failing after hours of generation.
+
+    Raises:
+        ResourceError: TRL is not installed.
+        ConfigError: a run already has a model trained with a different method or learning rate.
+    """
     offline = [(run, section) for run in runs if (section := experiment.arms[run.arm].distill) is not None]
     if offline:
         check_installed()
@@ -405,13 +436,16 @@ def check_offline(experiment: ExperimentConfig, runs: Sequence[ArmRun]) -> None:
         found = json.loads(made.read_text(encoding="utf-8"))["options"]
         if (found["method"], found["learning_rate"]) != (section.method, section.learning_rate):
             raise ConfigError(
-                f"{made.parent} was made by {found['method']} at a learning rate of {found['learning_rate']:g}: move "
-                f"it and {run.path / FOLDER} away to make another"
+                f"{made.parent} was trained with different settings ({found['method']} at a learning rate of "
+                f"{found['learning_rate']:g}). Move it and {run.path / FOLDER} elsewhere to train a new model."
             )
 
 
 def finish_offline(experiment: ExperimentConfig, runs: Sequence[ArmRun], say: Callable[[str], None]) -> None:
-    """Train and measure what is left to do of these arms. What fails is raised once the other runs are finished."""
+    """Train and evaluate the models of the offline arms, skipping finished work.
+
+    A failure does not stop the other runs. The first error is raised at the end.
+    """
     failures: list[QuorumError] = []
     for run in runs:
         section = experiment.arms[run.arm].distill
@@ -436,5 +470,5 @@ def _finish(run: ArmRun, section: DistillSection, manifest: ManifestSection, say
 
 
 def measured_row(run_path: Path) -> Mapping[str, Any] | None:
-    """The scores of a run's model after offline training; None for other runs, and before it was measured."""
+    """Return the evaluation scores of a run's offline-trained model, or None if there is no such evaluation."""
     return next((row for row in RunReader(run_path / FOLDER).evaluations if not row["step"]), None)

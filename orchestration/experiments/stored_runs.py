@@ -1,5 +1,8 @@
-"""An experiment's finished runs in one small Parquet file: all that its tables and figures need, without the runs'
-directories. So it goes on on another machine, and a later guard is judged on the same runs. See docs/formats.md."""
+"""Stores the curves of an experiment's finished runs in one small Parquet file (see docs/formats.md).
+
+The file holds everything that the report needs. An experiment can therefore continue on another machine without the run
+directories, and new collapse detectors can be evaluated on the same runs.
+"""
 
 from __future__ import annotations
 
@@ -21,15 +24,18 @@ from quorum.orchestration.watch.guard.replay import replay_series
 
 KEYS = {"arm": pa.string(), "seed": pa.int32(), "step": pa.int32()}
 NOTE = b"quorum.runs"
-"""Key of the file's metadata: a JSON list with what is known of each run besides its curves."""
+"""The Parquet metadata key for a JSON list that holds each run's settings and other data besides its curves."""
 _AS_THEY_ARE = ("arm", "seed", "model", "last_scores", "best_scores", "seconds", "settings", "commit", "machine")
 Stored = dict[tuple[str, int], RunCurves]
-"""By arm and seed."""
+"""Stored run curves, keyed by (arm, seed)."""
 
 
 def curves_table(runs: Runs) -> pa.Table:
-    """Everything that the runs measured: a row per arm, seed and step, a column per metric, null where a step has
-    none. Values are not rounded: shares of few prompts lie right on a detector's threshold."""
+    """Build a table of the runs' metrics, with one row per arm, seed and step, and one column per metric.
+
+    Missing values are null. Values are not rounded, because fractions over few prompts can lie exactly on a detector's
+    threshold.
+    """
     rows, notes = [], []
     for run in chain.from_iterable(runs.values()):
         for step in sorted({step for values in run.series.values() for step in values}):
@@ -44,10 +50,12 @@ def curves_table(runs: Runs) -> pa.Table:
 
 
 def stored_runs(path: Path, runs: Sequence[ArmRun]) -> Stored:
-    """Those of `runs` that the file has, made with the same settings; none without a file, or of one with curves alone.
+    """Load the stored curves of those `runs` that the file contains with matching settings.
+
+    The result is empty if the file does not exist or has no run metadata.
 
     Raises:
-        DataError: it cannot be read.
+        DataError: the file cannot be read.
     """
     if not path.is_file():
         return {}
@@ -61,7 +69,7 @@ def stored_runs(path: Path, runs: Sequence[ArmRun]) -> Stored:
         }
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise DataError(
-            f"{path} cannot be read: {first_line(error)}; restore it, or move it away to make its runs again"
+            f"{path} cannot be read: {first_line(error)}. Restore the file, or remove it to repeat its runs."
         ) from error
 
 

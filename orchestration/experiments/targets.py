@@ -1,6 +1,7 @@
-"""What a preset should reach (`configs/paper_targets.yaml`), and whether a run's rows reach it.
+"""Compares a run's metrics with the published results that its preset should reproduce.
 
-A target without a measurement is never counted as met: `not_measured` says which evaluation is missing.
+The targets are listed in `configs/paper_targets.yaml`. A target without a measurement gets the status `not_measured`
+and never counts as met.
 """
 
 from __future__ import annotations
@@ -22,48 +23,49 @@ from quorum.orchestration.watch.metrics import check_names
 TARGETS_FILE = PRESET_DIR.parent / "paper_targets.yaml"
 Status = Literal["met", "missed", "not_measured"]
 _OF_SETS = ("eval/average_accuracy", "eval/majority_accuracy", "eval/generation_verification_gap")
-"""Metrics that the audit gives for each data source too."""
+"""The metrics that are also reported for each data source separately."""
 
 
 class Target(Section):
-    """One number that a run should reach."""
+    """A published metric value or bound that a run should reach within a range of steps."""
 
     metric: str
-    """Registered name."""
+    """The name of a registered metric."""
     sets: tuple[str, ...] = ()
-    """Data sources whose unweighted mean counts; empty: the metric as logged (evaluations: the macro average)."""
+    """The data sources to average over, with equal weights. If empty, the metric is used as logged, which for
+    evaluations is the macro average."""
     steps: tuple[NonNegativeInt, NonNegativeInt]
-    """First and last step whose rows count, both included."""
+    """The first and last step to check, both inclusive."""
     of: Literal["all", "any", "last", "max"] = "last"
-    """Which of those rows must fulfil the bound; last and max choose one."""
+    """The values in the step range that must meet the target: all of them, any one, the last or the maximum."""
     about: float | None = None
-    """The paper's number: the measured one may differ by `tolerance`."""
+    """The published value. The measured value may differ from it by up to `tolerance`."""
     at_least: float | None = None
-    """Bound as stated."""
+    """A lower bound on the metric, applied without tolerance."""
     at_most: float | None = None
-    """Bound as stated."""
+    """An upper bound on the metric, applied without tolerance."""
     tolerance: NonNegativeFloat | None = None
-    """For `about`; None: the file's."""
+    """The allowed deviation from `about`. If it is omitted, the targets file's default applies."""
     variant: str | None = None
-    """Which of several models that came of a preset ("sft"); None: the run itself."""
+    """The model variant that the target applies to, such as "sft". None means the run's own model."""
     source: Annotated[str, Field(alias="from", min_length=1)]
-    """Figure or table."""
+    """The figure or table of the paper that the target comes from."""
 
     @model_validator(mode="after")
     def _check(self) -> Target:
         if sum(value is not None for value in (self.about, self.at_least, self.at_most)) != 1:
-            raise ValueError("expected exactly one of about, at_least, at_most")
+            raise ValueError("Set exactly one of about, at_least and at_most.")
         if self.tolerance is not None and self.about is None:
-            raise ValueError("tolerance belongs to about; bounds are taken as stated")
+            raise ValueError("tolerance applies only to about. Remove it from a target with at_least or at_most.")
         if self.steps[0] > self.steps[1]:
-            raise ValueError(f"steps {list(self.steps)}: the first comes first")
+            raise ValueError(f"steps must be [start, end] with start <= end, got {list(self.steps)}.")
         if self.sets and self.metric not in _OF_SETS:
-            raise ValueError(f"sets: {self.metric} is not measured by data source")
+            raise ValueError(f"{self.metric} is not measured by data source. Remove `sets` from this target.")
         check_names([self.metric])
         return self
 
     def is_met_by(self, value: float) -> bool:
-        """Whether a measured value fulfils the bound."""
+        """Return whether a measured value meets the target."""
         if self.at_least is not None:
             return value >= self.at_least
         if self.at_most is not None:
@@ -72,7 +74,7 @@ class Target(Section):
         return abs(value - self.about) <= self.tolerance + 1e-9
 
     def wanted(self) -> str:
-        """The bound in words."""
+        """Describe the target value as text, such as "at least 0.5" or "0.4 +- 0.02"."""
         if self.at_least is not None:
             return f"at least {self.at_least:g}"
         if self.at_most is not None:
@@ -82,39 +84,40 @@ class Target(Section):
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """A target beside what was measured."""
+    """The result of comparing one target with a run's measurements."""
 
     target: Target
     status: Status
     value: float | None
-    """The measured value that decided; None: not measured."""
+    """The measured value that was compared with the target, or None if there is none."""
     step: int | None
-    """Where it was measured."""
+    """The step at which `value` was measured."""
 
     @property
     def sentence(self) -> str:
-        """In words, for a report."""
+        """A one-line report of the status, the target and the measured value."""
         target, (first, last) = self.target, self.target.steps
         where = f" ({', '.join(target.sets)})" if target.sets else ""
         span = f"step {first}" if first == last else f"steps {first} to {last} ({target.of})"
         of = f"{target.variant}: " if target.variant else ""
-        wanted = f"{of}{target.metric}{where}, {span}: {target.wanted()} [{target.source}]"
+        wanted = f"{of}{target.metric}{where}, {span}: target {target.wanted()} [{target.source}]"
         if self.value is None:
             return f"not measured: {wanted}"
-        return f"{self.status}: {wanted}; {self.value:.4g} at step {self.step}"
+        return f"{self.status}: {wanted}; measured {self.value:.4g} at step {self.step}"
 
 
 def check_targets(
     rows: Iterable[Mapping[str, Any]], targets: Sequence[Target], *, variant: str | None = None
 ) -> list[Check]:
-    """Compare a run's rows with targets of a preset, as `load_targets` gives them, for one variant of its models.
+    """Compare a run's metrics with those of a preset's targets that apply to the model `variant`.
 
     Args:
-        rows: each with `step` and metrics by registered name; for targets with sets also `sources` by data source, as
-            `audit/eval.jsonl` has it. Rows of one step add up.
+        rows: metric rows, each with a `step` and values by metric name. Targets that name data sources also need
+            `sources`, as in `audit/eval.jsonl`. Rows with the same step are merged.
+        targets: one preset's targets, from `load_targets`.
 
     Returns:
-        One check per target of the variant, in order.
+        One result per applicable target, in order.
     """
     merged: dict[int, dict[str, Any]] = {}
     for row in rows:
@@ -137,7 +140,8 @@ def _check_one(rows: Mapping[int, Mapping[str, Any]], target: Target) -> Check:
     step, value = choices[target.of]()
     is_final = target.is_met_by(value) if target.of == "any" else target.of == "all" and not target.is_met_by(value)
     if max(rows) < last and not is_final:
-        return Check(target, "not_measured", value, step)  # the rest of them is to come, and may decide otherwise
+        # The run has not reached the end of the step range, so the result could still change.
+        return Check(target, "not_measured", value, step)
     return Check(target, "met" if target.is_met_by(value) else "missed", value, step)
 
 
@@ -153,7 +157,11 @@ def _value(row: Mapping[str, Any], target: Target) -> float | None:
 
 
 def load_targets(path: Path = TARGETS_FILE) -> dict[str, str | tuple[Target, ...]]:
-    """The targets of every preset, or why it has none. Raises ConfigError with every problem that is found."""
+    """Load each preset's targets. A preset without targets maps to a string that explains why.
+
+    Raises:
+        ConfigError: the file is invalid. The error lists all problems.
+    """
     tree: Any = read_yaml(path.read_text(encoding="utf-8"))
     for listed in tree["presets"].values():
         for target in listed if isinstance(listed, list) else ():
@@ -166,7 +174,7 @@ def load_targets(path: Path = TARGETS_FILE) -> dict[str, str | tuple[Target, ...
 
 
 def read_run_rows(run_dir: str | Path) -> list[dict[str, Any]]:
-    """Rows of a run that count, for `check_targets`: metrics, the audit's too, then its evaluations by data source."""
+    """Read a run's current metric rows and per-source evaluation scores, in the form that `check_targets` takes."""
     run = RunReader(run_dir)
     scored = [(step, held[-1]) for step, held in run.rows(EVALUATIONS_FILE).items()]
     return [*run.metrics.to_pylist(), *({"step": step, "sources": row.get("sources")} for step, row in scored)]

@@ -1,1 +1,2 @@
-"""What is done with a run or a model apart from training: replay, vote again, distill, label, evaluate, probe."""
+"""Tools that work on a run or a model outside training: replay, re-voting, distillation, labeling, evaluation,
+trials."""

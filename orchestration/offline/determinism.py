@@ -1,7 +1,7 @@
-"""Whether an engine gives the same tokens and logprobs for the same requests whatever else it is serving.
+"""Checks whether an inference engine returns the same tokens and log-probabilities regardless of batching.
 
-Behind `quorum doctor --determinism MODEL`. Where it holds, a run that is killed, resumed or given other samplers
-repeats itself bit for bit; where it does not, only what is on record is exact.
+This implements `quorum doctor --determinism MODEL`. If the check passes, a run is bitwise reproducible across restarts
+and sampler counts. Otherwise, only the completions that were already logged are reproduced exactly.
 """
 
 from __future__ import annotations
@@ -25,39 +25,43 @@ MAX_PROMPT_TOKENS = 200
 MAX_COMPLETION_TOKENS = 192
 START_SECONDS = 900.0
 PASS_SECONDS = 1800.0
-"""Deadline for one pass over all requests."""
+"""Timeout for generating all test requests once."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Outcome of the comparison."""
+    """The result of the determinism check, with one line of detail per comparison."""
 
     is_reproducible: bool
     details: tuple[str, ...]
 
     @property
     def text(self) -> str:
-        return "tokens and logprobs reproducible" if self.is_reproducible else "ledger exact, tokens not"
+        return (
+            "tokens and logprobs reproducible" if self.is_reproducible else "only logged completions are reproducible"
+        )
 
 
 def check(model: str, *, dtype: str = "bfloat16", say: Callable[[str], None] | None = None) -> Verdict:
-    """Start one sampler of `model` on this machine and run the same requests alone, in small and in large batches.
+    """Generate the same requests one at a time, in small batches and in one large batch, and compare the outputs.
+
+    This starts one sampler on the local machine.
 
     Args:
-        model: directory or hub name of a Hugging Face causal model.
-        dtype: precision of the sampler, as rollout.dtype.
-        say: called with a line of progress before each pass.
+        model: directory or Hub name of a Hugging Face causal language model.
+        dtype: the sampler's precision, as in `rollout.dtype`.
+        say: receives progress messages.
 
     Raises:
         DataError: the model cannot be read.
-        ResourceError: the engine does not come up.
-        RolloutError: the engine failed while it generated.
+        ResourceError: the engine failed to start.
+        RolloutError: the engine failed during generation.
     """
     return asyncio.run(_check(model, dtype, say or (lambda line: None)))
 
 
 def make_requests(vocabulary_size: int, longest_prompt: int, max_completion_tokens: int) -> list[GroupRequest]:
-    """Requests with random prompts of 8 to `longest_prompt` tokens, always the same ones."""
+    """Build generation requests with random prompts of 8 to `longest_prompt` tokens, using a fixed seed."""
     import numpy as np
 
     generator = np.random.default_rng(0)
@@ -76,11 +80,13 @@ def make_requests(vocabulary_size: int, longest_prompt: int, max_completion_toke
 
 
 def compare(alone: Sequence[RolloutGroup], passes: dict[str, Sequence[RolloutGroup]]) -> Verdict:
-    """Count the completions whose tokens, or bits of logprobs, differ from those decoded alone; `passes` has the groups
-    of the same requests, in the same order, by name."""
+    """Count the completions whose tokens or log-probabilities differ bitwise from unbatched generation.
+
+    `alone` holds the unbatched groups. `passes` maps the name of each batched pass to its groups, in the same order.
+    """
     num_completions = sum(len(group.completions) for group in alone)
     num_tokens = sum(len(completion.token_ids) for group in alone for completion in group.completions)
-    details = [f"compared {num_completions} completions, {num_tokens:,} tokens, with those decoded alone"]
+    details = [f"compared {num_completions} completions ({num_tokens:,} tokens) with unbatched generation"]
     is_reproducible = True
     for name, groups in passes.items():
         pairs = [
@@ -91,7 +97,7 @@ def compare(alone: Sequence[RolloutGroup], passes: dict[str, Sequence[RolloutGro
         alike = [(one, other) for one, other in pairs if one.token_ids.tobytes() == other.token_ids.tobytes()]
         tokens = len(pairs) - len(alike)
         bits = sum(one.rollout_logprobs.tobytes() != other.rollout_logprobs.tobytes() for one, other in alike)
-        details.append(f"{name}: {tokens} completions with other tokens, {bits} with other logprobs")
+        details.append(f"{name}: {tokens} completions with different tokens, {bits} with different logprobs")
         is_reproducible &= not tokens and not bits
     return Verdict(is_reproducible, tuple(details))
 
@@ -102,15 +108,15 @@ async def _check(model: str, dtype: str, say: Callable[[str], None]) -> Verdict:
     settings, requests = _plan(model, dtype)
     sampler = Sampler(settings)
     try:
-        say(f"starting one sampler of {model}")
+        say(f"Starting one sampler for {model}")
         await asyncio.wait_for(sampler.start(), START_SECONDS)
-        say("generating alone, in small batches, in one large batch")
+        say("Generating the same requests one at a time, in small batches and in one large batch")
         alone = await asyncio.wait_for(_in_batches(sampler, requests, 1), PASS_SECONDS)
         small = await asyncio.wait_for(_in_batches(sampler, requests, SMALL_BATCH), PASS_SECONDS)
         large = await asyncio.wait_for(_in_batches(sampler, requests[::-1], NUM_PROMPTS), PASS_SECONDS)
     finally:
         await asyncio.wait_for(sampler.stop(), settings.stop_seconds * 2)
-    return compare(alone, {f"in batches of {SMALL_BATCH}": small, "all at once": large[::-1]})
+    return compare(alone, {f"in batches of {SMALL_BATCH}": small, "in one batch": large[::-1]})
 
 
 async def _in_batches(sampler: Sampler, requests: Sequence[GroupRequest], size: int) -> list[RolloutGroup]:
@@ -122,7 +128,7 @@ async def _in_batches(sampler: Sampler, requests: Sequence[GroupRequest], size: 
 
 
 def _plan(model: str, dtype: str) -> tuple[SamplerSettings, list[GroupRequest]]:
-    """Sampler settings for this machine, and requests that fit the model's context and vocabulary."""
+    """Return sampler settings for this machine, and test requests that fit the model's context and vocabulary."""
     from quorum.data.model_files import check_model_dir
     from quorum.orchestration.cluster.machine import device_here, usable_cores
     from quorum.rollout.engine import SamplerSettings

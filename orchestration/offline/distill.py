@@ -1,4 +1,4 @@
-"""Offline training on a run's stored groups, for the comparison with what the run itself learned from them."""
+"""Offline SFT, DPO and ScPO training on a run's stored completions, as baselines for online self-training."""
 
 from __future__ import annotations
 
@@ -32,66 +32,68 @@ Method = Literal["sft", "dpo", "scpo"]
 METHODS: tuple[Method, ...] = ("sft", "dpo", "scpo")
 FILE_NAME = "distill.json"
 MIN_VOTES = {"sft": 0, "dpo": 2, "scpo": 2}
-"""A pair needs more votes than this for its chosen answer, unless told otherwise."""
+"""Default threshold for each method: a pair is used only if its chosen answer has more votes than this."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DistillOptions:
-    """How to train offline. Defaults are those of SRT's baselines (arXiv 2505.21444) where it names them."""
+    """Options of offline training. The defaults follow the baselines in the SRT paper (arXiv 2505.21444), where
+    given."""
 
     method: Method
     model: str | None = None
-    """Directory or hub name to start from, also DPO's and ScPO's reference; None: the run's base model."""
+    """Directory or Hub name of the initial model, also used as the DPO and ScPO reference. None means the run's base
+    model."""
     learning_rate: float = 1e-6
     batch_size: int = 64
-    """Completions (sft) or pairs per update."""
+    """Number of completions (SFT) or preference pairs (DPO, ScPO) per optimizer update."""
     micro_batch_size: int = 8
     epochs: float = 1.0
     max_tokens: int | None = None
-    """Stop with the update that reaches so many tokens: equal compute."""
+    """Token budget for comparing methods at equal compute. Training stops after the update that reaches it."""
     beta: float = 0.1
     nll_weight: float = 1.0
     min_votes: int | None = None
-    """A pair is kept where more than so many completions gave the chosen answer; None: MIN_VOTES."""
+    """A pair is used only if its chosen answer has more votes than this. None selects the default in MIN_VOTES."""
     steps: range | None = None
-    """Steps of the run to take groups from; None takes all."""
+    """The steps of the run whose groups are used, or None for all steps."""
     seed: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Distilled:
-    """What came of it."""
+    """Summary of a finished offline training run."""
 
     path: Path
-    """Hugging Face directory; distill.json in it holds all of this."""
+    """The output Hugging Face model directory. Its `distill.json` contains this summary."""
     method: Method
     num_groups: int
     num_examples: int
-    """Completions (sft) or pairs."""
+    """Number of training completions (SFT) or preference pairs (DPO, ScPO)."""
     left_out: dict[str, int]
-    """Groups that gave none, by reason."""
+    """Number of groups that yielded no training example, by reason."""
     provenances: dict[str, int]
-    """Groups that gave some, by where their label came from: "majority" is the group's own vote."""
+    """Number of groups that yielded examples, by label source. "majority" means the group's own vote."""
     mean_weight: float | None
-    """Of the pairs; None for sft."""
+    """Mean ScPO weight of the preference pairs, or None for SFT."""
     num_updates: int
     num_tokens: int
-    """Tokens through the policy."""
+    """Number of prompt and completion tokens that the policy processed."""
     first_loss: float
     last_loss: float
     seconds: float
-    """Of training alone."""
+    """Wall-clock time of training, excluding loading and saving."""
 
 
 def distill(
     path: Path, out: Path, options: DistillOptions, *, say: Callable[[str], None] = lambda text: None
 ) -> Distilled:
-    """Train on a run's stored groups and write a Hugging Face directory. Nothing in the run is changed.
+    """Train a model on a run's stored completions and save it as a Hugging Face directory. The run is not modified.
 
-    Reads token ids and votes alone: no reference answer, no text.
+    Only token IDs and votes are read from the run. Ground-truth answers and completion texts are not.
 
     Raises:
-        ConfigError: contradicting options, or `out` is there already.
+        ConfigError: the options conflict, or `out` already exists.
         ResourceError: TRL is not installed.
         DataError: the run has nothing to train on, or the model cannot be loaded.
         StorageError: `out` cannot be written.
@@ -110,7 +112,10 @@ def distill(
     if options.method == "scpo":
         columns["weight"] = weights
     what = "completions" if options.method == "sft" else "pairs"
-    say(f"{options.method}: {len(found):,} {what} from {selection.num_groups:,} groups; loading {section.path}")
+    say(
+        f"Training with {options.method} on {len(found):,} {what} from {selection.num_groups:,} groups. Loading "
+        f"{section.path}"
+    )
     result = _train(config, options, section, columns, out, say)
     made = Distilled(
         path=out,
@@ -133,25 +138,32 @@ def distill(
 def _check(out: Path, options: DistillOptions) -> None:
     problems = []
     if options.batch_size % options.micro_batch_size:
-        problems.append(f"micro_batch_size {options.micro_batch_size} does not divide batch_size {options.batch_size}")
+        problems.append(
+            f"micro_batch_size {options.micro_batch_size} does not divide batch_size {options.batch_size}. Make the "
+            "batch size a multiple of the micro-batch size."
+        )
     if options.epochs <= 0:
-        problems.append(f"epochs {options.epochs:g} trains on nothing: want more than 0")
+        problems.append(f"epochs must be greater than 0, got {options.epochs:g}.")
     if out.exists():
-        problems.append(f"{out} exists: choose another directory")
+        problems.append(f"{out} already exists. Choose another output directory.")
     if options.method == "sft" and options.min_votes is not None:
-        problems.append("min_votes chooses pairs: it says nothing to sft, which takes every majority completion")
+        problems.append(
+            "min_votes applies only to dpo and scpo. Remove it, because sft uses every majority completion."
+        )
     if problems:
         raise ConfigError(problems)
     check_installed()
-    with storage_errors(out):  # found out now, not when the weights are there
+    with storage_errors(out):  # Detect an unwritable output directory before training starts.
         out.parent.mkdir(parents=True, exist_ok=True)
         TemporaryDirectory(dir=out.parent).cleanup()
 
 
 def check_installed() -> None:
-    """Raise ResourceError where TRL is missing."""
+    """Raise ResourceError if TRL is not installed."""
     if importlib.util.find_spec("trl") is None:
-        raise ResourceError("quorum distill trains with TRL, which is not installed: pip install '.[distill]'")
+        raise ResourceError(
+            "quorum distill needs TRL, which is not installed. Install it with: pip install '.[distill]'"
+        )
 
 
 def _model(config: RunConfig, options: DistillOptions) -> ModelSection:
@@ -161,7 +173,7 @@ def _model(config: RunConfig, options: DistillOptions) -> ModelSection:
 
 
 def _examples(path: Path, options: DistillOptions) -> tuple[Sequence[Example | Pair], Selection]:
-    """Of the run's groups. Raises DataError without any."""
+    """Build SFT examples or preference pairs from the run's groups. Raises DataError if there are none."""
     rows = read_voted(path, options.steps)
     found: Sequence[Example | Pair]
     if options.method == "sft":
@@ -170,7 +182,10 @@ def _examples(path: Path, options: DistillOptions) -> tuple[Sequence[Example | P
         found, selection = preference_pairs(rows, min_votes=_min_votes(options), seed=options.seed)
     if not found:
         why = ", ".join(f"{number} groups: {reason}" for reason, number in selection.left_out.most_common())
-        raise DataError(f"run {path} has nothing to train on: {why or 'its steps hold no group that was voted on'}")
+        raise DataError(
+            f"Run {path} has nothing to train on ({why or 'no group in the selected steps was voted on'}). Try other "
+            "steps, another method or a lower --min-votes."
+        )
     return found, selection
 
 
@@ -189,7 +204,7 @@ def _train(
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
     import torch
 
-    # Said before accelerate looks whether DeepSpeed is there, which otherwise warns that it found none.
+    # Set this before accelerate imports DeepSpeed, which otherwise warns that it found no accelerator.
     os.environ.setdefault("DS_ACCELERATOR", "cuda" if torch.cuda.is_available() else "cpu")
     from quorum.learner.offline import OfflineSettings, train_offline
 
@@ -203,7 +218,7 @@ def _train(
 
 
 def _describe(made: Distilled, options: DistillOptions, path: Path, section: ModelSection, seconds: float) -> None:
-    """Write distill.json; without it the directory does not stay."""
+    """Write the summary to `distill.json`. If that fails, delete the output directory."""
     told = asdict(options) | {"min_votes": _min_votes(options), "model": section.path}
     told["steps"] = None if options.steps is None else steps_text(options.steps)
     facts = asdict(made) | {"path": str(made.path), "run": str(path), "options": told, "total_seconds": seconds}
@@ -216,49 +231,53 @@ def _describe(made: Distilled, options: DistillOptions, path: Path, section: Mod
 
 
 class Example(NamedTuple):
-    """One completion that agrees with its group's pseudo-label, as token ids."""
+    """An SFT example: the token IDs of a prompt and of a completion that matches its pseudo-label."""
 
     prompt_ids: tuple[int, ...]
     completion_ids: tuple[int, ...]
 
 
 class Pair(NamedTuple):
-    """A completion with the most consistent answer against one with the least consistent, of one prompt."""
+    """A preference pair for one prompt. The chosen completion has the pseudo-label, and the rejected one the rarest
+    answer."""
 
     prompt_ids: tuple[int, ...]
     chosen_ids: tuple[int, ...]
     rejected_ids: tuple[int, ...]
     weight: float
-    """(votes for the chosen answer - votes for the rejected one) / k, w(x) of ScPO (arXiv 2411.04109, eq. 3)."""
+    """ScPO's pair weight: (chosen votes - rejected votes) / group size (arXiv 2411.04109, equation 3)."""
 
 
 @dataclass(slots=True)
 class Selection:
-    """What was taken from the groups, and why others gave nothing."""
+    """Counts of the groups that were used or skipped while building training examples."""
 
     num_groups: int = 0
     left_out: Counter[str] = field(default_factory=Counter)
-    """Groups without an example or a pair, by reason."""
+    """Number of groups that yielded no example or pair, by reason."""
     provenances: Counter[str] = field(default_factory=Counter)
-    """Groups that gave one, by where their label came from."""
+    """Number of groups that yielded an example or pair, by label source."""
 
 
 def read_voted(run_path: Path, steps: range | None = None) -> Iterator[dict[str, Any]]:
-    """Training groups of closed steps that were voted on, in step order, as rows with _COLUMNS. Raises DataError where
-    nothing is closed, or a file cannot be read."""
+    """Yield the voted training groups of a run's completed steps, in step order, as dicts of token IDs and votes.
+
+    Raises:
+        DataError: none of the selected steps has completed, or a file cannot be read.
+    """
     reader = RunReader(run_path)
     if not any(steps is None or step in steps for step in reader.files()):
         raise DataError(
-            f"run {run_path} has no closed training step{'' if steps is None else f' in {steps_text(steps)}'}"
+            f"Run {run_path} has no completed training step{'' if steps is None else f' in {steps_text(steps)}'}."
         )
     for rows in reader.groups(_COLUMNS, steps=steps):
         yield from (row for row in rows.to_pylist() if row["cluster"] is not None)
 
 
 def majority_examples(rows: Iterable[Mapping[str, Any]]) -> tuple[list[Example], Selection]:
-    """Every whole completion whose answer is its group's pseudo-label, for supervised training.
+    """Build one SFT example from each completion whose answer matches its group's pseudo-label.
 
-    Completions that were cut at the limit are left out: their end was never sampled.
+    Completions truncated at the length limit are skipped, because they have no ending to learn from.
     """
     examples: list[Example] = []
     selection = Selection()
@@ -274,11 +293,11 @@ def majority_examples(rows: Iterable[Mapping[str, Any]]) -> tuple[list[Example],
 
 
 def preference_pairs(rows: Iterable[Mapping[str, Any]], *, min_votes: int, seed: int) -> tuple[list[Pair], Selection]:
-    """One pair per group in which more than `min_votes` completions gave the pseudo-label: one of them against one with
-    the answer that fewest gave.
+    """Build one preference pair from each group whose pseudo-label has more than `min_votes` votes.
 
-    Completions without an answer are in no pair. Among several that could stand in a pair the seed and the group's
-    identity decide, so the same groups give the same pairs whatever else is read.
+    The chosen completion has the pseudo-label, and the rejected one has the least common answer. Completions without an
+    answer are never used. The choice among candidates depends only on `seed` and the group's key, so a group always
+    yields the same pair.
     """
     pairs: list[Pair] = []
     selection = Selection()
@@ -294,7 +313,7 @@ def preference_pairs(rows: Iterable[Mapping[str, Any]], *, min_votes: int, seed:
 
 
 def _pair(row: Mapping[str, Any], min_votes: int, rng: random.Random) -> Pair | str:
-    """The group's pair, or why it has none."""
+    """Return the group's preference pair, or a string that says why it has none."""
     if not _has_label(row):
         return "no label"
     label, sizes = row["label_cluster"], row["sizes"]
@@ -318,7 +337,7 @@ def _has_label(row: Mapping[str, Any]) -> bool:
 
 
 def _whole_of(row: Mapping[str, Any], clusters: Sequence[int]) -> list[tuple[int, ...]]:
-    """Token ids of the clusters' completions that ended by themselves."""
+    """Return the token IDs of the completions in the given answer clusters, excluding truncated completions."""
     return [
         tuple(completion["token_ids"])
         for completion, cluster in zip(row["completions"], row["cluster"], strict=True)

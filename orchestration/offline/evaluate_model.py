@@ -1,5 +1,7 @@
-"""`evaluate`: measure a model on data with reference answers, through the samplers and voters that training uses;
-`open_session` has them without a learner, for labelling too."""
+"""Evaluates a model against ground-truth answers, using the same samplers and voting workers as training.
+
+`open_session` starts these workers without a learner. `quorum label` uses it too.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +37,14 @@ _LOG = logging.getLogger(__name__)
 def config_for(
     model: str, data: str, out: str | Path, preset: str, overrides: Sequence[str], *, is_evaluated: bool = False
 ) -> RunConfig:
-    """A preset's configuration for any model and data, with overrides on top. Raises ConfigError."""
+    """Build a run configuration from a preset, a model and a dataset, then apply `overrides`.
+
+    Raises:
+        ConfigError: the resulting configuration is invalid.
+    """
     source = f"[{source_like(preset, data, is_evaluated=is_evaluated)}]"
-    places = {"run.dir": str(out), "model.path": str(model)}  # quoted: 2026 is a name, too
+    # The values are quoted below, so that a name like 2026 is not parsed as a number.
+    places = {"run.dir": str(out), "model.path": str(model)}
     words = [f"{name}={json.dumps(place, ensure_ascii=False)}" for name, place in places.items()]
     words += [f"evaluation.data={source}", f"data.train={source}", ONE_VIEW]
     return load_config(preset, [*words, *overrides], registries=registries())
@@ -45,12 +52,12 @@ def config_for(
 
 @dataclass(frozen=True, slots=True)
 class ModelSession:
-    """What a command draws groups with."""
+    """The running components that `quorum eval` and `quorum label` use to generate completions and vote on them."""
 
     path: Path
-    """The directory that was made."""
+    """The output directory created for this session."""
     prompts: Sequence[Prompt]
-    """Of `evaluation.data`."""
+    """The prompts loaded from `evaluation.data`."""
     rollout: RolloutPhase
     log: DurableLog
     display: Display
@@ -58,12 +65,13 @@ class ModelSession:
 
 @contextmanager
 def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]:
-    """Check the configuration, make its directory, start everything; stop it all on leaving. `live` as `evaluate` has
-    it.
+    """Validate the configuration, create its directory and start samplers and voting workers. Stop them on exit.
+
+    `live` turns the live display on or off. With None, it is shown if the output is a terminal.
 
     Raises:
-        ConfigError, DataError, ResourceError: before anything starts.
-        StageError: a stage failed.
+        ConfigError, DataError, ResourceError: a check failed before anything started.
+        StageError: generation or voting failed.
     """
     with StopSignals() as signals, ExitStack() as cleanup:
         config = settled(config, with_learner=False)
@@ -74,7 +82,7 @@ def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]
         display = cleanup.enter_context(Display(config, run_dir.path, live=live))
         for note in checked.notes:
             _LOG.info(note)
-        display.phase("start", "samplers and voters")
+        display.phase("start", "samplers and voting workers")
         request = StackRequest(config, checked.plan, run_dir.info.namespace)
         stack = cleanup.enter_context(own_stack(request, signals))
         log = DurableLog.start(run_dir.path, 0, config.deadlines.save_seconds)
@@ -86,18 +94,19 @@ def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]
 # ---- The evaluation
 
 SLOWEST_SCORING = 100.0
-"""Answers per second that the audit is given time for, beyond deadlines.vote_seconds."""
+"""Slowest expected scoring rate, in answers per second. It extends the scoring timeout beyond
+`deadlines.vote_seconds`."""
 
 
 @dataclass(frozen=True, slots=True)
 class EvaluationResult:
-    """Scores of one model."""
+    """The scores of one evaluated model."""
 
     path: Path
-    """Directory with the groups (Parquet) and `audit/eval.jsonl`."""
+    """The output directory, which holds the completions as Parquet files and the scores in `audit/eval.jsonl`."""
     seed: int
     scores: dict[float, dict[str, Any]] = field(default_factory=dict)
-    """By temperature: the row that the audit wrote, see docs/formats.md."""
+    """The `audit/eval.jsonl` row for each sampling temperature. docs/formats.md describes its fields."""
 
 
 def evaluate(
@@ -111,22 +120,24 @@ def evaluate(
     overrides: Sequence[str] = (),
     live: bool | None = None,
 ) -> EvaluationResult:
-    """Draw n completions per prompt at each temperature and score them against the references.
+    """Generate n completions per prompt at each temperature and score them against the ground-truth answers.
 
     Args:
-        model: Hugging Face directory or hub name.
-        data: anything `data.train.N.path` takes; its rows need reference answers.
-        temperatures: 0 is greedy (one completion is drawn); none takes evaluation.temperature.
-        num_completions: n of avg@n and maj@n; None takes evaluation.completions_per_prompt.
-        out: directory to make for groups and scores; None makes runs/eval-DATE.
-        preset: preset or YAML file to start from: prompt suffix, limits, extractor, equivalence, samplers. A run's own
-            config.yaml measures its model as it was trained.
-        overrides: `section.field=value` on top.
-        live: show the live display; None decides by the terminal.
+        model: a Hugging Face model directory or Hub name.
+        data: a dataset with ground-truth answers, in any form that `data.train.N.path` accepts.
+        temperatures: the sampling temperatures, by default `evaluation.temperature`. Temperature 0 generates one greedy
+            completion per prompt.
+        num_completions: the n in avg@n and maj@n, by default `evaluation.completions_per_prompt`.
+        out: the directory to create for completions and scores, by default `runs/eval-DATE`.
+        preset: the preset or YAML file that supplies the prompt suffix, length limits, voting and sampler settings.
+            Pass a run's `config.yaml` to evaluate its model with its training settings.
+        overrides: settings to override, each as `section.field=value`.
+        live: whether to show the live display. With None, it is shown if the output is a terminal.
 
     Raises:
-        ConfigError, DataError, ResourceError: before anything starts; DataError also when no row has a reference.
-        StageError: a stage failed.
+        ConfigError, DataError, ResourceError: a check failed before anything started, for example because no row has a
+            ground-truth answer.
+        StageError: generation, voting or scoring failed.
     """
     out = out or Path("runs") / time.strftime("eval-%Y%m%d-%H%M%S")
     config = config_for(model, data, out, preset, overrides, is_evaluated=True)
@@ -139,11 +150,13 @@ def evaluate(
 def measure(
     config: RunConfig, temperatures: Sequence[float], num_completions: int, live: bool | None = None
 ) -> EvaluationResult:
-    """`evaluate` for a whole configuration: its model, `evaluation.data`, limits, voting and samplers count; run.dir is
-    made."""
+    """Evaluate the model of a complete run configuration on its `evaluation.data`, writing the output to `run.dir`."""
     data = ", ".join(source.path for source in config.evaluation.data)
     if not len(load_references(config.evaluation.data)):
-        raise DataError(f"no row of {data} has a reference answer: name its column (evaluation.data.0.columns.answer)")
+        raise DataError(
+            f"No row of {data} has a ground-truth answer. Set evaluation.data.0.columns.answer to the column that "
+            "holds the answers."
+        )
     result = EvaluationResult(config.run_path.absolute(), config.run.seed)
     with open_session(config, live) as session, ExitStack() as cleanup:
         audit = AuditProcess.start(session.path)
@@ -161,10 +174,13 @@ def measure(
 def _scored(audit: AuditProcess, step: int, timeout: float, data: str) -> dict[str, Any]:
     row = audit.wait_for_row(step, Role.EVAL, timeout)
     if row is None:
-        why = audit.failure or f"the scores were not there within {timeout:.0f} s"
-        raise StageError(f"evaluation of {data}: {why}; the groups are kept, and scored by {audit.command}")
+        why = audit.failure or f"scoring did not finish within {timeout:.0f} s"
+        raise StageError(
+            f"The evaluation of {data} failed: {why}. The completions are saved. Score them with {audit.command}"
+        )
     if "sources" not in row:
         raise DataError(
-            f"no reference answer of {data} belongs to a prompt: do both files have the same ids (columns.id)?"
+            f"No ground-truth answer in {data} matches a prompt. Check that prompts and answers use the same IDs "
+            "(columns.id)."
         )
     return row

@@ -1,4 +1,4 @@
-"""`label`: let any model answer prompts, vote, and write the labels as a table for `voting.labels: table`."""
+"""Labels prompts by a model's majority vote and writes a table that `voting.labels: table` can train on."""
 
 from __future__ import annotations
 
@@ -23,22 +23,22 @@ from quorum.types import GroupKey, Prompt, Role
 from quorum.voting.resolve import resolve
 
 GROUPS_AT_ONCE = 512
-"""Groups drawn, voted on and closed together."""
+"""Number of prompts that are generated, voted on and saved as one batch."""
 FILE_NAME = "labels.parquet"
 
 
 @dataclass(frozen=True, slots=True)
 class LabelResult:
-    """A finished table."""
+    """Summary of a finished label table."""
 
     path: Path
     num_prompts: int
     num_labels: int
     agreement_mean: float
-    """Over the labelled prompts; 0 without any."""
+    """Mean agreement with the label across the labeled prompts, or 0 if there are none."""
     seed: int
     pass_rates: Path | None = None
-    """Of the audit, apart from the labels; None where no prompt has a reference, or the audit is off."""
+    """Path of the per-prompt pass rates against ground truth. None without ground truth or if `report.audit` is off."""
 
 
 def label(
@@ -52,32 +52,33 @@ def label(
     overrides: Sequence[str] = (),
     live: bool | None = None,
 ) -> LabelResult:
-    """Draw n completions per prompt, vote, and write `labels.parquet` beside the groups.
+    """Generate n completions per prompt, vote on their answers and write the labels to `labels.parquet` in `out`.
 
-    Once all labels are written and everything is stopped, the audit (`report.audit`) writes `audit/pass_rates.parquet`
-    where the data has references: how many completions of each prompt were right.
+    If the data has ground-truth answers and `report.audit` is on, `audit/pass_rates.parquet` is written afterwards. It
+    records how many completions of each prompt were correct.
 
     Args:
-        model: Hugging Face directory or hub name.
-        data: anything `data.train.N.path` takes. Prompts are found again by row and file name: train on the same file.
-        out: directory to make for groups and table.
-        preset: preset or YAML file to start from: prompt suffix, limits, voting, samplers.
-        overrides: `section.field=value` on top.
-        live: show the live display; None decides by the terminal.
+        model: a Hugging Face model directory or Hub name.
+        data: a dataset, in any form that `data.train.N.path` accepts. Labels are matched to prompts by file name and
+            row, so train on the same file.
+        out: the directory to create for the completions and the label table.
+        preset: the preset or YAML file that supplies the prompt suffix, length limits, voting and sampler settings.
+        overrides: settings to override, each as `section.field=value`.
+        live: whether to show the live display. With None, it is shown if the output is a terminal.
 
     Raises:
-        ConfigError, DataError, ResourceError: before anything starts.
-        StageError: a stage failed; the table holds the labels made until then.
-        Interrupted: a signal came; likewise.
+        ConfigError, DataError, ResourceError: a check failed before anything started.
+        StageError: generation or voting failed. The table keeps the labels written so far.
+        Interrupted: a stop signal arrived. The table keeps the labels written so far.
     """
     words = [f"rollout.completions_per_prompt={num_completions}", f"rollout.temperature={temperature}"]
-    # A preset may train on labels from elsewhere, or leave completions out of training; here the model votes.
+    # Labeling always uses the model's own vote over all completions, whatever the preset uses for training.
     here = ["voting.labels=vote", "voting.train={}", "rollout.stop_decided=false"]
     config = config_for(model, data, out, preset, [*words, *overrides, *here])
     if needs_scores(config):
         raise ConfigError(
-            f"voting.rule={config.voting.rule.name} votes by scores that a learner makes, and quorum label has none: "
-            "choose another rule"
+            f"voting.rule={config.voting.rule.name} needs scores from a learner, but quorum label does not start one. "
+            "Choose another rule."
         )
     rows: list[dict[str, Any]] = []
     with open_session(config, live) as session:
@@ -85,7 +86,7 @@ def label(
         for step, start in enumerate(range(0, len(session.prompts), GROUPS_AT_ONCE)):
             session.display.phase("label", f"{start}/{len(session.prompts)} prompts")
             rows += _label_part(config, session, session.prompts[start : start + GROUPS_AT_ONCE], step, start)
-            # Whole after each part: whoever is interrupted keeps the labels made so far.
+            # Rewrite the table after each batch, so that an interruption keeps the labels so far.
             write_labels(path, rows, _provenance(config))
     rated = write_pass_rates(path.parent, config) if config.report.audit else None
     agreements = [row["agreement"] for row in rows if row["label"] is not None]
@@ -102,7 +103,10 @@ def label(
 def _label_part(
     config: RunConfig, session: ModelSession, prompts: Sequence[Prompt], step: int, first_id: int
 ) -> list[dict[str, Any]]:
-    """Rows of some prompts, their groups closed as one file. Those that samplers refuse, or die of, have none."""
+    """Label one batch of prompts, save its groups as one file and return its rows for the label table.
+
+    A prompt gets no row if its generation fails repeatedly or the samplers reject it.
+    """
     rollout, sampling = session.rollout, train_sampling(config)
     requests = [
         rollout.request(GroupKey(0, Role.LABEL, first_id + place), prompt, sampling, version=0)
@@ -140,8 +144,11 @@ def _provenance(config: RunConfig) -> dict[str, str]:
 
 
 def write_labels(path: Path, rows: Sequence[dict[str, Any]], provenance: dict[str, str]) -> Path:
-    """Write a table of labels (docs/formats.md), whole or not at all, with who made it as its metadata. Raises
-    StorageError."""
+    """Atomically write a label table (see docs/formats.md), with `provenance` as its Parquet metadata.
+
+    Raises:
+        StorageError: the write failed.
+    """
     metadata = {f"quorum.labels.{name}": value for name, value in provenance.items()}
     table = pa.Table.from_pylist(list(rows)).replace_schema_metadata(metadata)
     with replacing(path) as beside:

@@ -1,4 +1,4 @@
-"""`probe`: a short run on the user's own prompts, to know before a long one whether it has a chance."""
+"""A short training trial that predicts whether a long self-training run on the same prompts is worthwhile."""
 
 from __future__ import annotations
 
@@ -18,75 +18,78 @@ from quorum.orchestration.watch.guard.replay import replay_run
 from quorum.orchestration.watch.report.run_view import RunView
 from quorum.types import Role
 
-# ---- Has self-training a chance on these prompts? A verdict from what a short run measured.
+# ---- The verdict on whether self-training is likely to work, based on the trial's metrics.
 #
-# Labels are not needed: what a policy gains shows in `eval/health` as well (docs/guard.md). Where there are
-# references, they say besides whether the majority knows more than single completions do.
+# No labels are needed, because `eval/health` estimates accuracy without them (docs/guard.md). If ground truth is
+# available, the verdict also checks that the majority vote is more accurate than a single completion.
 
 MIN_ANSWERED = 0.5
-"""Share of completions with an answer below which prompt or extractor are at fault, not the policy."""
+"""If a smaller fraction of completions has an answer, the prompt or the extractor is probably misconfigured."""
 MIN_GAIN = 0.03
-"""Rise of eval/health below which nothing was learned: about twice its noise on 100 prompts of 16 completions."""
+"""Smallest rise in `eval/health` that counts as learning. It is about twice the noise at 100 prompts x 16
+completions."""
 
 NOTHING_LEFT = 0.97
-"""Accuracy of single completions from which MIN_GAIN cannot be had."""
+"""At or above this single-sample accuracy, there is no room for a gain of MIN_GAIN."""
 
 
 @dataclass(frozen=True, slots=True)
 class Outlook:
-    """What was found, and what it means."""
+    """The measurements of a short training trial, and the resulting verdict on a full run."""
 
     answered: float
-    """Share of completions with an answer, before training; so the next two."""
+    """Fraction of completions with an extractable answer. This, `agreement` and `margin` are measured before
+    training."""
     agreement: float
     margin: float
     num_steps: int
-    """Made; fewer than wanted where the guard ended the run."""
+    """Number of steps completed, which is fewer than requested if the guard stopped the trial."""
     health: tuple[float, float]
-    """eval/health before training, and at the end."""
+    """The label-free accuracy estimate `eval/health` before and after training."""
     collapse_step: int | None
-    """Steps after which the guard raised its alarm; None: it did not. Not every run is lost then."""
+    """Step count at which the collapse guard raised an alarm, or None. A run can still recover after an alarm."""
     accuracy: tuple[float, float] | None = None
-    """avg@n and maj@n before training, where there are references."""
+    """Single-sample (avg@n) and majority-vote (maj@n) accuracy before training, or None without ground truth."""
     thresholds: Mapping[str, Any] = field(default_factory=dict)
-    """Accuracy by agreement, see `orchestration.watch.audit.audit_scores`; empty without references."""
+    """Accuracy as a function of the minimum agreement, or empty without ground truth."""
 
     @property
     def gain(self) -> float:
-        """Estimated gain in accuracy, made without references."""
+        """The gain in accuracy during the trial, estimated without ground truth."""
         return self.health[1] - self.health[0]
 
     @property
     def objections(self) -> list[str]:
-        """Why not to train so, each with what to do; empty means go."""
+        """Reasons against a full run, each with a suggested fix. An empty list means that the verdict is "go"."""
         found = []
         if self.answered < MIN_ANSWERED:
             found.append(
-                f"only {self.answered:.0%} of the completions have an answer that can be read: see to "
-                "data.prompt_suffix, voting.extractor and rollout.max_completion_tokens first"
+                f"Only {self.answered:.0%} of the completions have an extractable answer. Check data.prompt_suffix, "
+                "voting.extractor and rollout.max_completion_tokens first."
             )
         if self.accuracy is not None and self.accuracy[0] >= NOTHING_LEFT:
-            found.append(f"{self.accuracy[0]:.1%} of single completions are right already: take harder prompts")
+            found.append(f"{self.accuracy[0]:.1%} of single completions are already correct. Use harder prompts.")
         elif self.accuracy is not None and self.accuracy[1] <= self.accuracy[0]:
             average, majority = self.accuracy
             found.append(
-                f"the majority is right for {majority:.1%} of the prompts and a single completion in {average:.1%}: "
-                "the vote has nothing to teach; take easier prompts (quorum data subset), or some gold labels"
+                f"Majority-vote accuracy ({majority:.1%}) does not exceed single-sample accuracy ({average:.1%}), so "
+                "the vote has nothing to teach. Use easier prompts (quorum data subset) or some ground-truth labels."
             )
         if self.collapse_step is not None:
             found.append(
-                f"accuracy falls by the guard's estimate after {self.collapse_step} steps, and may not recover: lower "
-                "learner.learning_rate, or take a remedy (docs/voting.md)"
+                f"The guard estimates that accuracy falls after {self.collapse_step} steps, and it may not recover. "
+                "Lower learner.learning_rate, or use a collapse mitigation (docs/voting.md)."
             )
         elif self.gain < MIN_GAIN:
             found.append(
-                f"{self.num_steps} steps gained {100 * self.gain:.1f} points by eval/health: there is little to learn "
-                "from this vote, or the learning rate is too low to show it"
+                f"Estimated accuracy (eval/health) gained only {100 * self.gain:.1f} points in {self.num_steps} "
+                "steps. Either there is little to learn from the vote, or learner.learning_rate is too low to show "
+                "it."
             )
         return found
 
     def figures(self) -> dict[str, object]:
-        """The RESULT line's keys."""
+        """Return the trial's measurements and verdict for the JSON RESULT line."""
         average, majority = self.accuracy or (None, None)
         return {
             "go": not self.objections,
@@ -101,36 +104,39 @@ class Outlook:
         }
 
     def text(self) -> str:
-        """For the terminal."""
+        """Format the measurements and the verdict for the terminal."""
         lines = [
-            "before training",
+            "Before training:",
             f"  completions with an answer  {self.answered:6.1%}",
             f"  agreement                   {self.agreement:6.1%}",
             f"  lead over the next answer   {self.margin:6.1%}",
         ]
         if self.accuracy is not None:
             lines += [
-                f"  a single completion right   {self.accuracy[0]:6.1%}",
-                f"  the majority right          {self.accuracy[1]:6.1%}",
+                f"  single-sample accuracy      {self.accuracy[0]:6.1%}",
+                f"  majority-vote accuracy      {self.accuracy[1]:6.1%}",
             ]
         lines += _curve_lines(self.thresholds) if self.thresholds else []
-        ended = "no alarm" if self.collapse_step is None else f"alarm after {self.collapse_step}"
-        health = f"eval/health {self.health[0]:.1%}, at the end {self.health[1]:.1%}"
-        lines.append(f"{self.num_steps} steps of training: {ended}; {health}")
+        ended = "no alarm" if self.collapse_step is None else f"alarm after {self.collapse_step} steps"
+        health = f"Estimated accuracy (eval/health) went from {self.health[0]:.1%} to {self.health[1]:.1%}."
+        lines.append(f"{self.num_steps} steps of training: {ended}. {health}")
         return "\n".join([*lines, *(f"no go: {why}" for why in self.objections)] + ["go"] * (not self.objections))
 
 
 def outlook(run: Path) -> Outlook:
-    """The verdict on a short run that was evaluated before its first step and while it trained.
+    """Read a short run's evaluations and judge whether a full run is worthwhile.
 
     Raises:
-        StageError: it made no evaluation.
+        StageError: the run was not evaluated before its first step.
     """
     rows = rows_of_run(run)
     before = next((row for step, row in rows if step == 0 and is_evaluation(row)), None)
     if before is None:
-        raise StageError(f"{run} was not evaluated before its first step: there is nothing to judge")
-    health = health_of_run(run) or {0: 0.0}  # where nobody answered there is no majority to support
+        raise StageError(
+            f"{run} was not evaluated before its first step, so its gain cannot be estimated. Repeat the trial with "
+            "evaluation enabled."
+        )
+    health = health_of_run(run) or {0: 0.0}  # There is no estimate if no completion had an answer.
     view = RunView(run)
     scored, curves = view.evaluations, view.threshold_curves(Role.EVAL)
     first = scored[0] if scored and scored[0]["step"] == 0 else None
@@ -147,7 +153,7 @@ def outlook(run: Path) -> Outlook:
 
 
 def _curve_lines(curve: Mapping[str, Any]) -> list[str]:
-    """Every fourth point of the accuracy-against-agreement curve."""
+    """Format every fourth point of the accuracy-versus-agreement curve as a text table."""
     lines = ["  agreement at least  prompts  majority right  a completion right"]
     for at in range(0, len(curve["threshold"]), 4):
         if curve["majority_accuracy"][at] is not None:
@@ -159,9 +165,10 @@ def _curve_lines(curve: Mapping[str, Any]) -> list[str]:
 
 
 NUM_EVALUATIONS = 10
-"""While training."""
+"""Number of evaluations to aim for during the trial."""
 MAX_GENERATED = 100_000
-"""Prompts of a reasoning-gym task to train on, made from as many seeds; those to evaluate on come from later ones."""
+"""Maximum number of training prompts generated for a reasoning-gym task. Evaluation seeds start at this number, so they
+do not overlap with training seeds."""
 
 
 def try_out(
@@ -175,32 +182,32 @@ def try_out(
     overrides: Sequence[str] = (),
     live: bool | None = None,
 ) -> Outlook:
-    """Evaluate a model on some of the prompts, train it for a few steps until the guard objects, and judge.
+    """Run a short training trial with frequent evaluations and return the verdict. A guard alarm ends it early.
 
     Args:
-        model: Hugging Face directory or hub name.
-        data: anything `data.train.N.path` takes. References, where there are any, only add to what is told.
-        num_steps: of training, at most.
-        num_prompts: to evaluate on, from the front of `data`.
-        out: directory to make, an ordinary run's.
-        preset: preset or YAML file that the long run would start from.
-        overrides: `section.field=value` on top.
-        live: show the live display; None decides by the terminal.
+        model: a Hugging Face model directory or Hub name.
+        data: a dataset, in any form that `data.train.N.path` accepts. Ground-truth answers are optional.
+        num_steps: the maximum number of training steps.
+        num_prompts: the number of prompts to evaluate on, taken from the start of `data`.
+        out: the run directory to create.
+        preset: the preset or YAML file that the full run would use.
+        overrides: settings to override, each as `section.field=value`.
+        live: whether to show the live display. With None, it is shown if the output is a terminal.
 
     Raises:
-        ConfigError, DataError, ResourceError: before anything starts.
-        StageError: a stage failed.
+        ConfigError, DataError, ResourceError: a check failed before anything started.
+        StageError: generation, voting or training failed.
     """
     is_generated = data.startswith("reasoning_gym:")
     words = [f"run.num_steps={num_steps}", f"evaluation.data.0.size={num_prompts}"]
     words += [f"evaluation.data.0.seed={MAX_GENERATED}"] if is_generated else []
     words += [f"evaluation.every_steps={max(1, num_steps // NUM_EVALUATIONS)}", "guard.on_alarm=[stop]"]
-    words += [f"run.max_empty_steps={num_steps + 1}"]  # prompts of which nothing can be learned get a verdict too
+    words += [f"run.max_empty_steps={num_steps + 1}"]  # Reach a verdict even if no step has anything to train on.
     config = config_for(model, data, out, preset, [*words, *overrides])
     if is_generated and config.data.train[0].size is None:
         wanted = num_steps * config.rollout.prompts_per_step * config.voting.batch.max_rounds
         words.append(f"data.train.0.size={min(wanted, MAX_GENERATED)}")
         config = config_for(model, data, out, preset, [*words, *overrides])
-    with suppress(StoppedByGuard):  # is an answer
+    with suppress(StoppedByGuard):  # A collapse is a valid result of the trial.
         train(config, live=live)
     return outlook(resolve_run(config.run.dir))

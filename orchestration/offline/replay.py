@@ -1,7 +1,7 @@
-"""Steps of a run once more, from a checkpoint and the stored groups: vote, learn, compare. No sampler is started.
+"""Replays a run's voting and training from a checkpoint and its stored completions, without starting samplers.
 
-Left as the run was, a replay must come to the same votes, the same update figures and the same weights, bit for bit
-on hardware that is reproducible; with another algorithm or setting it shows what the run would have learned instead.
+With unchanged settings on deterministic hardware, a replay must reproduce the votes, update metrics and weights bit for
+bit. With changed settings, it shows what the learner would have learned from the same completions.
 """
 
 from __future__ import annotations
@@ -47,43 +47,44 @@ from quorum.voting.library import VotedGroup, Voting
 from quorum.voting.resolve import PromptPast, StepContext
 from quorum.voting.rewards import receipt_of
 
-# ---- A stored step's groups, voted on again, and what came out differently. Reads no reference answer.
+# ---- Voting again on a stored step's groups and comparing the results. No ground truth is read.
 
 _LABEL = ("label_cluster", "pseudo_label", "provenance", "agreement", "margin")
 _REWARD = ("rewards", "train_mask", "kl_mask", "is_paid", "num_unjudged", "weight", "penalty")
 _ANSWERS = tuple(name for name, _ in VOTE_FIELDS if name not in (*_LABEL, *_REWARD, "end_state"))
 _PARTS = {"answers": _ANSWERS, "labels": _LABEL, "rewards": _REWARD, "end states": ("end_state",)}
-"""What is compared, by the columns of a group file that hold it."""
+"""The aspects of a vote that are compared, each with the group file columns that store it."""
 _LATER = (
     *("weights", "entropies", "self_certainties", "jury", "jury_provenance", "num_undecided_pairs"),
     *("label_cluster", "is_paid", "num_unjudged", "weight", "penalty"),
 )
-"""Columns that files of earlier releases do not have: without any value they say nothing."""
+"""Columns that older releases did not write. They are excluded from the comparison if they are entirely null."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoredStep:
-    """The groups of one closed step that were voted on; P of them, in the order of the vote."""
+    """The P groups that were voted on in one completed step, loaded from disk in voting order."""
 
     step: int
     branch: int
     groups: tuple[RolloutGroup, ...]
-    """[P] tokens bit for bit."""
+    """[P] the rollout groups, with their original tokens and log-probabilities."""
     tallies: tuple[Tally, ...]
-    """[P] as the run counted them."""
+    """[P] the vote tallies that the original run computed."""
     rows: pa.Table
-    """[P] of GROUP_SCHEMA, as stored."""
+    """[P] the stored rows, with GROUP_SCHEMA."""
 
 
 @dataclass(frozen=True, slots=True)
 class VoteComparison:
-    """How a second vote on one step compares with the stored one."""
+    """The differences between a step's replayed vote and its stored vote."""
 
     num_groups: int
     num_kept: int
-    """Groups that the second vote trains on."""
+    """Number of groups that the replayed vote keeps for training."""
     differing: Mapping[str, int]
-    """Groups that differ in tokens (from the ledger), answers, labels, rewards, end states."""
+    """Number of groups that differ in each aspect: tokens (compared with the ledger), answers, labels, rewards and end
+    states."""
 
     @property
     def is_equal(self) -> bool:
@@ -91,10 +92,12 @@ class VoteComparison:
 
 
 def read_step(run_path: Path, step: int) -> StoredStep:
-    """The groups of a step as they are stored. Raises DataError where it is not closed, or not readable."""
+    """Load the voted groups of one step. Raises DataError if the step did not complete or its file is unreadable."""
     files = closed_files(run_path)
     if step not in files:
-        raise DataError(f"run {run_path} holds no closed groups of step {step}")
+        raise DataError(
+            f"Run {run_path} has no stored groups for step {step}. Choose a step that the run has completed."
+        )
     rows = read_file(files[step].path)
     rows = rows.filter(rows["answers"].is_valid())
     tallies = tuple(tally for i in range(len(rows)) if (tally := tally_at(rows, i)) is not None)
@@ -108,11 +111,14 @@ def vote_on(
     scores: Sequence[GroupScores] = (),
     pasts: Sequence[PromptPast] = (),
 ) -> list[VotedGroup]:
-    """Read, compare, elect and pay once more; where a jury decided, elect and pay alone.
+    """Repeat answer extraction, clustering, label selection and reward computation for a stored step.
+
+    If the labels came from external votes, the stored tallies are reused and only the last two stages are repeated.
 
     Args:
-        extractors: by prompt id, where the data names one.
-        scores, pasts: [P] of the groups and of their prompts, where the vote asks for them.
+        extractors: the extractor name by prompt ID, for datasets that specify one.
+        scores: the learner's scores for each group, if the vote rule needs them.
+        pasts: the voting history of each group's prompt, if the vote needs it.
     """
     groups, tallies = list(stored.groups), list(stored.tallies)
     if voting.section.labels.name == "vote":
@@ -127,7 +133,7 @@ def vote_on(
 
 
 def batch_of(stored: StoredStep, votes: Sequence[VotedGroup]) -> TrainingBatch:
-    """What the learner is given: the groups that the second vote keeps."""
+    """Build the learner's training batch from the groups that the replayed vote keeps."""
     scored = [vote.scored for vote in votes if vote.scored is not None]
     return TrainingBatch(
         step=stored.step,
@@ -143,12 +149,12 @@ def compare_votes(
     ledger: Mapping[tuple[int, int], LedgerRow],
     kept: Sequence[EndState],
 ) -> VoteComparison:
-    """Count the groups that came out differently.
+    """Count the groups whose replayed vote differs from the stored one.
 
     Args:
-        votes: [P] the second vote.
-        ledger: the run's, by (branch, group id); a group that is missing in it counts as other tokens.
-        kept: how those that the second vote keeps end, in order.
+        votes: the replayed vote of each group.
+        ledger: the run's ledger rows by (branch, group ID). A group without a row counts as differing in tokens.
+        kept: the end state of each group that the replayed vote keeps, in order.
     """
     ends = iter(kept)
     records = [
@@ -173,28 +179,28 @@ def compare_votes(
 # ---- The replay
 
 SETTABLE = ("learner", "voting", "model", "cluster", "deadlines", "rollout.temperature", "run.plugins")
-"""What another setting can change in a replay: it generates nothing."""
+"""The settings that a replay may override. Other settings have no effect, because a replay generates nothing."""
 
 
 _TIMES = ("_seconds", "_per_second")
-"""Endings of metrics that say nothing of what was learned."""
+"""Name suffixes of timing metrics, which are excluded from the comparison."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepReplay:
-    """One step, voted on and learned again."""
+    """The result of replaying one step, with the original metrics for comparison."""
 
     step: int
     votes: VoteComparison
     stats: UpdateStats
     before: Mapping[str, float]
-    """learn/* metrics that the run logged of the step; empty where it logged none."""
+    """The learner metrics that the original run logged for this step. Empty if it logged none."""
     after: Mapping[str, float]
-    """The same metrics now."""
+    """The learner metrics of the replayed step."""
 
     @property
     def differing(self) -> list[str]:
-        """Metrics, of those that both have, that are not the same number."""
+        """Names of the metrics whose original and replayed values both exist and differ."""
         return [name for name, value in self.before.items() if name in self.after and self.after[name] != value]
 
     @property
@@ -204,22 +210,23 @@ class StepReplay:
 
 @dataclass(frozen=True, slots=True)
 class Replay:
-    """What came of a replay."""
+    """The result of replaying a range of steps."""
 
     span: Span
     changed: tuple[str, ...]
-    """Settings that make another history or other bits, changed on purpose."""
+    """Names of the overridden settings that can change the results, even if only by rounding."""
     steps: tuple[StepReplay, ...]
     weights_hash: str
-    """Hash of all weights after the last step."""
+    """Hash of all model weights after the last replayed step."""
     num_tensors: int
     differing_tensors: tuple[str, ...] | None
-    """Tensors that are not the next checkpoint's; None where it was not compared with one."""
+    """Names of the tensors that differ from the run's checkpoint at the final step. None if weights were not
+    compared."""
     seconds: float
 
     @property
     def is_equal(self) -> bool:
-        """Whether everything that could be compared is the same."""
+        """Whether all compared votes, metrics and weights match the original run."""
         return all(step.is_equal for step in self.steps) and not self.differing_tensors
 
 
@@ -231,31 +238,31 @@ def replay(
     *,
     say: Callable[[str], None] = lambda text: None,
 ) -> Replay:
-    """Vote and learn the steps of a span again and compare; nothing in the run is changed.
+    """Repeat voting and training for the steps in `span` and compare the results. The run is not modified.
 
     Args:
-        config, changed: as `replay_config` gives them; where settings were changed the weights are not compared.
+        config, changed: the results of `replay_config`. If any setting was changed, the weights are not compared.
 
     Raises:
-        DataError, ResourceError: before anything starts.
-        LearnerError, VotingError: a stage failed.
+        DataError, ResourceError: a check failed before anything started.
+        LearnerError, VotingError: training or voting failed.
     """
     began = time.monotonic()
     check_model_dir(config.model)
     check_steps(path, span)
     if (name := config.voting.labels.name) != "vote":
         say(
-            f"labels came from elsewhere (voting.labels={name}): the stored tallies, with that jury's answers, are "
-            "elected from and paid again, but no answer is read or compared again"
+            f"The labels came from external votes (voting.labels={name}). Label selection and rewards are recomputed "
+            "from the stored tallies, but answers are not extracted or compared again."
         )
     for learned in budget_note(config, path):
-        say(f"{learned}; steps learned before that were packed differently, and differ in their last bits")
-    # Snapshots are taken in the samplers' precision; a comparison wants all of the weights' bits.
+        say(f"{learned}. Earlier steps were packed differently, so their replay can differ by rounding.")
+    # Weight checksums use the samplers' precision. Set it to float32, so that the comparison covers every bit.
     exact = config.model_copy(update={"rollout": config.rollout.model_copy(update={"dtype": "float32"})})
     with ranks_alone(with_learned_budgets(exact, path), "replay") as open_learner:
         expected: dict[str, str] | None = None
         if span.has_end and not changed and not span.first:
-            with open_learner() as learner:  # of its own: the base model comes from a fresh start alone
+            with open_learner() as learner:  # Use a separate learner, because only a fresh one holds the base model.
                 expected = _checkpoint_checksums(path, learner, span.last, say)
         with open_learner() as learner:
             if span.first:
@@ -295,7 +302,7 @@ def _replay_steps(
         for step in steps:
             held = read_step(path, step)
             num_tokens = sum(len(one.token_ids) for group in held.groups for one in group.completions)
-            say(f"step {step}: voting on {len(held.groups)} groups, {num_tokens:,} tokens, and learning")
+            say(f"Replaying step {step}: {len(held.groups)} groups, {num_tokens:,} tokens")
             scores = learner.score([ray.put(group) for group in held.groups]) if needs_scores(config) else ()
             prompt_ids = [group.prompt_id for group in held.groups]
             pasts = pasts_of(prompt_ids, config.voting, history, base)
@@ -310,7 +317,7 @@ def _replay_steps(
 
 
 def _learned(metrics: Mapping[str, Any]) -> dict[str, float]:
-    """Metrics of an update that are the same whenever the update is."""
+    """Select the deterministic learner metrics, leaving out timings."""
     return {
         name: value
         for name, value in metrics.items()
@@ -319,7 +326,7 @@ def _learned(metrics: Mapping[str, Any]) -> dict[str, float]:
 
 
 def _checkpoint_checksums(path: Path, learner: LearnerRanks, last: int, say: Callable[[str], None]) -> dict[str, str]:
-    say(f"hashing the weights of the checkpoint after {last} steps")
+    say(f"Hashing the weights of the checkpoint after {last} steps")
     learner.load(str(checkpoint_of_step(path, last)[0]))
     return _checksums(learner, last)
 
@@ -331,78 +338,92 @@ def _checksums(learner: LearnerRanks, version: int) -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """Steps to replay: those numbered first, ..., last - 1."""
+    """The range of steps to replay, from `first` up to but not including `last`."""
 
     first: int
-    """Steps done in the checkpoint to start from; 0 is the base model."""
+    """Step count of the checkpoint to start from, where 0 is the base model."""
     last: int
-    """Steps done at the end."""
+    """Number of completed steps at the end of the replay."""
     has_end: bool
-    """Whether a checkpoint after `last` steps is there to compare with."""
+    """Whether the run has a checkpoint after `last` steps to compare the weights with."""
 
 
 def replay_config(path: Path, overrides: Sequence[str]) -> tuple[RunConfig, tuple[str, ...]]:
-    """The run's configuration with overrides, and which of them change what is learned or its bits.
+    """Return the run's configuration with `overrides` applied, and the changed settings that can affect results.
 
     Raises:
-        ConfigError: an override is wrong, or changes what a replay does not do.
+        ConfigError: an override is invalid or does not apply to a replay, or the run has no learner.
     """
     old = read_config(path)
     if old.run.mode == "rollout_only":
-        raise ConfigError(f"run {path} has learned nothing (run.mode=rollout_only): there is nothing to learn again")
+        raise ConfigError(
+            f"Run {path} did not train (run.mode=rollout_only), so there is nothing to learn again. Use `quorum vote` "
+            "to repeat its votes."
+        )
     names = {text: f"{own_name(text.partition('=')[0].strip())}." for text in overrides}
     idle = [text for text, name in names.items() if not name.startswith(tuple(f"{root}." for root in SETTABLE))]
     if idle:
-        raise ConfigError(f"{', '.join(idle)}: a replay votes and learns; what it can change is {', '.join(SETTABLE)}")
+        raise ConfigError(
+            f"A replay only votes and trains, so it cannot apply {', '.join(idle)}. It can override only these "
+            f"settings: {', '.join(SETTABLE)}."
+        )
     new = as_begun(path, load_run_config(path / "config.yaml", overrides), overrides)
     _check_votes(old.voting, new.voting)
     return new, tuple(sorted({*identity_differences(old, new), *bit_differences(old, new)}))
 
 
 def _check_votes(old: VotingSection, new: VotingSection) -> None:
-    """What is voted on again are the group's own answers: those of a jury are kept as they were counted."""
+    """Reject voting changes that a replay cannot apply, because it can neither collect nor re-extract external
+    votes."""
     if new.labels.name not in (old.labels.name, "vote"):
         raise ConfigError(
-            f"voting.labels={new.labels.name}: a replay asks nobody; it can change labels to vote, the group's own"
+            f"A replay cannot collect the external votes that voting.labels={new.labels.name} needs. Keep the run's "
+            "label source or set voting.labels=vote."
         )
     read = [name for name in ("extractor", "equivalence", "truncated") if getattr(old, name) != getattr(new, name)]
     if read and new.labels.name != "vote":
         raise ConfigError(
-            f"voting.{read[0]}: answers behind labels={new.labels.name} are kept as they were read; set "
-            "voting.labels=vote too"
+            f"A replay cannot change voting.{read[0]} with voting.labels={new.labels.name}, because it reuses the "
+            "stored answers. Set voting.labels=vote too."
         )
 
 
 def find_span(path: Path, first: int, last: int | None) -> Span:
-    """Where a replay starts and ends.
+    """Determine the range of steps to replay from the run's available checkpoints.
 
     Args:
-        first: steps done before the first step to replay; its checkpoint must be there, unless it is 0.
-        last: steps done after the last one; None goes on to the next checkpoint, or over all closed steps.
+        first: the first step to replay. Unless it is 0, the run must have a checkpoint after that many steps.
+        last: the step to stop before. With None, the replay ends at the next checkpoint, or after the last completed
+            step if there is none.
 
     Raises:
-        ConfigError: there is no such checkpoint, or nothing in between.
+        ConfigError: there is no checkpoint to start from, or the range is empty.
     """
     held = checkpoint_steps(path)
     if first and first not in held:
         starts = ", ".join(map(str, [0, *held]))
         before = max((step for step in held if step <= first), default=0)
         raise ConfigError(
-            f"no checkpoint after {first} steps in {path}/checkpoints: a replay can start after {starts} steps (0 is "
-            f"the base model); step {first} is among `--steps {before}..{first + 1}`; keep more of them with "
-            "checkpoint.keep and checkpoint.every_steps"
+            f"There is no checkpoint after {first} steps in {path}/checkpoints. A replay can start after {starts} "
+            f"steps (0 is the base model). To reach step {first}, use `--steps {before}..{first + 1}`. To keep more "
+            "checkpoints in future runs, set checkpoint.keep and checkpoint.every_steps."
         )
     if last is None:
         last = next((step for step in held if step > first), None)
     if last is None:
         last = max((step + 1 for step in closed_files(path)), default=first)
     if last <= first:
-        raise ConfigError(f"no step of {path} comes after {first} steps and before {last}: nothing to replay")
+        raise ConfigError(
+            f"There is nothing to replay: run {path} has no steps in the range {first}..{last}. Choose earlier steps."
+        )
     return Span(first, last, last in held)
 
 
 def check_steps(path: Path, span: Span) -> None:
-    """Raise DataError where groups of the span, or its first checkpoint, are not whole, or its guard interfered."""
+    """Raise DataError if the steps in `span` cannot be replayed.
+
+    That is the case if groups are missing, a needed checkpoint is damaged, or the guard changed the training settings.
+    """
     changes = {"lower_lr", "raise_kl", "switch_vote"}
     since = [
         row.step if row.rollback_to is None else row.rollback_to
@@ -411,12 +432,15 @@ def check_steps(path: Path, span: Span) -> None:
     ]
     if since and min(since) < span.last:
         raise DataError(
-            f"after {min(since)} steps the guard changed how {path} learns, which a replay does not repeat: replay "
-            f"steps before that (--steps 0..{min(since)})"
+            f"The guard changed the training settings of {path} after {min(since)} steps, which a replay cannot "
+            f"reproduce. Replay only earlier steps (--steps 0..{min(since)})."
         )
     missing = sorted(set(range(span.first, span.last)) - closed_files(path).keys())
     if missing:
-        raise DataError(f"run {path} holds no closed groups of step {', '.join(map(str, missing[:8]))}")
+        raise DataError(
+            f"Run {path} has no stored groups for step {', '.join(map(str, missing[:8]))}. Choose steps that the run "
+            "has completed."
+        )
     for step in (span.first, *([span.last] if span.has_end else [])):
         if step:
-            checkpoint_of_step(path, step)  # raises where a file of it is damaged
+            checkpoint_of_step(path, step)  # Raises DataError if the checkpoint is damaged.

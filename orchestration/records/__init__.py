@@ -1,1 +1,1 @@
-"""What a run writes and reads back: its directory, groups, ledger, checkpoints."""
+"""A run's persistent records: its directory, stored rollout groups, group outcome log (ledger) and checkpoints."""

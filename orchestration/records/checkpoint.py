@@ -1,6 +1,7 @@
-"""Checkpoints: written beside, hashed, fsynced, renamed; only then the oldest go. `latest` names the newest whole one.
+"""Saving, pruning and reading a run's checkpoints.
 
-`Checkpoints` saves them and decides which are kept; the rest of this file reads them.
+A checkpoint is written to a temporary directory, hashed, fsynced and renamed. Old checkpoints are deleted only after
+that. The file `checkpoints/latest` holds the name of the newest complete checkpoint.
 """
 
 from __future__ import annotations
@@ -27,46 +28,48 @@ FILE_NAME = "best"
 STATE_FILE = "state.json"
 LABELS_FILE = "labels.json"
 HASHED = (STATE_FILE, LABELS_FILE, f"{DIRECTORY}/{MANIFEST}")
-"""What the checkpoint's own manifest vouches for; the learner's, where one learns, vouches for the learner's files."""
+"""The files whose hashes the checkpoint's manifest records. The learner's files are covered by the learner's
+manifest."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoopState:
-    """What the loop needs besides the learner's own state to go on."""
+    """The state of the training loop that a checkpoint stores, in addition to the learner's state, to resume a run."""
 
     step: int
-    """Steps done; the next step has this number."""
+    """Number of completed steps, which is also the index of the next step."""
     next_group_id: int
-    """Lowest id that has not ended."""
+    """Lowest ID of a group that has not yet been trained on or dropped."""
     version: int
     branch: int
     num_empty_steps: int
-    """Steps without a trainable group, in a row."""
+    """Number of consecutive steps that had no group to train on."""
     num_updates: int
     identity_hash: str
-    """Hash of the configuration fields that make the history."""
+    """Hash of the settings that determine the run's results. It detects incompatible changes on resume."""
     alarms: tuple[str, ...] = ()
-    """Metrics whose alarm has been raised and not yet rearmed."""
+    """Names of the metrics whose alarm has fired and has not been reset since."""
     first_gaps: tuple[float, ...] = ()
-    """Of the log-probabilities, by which `watch.gap` knows what is usual in this run."""
+    """The run's first measurements of the learner-sampler log-probability gap, which are the baseline for its alarm."""
     ended_ahead: tuple[int, ...] = ()
-    """Ids above `next_group_id` that have ended; only where rollout.carried_groups lets groups overtake."""
+    """IDs above `next_group_id` of groups that are already done. Groups can finish out of order only with
+    `rollout.carried_groups`."""
 
 
 def _read_state(checkpoint: Path) -> LoopState:
-    """Raises OSError, ValueError, TypeError."""
+    """Read the loop state from a checkpoint. Raises OSError, ValueError or TypeError if it is missing or malformed."""
     return LoopState(**as_fields(json.loads((checkpoint / STATE_FILE).read_text(encoding="utf-8"))))
 
 
 @dataclass(frozen=True, slots=True)
 class _Unfinished:
-    """A checkpoint whose files are written and not yet hashed."""
+    """A pending checkpoint, whose files have been written but not yet hashed and moved to their final path."""
 
     saving: Saving | None
-    """None where nothing is learned."""
+    """Handle for the learner's save operation, or None if the run has no learner."""
     final: Path
     value: float | None
-    """Of the metric that tells the best."""
+    """The checkpoint's value of `checkpoint.best_metric`, or None if it was not evaluated."""
 
     @property
     def beside(self) -> Path:
@@ -74,11 +77,10 @@ class _Unfinished:
 
 
 class Checkpoints:
-    """Saves a run's checkpoints beside training, at most one at a time, and prunes them.
+    """Saves a run's checkpoints, one at a time, and deletes old ones.
 
-    consumes: a learner and the loop's state between two steps.  waits for: the ranks' writes; their hashes and fsyncs
-    only at `settle` or the next `save`.  unblocked by: the storage lane of the ranks.  produces: a directory that
-    `latest` names once it is whole.
+    Training waits only while the learner ranks write their files. The ranks hash and fsync the files in the background.
+    `poll`, `settle` or the next `save` then completes the checkpoint and points `checkpoints/latest` at it.
     """
 
     def __init__(self, run_path: Path, section: CheckpointSection, learner: LearnerRanks | None) -> None:
@@ -88,33 +90,44 @@ class Checkpoints:
         self._spared: set[str] = set()
 
     def spare(self, step: int) -> None:
-        """Keep the checkpoint after `step` steps as long as this object is there, whatever comes after it."""
+        """Protect the checkpoint saved after `step` steps from pruning for the lifetime of this object."""
         self._spared.add(f"step-{step:06d}")
 
     def is_due(self, step: int, values: Mapping[str, float]) -> bool:
-        """Whether to save after `step` steps: by count, or for an evaluation, with these metrics, among the best."""
+        """Return whether to save a checkpoint after `step` steps.
+
+        A checkpoint is due at the configured interval, and whenever the evaluation metrics in `values` rank among the
+        best.
+        """
         if self._section.every_steps and step % self._section.every_steps == 0:
             return True
         return self._best.is_among(values.get(self._section.best_metric))
 
     def save(self, state: LoopState, labels: Mapping[str, Any], values: Mapping[str, float]) -> None:
-        """Write learner, loop state and the last label of every prompt (`LabelHistory.state`) after `state.step` steps,
-        of whose evaluation `values` are the metrics.
+        """Start saving a checkpoint of the learner, the loop state and the label history.
 
-        It is there after the next `settle`, or a `poll` that finds the ranks done; until then the older one counts.
+        The checkpoint becomes valid at the next `settle`, or at a `poll` that finds the ranks finished. Until then, a
+        resume uses the previous checkpoint.
+
+        Args:
+            state: the loop state after `state.step` steps.
+            labels: the label history of every prompt, from `LabelHistory.state`.
+            values: this step's evaluation metrics, which are used to track the best checkpoints.
 
         Raises:
-            StorageError, LearnerError: this one was not written, or the one before not completed.
+            StorageError, LearnerError: this checkpoint could not be written, or the previous one could not be
+                completed.
         """
         self.settle()
         final = self._folder / f"step-{state.step:06d}"
         if final.exists() and _target(self._folder) == final.name:
             self._best.note(final.name, values.get(self._section.best_metric))
             return
-        for leftover in self._folder.glob(".step-*.tmp"):  # of a killed driver: the new one may need the room
+        # Free the disk space of partial checkpoints that a killed driver left behind.
+        for leftover in self._folder.glob(".step-*.tmp"):
             shutil.rmtree(leftover, ignore_errors=True)
         beside = final.with_name(f".{final.name}.tmp")
-        # Ranks that write are waited for, never left behind.
+        # Defer stop signals until the ranks have finished writing.
         with held_back(), _removed_on_failure(beside):
             with storage_errors(beside):
                 beside.mkdir(parents=True)
@@ -126,22 +139,24 @@ class Checkpoints:
             self._unfinished = _Unfinished(saving, final, values.get(self._section.best_metric))
 
     def poll(self) -> None:
-        """Complete the checkpoint being saved if the ranks are done with it. Raises what `settle` raises."""
+        """Complete the pending checkpoint if the ranks have finished hashing it. Raises the same errors as `settle`."""
         saving = None if self._unfinished is None else self._unfinished.saving
         if self._learner is None or saving is None or self._learner.has_hashed(saving):
             self.settle()
 
     def keep_what_is_whole(self, *, wait: bool) -> None:
-        """After a failure elsewhere: complete the checkpoint being saved, if that is still possible. `wait` for the
-        ranks' hashes while they are alive."""
-        with contextlib.suppress(QuorumError):  # the failure that led here is the one to tell of
+        """Try to complete the pending checkpoint after the run has failed, ignoring further errors.
+
+        Set `wait` if the ranks are still alive, to wait for them to finish hashing.
+        """
+        with contextlib.suppress(QuorumError):  # The caller reports the original failure instead.
             self.settle() if wait else self.poll()
 
     def settle(self) -> None:
-        """Complete the checkpoint being saved, if there is one.
+        """Wait for the pending checkpoint, if any, move it to its final path and delete old checkpoints.
 
         Raises:
-            StorageError, LearnerError: it is not there; the one before still is.
+            StorageError, LearnerError: the checkpoint could not be completed. The previous one remains valid.
         """
         if self._unfinished is None:
             return
@@ -152,7 +167,7 @@ class Checkpoints:
             hashes = {name: hash_file(made.beside / name) for name in HASHED if (made.beside / name).exists()}
             write_atomic(made.beside / MANIFEST, json.dumps(hashes, indent=1) + "\n")
             with storage_errors(made.final):
-                # A whole checkpoint that `latest` does not name was left by a crash between these lines.
+                # A crash after the rename, but before `latest` was updated, may have left a directory here.
                 shutil.rmtree(made.final, ignore_errors=True)
                 os.replace(made.beside, made.final)
                 fsync_dir(self._folder)
@@ -161,7 +176,10 @@ class Checkpoints:
         self._prune()
 
     def _prune(self) -> None:
-        """Remove all but the newest ones up to the one that `latest` names and the best, and later ones."""
+        """Delete all checkpoints except the most recent, the best and the protected ones.
+
+        Checkpoints newer than the one named by `latest` are always deleted.
+        """
         latest = _target(self._folder) or ""
         with storage_errors(self._folder):
             whole = sorted(path.name for path in self._folder.glob("step-*"))
@@ -173,7 +191,7 @@ class Checkpoints:
 
 @contextlib.contextmanager
 def _removed_on_failure(beside: Path) -> Iterator[None]:
-    """Give a full disk back the room of a checkpoint that the body could not write."""
+    """Delete the partial checkpoint if the enclosed block fails, so that it does not keep a disk full."""
     try:
         yield
     except BaseException:
@@ -182,65 +200,76 @@ def _removed_on_failure(beside: Path) -> Iterator[None]:
 
 
 def latest_checkpoint(run_path: Path) -> tuple[Path, LoopState] | None:
-    """Newest whole checkpoint and its state, or None.
+    """Return the path and loop state of the newest complete checkpoint, or None if the run has none.
 
     Raises:
-        DataError: `latest` points nowhere, or a file of it is damaged.
+        DataError: the checkpoint named by `checkpoints/latest` is missing or damaged.
     """
     name = _target(run_path / "checkpoints")
     return None if name is None else read_checkpoint(run_path, name)
 
 
 def checkpoint_of_step(run_path: Path, step: int) -> tuple[Path, LoopState]:
-    """The checkpoint after `step` steps and its state. Raises DataError naming those there are."""
+    """Return the path and loop state of the checkpoint saved after `step` steps.
+
+    Raises:
+        DataError: the checkpoint is missing or damaged. If it is missing, the message lists the available ones.
+    """
     kept = _by_step(run_path / "checkpoints")
     if step not in kept:
         held = ", ".join(map(str, kept)) or "none"
-        raise DataError(f"{run_path} keeps no checkpoint after {step} steps; there are: {held} (checkpoint.keep)")
+        raise DataError(
+            f"Run {run_path} has no checkpoint after {step} steps. Available steps: {held}. Raise checkpoint.keep to "
+            "retain more checkpoints in future runs."
+        )
     return read_checkpoint(run_path, kept[step].name)
 
 
 def read_checkpoint(run_path: Path, name: str) -> tuple[Path, LoopState]:
-    """A whole checkpoint and its state, files and hashes compared. The ranks compare the learner's.
+    """Verify the checkpoint `name` against its manifest and return its path and loop state.
+
+    The learner's files are not verified here, because the ranks verify them when loading.
 
     Raises:
-        DataError: it is missing or damaged; names the file.
+        DataError: a file is missing or damaged. The message names the file.
     """
     path = run_path / "checkpoints" / name
     try:
         state = _read_state(path)
     except (OSError, ValueError, TypeError) as exc:
-        raise DataError(f"checkpoint file {path / STATE_FILE} is not readable ({exc}); {OLDER}") from exc
+        raise DataError(f"Checkpoint file {path / STATE_FILE} is not readable ({exc}). {OLDER}") from exc
     _verify(path)
     return path, state
 
 
 def checkpoint_steps(run_path: Path) -> list[int]:
-    """Steps done in each whole checkpoint that is kept, up to the one that `latest` names, in order."""
+    """Return the step counts of the run's checkpoints in ascending order, up to the one named by `latest`."""
     folder = run_path / "checkpoints"
     latest = _target(folder) or ""
     return [step for step, path in _by_step(folder).items() if path.name <= latest]
 
 
 def _by_step(folder: Path) -> dict[int, Path]:
-    """Checkpoints by the steps done in them, in order."""
+    """Return the checkpoint directories in `folder`, keyed by step count in ascending order."""
     return {int(path.name.removeprefix("step-")): path for path in sorted(folder.glob("step-*"))}
 
 
 def set_back(run_path: Path, step: int, branch: int) -> None:
-    """Have `latest` name the checkpoint after `step` steps (0: the base model, which has none), and remove later ones
-    that are of branches before `branch`. Done again, it does nothing: a crash in the middle is made good by the next
-    call.
+    """Roll the run's checkpoints back to the one saved after `step` steps. Step 0 stands for the base model.
+
+    This points `latest` at that checkpoint and deletes later checkpoints whose rollback number is below `branch`. The
+    function is idempotent, so calling it again completes a rollback that a crash interrupted.
 
     Raises:
-        DataError: the newest checkpoint is not readable, or the one to go back to is not there: nothing is removed.
-        StorageError: the folder could not be changed.
+        DataError: the newest checkpoint is unreadable or the target is missing. Nothing is deleted in that case.
+        StorageError: the checkpoint directory could not be modified.
     """
     folder = run_path / "checkpoints"
     found = latest_checkpoint(run_path)
     if found is not None and found[1].branch >= branch:
         return
-    if found is not None and found[1].step > step:  # else it was set back before, perhaps by hand to an older one
+    # Otherwise `latest` was already moved back, possibly by the user to an older checkpoint.
+    if found is not None and found[1].step > step:
         if step:
             checkpoint_of_step(run_path, step)
             write_atomic(folder / "latest", f"step-{step:06d}\n")
@@ -255,7 +284,7 @@ def set_back(run_path: Path, step: int, branch: int) -> None:
 
 
 def _is_before(checkpoint: Path, branch: int) -> bool:
-    """Whether a checkpoint is of a branch before `branch`, or half removed."""
+    """Return whether a checkpoint's rollback number is below `branch`, or the checkpoint is partly deleted."""
     try:
         return _read_state(checkpoint).branch < branch
     except (FileNotFoundError, ValueError, TypeError):
@@ -263,45 +292,50 @@ def _is_before(checkpoint: Path, branch: int) -> bool:
 
 
 def read_labels(checkpoint: Path) -> dict[str, Any]:
-    """`LabelHistory.state` as of a checkpoint; empty where an earlier release made it."""
+    """Read the label history from a checkpoint. It is empty for checkpoints from releases that did not save it."""
     path = checkpoint / LABELS_FILE
     try:
         return dict(json.loads(path.read_text(encoding="utf-8"))) if path.exists() else {}
     except (OSError, ValueError) as exc:
-        raise DataError(f"checkpoint file {path} is not readable ({exc}); {OLDER}") from exc
+        raise DataError(f"Checkpoint file {path} is not readable ({exc}). {OLDER}") from exc
 
 
 def _target(folder: Path) -> str | None:
-    """Name of the checkpoint that `latest` names; None without one."""
+    """Return the checkpoint name stored in the file `latest`, or None if that file does not exist."""
     pointer = folder / "latest"
     return pointer.read_text(encoding="utf-8").strip() if pointer.exists() else None
 
 
 def _verify(checkpoint: Path) -> None:
-    """Compare the files with the manifest; a checkpoint of an earlier release has none. Raises DataError."""
+    """Check a checkpoint's files against its manifest, and raise DataError if one is missing or damaged.
+
+    Checkpoints from older releases have no manifest and are not checked.
+    """
     manifest = checkpoint / MANIFEST
     if not manifest.exists():
         return
     try:
         hashes = dict(json.loads(manifest.read_bytes()))
     except (ValueError, TypeError) as error:
-        raise DataError(f"checkpoint file {manifest} is damaged ({error}); {OLDER}") from error
+        raise DataError(f"Checkpoint file {manifest} is damaged ({error}). {OLDER}") from error
     for name in HASHED:
         file = checkpoint / name
         if name in hashes and not file.is_file():
-            raise DataError(f"checkpoint file {file} is missing; {OLDER}")
+            raise DataError(f"Checkpoint file {file} is missing. {OLDER}")
         if file.is_file() and hash_file(file) != hashes.get(name):
             raise DataError(
-                f"checkpoint file {file} or {manifest} is damaged: the one's hash is not in the other; {OLDER}"
+                f"Checkpoint file {file} or {manifest} is damaged: the file's hash does not match the manifest. {OLDER}"
             )
 
 
 class _Best:
-    """The checkpoints that did best by `checkpoint.best_metric`, as `checkpoints/best` names them."""
+    """Tracks the checkpoints with the highest `checkpoint.best_metric` and records them in `checkpoints/best`."""
 
     def __init__(self, folder: Path, section: CheckpointSection, evaluation: str) -> None:
-        """Go on from what the file says; where that is of another metric or evaluation (a hash), its checkpoints stay
-        beside the best.
+        """Load the ranking from `checkpoints/best`, if that file exists.
+
+        `evaluation` is a hash of the evaluation prompts and settings. If the hash or the metric has changed, the old
+        scores are not comparable. Their checkpoints are then kept, and a new ranking starts.
 
         Raises:
             DataError: the file is not readable.
@@ -309,7 +343,7 @@ class _Best:
         self._folder, self._count = folder, section.keep_best
         self._measure = {"metric": section.best_metric, "evaluation": evaluation}
         self._values: dict[str, float] = {}
-        """By name, the best first."""
+        """Metric values keyed by checkpoint name, highest first."""
         self._others: list[str] = []
         path = folder / FILE_NAME
         if not path.exists():
@@ -320,22 +354,26 @@ class _Best:
             others = [str(name) for name in held.get("others", ())]
             is_alike = {"metric": held["metric"], "evaluation": held.get("evaluation") or evaluation} == self._measure
         except (OSError, ValueError, TypeError, KeyError, AttributeError) as exc:
-            raise DataError(f"{path} is not readable ({exc}); remove it to choose among later ones only") from exc
+            raise DataError(
+                f"{path} is not readable ({exc}). Delete it to resume. The best checkpoint will then be chosen among "
+                "new checkpoints only."
+            ) from exc
         self._values, self._others = (values, others) if is_alike else ({}, [*others, *values])
 
     def names(self) -> list[str]:
-        """All that are kept and still there."""
+        """Return the names of the tracked checkpoints that still exist, and forget the others."""
         self._values = {name: value for name, value in self._values.items() if (self._folder / name).is_dir()}
         self._others = [name for name in self._others if (self._folder / name).is_dir()]
         return [*self._values, *self._others]
 
     def is_among(self, value: float | None) -> bool:
-        """Whether a new checkpoint with this value would be one of the best; the older one wins a tie."""
+        """Return whether a new checkpoint with this metric value would rank among the best. Ties favor the older
+        one."""
         self.names()
         return value is not None and sum(held >= value for held in self._values.values()) < self._count
 
     def note(self, name: str, value: float | None) -> None:
-        """Take in a new checkpoint, or one of the same name once more. Raises StorageError."""
+        """Add or update a checkpoint's metric value and save the ranking. Raises StorageError if the write fails."""
         if not self._count or value is None:
             return
         self.names()

@@ -1,9 +1,10 @@
-"""The durable log of a run's groups: what was generated once is never generated again.
+"""The write-ahead log of rollout groups, which lets a resumed run reuse completions instead of generating them again.
 
-A finished group, with others that waited, is appended to an Arrow IPC stream and fsynced; when its step ends, all
-groups of the step are written with their votes and rewards as one Parquet file. After a kill -9 every whole record of
-the stream is readable; a failed write leaves all earlier ones in place. `GroupLogWriter` runs as one Ray actor on the
-driver's node; `log_client.py` has the driver's side.
+Finished groups are appended in small batches to an Arrow IPC stream (a "running" file) and fsynced. When a step ends,
+it is "closed": all its groups are written to one Parquet file together with their votes and rewards. Every complete
+record survives a kill -9 or a later failed write.
+
+`GroupLogWriter` runs as a Ray actor on the driver's node. The driver calls it through `log_client.py`.
 """
 
 from __future__ import annotations
@@ -37,20 +38,21 @@ from quorum.storage import append, fsync_dir, replacing, storage_errors
 from quorum.types import GroupKey, Receipt, Role, RolloutGroup, Tally
 
 MOST_GROUPS = 16
-"""In one record. More save little: a record costs an fsync and a conversion, and 16 groups share them."""
+"""Maximum number of groups per log record. Each record costs one fsync and one Arrow conversion, and larger batches
+save little more."""
 ROWS_PER_ROW_GROUP = 32
-"""Groups written at a time: bounds the memory that closing a step needs."""
+"""Number of groups per Parquet row group. It bounds the memory needed to write a step's file."""
 REPEATED = (Role.EVAL, Role.PROBE)
-"""Roles whose groups have the same ids each time: in an evaluation an id is its prompt's index."""
+"""Roles that reuse the same group IDs in every evaluation, because the ID is the prompt's index."""
 RECOVERED = "recovered"
-"""Sampler id in the receipt of a group that was read from the log."""
+"""Placeholder sampler ID in the metadata of a group that was restored from the log."""
 _LOGPROBS = "completions.list.element.rollout_logprobs.list.element"
 _STRINGS = ["role", "data_source", "end_state", "provenance"]
-"""Columns that are dictionary-encoded. Floats must not be: it would merge NaNs of different bits."""
+"""The columns to dictionary-encode. Floats are excluded because the encoding would merge NaNs with different bits."""
 
 
 def on_this_node() -> Any:
-    """Scheduling strategy for an actor that reads or writes the driver's run directory."""
+    """Return a Ray scheduling strategy that pins an actor to this node, where it can access the run directory."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -58,9 +60,12 @@ def on_this_node() -> Any:
 
 
 def read_running(path: Path) -> list[pa.RecordBatch]:
-    """Whole record batches of a running stream, memory-mapped; a torn tail is left out.
+    """Memory-map a log stream and return its complete record batches, ignoring a partly written last record.
 
-    Columns that an earlier release did not have are null. Raises DataError when one holds something else than now.
+    Columns that an older release did not write are filled with nulls.
+
+    Raises:
+        DataError: a column has a different type than this release expects.
     """
     batches: list[pa.RecordBatch] = []
     try:
@@ -69,25 +74,26 @@ def read_running(path: Path) -> list[pa.RecordBatch]:
         if unlike:
             held = ", ".join(sorted(unlike))
             raise DataError(
-                f"{path} holds {held} in another form than this release: finish the run with the one it had"
+                f"{path} stores the columns {held} in a different format than this release uses. Finish the run with "
+                "the release that started it."
             )
         batches.extend(with_columns(batch, GROUP_SCHEMA.names) for batch in reader)
     except (OSError, pa.ArrowException):
-        pass  # the torn tail of a killed writer, which may be all: what was read before it is whole
+        pass  # A killed writer can leave a partial record. All batches read before it are complete.
     return batches
 
 
 @dataclass(slots=True)
 class _Found:
-    """Where recovered groups lie, and the tallies that running streams hold of them."""
+    """An index of the groups recovered from the log, with the vote tallies that were logged for them."""
 
     places: dict[GroupKey, tuple[pa.RecordBatch | Path, int]] = field(default_factory=dict)
-    """Mapped batch or closed file, and row."""
+    """Each group's location: a memory-mapped batch or a Parquet file, and the row index in it."""
     tallies: dict[GroupKey, tuple[int, Tally | None]] = field(default_factory=dict)
-    """With the incarnation that counted."""
+    """Each group's logged tally, with the number of the run attempt that computed it."""
 
     def add(self, file: GroupFile) -> None:
-        """Take in what a file holds; those of earlier incarnations come before it."""
+        """Index the groups and tallies in one file. Files must be added in order of attempt number."""
         if file.is_closed:
             keys = keys_of(read_file(file.path, ("branch", "role", "group_id")))
             self.places |= {key: (file.path, row) for row, key in enumerate(keys)}
@@ -99,11 +105,11 @@ class _Found:
                     continue
                 self.places[key] = batch, row
                 if key in self.tallies and self.tallies[key][0] < file.incarnation:
-                    del self.tallies[key]  # of an earlier draw of this group
+                    del self.tallies[key]  # That tally belongs to completions from an earlier attempt.
 
 
 class GroupLogWriter:
-    """Appends finished groups, closes steps, and gives recovered groups back.
+    """Writes finished groups to the write-ahead log, writes each step's Parquet file and recovers groups on resume.
 
     Example:
         log = GroupLogWriter(run_dir, incarnation=0)
@@ -116,40 +122,47 @@ class GroupLogWriter:
         self._folder = self._run_dir / "groups"
         self._found: dict[Role, _Found] = {}
         self._last_read: dict[Role, tuple[Path, pa.Table]] = {}
-        """One file of each role: a group and its teacher's are asked for by turns."""
+        """The most recently read file of each role. Reads alternate between training groups and teacher groups."""
         with storage_errors(self._folder):
             self._folder.mkdir(parents=True, exist_ok=True)
             for cut_off in self._folder.glob("*.parquet.tmp"):
                 cut_off.unlink(missing_ok=True)
-        to_batch(0, incarnation, [])  # pyarrow's first conversion imports pandas: pay for it before the first group
+        # pyarrow's first conversion imports pandas. Trigger that slow import before any group arrives.
+        to_batch(0, incarnation, [])
         self._opened: dict[GroupFile, FileIO] = {}
-        """Running streams that this writer appends to."""
+        """The open log streams that this writer appends to."""
         self._unclosed = {
             file: {key for batch in read_running(file.path) for key in keys_of(batch)}
             for file in list_group_files(run_dir)
             if not file.is_closed
         }
-        """Of every running stream, an earlier writer's too, the groups that no closed file holds."""
+        """The groups in each log stream (also from earlier writers) that are not yet in a step's Parquet file."""
 
     def append_all(self, step: int, *groups: RolloutGroup) -> None:
-        """Log finished groups of one step, branch and role, as one record or, where they are large, several. On return
-        they survive a kill -9 and a power cut.
+        """Append finished groups to the log and fsync, so that they survive a kill -9 or a power failure.
+
+        The groups must share one step, branch and role. They form one record, or several if they are large.
 
         Raises:
-            StorageError: the write failed; groups appended before are kept, and this writer can go on.
+            StorageError: the write failed. Earlier groups are preserved and the writer remains usable.
         """
         for part in in_records(groups, len(groups)):
             self._append(step, [group.key for group in groups[part]], to_batch(step, self._incarnation, groups[part]))
 
     def keep_all(self, step: int, *groups: RolloutGroup) -> tuple[RolloutGroup | None, ...]:
-        """`append_all`; returns None, then the groups as objects of this node: they outlive those that they were drawn
-        on."""
+        """Log groups like `append_all`, then return None followed by the groups.
+
+        Ray stores the returned copies on this node, so they survive the loss of the sampler's node.
+        """
         self.append_all(step, *groups)
         return None, *groups
 
     def append_tallies(self, tallies: Sequence[tuple[GroupKey, Tally]], step: int) -> None:
-        """Log how groups of one branch and role were tallied, so that a resume counts them as they were counted. Raises
-        StorageError."""
+        """Log the vote tallies of groups with the same branch and role, so that a resumed run reuses them.
+
+        Raises:
+            StorageError: the write failed.
+        """
         self._append(step, [key for key, _ in tallies], tally_batch(step, self._incarnation, tallies))
 
     def _append(self, step: int, keys: Sequence[GroupKey], batch: pa.RecordBatch) -> None:
@@ -160,7 +173,7 @@ class GroupLogWriter:
         self._unclosed[file].update(keys)
 
     def _begin(self, step: int, branch: int, incarnation: int, role: Role) -> GroupFile:
-        """A new stream, beside those that another writer of this incarnation may have left."""
+        """Create a log stream, choosing a file name that no earlier writer of this attempt has used."""
         stem = file_stem(step, branch, incarnation, role)
         names = [f"{stem}.running.arrow", *(f"{stem}.running-{part}.arrow" for part in range(1, 1000))]
         path = next(self._folder / name for name in names if not (self._folder / name).exists())
@@ -179,18 +192,22 @@ class GroupLogWriter:
     def close_step(
         self, step: int, branch: int, role: Role, records: Sequence[StepRecord], *groups: RolloutGroup
     ) -> str:
-        """Write a step's groups with their votes, in the order of `records`, as one Parquet file, atomically; running
-        streams go once all that they hold is in such files. An evaluation's step is the number of steps before it.
+        """Atomically write a step's groups and their votes to one Parquet file, in the order of `records`.
+
+        A log stream is deleted once all its groups are in such files. For an evaluation, `step` is the number of
+        training steps completed before it.
 
         Returns:
-            The file's path.
+            The path of the Parquet file.
 
         Raises:
-            StorageError: the write failed; the running stream still holds the groups.
-            ValueError: records and groups do not belong together.
+            StorageError: the write failed. The log stream still holds the groups.
+            ValueError: the records do not match the groups.
         """
         if len(records) != len(groups):
-            raise ValueError(f"{len(records)} records for {len(groups)} groups of step {step}")
+            raise ValueError(
+                f"Expected one record per group, got {len(records)} records for {len(groups)} groups of step {step}."
+            )
         path = self._folder / f"{file_stem(step, branch, self._incarnation, role)}.parquet"
         options = {"use_dictionary": _STRINGS, "column_encoding": {_LOGPROBS: "BYTE_STREAM_SPLIT"}}
         with replacing(path) as beside, pq.ParquetWriter(beside, GROUP_SCHEMA, compression="zstd", **options) as writer:
@@ -199,7 +216,7 @@ class GroupLogWriter:
         closed = {record.key for record in records}
         for file in [file for file in self._unclosed if file.role is role]:
             if role in REPEATED and file.step != step:
-                continue  # an evaluation's ids say nothing about another's
+                continue  # Evaluations reuse group IDs, so equal IDs from another step are different groups.
             self._unclosed[file] -= closed
             if not self._unclosed[file]:
                 del self._unclosed[file]
@@ -209,13 +226,14 @@ class GroupLogWriter:
         return str(path)
 
     def recover(self, branch: int, role: Role, from_step: int, since: int = 0) -> list[GroupKey]:
-        """Groups of `branch` that were finished in steps >= `from_step`, by incarnation `since` or a later one.
+        """Find the logged groups of `branch` and `role` from step `from_step` onward, for use after a restart.
 
-        Evaluations use the same ids each time, so for roles of REPEATED exactly the one at `from_step` is recovered.
-        A later incarnation's record of a group wins over an earlier one's, a closed file over a running stream.
+        Only run attempts numbered `since` or higher are searched. Evaluations reuse group IDs, so for the roles in
+        REPEATED only the step `from_step` is searched. If a group was logged several times, the latest attempt takes
+        precedence, and within an attempt the Parquet file takes precedence over a log stream.
 
         Returns:
-            Keys in id order; `fetch` gives each group back.
+            The group keys in ID order. Pass each key to `fetch` to load its group.
         """
         found = self._found[role] = _Found()
         files = list_group_files(self._run_dir, role)
@@ -226,8 +244,9 @@ class GroupLogWriter:
         return sorted(found.places)
 
     def fetch(self, key: GroupKey) -> tuple[Receipt, RolloutGroup, Tally | None]:
-        """A recovered group, bit for bit, with a receipt like its sampler's, and its tally if it was tallied: three Ray
-        returns, so that the driver reads no tokens.
+        """Load a recovered group exactly as it was logged, with its metadata and its vote tally (or None).
+
+        The three values are separate Ray results, so the driver can read the metadata without loading any tokens.
 
         Raises:
             KeyError: `recover` did not return this key.
@@ -245,6 +264,6 @@ class GroupLogWriter:
         return Receipt.of(group, sampler_id=RECOVERED, num_prefilled_tokens=0, seconds=0.0), group, tally
 
     def close(self) -> None:
-        """Close open streams; they stay on disk for the next incarnation."""
+        """Close the open log streams. Their files stay on disk for the next run attempt to recover."""
         while self._opened:
             self._opened.popitem()[1].close()

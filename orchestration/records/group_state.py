@@ -1,7 +1,7 @@
-"""What the driver keeps of groups, from request to gradient: where each stands, and the last label of its prompt.
+"""The driver's bookkeeping for rollout groups: each group's progress and each prompt's label history.
 
-The tokens are in the object store. What stages hand on (`quorum.types`) is immutable; these records are the driver's
-own.
+These records are mutable and private to the driver, unlike the immutable objects in `quorum.types` that pass between
+stages. They hold no tokens, which stay in Ray's object store.
 """
 
 from __future__ import annotations
@@ -27,56 +27,57 @@ from quorum.voting.resolve import PromptPast, answer_key, has_flipped, largest_c
 
 
 class GroupState(StrEnum):
-    """Where a group stands. QUARANTINED and TAKEN are last."""
+    """The stage that a rollout group has reached. QUARANTINED and TAKEN are final states."""
 
     ASKED = "asked"
-    """Samplers draw it, or the durable log writes it."""
+    """The group is being generated or written to the log."""
     FINISHED = "finished"
-    """It is on disk, and its vote may begin."""
+    """The group is on disk and ready for voting."""
     QUARANTINED = "quarantined"
-    """It was given up: there are no completions."""
+    """The group was dropped after repeated sampler failures and has no completions."""
     TAKEN = "taken"
-    """A step has it; its vote says whether it is trained on."""
+    """The group belongs to a step. Its vote determines whether it is trained on."""
 
 
 @dataclass(slots=True, eq=False)
 class Group:
-    """One group."""
+    """The driver's record of one rollout group (the completions of one prompt), from request to training."""
 
     key: GroupKey
     state: GroupState = GroupState.ASKED
     request: GroupRequest | None = None
-    """None until it is submitted."""
+    """The generation request, or None until the group is submitted."""
     log_step: int = 0
-    """Under which the log has it."""
+    """The step number under which the group is written to the log."""
     receipt: Receipt | None = None
     ref: Any = None
-    """ObjectRef[RolloutGroup], once it was drawn."""
+    """Ray object reference to the `RolloutGroup`, or None until it has been generated."""
     scores: GroupScores | None = None
-    """The learner's, where the vote asks for them."""
+    """The learner's entropy and self-certainty scores, if the vote rule needs them."""
     tally: Any = None
-    """Its Tally, or the ticket for it; None before its vote, and for a teacher's group."""
+    """The group's `Tally`, or a future for it. It is None before voting starts and for a teacher's group."""
     resolution: Resolution | None = None
-    """What its vote decided."""
+    """The vote result, including the pseudo-label."""
     rewards: ScoreReceipt | None = None
-    """What it is paid; None where it left the batch."""
+    """The group's rewards, or None if it was filtered out of the batch."""
     end_state: EndState | None = None
-    """How it ended in a step that is closed; None where no step voted on it."""
+    """The group's final outcome once its step is complete, or None if no step has voted on it."""
     admitted_at: int = 0
-    """Steps that were done when it was admitted: none of its tokens is older."""
+    """Number of completed steps when the group was scheduled. None of its tokens comes from an older policy."""
     place: int | None = None
-    """How many were there before it, its teacher's group included; None until it is there."""
+    """The group's position in the order of completion, or None until it and its teacher group (if any) have
+    finished."""
     age: int = 0
-    """Versions that its oldest token is behind the policy it trains."""
+    """Staleness: the number of policy versions between its oldest token and the policy that trains on it."""
 
     @property
     def prompt(self) -> Prompt:
-        assert self.request is not None, f"group {self.key.group_id} was not asked for yet"
+        assert self.request is not None, f"Group {self.key.group_id} has not been submitted yet."
         return self.request.prompt
 
     @property
     def is_drawn(self) -> bool:
-        """Whether there are completions, on disk."""
+        """Whether the group's completions have been generated and written to the log."""
         return self.state in (GroupState.FINISHED, GroupState.TAKEN)
 
     @property
@@ -85,31 +86,31 @@ class Group:
 
 
 class Groups:
-    """The driver's one table of groups: the run's, a teacher's, an evaluation's."""
+    """The driver's table of all active rollout groups, including training, teacher and evaluation groups."""
 
     def __init__(self) -> None:
         self._of: dict[Role, dict[GroupKey, Group]] = {role: {} for role in Role}
         self._num_there = 0
 
     def of(self, role: Role) -> Mapping[GroupKey, Group]:
-        """Those of one role, in the order in which they came."""
+        """Return the groups that have the given role, in the order in which they were added."""
         return self._of[role]
 
     def __getitem__(self, key: GroupKey) -> Group:
         return self._of[key.role][key]
 
     def get(self, key: GroupKey) -> Group | None:
-        """A group, or None where nobody asks for it."""
+        """Return the group with this key, or None if it is not in the table."""
         return self._of[key.role].get(key)
 
     def add(self, key: GroupKey) -> Group:
-        """The record of a group, new unless it is there already."""
+        """Return the record for this key, creating it if necessary."""
         return self._of[key.role].setdefault(key, Group(key))
 
     def finish(self, key: GroupKey, *, is_quarantined: bool = False) -> None:
-        """A group is on disk, or given up. It happens once."""
+        """Mark a group as written to the log, or as dropped after repeated failures. Call this once per group."""
         group = self[key]
-        assert group.state is GroupState.ASKED, f"group {key.group_id} finished twice"
+        assert group.state is GroupState.ASKED, f"Group {key.group_id} finished twice."
         group.state = GroupState.QUARANTINED if is_quarantined else GroupState.FINISHED
         turn = self.get(key._replace(role=Role.TRAIN)) if key.role is Role.TEACHER else group
         if turn is not None and self._is_there(turn):
@@ -117,35 +118,37 @@ class Groups:
             self._num_there += 1
 
     def _is_there(self, group: Group) -> bool:
-        """Whether nothing of it is owed: its own completions, and its teacher's."""
+        """Return whether neither the group nor its teacher group is still being generated or logged."""
         teacher = self.get(group.key._replace(role=Role.TEACHER)) if group.key.role is Role.TRAIN else None
         return group.state is not GroupState.ASKED and (teacher is None or teacher.state is not GroupState.ASKED)
 
     def forget(self, keys: Iterable[GroupKey]) -> None:
-        """These groups, and their teacher's, are done with."""
+        """Remove these groups and their teacher groups from the table."""
         for key in keys:
             self._of[key.role].pop(key, None)
             if key.role is Role.TRAIN:
                 self._of[Role.TEACHER].pop(key._replace(role=Role.TEACHER), None)
 
 
-# ---- The label each prompt got last, to tell whether a new one is another answer. Goes into a checkpoint as JSON.
+# ---- Each prompt's label history, which detects label flips. Checkpoints store it as JSON.
 
 
 class Visit(NamedTuple):
-    """What a vote says of its prompt, beside earlier visits; None where there is nothing to compare."""
+    """How a prompt's latest vote compares with its earlier votes. A field is None if there is nothing to compare."""
 
     has_flipped: bool | None
-    """Whether the label is another one than before; see `LabelHistory.visit`."""
+    """Whether the pseudo-label differs from the prompt's previous one. See `LabelHistory.visit`."""
     is_supported: bool | None
-    """Whether the majority's answer was given at the first visit."""
+    """Whether the current majority answer was among the answers sampled when the prompt first occurred."""
 
 
 class LabelHistory:
-    """Remembers of every prompt its last label and its first answers, of its last `memory` visits whether the label
-    changed, and where `keeps_votes` what was answered at all of them.
+    """Tracks the voting history of every prompt across its occurrences in training.
 
-    A visit without a label is no change: the next label is compared with the last one that there was.
+    It stores the latest pseudo-label and the answers from the first occurrence. For the last `memory` occurrences, it
+    also stores the agreement and whether the label flipped. With `keeps_votes`, it accumulates vote counts per answer.
+
+    An occurrence without a label is not a flip. The next label is compared with the most recent one.
     """
 
     def __init__(self, memory: int = 0, *, keeps_votes: bool = False) -> None:
@@ -155,15 +158,16 @@ class LabelHistory:
     def visit(
         self, prompt_id: str, answers_of_winning_cluster: Collection[str], label: str | None, agreement: float = 0.0
     ) -> bool | None:
-        """Take note of a prompt's label.
+        """Record a prompt's new label and return whether the label flipped.
 
         Args:
-            answers_of_winning_cluster: every text that was counted as the label; empty for a label that was revealed.
-            label: the label; None when nobody was elected.
+            answers_of_winning_cluster: all answers that were counted as equivalent to the label. It is empty for a
+                ground-truth label.
+            label: the new label, or None if the vote selected none.
 
         Returns:
-            Whether the label changed since the prompt last had one. It did not when the earlier label is the new one
-            or among the new winner's answers. None without an earlier label, and without a label now.
+            False if the previous label equals the new one or is among the winning answers, and True otherwise. None if
+                the previous or the new label is missing.
         """
         if label is None:
             return None
@@ -175,13 +179,13 @@ class LabelHistory:
         return flipped
 
     def past(self, prompt_id: str) -> PromptPast:
-        """What is known of a prompt; nothing before its first visit."""
+        """Return a prompt's voting history, which is empty before its first occurrence."""
         return self._pasts.get(prompt_id, PromptPast())
 
     def visit_groups(
         self, prompt_ids: Sequence[str], tallies: Sequence[Tally], resolutions: Sequence[Resolution]
     ) -> list[Visit]:
-        """Visit a step's groups, those too that leave the batch, in group order."""
+        """Record the votes of a step's groups in order, including filtered groups. Return one `Visit` per group."""
         visits = []
         for prompt_id, tally, made in zip(prompt_ids, tallies, resolutions, strict=True):
             winners = winning_answers(tally.answers, tally.cluster, made.label_cluster)
@@ -203,7 +207,10 @@ class LabelHistory:
         return None
 
     def state(self) -> dict[str, Any]:
-        """By prompt id [label, flips as 0 and 1, agreements, votes by answer, `first`] of its `PromptPast`; JSON."""
+        """Return the history in a JSON-serializable form, keyed by prompt ID.
+
+        Each value is [label, flips as a string of 0s and 1s, agreements, vote counts by answer, first answers].
+        """
         return {
             prompt_id: [
                 past.label,
@@ -217,8 +224,10 @@ class LabelHistory:
 
     @classmethod
     def from_state(cls, state: Mapping[str, Any], memory: int = 0, *, keeps_votes: bool = False) -> LabelHistory:
-        """The history that `state` was taken of, whatever is remembered now. Earlier releases wrote a label alone, or
-        the first three or four entries."""
+        """Restore a history from the output of `state`, even if `memory` or `keeps_votes` has changed.
+
+        Older releases stored only the label, or only the first three or four fields. These forms are accepted too.
+        """
         history = cls(memory, keeps_votes=keeps_votes)
         for prompt_id, held in state.items():
             entries: list[Any] = [held] if isinstance(held, str) else list(held)

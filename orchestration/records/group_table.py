@@ -1,6 +1,7 @@
-"""Groups as Arrow rows: schema, file names, conversion both ways, and reading the closed files of a run.
+"""The Arrow schema of stored rollout groups, conversion to and from it, and reading of a run's group files.
 
-Tokens and log-probabilities round-trip bit for bit. Needs pyarrow and numpy only.
+A "closed" file is the Parquet file of a completed step. A "running" file is the write-ahead log of a step in progress.
+Tokens and log-probabilities round-trip bit for bit. This module needs only pyarrow and numpy.
 """
 
 from __future__ import annotations
@@ -34,9 +35,9 @@ from quorum.types import (
 )
 
 ARROW_BYTES = (1 << 31) - 1
-"""That a column of a record can address."""
+"""Maximum size in bytes of one column of an Arrow record batch, which uses 32-bit offsets."""
 RECORD_BYTES = 1 << 30
-"""From which on groups go into a record of their own."""
+"""A new record batch is started when adding a group would exceed this many bytes."""
 FINISH_REASONS: tuple[str, ...] = get_args(FinishReason)
 _OF_GROUP = ("group_id", "prompt_id", "branch", "role", "data_source", "prompt_text", "attempts")
 
@@ -83,14 +84,14 @@ VOTE_FIELDS = [
     ("penalty", pa.float64()),
     ("end_state", pa.string()),
 ]
-"""Null in the running log, and where a group was not voted on or not rewarded."""
+"""The columns for votes and rewards. They are null until the group has been voted on or rewarded."""
 _OF_TALLY = (
     *("answers", "outcomes", "cluster", "sizes", "representatives", "num_intransitive_merges", "num_undecided_pairs"),
     *("weights", "entropies", "self_certainties", "jury", "jury_provenance"),
 )
 _OF_RESOLUTION = ("label_cluster", "pseudo_label", "provenance", "agreement", "margin", "is_paid")
 _OF_RECEIPT = ("rewards", "kl_mask", "num_unjudged", "weight", "penalty")
-"""Fields that are stored under their own names."""
+"""The reward fields that are stored in columns of the same name. The two tuples above do the same for vote fields."""
 GROUP_SCHEMA = pa.schema(
     [
         ("step", pa.int64()),
@@ -112,18 +113,18 @@ GROUP_SCHEMA = pa.schema(
 
 @dataclass(frozen=True, slots=True)
 class StepRecord:
-    """What the driver knows of one group when its step closes."""
+    """The vote, rewards and outcome of one group, which are stored with its completions when the step ends."""
 
     key: GroupKey
     tally: Tally | None = None
     resolution: Resolution | None = None
     end_state: EndState | None = None
     receipt: ScoreReceipt | None = None
-    """Of its rewards; None where it was paid none."""
+    """The group's rewards, or None if it received none."""
 
 
 class GroupFile(NamedTuple):
-    """One file under `groups/`, sorted by step, then by who supersedes whom."""
+    """A file in a run's `groups/` directory. Files sort by step, and a file sorts after those that it supersedes."""
 
     step: int
     branch: int
@@ -140,13 +141,16 @@ _FILE_NAME = re.compile(
 
 
 def file_stem(step: int, branch: int, incarnation: int, role: Role) -> str:
-    """`step-000123.b00.i00`, or `eval-step-...` for other roles than training."""
+    """Return a group file's name without its extension, such as `step-000123.b00.i00`.
+
+    Roles other than training add a prefix, as in `eval-step-000123.b00.i00`.
+    """
     prefix = "" if role is Role.TRAIN else f"{role.value}-"
     return f"{prefix}step-{step:06d}.b{branch:02d}.i{incarnation:02d}"
 
 
 def list_group_files(run_dir: str | Path, role: Role | None = None) -> list[GroupFile]:
-    """Closed and running group files of a run, sorted; an empty list where there are none."""
+    """Return a run's Parquet files and log streams of groups in sorted order, optionally for one role only."""
     folder = Path(run_dir) / "groups"
     files = map(_file_of_name, folder.iterdir() if folder.is_dir() else ())
     return sorted(file for file in files if file is not None and (role is None or file.role is role))
@@ -161,7 +165,7 @@ def _file_of_name(path: Path) -> GroupFile | None:
 
 
 class ClosedFiles:
-    """Closed files of a run as they come: each is looked at once, however many there are."""
+    """Incrementally discovers the Parquet files of a run's completed steps, and tracks which are superseded."""
 
     def __init__(self, run_dir: str | Path) -> None:
         self._folder = Path(run_dir) / "groups"
@@ -170,7 +174,7 @@ class ClosedFiles:
         self._begins: dict[Role, dict[int, int]] = {}
 
     def look(self) -> list[GroupFile]:
-        """Files that have come since the last call, sorted."""
+        """Return the files that have appeared since the previous call, in sorted order."""
         names = os.listdir(self._folder) if self._folder.is_dir() else []
         new = [name for name in names if name not in self._seen and name.endswith(".parquet")]
         self._seen.update(new)
@@ -182,29 +186,33 @@ class ClosedFiles:
         return found
 
     def counts(self, file: GroupFile) -> bool:
-        """Whether nothing supersedes it so far: no higher (branch, incarnation) of its step, and no branch that began
-        before it."""
+        """Return whether a file is current, meaning that no file seen so far supersedes it.
+
+        A file is superseded by a later attempt at the same step, or by a rollback to that step or an earlier one.
+        """
         later = (begin for branch, begin in self._begins[file.role].items() if branch > file.branch)
         return self._newest[file.role, file.step] == file and not any(begin <= file.step for begin in later)
 
 
 def closed_files(run_dir: str | Path, role: Role = Role.TRAIN) -> dict[int, GroupFile]:
-    """The closed file that counts for each step, in step order."""
+    """Return each completed step's Parquet file in step order, skipping files superseded by a restart or rollback."""
     files = ClosedFiles(run_dir)
     return {file.step: file for file in files.look() if file.role is role and files.counts(file)}
 
 
 def row_groups(path: Path, columns: Sequence[str] = (), row: int | None = None) -> Iterator[pa.Table]:
-    """Rows of a closed file, a row group at a time: Arrow addresses 2 GiB of a nested column at once, and a file may
-    hold more. Of the completions the fields asked for alone are decoded; a `pyarrow.dataset` decodes them all.
+    """Yield the contents of a step's Parquet file, one row group at a time.
+
+    A file may exceed Arrow's limit of 2 GiB per nested column, so it cannot always be read in one piece. Only the
+    requested fields of the completions are decoded, whereas `pyarrow.dataset` would decode all of them.
 
     Args:
-        columns: of GROUP_SCHEMA, by default all; of the completions also single fields, as in `completions.text`. What
-            a file of an earlier release does not have is null.
-        row: the one that is wanted, whose row group alone is read; None: all.
+        columns: the GROUP_SCHEMA columns to read, by default all. A name such as `completions.text` selects one field
+            of the completions. Columns that an older release did not write are null.
+        row: the index of a single row to read, or None for all rows.
 
     Raises:
-        DataError: it cannot be read.
+        DataError: the file cannot be read.
     """
     names = list(dict.fromkeys(name.partition(".")[0] for name in columns)) or GROUP_SCHEMA.names
     try:
@@ -227,7 +235,8 @@ def row_groups(path: Path, columns: Sequence[str] = (), row: int | None = None) 
 
 
 def with_columns(rows: Any, names: Sequence[str]) -> Any:
-    """These columns of a table or a batch; null where the release that wrote it had none of that name."""
+    """Select the named columns of a table or record batch, filling any that an older release did not write with
+    nulls."""
     for name in names:
         if name not in rows.schema.names:
             rows = rows.append_column(name, pa.nulls(len(rows), GROUP_SCHEMA.field(name).type))
@@ -235,19 +244,19 @@ def with_columns(rows: Any, names: Sequence[str]) -> Any:
 
 
 def read_file(path: Path, columns: Sequence[str] = (), row: int | None = None) -> pa.Table:
-    """`row_groups` as one table."""
+    """Read a step's Parquet file into one table. The arguments are those of `row_groups`."""
     parts = list(row_groups(path, columns, row))
     return pa.concat_tables(parts) if parts else GROUP_SCHEMA.empty_table()
 
 
 def read_groups(run_dir: str | Path, step: int | None = None, role: Role = Role.TRAIN) -> pa.Table:
-    """Groups of closed steps, superseded ones left out.
+    """Read the stored groups of a run's completed steps, skipping those superseded by a restart or rollback.
 
     Args:
-        step: one step, or None for all of them in order.
+        step: the step to read, or None for all steps.
 
     Returns:
-        Rows of GROUP_SCHEMA in step order, then in the order the step was closed in. Empty when nothing is closed.
+        A table with GROUP_SCHEMA, ordered by step and then as written. It is empty if no step has completed.
 
     Raises:
         DataError: a file cannot be read.
@@ -257,7 +266,7 @@ def read_groups(run_dir: str | Path, step: int | None = None, role: Role = Role.
 
 
 def _array(values: Any, kind: pa.DataType) -> pa.Array:
-    """Lone surrogates cannot be stored; they become question marks. All other text is kept as it is."""
+    """Build an Arrow array from `values`, replacing lone surrogates, which UTF-8 cannot encode, with question marks."""
     try:
         return pa.array(values, kind)
     except UnicodeEncodeError:
@@ -295,7 +304,7 @@ def _completions(groups: Sequence[RolloutGroup]) -> pa.ListArray:
 
 
 def _row(step: int, incarnation: int, record: StepRecord) -> dict[str, Any]:
-    """All that is stored of a group but what it is itself."""
+    """Return a group's key, step, vote and reward columns. The prompt and completions are not included."""
     row = {"step": step, "incarnation": incarnation, "end_state": record.end_state} | record.key._asdict()
     parts = (record.tally, _OF_TALLY), (record.resolution, _OF_RESOLUTION), (record.receipt, _OF_RECEIPT)
     row |= {name: getattr(part, name) for part, names in parts if part is not None for name in names}
@@ -303,18 +312,20 @@ def _row(step: int, incarnation: int, record: StepRecord) -> dict[str, Any]:
 
 
 def in_records(groups: Sequence[RolloutGroup], most: int) -> Iterator[slice]:
-    """Runs of groups that fit into a record each: at most `most` groups and RECORD_BYTES of text and tokens.
+    """Yield consecutive slices of `groups` that each fit in one record batch.
+
+    A slice has at most `most` groups and, unless it is a single group, at most RECORD_BYTES of text or tokens.
 
     Raises:
-        StorageError: one group alone has more than Arrow can address.
+        StorageError: a single group exceeds Arrow's size limit.
     """
     start = held = 0
     for index, group in enumerate(groups):
         size = sum(_size_of(completion) for completion in group.completions)
         if size > ARROW_BYTES:
             raise StorageError(
-                f"group {group.group_id} has {size / 2**30:.1f} GiB of completions; a group can be stored up to 2 GiB: "
-                "lower rollout.completions_per_prompt or rollout.max_completion_tokens"
+                f"Group {group.group_id} has {size / 2**30:.1f} GiB of completions, but at most 2 GiB can be stored. "
+                "Lower rollout.completions_per_prompt or rollout.max_completion_tokens."
             )
         if index > start and (held + size > RECORD_BYTES or index - start == most):
             yield slice(start, index)
@@ -325,7 +336,7 @@ def in_records(groups: Sequence[RolloutGroup], most: int) -> Iterator[slice]:
 
 
 def _size_of(completion: Completion) -> int:
-    """Bytes of its text, or of its tokens where they take more."""
+    """Return the size in bytes of a completion's text or of its token IDs, whichever is larger."""
     text = completion.text
     return max(len(text) if text.isascii() else len(text.encode("utf-8", "replace")), completion.token_ids.nbytes)
 
@@ -333,13 +344,19 @@ def _size_of(completion: Completion) -> int:
 def to_batch(
     step: int, incarnation: int, groups: Sequence[RolloutGroup], records: Sequence[StepRecord] = ()
 ) -> pa.RecordBatch:
-    """Rows of GROUP_SCHEMA for groups of one step; `records` have their votes and end states, and are empty for the
-    running log. Raises ValueError where a record's key is not its group's."""
+    """Convert the groups of one step to a record batch with GROUP_SCHEMA.
+
+    `records` holds each group's vote and outcome. Leave it empty for the write-ahead log, which is written before
+    voting.
+
+    Raises:
+        ValueError: a record's key does not match its group.
+    """
     records = records or [StepRecord(group.key) for group in groups]
     rows = []
     for group, record in zip(groups, records, strict=True):
         if group.key != record.key:
-            raise ValueError(f"record of group {tuple(record.key)} came with group {tuple(group.key)}")
+            raise ValueError(f"The record of group {tuple(record.key)} was paired with group {tuple(group.key)}.")
         rows.append(_row(step, incarnation, record) | {name: getattr(group, name) for name in _OF_GROUP})
     large = {
         "prompt_token_ids": _lists([group.prompt_token_ids for group in groups], np.int32),
@@ -349,7 +366,7 @@ def to_batch(
 
 
 def _batch(rows: Sequence[Mapping[str, Any]], large: Mapping[str, pa.Array]) -> pa.RecordBatch:
-    """Rows of GROUP_SCHEMA; columns that are not `large` are made of what the rows have."""
+    """Build a record batch with GROUP_SCHEMA from the prebuilt columns in `large`, taking the others from `rows`."""
     arrays = [
         large[field.name] if field.name in large else _array([row.get(field.name) for row in rows], field.type)
         for field in GROUP_SCHEMA
@@ -358,35 +375,35 @@ def _batch(rows: Sequence[Mapping[str, Any]], large: Mapping[str, pa.Array]) -> 
 
 
 def tally_batch(step: int, incarnation: int, tallies: Sequence[tuple[GroupKey, Tally]]) -> pa.RecordBatch:
-    """Rows for the running log that hold a group's tally alone; its completions are in a row of their own."""
+    """Build write-ahead log rows that hold only vote tallies. The groups' completions are logged in separate rows."""
     return _batch([_row(step, incarnation, StepRecord(key, tally)) for key, tally in tallies], {})
 
 
 def tally_at(rows: pa.Table | pa.RecordBatch, index: int) -> Tally | None:
-    """The tally of row `index`; None where the group was not tallied."""
+    """Return the vote tally stored in row `index`, or None if that group was not tallied."""
     held = {name: rows.column(name)[index].as_py() for name in ("group_id", *_OF_TALLY)}
     if held["answers"] is None:
         return None
     held["outcomes"] = [Outcome(outcome) for outcome in held["outcomes"]]
-    # What an earlier release did not store has its default.
+    # Fields that an older release did not store keep their default values.
     return Tally(**as_fields({name: value for name, value in held.items() if value is not None}))
 
 
 def groups_of(rows: pa.Table | pa.RecordBatch) -> list[RolloutGroup]:
-    """Rows as the groups they were: tokens and log-probabilities bit for bit (equal `content_hash`).
+    """Convert stored rows back to rollout groups, with bit-identical tokens and log-probabilities.
 
-    Of the completions at least `index`, `text` and `finish_reason` have to be there; columns and fields that were not
-    read are empty.
+    The completions must include at least the fields `index`, `text` and `finish_reason`. Token IDs, log-probabilities
+    and version spans are left empty if they were not read.
 
     Raises:
-        DataError: a completion ended in a way that this release does not know.
+        DataError: a completion has a finish reason that this release does not know.
     """
     lists = _whole(rows, "completions")
     flat = lists.flatten()
     fields = {field.name: flat.field(field.name) for field in flat.type}
     reasons = fields["finish_reason"].to_pylist()
     if unknown := sorted(set(reasons) - set(FINISH_REASONS)):
-        raise DataError(f"unknown finish reason {unknown[0]!r} in a group file, expected one of {FINISH_REASONS}")
+        raise DataError(f"A group file has the unknown finish reason {unknown[0]!r}. Expected one of {FINISH_REASONS}.")
     spans = fields["spans"].to_pylist() if "spans" in fields else [()] * len(flat)
     tokens = _arrays(fields.get("token_ids"), len(flat), np.int32)
     logprobs = _arrays(fields.get("rollout_logprobs"), len(flat), np.float32)
@@ -422,7 +439,7 @@ def _whole(rows: pa.Table | pa.RecordBatch, name: str) -> pa.Array:
 
 
 def _arrays(lists: pa.ListArray | None, count: int, dtype: type[np.generic]) -> list[np.ndarray]:
-    """Each list as an array of its own; empty ones where they were not read."""
+    """Copy each Arrow list into a separate NumPy array. If `lists` is None, return `count` empty arrays."""
     if lists is None:
         return [np.empty(0, dtype)] * count
     values, offsets = lists.values.to_numpy(zero_copy_only=False), lists.offsets.to_numpy()
@@ -430,11 +447,11 @@ def _arrays(lists: pa.ListArray | None, count: int, dtype: type[np.generic]) -> 
 
 
 def group_at(rows: pa.Table | pa.RecordBatch, index: int) -> RolloutGroup:
-    """Row `index` as the group it was; see `groups_of`."""
+    """Convert row `index` back to a rollout group, as `groups_of` does."""
     return groups_of(rows.slice(index, 1))[0]
 
 
 def keys_of(rows: pa.Table | pa.RecordBatch) -> list[GroupKey]:
-    """Identities of the groups in the rows."""
+    """Return the key (branch, role and group ID) of each row."""
     columns = (rows.column(name).to_pylist() for name in ("branch", "role", "group_id"))
     return [GroupKey(branch, Role(role), group_id) for branch, role, group_id in zip(*columns, strict=True)]

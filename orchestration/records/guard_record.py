@@ -1,6 +1,7 @@
-"""What the guard did in a run: `guard.jsonl`, one durable row per intervention, outside every checkpoint.
+"""The log of the collapse guard's interventions, stored in `guard.jsonl` with one fsynced row per intervention.
 
-It is what a rollback cannot forget: how many there were (the branch), and what stays turned down since.
+The file is kept outside the checkpoints so that it survives a rollback. It records the number of rollbacks (the run's
+"branch") and any lasting changes to the learning rate and KL coefficient.
 """
 
 from __future__ import annotations
@@ -15,32 +16,33 @@ from quorum.orchestration.records.jsonl import append_rows, as_fields, read_rows
 FILE_NAME = "guard.jsonl"
 WITHDRAWN = "withdrawn"
 _TURNED = frozenset({"lower_lr", "raise_kl"})
-"""Actions whose effect stays."""
+"""The guard actions that change a hyperparameter for the rest of the run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Intervention:
-    """One warning or alarm, and what followed."""
+    """One warning or alarm from the collapse guard, with the actions that the guard took."""
 
     branch: int
     step: int
-    """Steps done."""
+    """Number of completed steps at the time of the intervention."""
     kind: str
-    """warning or alarm; withdrawn: a later attempt made the step again without it, and what it turned down is back."""
+    """Either "warning", "alarm" or "withdrawn". A withdrawal means that a later attempt repeated the step without the
+    intervention, which undoes its hyperparameter changes."""
     score: float
     reason: str
     actions: tuple[str, ...] = ()
-    """What was done: lower_lr, raise_kl, switch_vote, rollback, stop."""
+    """The actions taken, from lower_lr, raise_kl, switch_vote, rollback and stop."""
     rollback_to: int | None = None
-    """Steps done in the checkpoint that the run went back to; 0: the base model."""
+    """Step count of the checkpoint that the run rolled back to, where 0 is the base model. None without a rollback."""
     wanted: tuple[str, ...] = ()
-    """What the configuration asked for then."""
+    """The actions that the configuration requested at that time."""
     incarnation: int = 0
-    """Of the run, that did it."""
+    """Number of the run attempt in which the intervention happened."""
 
 
 class GuardRecord:
-    """The interventions of a run. An attempt that repeats steps repeats them too, and they count once."""
+    """Reads and appends a run's guard interventions. An intervention that recurs after a restart is counted once."""
 
     def __init__(self, run_path: Path) -> None:
         self._path = run_path / FILE_NAME
@@ -48,31 +50,41 @@ class GuardRecord:
 
     @property
     def branch(self) -> int:
-        """Of the run: one more with every rollback."""
+        """The run's current branch number, which is the number of rollbacks so far."""
         return sum(row.rollback_to is not None for row in self.rows)
 
     @property
     def is_vote_switched(self) -> bool:
-        """Whether labels come from guard.safe_labels since a rollback."""
+        """Whether a rollback has switched the label source to `guard.safe_labels`."""
         return any(row.rollback_to is not None and "switch_vote" in row.actions for row in self.rows)
 
     @property
     def last_rollback(self) -> Intervention | None:
-        """None before the first."""
+        """The most recent intervention that rolled the run back, or None if there was none."""
         return next((row for row in reversed(self.rows) if row.rollback_to is not None), None)
 
     def at(self, branch: int, step: int, kind: str) -> list[Intervention]:
-        """What earlier attempts did at the same place: more than once where a resume asked for more."""
+        """Return the recorded interventions of this kind at the given branch and step, excluding withdrawn ones.
+
+        There can be several if the run was resumed with additional guard actions.
+        """
         return [row for row in self.standing if (row.branch, row.step, row.kind) == (branch, step, kind)]
 
     def withdraw(self, branch: int, step: int, kind: str | None, incarnation: int) -> bool:
-        """Take back what earlier attempts turned down at this place, unless it is done again now; `kind` is what is
-        acted on here now, if anything. Returns whether there was anything to take back; it is durable. Raises
-        StorageError."""
+        """Undo the hyperparameter changes that an earlier attempt made at this step, if their cause did not recur.
+
+        `kind` is the kind of intervention that occurs at this step now, or None if there is none.
+
+        Returns:
+            Whether a withdrawal was recorded.
+
+        Raises:
+            StorageError: the withdrawal could not be written.
+        """
         here = [row for row in self.standing if (row.branch, row.step) == (branch, step) and row.kind != kind]
         if not any(_TURNED & {*row.actions} for row in here):
             return False
-        reason = "the step was made again without it"
+        reason = "the intervention did not recur when the step was repeated"
         self.add(
             Intervention(branch=branch, step=step, kind=WITHDRAWN, score=0.0, reason=reason, incarnation=incarnation)
         )
@@ -80,7 +92,7 @@ class GuardRecord:
 
     @property
     def standing(self) -> list[Intervention]:
-        """The rows without those that were withdrawn."""
+        """The interventions that have not been withdrawn."""
         left: list[Intervention] = []
         for row in self.rows:
             if row.kind == WITHDRAWN:
@@ -90,22 +102,25 @@ class GuardRecord:
         return left
 
     def learns_alike_since(self, branch: int) -> int:
-        """Earliest incarnation whose groups come from policies that learnt like today's: none was turned down since."""
+        """Return the last attempt on `branch` in which the guard changed the learning rate or KL coefficient, or 0.
+
+        Groups logged by earlier attempts may come from a differently trained policy and must not be reused.
+        """
         turned = [row for row in self.rows if row.kind == WITHDRAWN or _TURNED & {*row.actions}]
         own = [row for row in turned if row.branch == branch]
         return max((row.incarnation for row in own), default=0)
 
     def add(self, row: Intervention) -> None:
-        """Record it, durable on return. Raises StorageError."""
+        """Append an intervention to the log and fsync. Raises StorageError if the write fails."""
         append_rows(self._path, [asdict(row)])
         self.rows.append(row)
 
     def factors(self, section: GuardSection, branch: int, step: int) -> StepFactors:
-        """What learning rate and KL weight are multiplied with after `step` steps.
+        """Return the guard's cumulative multipliers for the learning rate and KL coefficient after `step` steps.
 
-        Earlier branches count up to the rollback that ended each, what was done after the step that it went back to
-        too: it is why there is another branch. This one counts up to `step`: an attempt that died may have done more,
-        at steps that were never made again.
+        On earlier branches, all interventions up to the rollback count, even those after the restored checkpoint. On
+        the current branch, only interventions up to `step` count, because a failed attempt may have recorded later
+        ones.
         """
         ends = {row.branch: row.step for row in self.rows if row.rollback_to is not None} | {branch: step}
         counted = [row for row in self.standing if row.branch <= branch and row.step <= ends.get(row.branch, row.step)]

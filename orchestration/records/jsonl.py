@@ -1,4 +1,7 @@
-"""Append-only JSON lines: one durable row per line, a torn last line is cut off by the next writer and never read."""
+"""Crash-safe, append-only JSON Lines files, and the group outcome log (ledger) that is stored in this format.
+
+Every append is fsynced. Readers ignore a partly written last line, and the next writer truncates it.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,10 @@ _LABELLED = (
 
 
 def append_rows(path: Path, rows: Iterable[Mapping[str, Any]]) -> None:
-    """Append rows and fsync. Numbers that are not finite become null: JSON has none. Raises StorageError."""
+    """Append rows to a JSON Lines file and fsync. Raises StorageError if the write fails.
+
+    NaN and infinity are written as null, because JSON cannot represent them.
+    """
     data = "".join(map(_line, rows)).encode()
     with storage_errors(path), open(path, "ab+", buffering=0) as file:
         file.truncate(_whole_length(file.fileno()))
@@ -36,18 +42,20 @@ def append_rows(path: Path, rows: Iterable[Mapping[str, Any]]) -> None:
 
 
 def read_rows(path: Path) -> list[dict[str, Any]]:
-    """All whole rows; an empty list when there is no file."""
+    """Return all complete rows of a JSON Lines file, or an empty list if the file does not exist."""
     return list(stream_rows(path))
 
 
 def stream_rows(path: Path, mark: str = "") -> Iterator[dict[str, Any]]:
-    """Whole rows one after the other, for files that grow with the run; of a mark only the lines that hold it."""
+    """Yield the complete rows of a JSON Lines file lazily. If `mark` is set, parse only the lines that contain it."""
     return (row for _, row in rows_from(path, 0, mark))
 
 
 def rows_from(path: Path, start: int, mark: str = "") -> Iterator[tuple[int, dict[str, Any]]]:
-    """Whole rows from a byte on, each with the place behind it, where to go on. A line that is no JSON object is left
-    out, and a last one that is being written."""
+    """Yield (offset of the next line, row) for each complete row, starting at byte offset `start`.
+
+    Lines that are not JSON objects, lines without the substring `mark` and an unfinished last line are skipped.
+    """
     if not path.is_file():
         return
     with open(path, "rb") as file:
@@ -66,52 +74,54 @@ def rows_from(path: Path, start: int, mark: str = "") -> Iterator[tuple[int, dic
 
 
 class RowTail:
-    """Rows of a file that others append to, each read once."""
+    """Follows a JSON Lines file that another process appends to, like `tail -f`."""
 
     def __init__(self, path: Path) -> None:
         self._path, self._end = path, 0
 
     def new(self) -> Iterator[dict[str, Any]]:
-        """Whole rows appended since the last call."""
+        """Yield the complete rows that were appended since the previous call."""
         for end, row in rows_from(self._path, self._end):
             self._end = end
             yield row
 
 
 def read_last_rows(path: Path, num_bytes: int) -> list[dict[str, Any]]:
-    """Whole rows among the last `num_bytes` of a file; an empty list when there is no file."""
+    """Return the complete rows in the last `num_bytes` of a file, or an empty list if the file does not exist."""
     start = max(0, path.stat().st_size - num_bytes) if path.is_file() else 0
     return [row for _, row in rows_from(path, start)]
 
 
 def supersession(row: Row) -> tuple[int, int]:
-    """Of several rows for one step, those with the highest (branch, incarnation) count."""
+    """Return a row's (rollback number, attempt number). Among rows for the same step, the highest pair is current."""
     return int(row.get("branch", 0)), int(row.get("incarnation", 0))
 
 
 def is_evaluation(row: Row) -> bool:
-    """Whether a row is an evaluation's, whose step is the number of steps done."""
+    """Return whether a metrics row comes from an evaluation. Its `step` is then the number of completed steps."""
     return _OF_EVALUATIONS in row
 
 
 def place_of(row: Row) -> dict[str, Any]:
-    """Of a row only what says where it belongs and whether it counts: all that `current_rows` asks."""
+    """Reduce a row to the fields that `current_rows` needs to decide whether it is superseded."""
     return {key: row[key] for key in (*PLACE, _OF_EVALUATIONS) if key in row}
 
 
 def needs_reference(name: str) -> bool:
-    """Whether a metric is measured against reference answers, so that nothing that claims to need none may read it."""
+    """Return whether a metric is computed from ground-truth answers. Label-free components must not read such
+    metrics."""
     stage, _, what = name.partition("/")
     return stage == "audit" or (stage == "eval" and what in _LABELLED)
 
 
 def current_rows(rows: Iterable[Row]) -> dict[int, list[Row]]:
-    """Rows that count, by step in step order and then as they were written: all of the highest (branch, incarnation)
-    seen for that step.
+    """Drop the rows that a restart or rollback has superseded, and group the rest by step in ascending order.
 
-    A branch supersedes everything of older ones from its first step on, also where it has not come yet. Rows of
-    evaluations and of training steps do not supersede each other: a run that goes on after its end makes step N, but
-    not always the evaluation after N steps, once more.
+    For each step, only the rows with the highest (branch, incarnation) are kept, in the order written. A new branch
+    supersedes all rows of older branches from its first step onward, including steps that it has not reached yet.
+
+    Evaluation rows and training rows do not supersede each other. A finished run that is extended trains step N, but
+    does not necessarily repeat the evaluation after N steps.
     """
     rows = list(rows)
     begins: dict[int, int] = {}
@@ -130,12 +140,12 @@ def current_rows(rows: Iterable[Row]) -> dict[int, list[Row]]:
 
 
 def as_fields(row: Row) -> dict[str, Any]:
-    """What was stored of a dataclass, as its fields: sequences are tuples."""
+    """Convert a JSON row to dataclass keyword arguments by turning its lists into tuples."""
     return {name: tuple(value) if isinstance(value, list) else value for name, value in row.items()}
 
 
 def _whole_length(descriptor: int) -> int:
-    """Bytes up to and including the last newline."""
+    """Return the length of the file in bytes, up to and including its last newline."""
     if not os.fstat(descriptor).st_size:
         return 0
     with mmap.mmap(descriptor, 0, access=mmap.ACCESS_READ) as held:
@@ -147,44 +157,50 @@ def _line(row: Mapping[str, Any]) -> str:
     return json.dumps(standard, ensure_ascii=False) + "\n"
 
 
-# ---- The ledger: one row per ended training group, appended durably; equal canonical ledgers mean equal histories.
+# ---- The ledger has one row for the outcome of each training group. Two runs with equal ledgers trained on the same
+# tokens and rewards.
 
 FILE_NAME = "ledger.jsonl"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LedgerRow:
-    """How one training group ended. No sampler, attempt or time: those may differ between equal histories."""
+    """The outcome of one training group, as recorded in the ledger.
+
+    Sampler IDs, retry counts and times are omitted, because they may differ between otherwise identical runs.
+    """
 
     branch: int
     group_id: int
     step: int
     end_state: EndState
     versions: tuple[int, ...]
-    """Policy versions that sampled it."""
+    """The policy versions that generated the group's tokens."""
     tokens_hash: str
-    """`RolloutGroup.content_hash`: tokens and their logprobs."""
+    """Hash of the group's tokens and log-probabilities, from `RolloutGroup.content_hash`."""
     reward_hash: str
-    """Hash of rewards and train mask; empty for a dropped group."""
+    """Hash of the rewards and the training mask. It is empty for a dropped group."""
     prompt_id: str
 
 
 class Ledger:
-    """Append-only rows in `ledger.jsonl`; a resumed run repeats steps, and the later incarnation's rows win."""
+    """Appends group outcomes to `ledger.jsonl`. If a resumed run repeats a step, its rows supersede the earlier
+    ones."""
 
     def __init__(self, run_path: Path, incarnation: int) -> None:
         self._path = run_path / FILE_NAME
         self._incarnation = incarnation
 
     def append(self, rows: Sequence[LedgerRow]) -> None:
-        """Write a step's rows and fsync. Raises StorageError."""
+        """Append a step's rows and fsync. Raises StorageError if the write fails."""
         append_rows(self._path, ({**asdict(row), "incarnation": self._incarnation} for row in rows))
 
 
 def quarantined_groups(run_path: Path, branch: int, prompts_per_step: int) -> list[GroupKey]:
-    """Training groups of a branch that were given up, in whatever incarnation: a replay would only lose samplers.
+    """Return the training groups on `branch` that any attempt dropped after repeated sampler failures.
 
-    Where a whole step was, the fault lay with the samplers: its groups are drawn again.
+    A resumed run skips these groups, because they would crash samplers again. If a whole step's groups were dropped,
+    the samplers were at fault, so those groups are not returned and will be generated again.
     """
     rows = [row for row in stream_rows(run_path / FILE_NAME, EndState.QUARANTINED) if row["branch"] == branch]
     counts = Counter((row["incarnation"], row["step"]) for row in rows)
@@ -193,12 +209,12 @@ def quarantined_groups(run_path: Path, branch: int, prompts_per_step: int) -> li
 
 
 def read_ledger(run_path: str | Path, steps: range | None = None) -> list[LedgerRow]:
-    """Canonical rows in (branch, group_id) order: for each group the highest incarnation's.
+    """Read a run's ledger and return each training group's outcome, ordered by branch and group ID.
 
-    A torn last line (kill -9 in a write) is left out.
+    If several attempts recorded a group, the latest attempt's row is returned. A partly written last line is ignored.
 
     Args:
-        steps: only groups that ended in these; None: all.
+        steps: return only the groups that ended in these steps, or all groups if None.
     """
     best: dict[tuple[int, int], tuple[int, LedgerRow]] = {}
     for fields in stream_rows(Path(run_path) / FILE_NAME):

@@ -1,4 +1,5 @@
-"""The durable log as the driver sees it: finished groups go in as they come, and come back after a restart."""
+"""The driver's interface to the write-ahead log of rollout groups, for writing groups and recovering them on
+restart."""
 
 from __future__ import annotations
 
@@ -18,58 +19,66 @@ from quorum.types import GroupKey, Role, Tally
 
 
 class DurableLog:
-    """A run's log, written by an actor on the driver's node (run directories are the driver's), call after call.
+    """Client for the `GroupLogWriter` actor, which runs on the driver's node and executes calls in order.
 
-    consumes: tallies, votes and references to groups.  waits for: its writer, in `settle`.  unblocked by: the file
-    system, or the deadline.  produces: step files, and the groups that earlier incarnations left.
+    The write methods return immediately. `settle` waits until their data is on disk or the timeout expires.
     """
 
     def __init__(self, writer: Any, seconds: float) -> None:
-        """Args:
-        writer: actor handle of a GroupLogWriter; takes finished groups directly, see `AppendLane`.
-        seconds: deadlines.save_seconds.
+        """Wrap a running log writer.
+
+        Args:
+            writer: actor handle of a `GroupLogWriter`. `AppendLane` sends finished groups to it directly.
+            seconds: the timeout for waiting on the writer, from `deadlines.save_seconds`.
         """
         self.writer, self._seconds = writer, seconds
         self._under_way: list[Any] = []
 
     @classmethod
     def start(cls, run_path: Path, incarnation: int, seconds: float) -> DurableLog:
-        """Start the writer; does not wait for it."""
+        """Start the writer actor and return a client for it, without waiting for the actor to be ready."""
         import ray
 
         actor = ray.remote(GroupLogWriter).options(num_cpus=0, scheduling_strategy=on_this_node())
         return cls(actor.remote(str(run_path), incarnation), seconds)
 
     def append_tallies(self, tallies: Sequence[tuple[GroupKey, Tally]], step: int) -> None:
-        """Log how groups of one step, branch and role were tallied; durable after `settle`."""
+        """Start logging the vote tallies of groups with one step, branch and role. They are on disk after `settle`."""
         self._under_way.append(self.writer.append_tallies.remote(tallies, step))
 
     def close_step(self, step: int, branch: int, role: Role, groups: Sequence[Group]) -> None:
-        """Write a step's file, with what became of its groups; whole after `settle`."""
+        """Start writing a step's Parquet file with its groups, votes and outcomes. The file is complete after
+        `settle`."""
         records = [StepRecord(one.key, one.tally, one.resolution, one.end_state, one.rewards) for one in groups]
         refs = [group.ref for group in groups]
         self._under_way.append(self.writer.close_step.remote(step, branch, role, records, *refs))
 
     def settle(self) -> None:
-        """Wait until everything given so far is on disk. Raises StorageError."""
-        self.values(self._under_way, "write to the durable log")
+        """Wait until all pending writes are on disk. Raises StorageError if a write fails or times out."""
+        self.values(self._under_way, "write to the group log")
         self._under_way.clear()
 
     def recover(
         self, branch: int, roles: Sequence[Role], step: int, since: int = 0, quarantined: Iterable[GroupKey] = ()
     ) -> RecoveredGroups:
-        """The groups that earlier incarnations, `since` or later, finished at or after `step`; for Role.EVAL and
-        Role.PROBE exactly the evaluation after `step` steps. Those that were `quarantined` are not to be drawn again.
+        """Return the logged groups from step `step` onward, so that a restarted run can reuse them.
+
+        Only run attempts numbered `since` or higher are searched. For `Role.EVAL` and `Role.PROBE`, only the evaluation
+        after `step` steps is returned. The keys in `quarantined` map to None, so that those groups are not generated
+        again.
 
         Raises:
             StorageError: the log cannot be read.
         """
         asked = [self.writer.recover.remote(branch, role, step, since) for role in roles]
-        found = self.values(asked, "read from the durable log")
+        found = self.values(asked, "read from the group log")
         return RecoveredGroups(self.writer, [key for keys in found for key in keys], quarantined)
 
     def values(self, refs: list[Any], what: str) -> list[Any]:
-        """Values of calls to the writer, or to another source of groups. Raises StorageError."""
+        """Wait for the Ray calls `refs` and return their results. Raises StorageError on a failure or timeout.
+
+        `what` is a verb phrase that describes the calls in the error message.
+        """
         import ray
 
         try:
@@ -77,25 +86,25 @@ class DurableLog:
         except ray.exceptions.GetTimeoutError as exc:
             _, late = ray.wait(refs, num_returns=len(refs), timeout=0)
             raise StorageError(
-                f"{len(late)} of {len(refs)} calls did not {what} within {self._seconds:.0f} s (deadlines.save_seconds)"
+                f"{len(late)} of {len(refs)} calls did not {what} within {self._seconds:.0f} s. Check that the file "
+                "system responds, or raise deadlines.save_seconds."
             ) from exc
         except ray.exceptions.RayError as exc:
             raise storage_error(exc, what) from exc
 
     def close(self) -> None:
-        """Let the writer finish what it was given, then end it: the next incarnation has one of its own."""
+        """Wait for the writer's pending calls and stop the actor. Each run attempt starts a new writer."""
         import ray
 
-        with suppress(StorageError):  # it died, or is late: what it wrote is on disk
-            self.values([self.writer.close.remote()], "close the durable log")
+        with suppress(StorageError):  # Even if the writer died or timed out, its completed writes are on disk.
+            self.values([self.writer.close.remote()], "close the group log")
         ray.kill(self.writer)
 
 
 class AppendLane:
-    """Brings groups to the log's writer, one call at a time.
+    """Queues finished groups and sends them to the log writer in batches, with one call in flight at a time.
 
-    consumes: references to finished groups.  waits for: the record under way.  unblocked by: the log's writer.
-    produces: durable groups, each told of once, or why it is not durable.
+    It never blocks. A callback is invoked once for each group, when the group is on disk or its write has failed.
     """
 
     def __init__(
@@ -108,48 +117,49 @@ class AppendLane:
         limit_seconds: float,
         keeps: bool,
     ) -> None:
-        """Bind the parts.
+        """Create an empty queue for a log writer.
 
         Args:
-            log: actor handle of the GroupLogWriter.
-            inbox: brings the writer's answers to the caller's thread.
-            written: is told of each group, whose `ref` is then the durable one, or of its error.
-            folder: of the log, for messages.
-            limit_seconds: for one record; see `check`.
-            keeps: the writer gives the groups back as objects of its own node, which outlive those of the samplers'.
+            log: actor handle of the `GroupLogWriter`.
+            inbox: delivers the writer's replies to the caller's thread.
+            written: called with each group and its write error, or None on success.
+            folder: the log's directory, which is named in error messages.
+            limit_seconds: the timeout for writing one batch, which `check` enforces.
+            keeps: whether to replace each group's `ref` with a copy on the writer's node, which survives the loss of
+                the sampler's node.
         """
         self._log, self._inbox, self._written = log, inbox, written
         self._folder, self._limit_seconds, self._keeps = folder, limit_seconds, keeps
         self._waiting: deque[Group] = deque()
         self._alone: deque[Group] = deque()
-        """Of records that failed because one of their groups was lost: each is tried alone."""
+        """Groups from batches that failed because one member was lost with its node. Each is retried separately."""
         self._under_way: list[Group] = []
         self._sent_at = 0.0
 
     def __len__(self) -> int:
-        """Groups that are not durable yet."""
+        """Return the number of groups that are not on disk yet."""
         return len(self._waiting) + len(self._alone) + len(self._under_way)
 
     def add(self, group: Group) -> None:
-        """Have a group written that was drawn."""
+        """Queue a generated group for writing."""
         self._waiting.append(group)
         self._send()
 
     def check(self) -> None:
-        """See that the writer does not hang. To be called when all its answers were taken in.
+        """Check that the write in flight has not timed out. Call this after processing all replies in the inbox.
 
         Raises:
-            StorageError: the record under way is late.
+            StorageError: the write has taken longer than `limit_seconds`.
         """
         if self._under_way and time.monotonic() - self._sent_at > self._limit_seconds:
             raise StorageError(
-                f"the group log {self._folder} did not take {len(self._under_way)} finished groups within "
-                f"{self._limit_seconds:g} s (deadlines.save_seconds): see whether its file system still answers, then "
-                "continue with `quorum train --resume RUN`"
+                f"Writing {len(self._under_way)} finished groups to the group log {self._folder} took longer than "
+                f"{self._limit_seconds:g} s (deadlines.save_seconds). Check that the file system responds, then "
+                "continue with `quorum train --resume RUN`."
             )
 
     def _send(self) -> None:
-        """The next record, unless one is under way."""
+        """Send the next batch of groups to the writer, unless a write is already in flight."""
         if self._under_way or not (groups := self._next_record()):
             return
         self._under_way, self._sent_at = groups, time.monotonic()
@@ -173,7 +183,8 @@ class AppendLane:
         self._inbox.expect(answer, then)
 
     def _next_record(self) -> list[Group]:
-        """Groups of one step, branch and role."""
+        """Dequeue the next batch, which is one group to retry or up to MOST_GROUPS with the same step, branch and
+        role."""
         if self._alone:
             return [self._alone.popleft()]
         groups: list[Group] = []
@@ -185,7 +196,7 @@ class AppendLane:
 
 
 def is_lost(error: BaseException) -> bool:
-    """Whether a call failed because a group that it was to read died with its node."""
+    """Return whether a Ray call failed because an input object was lost with its node."""
     import ray
 
     lost = ray.exceptions.ObjectLostError
@@ -197,17 +208,19 @@ def _file_of(group: Group) -> tuple[int, int, str]:
 
 
 class RecoveredGroup(NamedTuple):
-    """A group that an earlier incarnation finished, as references into the object store."""
+    """Ray object references to a group that an earlier run attempt logged, and to its metadata and vote tally."""
 
     receipt: Any
     group: Any
     tally: Any
-    """To its Tally, or None where it was not tallied."""
+    """Reference to the group's `Tally`. It resolves to None if the group was not tallied."""
 
 
 class RecoveredGroups(Mapping[GroupKey, RecoveredGroup | None]):
-    """Groups of the log, each read when it is asked for: a crash long after a checkpoint may have left gigabytes. None
-    stands for one that was quarantined."""
+    """A mapping of the groups recovered from the log. A group that was dropped after repeated failures maps to None.
+
+    Groups are loaded on access, because a crash long after a checkpoint can leave gigabytes of them.
+    """
 
     def __init__(self, writer: Any, keys: Iterable[GroupKey], quarantined: Iterable[GroupKey] = ()) -> None:
         self._is_held = dict.fromkeys(keys, True) | dict.fromkeys(quarantined, False)

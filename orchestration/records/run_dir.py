@@ -1,4 +1,4 @@
-"""The run directory: made once, locked while a driver lives, every file in it written atomically."""
+"""Creating, locking and reading run directories. A live driver holds the lock and writes metadata atomically."""
 
 from __future__ import annotations
 
@@ -40,57 +40,59 @@ from quorum.terminal import as_word
 from quorum.types import Prompt
 
 END = 10**9
-"""Where a range ends that has no end: no run has so many steps."""
+"""The stop value that represents an open-ended step range. No run reaches this many steps."""
 _STEPS = re.compile(r"(\d{1,9})(\.\.(\d{1,9})?)?")
 COMMIT = "QUORUM_COMMIT"
-"""Environment variable that tells a job what its uploaded directory was made from: the repository stays behind."""
+"""Environment variable that passes the source commit to a submitted job, whose upload excludes the Git repository."""
 _GIT_SECONDS = 10.0
 SAMPLE_FILE = "first_prompt.json"
-"""What the run asks, as `data.prompts.PromptSample` has it."""
+"""File in the run directory that holds the first rendered prompt, as a `data.prompts.PromptSample`."""
 SUBDIRECTORIES = ("groups", "audit", "checkpoints")
 
 
 @dataclass(frozen=True, slots=True)
 class RunInfo:
-    """Content of run.json: who this run is and who drives it now."""
+    """The contents of `run.json`: a run's identity, its state and its current driver process."""
 
     run_id: str
     namespace: str
     incarnation: int
-    """How often the learner was started again on this run, by a new driver or after a rank failed; 0 the first time."""
+    """Attempt number, starting at 0. It increases on every resume, learner restart and rollback."""
     branch: int
     address: str
-    """Of the run's Ray: HOST:PORT once its actors are started, before that `cluster.address`."""
+    """Address of the run's Ray cluster. It is `cluster.address` at first, and HOST:PORT once the actors have
+    started."""
     driver_pid: int
     started_at: str
     quorum_version: str
     state: str = "running"
-    """running, done, interrupted, failed or stopped (by the guard); running without a driver: it was killed."""
+    """One of running, done, interrupted, failed or stopped (by the guard). A killed run keeps the state "running"."""
     message: str = ""
-    """Why it ended, unless it is done."""
+    """Why the run ended early. It is empty for a run that is running or done."""
     prompts_hash: str = ""
-    """`PromptSet.content_hash` of the training prompts: a run is resumed with the same ones. Empty: an evaluation."""
+    """Content hash of the training prompts, which must match on resume. It is empty for an evaluation-only run."""
     submitted_as: str = ""
-    """Name of the submitted run whose job drives it; empty where none does."""
+    """The name under which the run was submitted as a cluster job, or empty if it was started directly."""
     commit: str = ""
-    """Of the source tree that drove it last, marked where files differ; "unknown" outside a repository."""
+    """Git commit of the latest driver's source, with "-dirty" for local changes, or "unknown" outside a repository."""
     readers: int = 1
-    """How the run reads answers and renders prompts, from its beginning on; see `configs.first_readers`."""
+    """Version of answer extraction and prompt rendering that the run started with. See `configs.first_readers`."""
     overrides: tuple[str, ...] = ()
-    """What its command lines set beside the configuration: they hold where a resume names that again."""
+    """All command-line overrides given so far. They still apply if the run is resumed with its original
+    configuration."""
 
     def way_on(self, path: Path) -> str:
-        """The command that goes on with the run in `path`."""
+        """Return the shell command that resumes the run stored in `path`."""
         return f"quorum resume {self.submitted_as}" if self.submitted_as else f"quorum train --resume {as_word(path)}"
 
     @property
     def rank_namespace(self) -> str:
-        """Of the learner ranks of this incarnation; `namespace` is the one of its driver's other actors."""
+        """The Ray namespace of this attempt's learner ranks. The driver's other actors use `namespace`."""
         return _namespace(self.run_id, self.incarnation)
 
 
 class RunDir:
-    """An open, locked run directory."""
+    """A run directory that this process has opened and locked for exclusive use."""
 
     def __init__(self, path: Path, config: RunConfig, info: RunInfo, lock: IO[str]) -> None:
         self.path, self.config, self.info = path, config, info
@@ -98,11 +100,11 @@ class RunDir:
 
     @classmethod
     def create(cls, config: RunConfig, prompts_hash: str = "", overrides: Sequence[str] = ()) -> RunDir:
-        """Make a new run directory, whole or not at all.
+        """Atomically create and lock a new run directory.
 
         Raises:
-            ConfigError: it exists; perhaps another driver has just made it.
-            ResourceError: it cannot be made.
+            ConfigError: the directory already exists, possibly because another driver has just created it.
+            ResourceError: the directory cannot be created.
         """
         path = config.run_path.absolute()
         if path.exists():
@@ -117,20 +119,21 @@ class RunDir:
             run = cls(beside, config, info, _lock(beside))
             write_atomic(beside / "config.yaml", dump_config(config))
             run._note()
-            beside.rename(path)  # with its lock; fails where another run is
+            beside.rename(path)  # The lock moves with the directory. The rename fails if another run took the path.
         except (OSError, StorageError) as exc:
             if path.exists():
                 raise is_taken(path) from exc
             cause = exc.__cause__ or exc
             raise cannot_be_made(path, getattr(cause, "strerror", None) or cause) from exc
         finally:
-            shutil.rmtree(beside, ignore_errors=True)  # still there only after a failure
+            shutil.rmtree(beside, ignore_errors=True)  # The temporary directory exists only after a failure.
         run.path = path
         return run
 
     @classmethod
     def resume(cls, path: Path, config: RunConfig, overrides: Sequence[str] = ()) -> RunDir:
-        """Open an existing run for a new incarnation, with a configuration that may differ in operational fields."""
+        """Lock an existing run and start its next attempt. `config` may differ in settings that do not affect
+        results."""
         path = path.absolute()
         lock = _lock(path)
         old = read_info(path)
@@ -141,29 +144,32 @@ class RunDir:
         return run
 
     def begin_incarnation(self) -> None:
-        """The learner starts again under the same driver: what is written from now on supersedes what was before."""
+        """Start a new attempt after a learner restart. Records written from now on supersede those of the same
+        steps."""
         self._note(incarnation=self.info.incarnation + 1)
 
     def begin_branch(self, branch: int) -> None:
-        """The guard went back to an earlier step: what is written from now on, with other seeds, supersedes it."""
+        """Start a new attempt on branch `branch` after a guard rollback. Its records supersede the rolled-back
+        steps."""
         self._note(branch=branch, incarnation=self.info.incarnation + 1)
 
     def set_address(self, address: str) -> None:
-        """Record where the run's Ray is reached."""
+        """Save the address of the run's Ray cluster in `run.json`."""
         self._note(address=address)
 
     def set_state(self, state: str, message: str = "") -> None:
-        """Record how the run stands."""
+        """Save the run's state and an optional explanation in `run.json`."""
         self._note(state=state, message=message)
 
     def _note(self, **changes: Any) -> None:
-        """Write run.json, with changes."""
+        """Apply `changes` to the run's info and rewrite `run.json`."""
         self.info = replace(self.info, **changes)
         write_atomic(self.path / "run.json", json.dumps(asdict(self.info), indent=2) + "\n")
 
     @contextmanager
     def recording_end(self) -> Iterator[None]:
-        """Record how the body ended, and let another driver take the run."""
+        """Save in `run.json` how the enclosed block ended (done, interrupted, stopped or failed), then release the
+        lock."""
         try:
             yield
             self.set_state("done")
@@ -180,47 +186,50 @@ class RunDir:
         except BaseException as exc:
             self._note_error("failed", f"{type(exc).__name__}: {' '.join(str(exc).split())}")
             if isinstance(exc, (StageError, NothingToLearn)) and self.info.prompts_hash:
-                exc.add_note(f"what was finished is kept: `{self.info.way_on(self.path)}`")
+                exc.add_note(f"Finished work has been saved. Resume with `{self.info.way_on(self.path)}`")
             raise
         finally:
             self.close()
 
     def _note_error(self, state: str, message: str) -> None:
-        with suppress(StorageError):  # what ended the run is told, not that a full disk takes no note of it either
+        with suppress(StorageError):  # A full disk must not hide the error that ended the run.
             self.set_state(state, message)
 
     def close(self) -> None:
-        """Let another driver take the run."""
+        """Release the lock so that another driver can open the run."""
         self._lock.close()
 
 
 def cannot_be_made(path: Path, why: object) -> ResourceError:
-    """The error of a run's directory that has no place, with the way out."""
+    """Return the error to raise when a run directory cannot be created."""
     return ResourceError(
-        f"run directory {path} cannot be made ({why}): nothing was started; choose another with run.dir=..., or make "
-        "its parent directory writable"
+        f"Cannot create run directory {path} ({why}). Nothing was started. Choose another directory with run.dir=..., "
+        "or make its parent directory writable."
     )
 
 
 def is_taken(path: Path) -> ConfigError:
-    """The error that a run's directory exists, with the way on where a training run is in it."""
+    """Return the error to raise when a run directory already exists. For a training run, it suggests resuming."""
     is_training = (path / "run.json").is_file() and read_info(path).prompts_hash
     way_on = f", or continue that run with `quorum train --resume {as_word(path)}`" if is_training else ""
-    return ConfigError(f"run directory {path} exists: choose another with run.dir=...{way_on}")
+    return ConfigError(f"Run directory {path} already exists. Choose another with run.dir=...{way_on}")
 
 
 def resolve_run(run: str) -> Path:
-    """Directory of RUN, a path or the name of a directory under runs/. Raises DataError when there is none."""
+    """Return the absolute directory of a run given by path or by its name under `runs/`. Raises DataError if not
+    found."""
     for candidate in (Path(run), Path("runs") / run):
         if (candidate / "run.json").is_file():
             return candidate.absolute()
     known = sorted(p.parent.name for p in Path("runs").glob("*/run.json"))
-    hint = f"; runs here: {', '.join(known[:8])}" if known else ""
-    raise DataError(f"no run at {run}: expected a directory with run.json, or a name under runs/{hint}")
+    hint = f"Available runs: {', '.join(known[:8])}" if known else ""
+    raise DataError(
+        f"No run found at {run}. Give a directory that contains run.json, or the name of a run under runs/.{hint}"
+    )
 
 
 def is_driven(path: Path) -> bool:
-    """Whether a driver holds the run's lock now, on any machine that shares the directory."""
+    """Return whether a driver currently holds the run's lock, on any machine that shares the directory."""
     try:
         with open(path / "lock", encoding="utf-8") as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -232,46 +241,55 @@ def is_driven(path: Path) -> bool:
 
 
 def read_config(path: Path) -> RunConfig:
-    """The resolved configuration a run directory was written with."""
+    """Load the resolved configuration that is stored in a run directory. Raises DataError if it is missing."""
     file = path / "config.yaml"
     if not file.is_file():
-        raise DataError(f"run directory {path} has no config.yaml: it was not made by `quorum train`")
+        raise DataError(f"Run directory {path} has no config.yaml. Give a directory that `quorum train` created.")
     return as_begun(path, load_config(file))
 
 
 def as_begun(path: Path, config: RunConfig, overrides: Sequence[str] = ()) -> RunConfig:
-    """A configuration with the readers that the run in `path` began with; fields that overrides name stay."""
+    """Adapt a configuration to the answer extraction and prompt rendering that the run in `path` started with.
+
+    Settings named in `overrides` are left unchanged.
+    """
     return first_readers.as_begun(config, readers_of(path), overrides)
 
 
 def as_stored(path: Path, config: RunConfig) -> RunConfig:
-    """`as_begun` undone: what the run's config.yaml says."""
+    """Undo the legacy adaptations of `as_begun`, giving the configuration to write to the run's `config.yaml`."""
     return first_readers.as_written(config, readers_of(path))
 
 
 def suffix_reader(config: RunConfig) -> str | None:
-    """The extractor that `data.prompt_suffix` has to fit, as `load_prompts` takes it."""
+    """Return the name of the extractor that `data.prompt_suffix` must match, or None for older runs without this
+    rule."""
     return config.voting.extractor.name if readers_of(config.run_path) >= ONE_FORM else None
 
 
 def readers_of(path: Path) -> int:
-    """How the run in `path` reads answers and renders prompts; as new ones do where none is."""
+    """Return the version of answer extraction and prompt rendering used by the run in `path`.
+
+    If `path` is not a run directory, return the current version.
+    """
     try:
         return int(json.loads((path / "run.json").read_text(encoding="utf-8")).get("readers", 1))
     except (OSError, ValueError, AttributeError, TypeError):
-        return READERS  # no run: a directory of the user's with a configuration
+        return READERS  # This is an ordinary directory that holds a configuration file.
 
 
 def read_info(path: Path) -> RunInfo:
-    """Content of run.json. Raises DataError when it is unreadable."""
+    """Read a run's `run.json`. Raises DataError if it is missing or malformed."""
     try:
         return RunInfo(**as_fields(json.loads((path / "run.json").read_text(encoding="utf-8"))))
     except (OSError, ValueError, TypeError, AttributeError) as exc:
-        raise DataError(f"run directory {path} has no readable run.json ({exc})") from exc
+        raise DataError(
+            f"Run directory {path} has no readable run.json ({exc}). Check the path, or restore the file."
+        ) from exc
 
 
 def _driver(run_id: str, incarnation: int, config: RunConfig) -> dict[str, Any]:
-    """What run.json says of a run that this process drives from now on."""
+    """Return the `run.json` fields that identify this process as the run's driver."""
     return {
         "namespace": _namespace(run_id, incarnation),
         "incarnation": incarnation,
@@ -285,12 +303,13 @@ def _driver(run_id: str, incarnation: int, config: RunConfig) -> dict[str, Any]:
 
 
 def _namespace(run_id: str, incarnation: int) -> str:
-    """One per incarnation: after a kill the names of the one before may be taken for some seconds."""
+    """Return an attempt's Ray namespace. Attempts cannot share one, because killed actors keep their names briefly."""
     return f"quorum-{run_id}-{incarnation}"
 
 
 def _lock(path: Path) -> IO[str]:
-    """Take the run's lock, or raise ResourceError naming the holder. The kernel drops it when its holder dies."""
+    """Acquire the run's lock, or raise a ResourceError that names its holder. The kernel releases it on process
+    exit."""
     with storage_errors(path / "lock"):
         file = open(path / "lock", "a+", encoding="utf-8")  # noqa: SIM115
     try:
@@ -299,7 +318,7 @@ def _lock(path: Path) -> IO[str]:
         file.seek(0)
         holder = file.read().strip() or "another process"
         file.close()
-        raise ResourceError(f"run {path} is being driven by {holder}; stop it first") from exc
+        raise ResourceError(f"Run {path} is in use by {holder}. Stop that process first.") from exc
     file.truncate(0)
     file.write(f"pid {os.getpid()}\n")
     file.flush()
@@ -307,7 +326,7 @@ def _lock(path: Path) -> IO[str]:
 
 
 def commit() -> str:
-    """Of this source tree, marked where files differ from it; "unknown" outside a repository."""
+    """Return the Git commit of Quorum's source, with "-dirty" for local changes, or "unknown" outside a repository."""
     if told := os.environ.get(COMMIT):
         return told
     root = Path(__file__).parents[1]
@@ -320,15 +339,15 @@ def commit() -> str:
 
 
 def steps_text(steps: range) -> str:
-    """As `parse_steps` reads it."""
+    """Format a step range as `A..B` or `A..`, the syntax that `parse_steps` accepts."""
     return f"{steps.start}..{'' if steps.stop == END else steps.stop}"
 
 
 def parse_steps(text: str) -> range:
-    """Steps A to B-1 of A..B, those from A on of A.., and the step A alone of A.
+    """Parse a step range. `A..B` means steps A to B-1, `A..` means step A onward, and `A` means only step A.
 
     Raises:
-        ConfigError: it is nothing of that, or names no step.
+        ConfigError: the text is malformed or the range is empty.
     """
     match = _STEPS.fullmatch(text)
     if match is not None:
@@ -336,42 +355,50 @@ def parse_steps(text: str) -> range:
         steps = range(first, int(match[3] or END) if match[2] else first + 1)
         if steps:
             return steps
-    raise ConfigError(f"steps: got {text!r}, wanted a step (12), or a range without its end (10..20: 10 to 19; 10..)")
+    raise ConfigError(
+        f"Invalid steps {text!r}. Give one step (12), a range that excludes its end (10..20 means 10 to 19), or an "
+        "open range (10..)."
+    )
 
 
-# ---- What each incarnation of a run evaluates on, and how; a resume may change both.
+# ---- The evaluation prompts and settings of each run attempt, which can change on resume.
 #
-# Groups of an evaluation that was cut off are gone on with, and numbers compared, where both are the same.
+# An interrupted evaluation is resumed, and scores are compared, only between attempts for which both are the same.
 
 EVALUATED_ON = "evaluations.jsonl"
-"""In a run's directory: one row per incarnation that evaluates, with both as hashes."""
+"""File in the run directory with one row per attempt, holding hashes of its evaluation prompts and settings."""
 
 
 def note_evaluation(run_path: Path, incarnation: int, prompts: Sequence[Prompt], how: Any) -> None:
-    """Keep what an incarnation evaluates on, and how: settings as JSON values. Raises StorageError."""
-    asked = PromptSet(tuple(prompts)).content_hash()  # not ids alone: another file may have rows of the same numbers
+    """Record hashes of an attempt's evaluation prompts and of its settings `how`, which must be JSON-serializable.
+
+    Raises:
+        StorageError: the write failed.
+    """
+    # Hash the content, because a different file can have the same prompt IDs.
+    asked = PromptSet(tuple(prompts)).content_hash()
     row = {"incarnation": incarnation, "prompts": asked, "evaluation": _hash([how, asked])}
     if row not in read_rows(run_path / EVALUATED_ON):
         append_rows(run_path / EVALUATED_ON, [row])
 
 
 def alike_since(run_path: Path) -> int:
-    """Earliest incarnation whose evaluations, and all later ones', had the newest's prompts and settings."""
+    """Return the first attempt since which the evaluation prompts and settings have not changed."""
     return max(incomparable(run_path), default=-1) + 1
 
 
 def incomparable(run_path: Path) -> frozenset[int]:
-    """Incarnations that evaluated on other prompts than the newest, or with other settings."""
+    """Return the attempts whose evaluation prompts or settings differ from those of the latest attempt."""
     return _others(run_path, "evaluation")
 
 
 def on_other_prompts(run_path: Path) -> frozenset[int]:
-    """Incarnations that evaluated on other prompts than the newest."""
+    """Return the attempts whose evaluation prompts differ from those of the latest attempt."""
     return _others(run_path, "prompts")
 
 
 def evaluation_now(run_path: Path) -> str:
-    """Hash of the newest incarnation's prompts and settings; empty where it does not evaluate."""
+    """Return the hash of the most recent evaluation prompts and settings, or an empty string if none were recorded."""
     rows = read_rows(run_path / EVALUATED_ON)
     return str(rows[-1]["evaluation"]) if rows else ""
 

@@ -1,4 +1,4 @@
-"""A run's directory as its readers see it: of every step what counts, and nothing where something is missing."""
+"""Read-only access to a run directory that skips superseded records and tolerates missing files."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from quorum.types import Role
 
 METRICS_FILE, EVALUATIONS_FILE = "metrics.jsonl", "audit/eval.jsonl"
 RUN_FILES = (METRICS_FILE, "audit/labels.jsonl", EVALUATIONS_FILE)
-"""Where metrics are: the driver's, then those that the audit measured."""
+"""The files that contain metrics: the driver's log, then the two logs of scores against ground truth."""
 
 
 class RunReader:
-    """One run, read when it is asked for: while it goes on, after it was killed, whichever release wrote it.
+    """Lazily reads a run's configuration, groups and metrics. The run may be active, killed or from an older release.
 
-    What was superseded is left out. Groups come a row group at a time and metrics as columns of numbers, so that a long
-    run takes no more memory than a part of it, and its numbers.
+    Records superseded by a restart or rollback are skipped. Groups are streamed in small batches and metrics are stored
+    as numeric columns, so that long runs need little memory.
     """
 
     def __init__(self, run_dir: str | Path) -> None:
@@ -35,38 +35,43 @@ class RunReader:
 
     @cached_property
     def config(self) -> RunConfig:
-        """Raises DataError where it is no run directory."""
+        """The run's resolved configuration. Raises DataError if the path is not a run directory."""
         return read_config(self.path)
 
     @cached_property
     def info(self) -> dict[str, Any]:
-        """run.json, or empty where it is not readable."""
+        """The contents of `run.json`, or an empty dict if the file cannot be read."""
         try:
             return dict(json.loads((self.path / "run.json").read_text(encoding="utf-8")))
         except (OSError, ValueError):
             return {}
 
     def files(self, role: Role = Role.TRAIN) -> dict[int, GroupFile]:
-        """The closed group file that counts for each step, in step order."""
+        """Return the current Parquet file of groups for each completed step, in step order."""
         return closed_files(self.path, role)
 
     def groups(
         self, columns: Sequence[str] = (), role: Role = Role.TRAIN, steps: range | None = None
     ) -> Iterator[pa.Table]:
-        """Groups of closed steps in step order, see `row_groups`. Raises DataError."""
+        """Yield the groups of completed steps as small Arrow tables, in step order.
+
+        `columns` is passed to `row_groups`. Raises DataError if a file cannot be read.
+        """
         for step, file in self.files(role).items():
             if steps is None or step in steps:
                 yield from row_groups(file.path, columns)
 
     @cached_property
     def steps_done(self) -> int:
-        """Training steps that were closed, as the newest incarnation counts: it may have gone back."""
+        """Number of training steps completed by the latest attempt. It can decrease after a restart or rollback."""
         places = [(file.branch, file.incarnation, step) for step, file in self.files().items()]
         return max(places, default=(0, 0, -1))[-1] + 1
 
     def rows(self, name: str, role: Role | None = None, steps: range | None = None) -> dict[int, list[Row]]:
-        """Rows that count of a file of JSON lines, as in `audit/prompts.jsonl`, by step; see `current_rows`. `role` is
-        for files that have several."""
+        """Read a JSON Lines file of the run, such as `audit/prompts.jsonl`, and return its current rows by step.
+
+        Superseded rows are skipped. `role` and `steps` restrict the result to one role and to a range of steps.
+        """
         rows = stream_rows(self.path / name, "" if role is None else json.dumps(role.value))
         if role is not None:
             rows = (row for row in rows if row.get("role") == role.value)
@@ -77,17 +82,22 @@ class RunReader:
 
     @cached_property
     def evaluations(self) -> list[Row]:
-        """What the audit found in each evaluation against references, in step order; without evaluations on other
-        prompts than the newest."""
+        """The ground-truth scores of each evaluation, in step order.
+
+        Evaluations that used different prompts than the latest attempt are omitted.
+        """
         left_out = on_other_prompts(self.path)
         last = [rows[-1] for rows in self.rows(EVALUATIONS_FILE).values()]
         return [row for row in last if "sources" in row and row["incarnation"] not in left_out]
 
     @cached_property
     def metrics(self) -> pa.Table:
-        """Columns step, branch, incarnation (int64), then every metric that was logged, the first ones first (float64,
-        null where it was not measured); rows in step order. What the audit measured against references joins its step's
-        row, and wins over what the driver logged of it."""
+        """A table of all logged metrics, with one row per step in ascending order.
+
+        The int64 columns step, branch and incarnation come first. Each metric follows as a float64 column, in order of
+        first appearance, with null where it was not measured. Scores against ground truth are merged into their step's
+        row and override any value that the driver logged.
+        """
         counting = {name: self._counting(name) for name in RUN_FILES}
         places = {row["step"]: row for name in reversed(RUN_FILES) for row in counting[name].values()}
         steps = sorted(places)
@@ -106,13 +116,14 @@ class RunReader:
         return pa.table(table | {name: pa.array(found[name], pa.float64(), from_pandas=True) for name in names})
 
     def _counting(self, name: str) -> dict[int, Row]:
-        """The places of a file's rows that count, by the rows' numbers: whole rows would take ten times the room."""
+        """Return the step, branch and attempt of each current row, by row number. Full rows would need far more
+        memory."""
         rows = enumerate(stream_rows(self.path / name))
         current = current_rows(place_of(row) | {"number": number} for number, row in rows)
         return {row["number"]: row for held in current.values() for row in held}
 
     def series(self, name: str) -> dict[int, float]:
-        """A metric by step, where it was measured."""
+        """Return one metric's values by step, omitting the steps at which it was not measured."""
         if name not in self.metrics.column_names:
             return {}
         pairs = zip(self.metrics["step"].to_pylist(), self.metrics[name].to_pylist(), strict=True)

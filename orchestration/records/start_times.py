@@ -1,7 +1,7 @@
-"""Where the seconds of a cold start went: from the command's first instant to the first update of the weights.
+"""Timing of a run's startup, from process start to the first weight update.
 
-Phases follow one another and sum to the whole. Inside `actors` parts run side by side: each has its own seconds, from
-when it was asked for, and steps of its own below it.
+The phases are sequential and sum to the total time. During the `actors` phase, several components start in parallel.
+Each component is timed separately from its launch, with a breakdown into steps.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ FILE = "start.json"
 IMPORTS, CHECKS, RAY, NODES, MODELS, ACTORS = "imports", "checks", "ray", "nodes", "models", "actors"
 FILES, WEIGHTS, EVALUATION, GROUPS, UPDATE = "run files", "first weights", "evaluation", "first groups", "first update"
 LEAST_SECONDS = 1e-3
-"""What took less did not happen: the evaluation of a run that has none. It counts to the next phase."""
+"""A phase shorter than this is treated as skipped, and its time is added to the next phase."""
 READY_WITH = WEIGHTS
-"""After this phase everything is READY: all actors are up and every sampler holds the weights."""
+"""The phase after which the run is ready: all actors are running and every sampler has the weights."""
 
 
 @dataclass
 class StartTimes:
-    """A stopwatch that is told what ended just now.
+    """A stopwatch for the startup phases. Call `mark` at the end of each phase.
 
     Example:
         start = StartTimes.of_process()
@@ -38,28 +38,27 @@ class StartTimes:
     """
 
     last: float = field(default_factory=time.monotonic)
-    """When the phase at hand began, in seconds of the monotonic clock."""
+    """Start time of the current phase, in seconds on the monotonic clock."""
     phases: dict[str, float] = field(default_factory=dict)
     parts: dict[str, float] = field(default_factory=dict)
-    """Of what runs side by side inside `actors`."""
+    """Startup time in seconds of each component that starts in parallel during the `actors` phase."""
     steps: dict[str, dict[str, float]] = field(default_factory=dict)
-    """Of a part, one after the other; the slowest actor's of each kind."""
+    """Duration in seconds of each component's sequential startup steps, as measured on its slowest actor."""
     is_over: bool = False
-    """Whether the first update was taken; from then on nothing is noted."""
+    """Whether the first update has finished, after which nothing more is recorded."""
 
     @classmethod
     def of_process(cls) -> StartTimes:
-        """One that began when the operating system started this process."""
+        """Return a stopwatch that counts from the moment the operating system started this process."""
         return cls(time.monotonic() - _age())
 
     @classmethod
     def over(cls) -> StartTimes:
-        """One that notes nothing."""
+        """Return a stopped stopwatch that records nothing."""
         return cls(is_over=True)
 
     def mark(self, name: str, at: float | None = None) -> None:
-        """The phase `name` ended just now, or at a time; it began where the one before ended. One that took no time is
-        left out."""
+        """Record that phase `name` ended now, or at the monotonic time `at`. Phases under a millisecond are omitted."""
         ended = time.monotonic() if at is None else at
         if self.is_over or ended - self.last < LEAST_SECONDS:
             return
@@ -67,7 +66,7 @@ class StartTimes:
         self.last = ended
 
     def end(self, directory: Path, at: float | None = None) -> None:
-        """The first update was taken: write the table into the run directory and say it. Raises StorageError."""
+        """Stop timing after the first update, write `start.json` and log a summary. Raises StorageError on failure."""
         if self.is_over:
             return
         self.mark(UPDATE, at)
@@ -88,19 +87,19 @@ class StartTimes:
             for name, took in self.phases.items()
         )
         _LOG.info(
-            f"ready after {table['ready_seconds']:.1f} s, first update after {table['seconds']:.1f} s; in seconds: "
-            f"{shown}"
+            f"Ready after {table['ready_seconds']:.1f} s, first update after {table['seconds']:.1f} s. Seconds per "
+            f"startup phase: {shown}"
         )
 
 
 def read_start(directory: Path) -> Mapping[str, Any]:
-    """Content of a run's start.json. Raises OSError when the run has none: it took no update."""
+    """Read a run's startup times from `start.json`. Raises OSError if the run never reached its first update."""
     table: dict[str, Any] = json.loads((directory / FILE).read_text(encoding="utf-8"))
     return table
 
 
 def _age() -> float:
-    """Seconds since this process was started; 0 where the system does not say."""
+    """Return the seconds since this process started, or 0 if the operating system does not report it."""
     try:
         ticks = float(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
         age = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")

@@ -1,4 +1,4 @@
-"""What every advantage estimator promises, run over the registry."""
+"""Contract tests that every registered advantage estimator must pass."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from quorum.registry import Entry
 
 
 class Case(NamedTuple):
-    """Rewards of a group of three and a fourth that is not trained on; or rewards of one completion's tokens."""
+    """A worked example. The rewards are those of a group whose fourth completion is untrained, or of one completion's
+    tokens."""
 
     rewards: list[float]
     wanted: list[float]
@@ -32,7 +33,8 @@ HAND_COMPUTED = {
     "reinforce_pp": Case([-0.5, 0.0, 1.0], [-0.25, 0.5, 1.0], {"discount": 0.5}),
     "ppo": Case([0.0, 0.0, 1.0], [-0.34375, 0.125, 0.5], {"discount": 0.5, "trace": 0.5}, [0.5, 0.25, 0.5]),
 }
-"""By name; a new algorithm adds its own. Of ppo: errors -3/8, 0 and 1/2, each carried back by a quarter."""
+"""One worked example per estimator. Add one for each new estimator. For PPO, the TD errors are -3/8, 0 and 1/2, and
+gamma * lambda is 1/4."""
 TRAINED = [True, True, True, False]
 PER_COMPLETION = [name for name, entry in ALGORITHMS.items() if entry.target.level == "completion"]
 PER_TOKEN = [name for name, entry in ALGORITHMS.items() if entry.target.level == "token"]
@@ -40,7 +42,8 @@ RELATIVE = [name for name, entry in ALGORITHMS.items() if entry.target.is_relati
 
 
 def estimate(name: str, rewards: Any, second: Any, options: dict[str, Any] | None = None) -> np.ndarray:
-    """`second`: the train mask of an algorithm per completion, values (or None) of one per token."""
+    """Run an estimator. `second` is the train mask for per-completion estimators, and values or None for per-token
+    ones."""
     entry: Entry = ALGORITHMS[name]
     dtype = bool if entry.target.level == "completion" else np.float64
     second = None if second is None else np.asarray(second, dtype=dtype)
@@ -52,18 +55,20 @@ def values_for(name: str, num_tokens: int) -> list[float] | None:
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)
-def test_a_hand_computed_case(name):
+def test_estimator_matches_a_worked_example(name):
     case = HAND_COMPUTED[name]
     second = TRAINED if ALGORITHMS[name].target.level == "completion" else case.values
     assert estimate(name, case.rewards, second, case.options).tolist() == pytest.approx(case.wanted)
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)
-def test_a_critic_and_global_standardisation_fit_the_level(name):
+def test_algorithm_properties_are_consistent(name):
     algorithm = ALGORITHMS[name].target
     assert algorithm.level == "token" or not algorithm.needs_critic, "a critic gives a value per token"
-    assert not (algorithm.is_relative and algorithm.is_standardized), "subtracting the step's mean breaks the promise"
-    assert not (algorithm.is_relative and algorithm.level == "token"), "one completion's tokens know no group"
+    assert not (algorithm.is_relative and algorithm.is_standardized), (
+        "standardizing over the step gives equal rewards a nonzero advantage"
+    )
+    assert not (algorithm.is_relative and algorithm.level == "token"), "a per-token estimator does not see the group"
 
 
 @pytest.mark.parametrize("name", PER_COMPLETION)
@@ -85,30 +90,31 @@ def test_the_order_of_completions_does_not_matter(name):
 
 @pytest.mark.parametrize("name", RELATIVE)
 @given(st.floats(-1e6, 1e6), st.integers(1, 40), st.lists(st.floats(-10, 10), max_size=3))
-def test_a_group_without_signal_has_exactly_no_advantage_where_the_algorithm_is_relative(name, reward, k, untrained):
+def test_relative_estimator_gives_zero_advantage_for_equal_rewards(name, reward, k, untrained):
     mask = [True] * k + [False] * len(untrained)
     assert (estimate(name, [reward] * k + untrained, mask) == 0).all()
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)
-def test_a_reward_that_is_not_a_number_is_not_swallowed(name):
-    """The loss is then not finite, and the groups are named."""
+def test_nan_reward_propagates_to_the_advantages(name):
+    """The loss then becomes non-finite, and the error names the affected groups."""
     second = [True] * 3 if ALGORITHMS[name].target.level == "completion" else values_for(name, 3)
     assert np.isnan(estimate(name, [1.0, np.nan, 0.0], second)).any()
 
 
 NOT_RELATIVE = [name for name in PER_COMPLETION if name not in RELATIVE and not ALGORITHMS[name].target.is_standardized]
-"""One that is standardized pays agreement through the mean of the step: tests/unit/learner/test_advantages.py."""
+"""Non-relative estimators without standardization. tests/unit/learner/test_advantages.py covers the standardized
+ones."""
 
 
 @pytest.mark.parametrize("name", NOT_RELATIVE)
-def test_one_that_is_not_relative_says_so_because_agreement_pays(name):
+def test_non_relative_estimator_keeps_advantage_for_equal_rewards(name):
     assert (estimate(name, [1.0, 1.0], [True] * 2) != 0).any()
 
 
 @pytest.mark.parametrize("name", PER_TOKEN)
 @given(st.lists(st.floats(-1e3, 1e3), min_size=1, max_size=40))
-def test_advantages_per_token_are_finite_and_look_ahead_only(name, rewards):
+def test_token_advantages_are_finite_and_ignore_earlier_rewards(name, rewards):
     values = values_for(name, len(rewards))
     advantages = estimate(name, rewards, values)
     assert advantages.shape == (len(rewards),) and advantages.dtype == np.float64

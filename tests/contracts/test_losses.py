@@ -1,4 +1,4 @@
-"""What every policy loss promises, run over the registry, and each one's formula by hand."""
+"""Contract tests that every registered policy loss must pass, and a worked example for each loss."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from quorum.learner.algorithms import LossInputs  # noqa: E402
 
 
 def compute(name: str, logprobs: Any, old: Any, advantages: Any, rows: Any = None, **options: Any):
-    """(losses, gradient of their sum by the log-probabilities, clipped) as lists of N."""
+    """Return the token losses, their gradients with respect to the log-probabilities, and the clip mask as lists."""
     now, old, advantages = (torch.tensor(values, dtype=torch.float64) for values in (logprobs, old, advantages))
     now.requires_grad_()
     rows = torch.arange(len(now)) if rows is None else torch.tensor(rows)
@@ -30,19 +30,19 @@ def compute(name: str, logprobs: Any, old: Any, advantages: Any, rows: Any = Non
 
 
 def at_ratios(name: str, ratios: list[float], advantages: list[float], rows: Any = None, **options: Any):
-    """At old log-probabilities of -2."""
+    """Run `compute` at the given importance ratios, with all old log-probabilities set to -2."""
     return compute(name, [math.log(r) - 2 for r in ratios], [-2.0] * len(ratios), advantages, rows, **options)
 
 
-def test_policy_gradient_by_hand():
-    """-A, with gradient -A, whatever sampled the token."""
+def test_policy_gradient_matches_a_worked_example():
+    """The loss and its gradient are both -A, regardless of the importance ratio."""
     losses, gradient, clipped = at_ratios("policy_gradient", [1.0, 3.0, 0.1], [2.0, -1.0, 0.5])
     assert losses == gradient == [-2.0, 1.0, -0.5]
     assert clipped == [False] * 3
 
 
-def test_ppo_clips_by_hand_on_both_sides_and_only_where_it_would_gain():
-    """Bounds 0.8 and 1.3. A ratio that moved against its advantage keeps its gradient, -A ratio."""
+def test_ppo_clips_both_sides_only_in_the_direction_of_the_advantage():
+    """The clip range is [0.8, 1.3]. A ratio that moved against its advantage keeps the gradient -A * ratio."""
     bounds = {"clip_low": 0.2, "clip_high": 0.3}
     losses, gradient, clipped = at_ratios("ppo_clip", [1.5, 0.5, 1.5, 0.5, 1.2], [1.0, -1.0, -1.0, 1.0, 2.0], **bounds)
     assert losses == pytest.approx([-1.3, 0.8, 1.5, -0.5, -2.4])
@@ -50,8 +50,9 @@ def test_ppo_clips_by_hand_on_both_sides_and_only_where_it_would_gain():
     assert clipped == [True, True, False, False, False]
 
 
-def test_ppo_s_dual_clip_by_hand():
-    """Ratio 4 with A = -2: the loss 8 is bounded by 3 * 2. Positive advantages and smaller ratios are as without."""
+def test_ppo_dual_clip_matches_a_worked_example():
+    """At ratio 4 and A = -2, the loss of 8 is capped at 3 * 2. Positive advantages and smaller ratios are
+    unaffected."""
     bounds = {"clip_low": 0.2, "clip_high": 0.3, "dual_clip": 3.0}
     losses, gradient, clipped = at_ratios("ppo_clip", [4.0, 2.5, 4.0, 0.5], [-2.0, -2.0, 2.0, -2.0], **bounds)
     assert losses == pytest.approx([6.0, 5.0, -2.6, 1.6])
@@ -59,8 +60,9 @@ def test_ppo_s_dual_clip_by_hand():
     assert clipped == [True, False, True, True]
 
 
-def test_gspo_by_hand_has_one_ratio_per_completion():
-    """Ratios 1.1 and 1.3: s = sqrt(1.43), inside [0.8, 1.25] although a token is not; 0.5 alone: bounded to 0.8."""
+def test_gspo_uses_one_ratio_per_completion():
+    """Token ratios 1.1 and 1.3 give s = sqrt(1.43), within [0.8, 1.25] although 1.3 is not. A ratio of 0.5 is
+    clipped."""
     s, bounds = math.sqrt(1.1 * 1.3), {"clip_low": 0.2, "clip_high": 0.25}
     losses, gradient, clipped = at_ratios("gspo", [1.1, 1.3, 0.5], [2.0, 2.0, -1.0], [0, 0, 1], **bounds)
     assert losses == pytest.approx([-2 * s, -2 * s, 0.8])
@@ -68,8 +70,8 @@ def test_gspo_by_hand_has_one_ratio_per_completion():
     assert clipped == [False, False, True]
 
 
-def test_cispo_by_hand_stops_the_gradient_of_its_weight():
-    """-min(ratio, 2) A log p, at log p = log ratio - 2: the gradient is -min(ratio, 2) A, without a ratio's own."""
+def test_cispo_stops_the_gradient_of_its_weight():
+    """The loss is -min(ratio, 2) * A * log p and its gradient is -min(ratio, 2) * A, because the weight is detached."""
     losses, gradient, clipped = at_ratios("cispo", [3.0, 0.5, 3.0], [1.0, 1.0, -1.0], max_ratio=2.0)
     assert losses == pytest.approx([-2 * (math.log(3) - 2), -0.5 * (math.log(0.5) - 2), 2 * (math.log(3) - 2)])
     assert gradient == pytest.approx([-2.0, -0.5, 2.0])
@@ -79,7 +81,7 @@ def test_cispo_by_hand_stops_the_gradient_of_its_weight():
 
 
 TOKENS = st.lists(st.tuples(st.floats(-8, -0.01), st.floats(-2, 2), st.floats(-3, 3)), min_size=1, max_size=16)
-"""(log-probability, its distance from the old one, advantage)"""
+"""Generates tokens as (log-probability, difference from the old log-probability, advantage)."""
 
 
 def columns(tokens: list[tuple[float, float, float]]) -> tuple[list[float], list[float], list[float]]:
@@ -93,7 +95,7 @@ def columns(tokens: list[tuple[float, float, float]]) -> tuple[list[float], list
 @pytest.mark.parametrize("name", LOSSES)
 @given(TOKENS)
 def test_at_ratio_one_every_loss_has_the_policy_gradient_and_clips_nothing(name, tokens):
-    """CISPO's value is -A log p, the others' -A."""
+    """The loss value is -A * log p for CISPO and -A for the other losses."""
     logprobs, _, advantages = columns(tokens)
     losses, gradient, clipped = compute(name, logprobs, logprobs, advantages, [0] * len(tokens))
     wanted, plain, _ = compute("policy_gradient", logprobs, logprobs, advantages, [0] * len(tokens))
@@ -104,7 +106,7 @@ def test_at_ratio_one_every_loss_has_the_policy_gradient_and_clips_nothing(name,
 
 @pytest.mark.parametrize("name", LOSSES)
 @given(TOKENS)
-def test_clipped_tokens_have_no_gradient_but_in_cispo_and_no_advantage_means_none(name, tokens):
+def test_zero_advantage_and_clipping_remove_the_gradient_except_for_cispo_clipping(name, tokens):
     logprobs, old, advantages = columns(tokens)
     _, gradient, clipped = compute(name, logprobs, old, advantages)
     if name != "cispo":
@@ -115,8 +117,8 @@ def test_clipped_tokens_have_no_gradient_but_in_cispo_and_no_advantage_means_non
 
 @pytest.mark.parametrize("name", LOSSES)
 @given(TOKENS, TOKENS)
-def test_a_completion_s_losses_do_not_depend_on_its_company(name, tokens, company):
-    """So the split into micro-batches changes nothing."""
+def test_completion_loss_is_independent_of_other_completions(name, tokens, company):
+    """This makes the loss independent of the split into micro-batches."""
     alone = compute(name, *columns(tokens), [0] * len(tokens))
     rows = [1] * len(company) + [0] * len(tokens)
     together = compute(name, *columns(company + tokens), rows)

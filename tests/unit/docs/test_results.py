@@ -1,4 +1,4 @@
-"""docs/results: the guard's figures are what today's guard makes of the published runs of a pretrained model."""
+"""Tests that the published guard metrics match what the current guard computes from the published curves."""
 
 import json
 
@@ -13,7 +13,7 @@ from tests.unit.docs.pages import ROOT
 
 
 def test_the_summary_follows_from_the_published_runs(tmp_path):
-    """Where the guard was changed on purpose, `quorum experiment methods --publish` writes it anew in seconds."""
+    """After an intended change to the guard, `quorum experiment methods --publish` updates the summary in seconds."""
     name, experiment = load_experiment("methods", FIGURES)
     runs = arm_runs(name, experiment, tmp_path)
     earlier = stored_runs(ROOT / RESULTS / f"{name}.parquet", runs)

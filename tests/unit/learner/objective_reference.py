@@ -1,6 +1,6 @@
-"""The learner's objective once more, in float64 and plain loops over completions and tokens, from the papers' formulas.
+"""An independent float64 implementation of the learner's objective, written with plain loops from the papers.
 
-Nothing of `learner` is imported. Gradients are central differences. What a formula stops the gradient of is read from
+It imports nothing from `learner`. Gradients are computed by central differences. Terms under a stop-gradient read from
 `frozen`, the log-probabilities at the point of differentiation.
 """
 
@@ -16,7 +16,7 @@ from quorum.configs.learner_sections import KLSection
 from quorum.configs.schema import LearnerSection
 
 STEP = 1e-6
-"""Of the central differences."""
+"""Step size of the central differences."""
 
 
 @dataclass(frozen=True)
@@ -32,11 +32,11 @@ class Sampled:
 
 @dataclass(frozen=True)
 class World:
-    """A step's completions, and per token what models said of it before the step; N tokens."""
+    """A step's completions, with the per-token model outputs from before the step as flat arrays of N tokens."""
 
     completions: Sequence[Sampled]
     has_kl: Sequence[bool]
-    """Per group."""
+    """Whether the KL penalty applies to each group."""
     policy: np.ndarray
     rollout: np.ndarray
     reference: np.ndarray
@@ -45,11 +45,12 @@ class World:
     limit: int = 64
 
     def trained(self, section: LearnerSection) -> list[Sampled]:
-        """Completions to train on."""
+        """Return the completions that are trained on."""
         return [c for c in self.completions if c.is_trained and not (section.overlong.mask and c.is_cut)]
 
     def updates(self, section: LearnerSection) -> list[list[Sampled]]:
-        """Completions of each update of all epochs: groups in order, the first updates get what does not divide."""
+        """Return the completions of each update in all epochs. Groups are split in order, with any remainder going
+        first."""
         trained = self.trained(section)
         groups = sorted({c.group for c in trained})
         count = section.updates_per_step // section.epochs_per_step
@@ -63,14 +64,14 @@ class World:
 
 
 def penalised(kl: KLSection) -> str:
-    """The estimator with the KL's gradient there, unless one is named."""
+    """Return the configured KL estimator, or by default the one whose gradient matches the KL's in that position."""
     return kl.estimator or {"reward": "k1", "loss": "k3"}[kl.place]
 
 
 def divergence(estimator: str, reference: float, policy: float) -> float:
-    """Schulman's estimators with r = reference / policy: -log r, (log r)^2 / 2, (r - 1) - log r.
+    """Compute one of Schulman's KL estimators, with r = reference / policy: -log r, (log r)^2 / 2 or (r - 1) - log r.
 
-    |log r| <= 10 for the first two; the third is at most 10 itself.
+    The first two clamp |log r| to 10. The third is capped at 10.
     """
     log_r = reference - policy
     if estimator == "k3":
@@ -81,7 +82,7 @@ def divergence(estimator: str, reference: float, policy: float) -> float:
 
 
 def shaped_reward(c: Sampled, section: LearnerSection, limit: int) -> float:
-    """DAPO's equation 13: 0 up to limit - cache, then linear, -penalty at the limit."""
+    """Apply DAPO's overlong penalty (equation 13), which grows linearly from 0 at limit - cache tokens to the limit."""
     cache, length = section.overlong.penalty_tokens, len(c.tokens)
     if cache == 0 or length <= limit - cache:
         return c.reward
@@ -89,7 +90,7 @@ def shaped_reward(c: Sampled, section: LearnerSection, limit: int) -> float:
 
 
 def advantages(world: World, section: LearnerSection) -> tuple[np.ndarray, np.ndarray]:
-    """([N] advantages, [N] returns of the critic) of the trained tokens; nan elsewhere."""
+    """Return the advantages [N] and the critic's target returns [N]. Both are NaN for untrained tokens."""
     trained = world.trained(section)
     in_reward = section.kl.coefficient if section.kl.place == "reward" else 0.0
     penalty = np.zeros(len(world.policy))
@@ -147,7 +148,7 @@ def _of_completion(
 
 @dataclass(frozen=True)
 class Point:
-    """What an update is differentiated at."""
+    """The inputs at which an update's loss is evaluated and differentiated."""
 
     now: np.ndarray
     frozen: np.ndarray
@@ -159,7 +160,7 @@ class Point:
 
 
 def update_loss(world: World, part: Sequence[Sampled], section: LearnerSection, at: Point) -> float:
-    """What one update minimises."""
+    """Return the loss of one update on the completions in `part`."""
     total, num_tokens = 0.0, sum(len(c.tokens) for c in part)
     for c in part:
         for t in c.tokens:
@@ -215,7 +216,8 @@ def _importance(c: Sampled, t: int, world: World, section: LearnerSection, at: P
 
 
 def critic_loss(values: np.ndarray, world: World, part: Sequence[Sampled], returns: np.ndarray, clip: float) -> float:
-    """Half the larger of two squared errors, of the value and of the value at most `clip` from the old one; mean."""
+    """Return PPO's clipped value loss: the mean of half the larger squared error of the clipped and unclipped
+    values."""
     tokens = [t for c in part for t in c.tokens]
     total = 0.0
     for t in tokens:
@@ -225,7 +227,8 @@ def critic_loss(values: np.ndarray, world: World, part: Sequence[Sampled], retur
 
 
 def most_covariant(world: World, part: Sequence[Sampled], section: LearnerSection, at: Point) -> frozenset[int]:
-    """KL-Cov: the share of an update's tokens whose centred log-probability times centred advantage is largest."""
+    """Return the tokens that KL-Cov selects, which have the largest product of centered log-probability and
+    advantage."""
     tokens = [t for c in part for t in c.tokens]
     mean_logprob = sum(at.old[t] for t in tokens) / len(tokens)
     mean_advantage = sum(at.advantages[t] for t in tokens) / len(tokens)
@@ -235,7 +238,7 @@ def most_covariant(world: World, part: Sequence[Sampled], section: LearnerSectio
 
 
 def gradient(function: Callable[[np.ndarray], float], at: np.ndarray, part: Sequence[Sampled]) -> np.ndarray:
-    """Central differences of a function of [N] that depends on the tokens of `part` alone."""
+    """Differentiate `function` by central differences with respect to the tokens of `part`."""
     found = np.zeros(len(at))
     for i in (t for c in part for t in c.tokens):
         step = np.zeros(len(at))

@@ -1,6 +1,6 @@
-"""An `Updater` whose models are tables: the log-probability of each token is a parameter of its own.
+"""A test `Updater` whose models are lookup tables, so that each token's log-probability is a separate parameter.
 
-Tokens of all completions have different ids, by which a model finds its row. Optimizers are plain gradient descent.
+Every token has a unique ID, which indexes the tables. The optimizer is plain gradient descent.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from tests.unit.learner.objective_reference import World
 
 PROMPT = (10_000, 10_001)
 RATE = 5.0
-"""Of gradient descent: moves log-probabilities of the order of 0.1, so that bounds matter in later updates."""
+"""The learning rate. It moves log-probabilities by about 0.1, so that clipping takes effect in later updates."""
 
 
 class TableEngine:
-    """Gradient descent on one table, and what it was told."""
+    """A fake training engine that runs gradient descent on one table and records the gradients."""
 
     world_size = 1
     device = torch.device("cpu")
@@ -59,7 +59,7 @@ class TableEngine:
 
 
 class TableLearner:
-    """One rank without a model."""
+    """A single learner rank that uses lookup tables instead of neural networks."""
 
     def __init__(self, world: World, section: LearnerSection, *, has_policy_pass: bool = True) -> None:
         self.world = world
@@ -85,7 +85,7 @@ class TableLearner:
         return self.logprobs[_tokens(batch)], entropies[_tokens(batch)]
 
     def step(self, max_tokens: int = 10_000) -> StepSums:
-        """The step's updates, in micro-batches of at most `max_tokens`."""
+        """Run the step's updates in micro-batches of at most `max_tokens` tokens."""
         section = self.config.learner.model_copy(update={"max_tokens_per_micro_batch": max_tokens})
         batch = batch_of(self.world)
         [orders] = plan_step(batch, self.config.model_copy(update={"learner": section}))
@@ -97,7 +97,7 @@ def _tokens(batch) -> Tensor:
 
 
 def batch_of(world: World) -> TrainingBatch:
-    """The step's groups as the learner gets them."""
+    """Convert a `World` to the training batch that the learner receives."""
     scored = []
     for group, has_kl in enumerate(world.has_kl):
         mine = [c for c in world.completions if c.group == group]

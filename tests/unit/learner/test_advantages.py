@@ -1,4 +1,4 @@
-"""Weights and penalties of groups, applied to advantages whatever the algorithm."""
+"""Tests that per-group weights and penalties are applied to the advantages of every algorithm."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ LENGTHS = (2, 3, 4)
 
 @pytest.fixture(scope="module", autouse=True)
 def alone():
-    """A process group of one."""
+    """Initialize a process group with a single rank."""
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     yield
     dist.destroy_process_group()
@@ -62,7 +62,7 @@ def test_an_advantage_is_lowered_by_the_penalty_and_multiplied_by_the_weight(alg
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-def test_with_weight_one_and_no_penalty_nothing_changes_by_a_bit(algorithm: str) -> None:
+def test_default_weight_and_penalty_leave_advantages_bit_identical(algorithm: str) -> None:
     table = StepTable.of(receipts(), OverlongSection(), 10)
     assert not table.is_weighed
     plain = advantages(receipts(), algorithm)
@@ -73,6 +73,6 @@ def test_with_weight_one_and_no_penalty_nothing_changes_by_a_bit(algorithm: str)
             assert values.tobytes() == plain[group, index].tobytes()
 
 
-def test_a_group_without_signal_is_paid_through_the_steps_mean_where_the_step_is_standardized() -> None:
+def test_equal_rewards_get_an_advantage_only_under_step_standardization() -> None:
     assert advantages(receipts(), "reinforce_pp_baseline")[2, 0][0] != 0
     assert advantages(receipts(), "rloo")[2, 0][0] == 0

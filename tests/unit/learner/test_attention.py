@@ -1,4 +1,4 @@
-"""Packed equals one by one, forward and gradient, and no token reaches another sequence."""
+"""Tests that packed attention matches running each sequence separately, in both outputs and gradients."""
 
 import copy
 
@@ -52,7 +52,7 @@ LENGTHS = (9, 6, 6, 6, 2, 1)
 
 
 def make(config):
-    """The model under its fastest right attention, and a copy of it under its own."""
+    """Return a model with the attention that `choose_attention` selects, and a copy with eager attention."""
     torch.manual_seed(0)
     model = transformers.AutoModelForCausalLM.from_config(copy.deepcopy(config)).float()
     alone = copy.deepcopy(model)
@@ -66,7 +66,7 @@ def relative(a, b):
 
 
 def check(model, alone, lengths, continues=(), seed=0):
-    """Outputs and gradients of a packed row, beside those of every sequence alone, after the one that it continues."""
+    """Assert that a packed row gives the same outputs and gradients as each sequence run separately with its prefix."""
     generator = torch.Generator().manual_seed(seed)
     ids = torch.randint(0, 40, (1, sum(lengths)), generator=generator)
     weights = torch.randn(sum(lengths), 40, generator=generator)
@@ -85,7 +85,7 @@ def check(model, alone, lengths, continues=(), seed=0):
 
 
 @pytest.mark.parametrize("name", [*CONFIGS, *PADDED])
-def test_packed_equals_one_by_one_in_outputs_and_gradients(name):
+def test_packed_matches_unpacked_in_outputs_and_gradients(name):
     model, alone = make((CONFIGS | PADDED)[name])
     assert (model.config._attn_implementation == PACKED) == (name in CONFIGS)
     check(model, alone, LENGTHS)
@@ -94,7 +94,7 @@ def test_packed_equals_one_by_one_in_outputs_and_gradients(name):
 
 @pytest.mark.parametrize("use_reentrant", [False, True])
 @pytest.mark.parametrize("name", ["qwen2", "gemma2"])
-def test_packed_equals_one_by_one_when_activations_are_recomputed(name, use_reentrant):
+def test_packed_matches_unpacked_with_activation_checkpointing(name, use_reentrant):
     model, alone = make(CONFIGS[name])
     model.train()
     model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": use_reentrant})
@@ -109,7 +109,7 @@ def grouped():
 
 @settings(max_examples=25, deadline=None)
 @given(st.data())
-def test_any_sequences_that_continue_any_others_equal_each_alone(grouped, data):
+def test_random_shared_prefix_layouts_match_unpacked(grouped, data):
     lengths = data.draw(st.lists(st.integers(1, 9), min_size=1, max_size=9))
     num_roots = data.draw(st.integers(1, len(lengths)))
     parents = st.integers(-1, num_roots - 1)
@@ -127,13 +127,13 @@ def test_a_completion_sees_its_prompt_and_no_other_completion():
     assert (reach[0].abs().sum(-1) > 0).tolist() == [True, True, True, False, False, True, True]
 
 
-def test_a_sequence_that_continues_one_which_continues_another_is_refused():
-    with pytest.raises(AssertionError, match="continues another"):
+def test_nested_shared_prefix_is_rejected():
+    with pytest.raises(AssertionError, match="cannot have a prefix itself"):
         Packing((3, 2, 2), torch.device("cpu"), (-1, 0, 1))
 
 
 def variable_lengths_by_hand(query, key, value, cu_q, cu_k, max_q, max_k, *, scale, window_size, enable_gqa=False):
-    """torch's kernel by its description: queries are the last tokens of what their sequence sees."""
+    """Emulate torch's variable-length kernel as documented, aligning each sequence's queries with its last keys."""
     assert (max_q, max_k) == (max(cu_q.diff()), max(cu_k.diff()))
     made = []
     for q, start, end in zip(query.split(cu_q.diff().tolist()), cu_k, cu_k[1:], strict=False):
@@ -147,7 +147,7 @@ def variable_lengths_by_hand(query, key, value, cu_q, cu_k, max_q, max_k, *, sca
 
 @pytest.mark.parametrize("window", [0, 3])
 @pytest.mark.parametrize("continues", [(), (-1, -1, 0, 0, 1, -1)])
-def test_the_variable_length_kernel_is_told_what_the_calls_by_length_compute(monkeypatch, window, continues):
+def test_variable_length_kernel_matches_the_per_length_fallback(monkeypatch, window, continues):
     monkeypatch.setattr("quorum.learner.attention.varlen_attn", variable_lengths_by_hand)
     packing = Packing((5, 3, 4, 2, 2, 1), torch.device("cpu"), continues)
     torch.manual_seed(0)
@@ -162,7 +162,7 @@ def test_the_variable_length_kernel_is_told_what_the_calls_by_length_compute(mon
 def test_a_model_that_cannot_be_packed_is_padded_with_a_warning(caplog):
     model, _ = make(PADDED["sinks"])
     assert model.config._attn_implementation == "eager"
-    assert "cannot attend within packed sequences" in caplog.text
+    assert "does not support packed attention" in caplog.text
 
 
 def test_a_call_without_packing_or_with_a_mask_is_refused():

@@ -1,4 +1,4 @@
-"""Checkpoints on disk: complete or absent, verified when read."""
+"""Tests that learner checkpoints are written atomically and verified when read."""
 
 import json
 
@@ -27,7 +27,7 @@ def write(path, text="weights"):
     return publish_checkpoint(path, hashes, LAYOUT)
 
 
-def test_a_checkpoint_appears_whole_with_hashes_of_all_files(tmp_path):
+def test_published_checkpoint_has_hashes_of_all_files(tmp_path):
     final = write(tmp_path)
     assert not staging_directory(tmp_path).exists()
     assert sorted(json.loads((final / "manifest.json").read_text())["files"]) == ["rng_0.pt", "zero/rank0.pt"]
@@ -50,7 +50,7 @@ def test_a_damaged_or_missing_file_is_named(tmp_path):
         verify_share(tmp_path, read_manifest(tmp_path), 0, 1)
 
 
-def test_an_unfinished_checkpoint_is_no_checkpoint(tmp_path):
+def test_unfinished_checkpoint_is_rejected(tmp_path):
     clear_staging(tmp_path)
     with pytest.raises(LearnerError, match="no complete learner checkpoint"):
         read_manifest(tmp_path)

@@ -1,4 +1,4 @@
-"""The KL's estimators and the schedule of the learning rate."""
+"""Tests for the KL estimators and the learning rate schedule."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ torch = pytest.importorskip("torch")
 
 
 def gradient(place: str, estimator: str | None):
-    """What the penalty does in the mean to a policy near its reference, as a share of the KL's gradient."""
+    """Return the penalty's expected gradient as a fraction of the true KL gradient, for a policy near its reference."""
     reference = torch.log_softmax(torch.tensor([0.3, -0.2, 0.5, 0.0], dtype=torch.float64), 0)
     logits = torch.tensor([0.45, -0.3, 0.4, 0.1], dtype=torch.float64, requires_grad=True)
     policy = torch.log_softmax(logits, 0)
@@ -28,15 +28,17 @@ def gradient(place: str, estimator: str | None):
     return float(found @ true / (true @ true))
 
 
-def test_the_penalty_has_the_kls_gradient_where_it_stands():
+def test_default_estimator_gives_the_kl_gradient_in_reward_and_in_loss():
     assert gradient("reward", None) == pytest.approx(1)
     assert gradient("loss", None) == pytest.approx(1, abs=0.1)
     for place, estimator in (("reward", "k3"), ("reward", "k2"), ("loss", "k1")):
-        assert gradient(place, estimator) == pytest.approx(0, abs=0.1), "these hold nothing back"
+        assert gradient(place, estimator) == pytest.approx(0, abs=0.1), (
+            "these combinations have almost no effect on the KL"
+        )
 
 
 @pytest.mark.parametrize(("estimator", "slope"), [("k2", 10.0), ("k3", 1.0)])
-def test_a_token_that_the_reference_would_hardly_give_is_still_held_back(estimator, slope):
+def test_clamped_kl_keeps_a_gradient_for_tokens_unlikely_under_the_reference(estimator, slope):
     policy = torch.tensor([-0.01, -0.01], requires_grad=True)
     value = kl_per_token(torch.tensor([-25.0, -12.0]), policy, estimator)
     assert value.tolist() == pytest.approx([50.0, 50.0] if estimator == "k2" else [10.0, 10.0])
@@ -53,11 +55,11 @@ LINEAR = {"schedule": "linear", "warmup_steps": 2, "decay_updates": 6, "min_lear
         ({}, [1.0, 1.0, 1.0]),
         ({"warmup_steps": 4}, [0.25, 0.5, 0.75, 1.0, 1.0, 1.0]),
         (LINEAR, [0.5, 1.0, 1.0, 0.8, 0.6, 0.4, 0.2, 0.2]),
-        # At a third, a half, two thirds of the way the cosine is 1/2, 0, -1/2.
+        # At one third, one half and two thirds of the decay, the cosine is 1/2, 0 and -1/2.
         ({**LINEAR, "schedule": "cosine", "warmup_steps": 0}, [1.0, None, 0.8, 0.6, 0.4, None, 0.2, 0.2]),
     ],
 )
-def test_the_rate_rises_to_its_peak_and_falls_to_its_lowest(section, expected):
+def test_learning_rate_warms_up_to_the_peak_and_decays_to_the_minimum(section, expected):
     made = LearnerSection(**section)
     wanted = {i: rate for i, rate in enumerate(expected) if rate is not None}
     assert {i: learning_rate(made, i, 1.0) for i in wanted} == pytest.approx(wanted)

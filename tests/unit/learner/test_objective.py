@@ -1,4 +1,4 @@
-"""The updates of a step against an independent float64 reference: values, and gradients by finite differences."""
+"""Tests that the learner's losses and gradients match an independent float64 implementation."""
 
 from __future__ import annotations
 
@@ -34,14 +34,15 @@ from tests.unit.learner.table_learner import RATE, TableLearner  # noqa: E402
 
 @pytest.fixture(scope="module", autouse=True)
 def alone():
-    """A process group of one."""
+    """Initialize a process group with a single rank."""
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     yield
     dist.destroy_process_group()
 
 
 def make_world(seed: int = 0, num_groups: int = 4, k: int = 4, gap: float = 0.5) -> World:
-    """Random completions of 1 to 9 tokens; the last group has no KL, and of the first one a completion is untrained."""
+    """Build random completions of 1 to 9 tokens. The last group has no KL penalty, and the first has one untrained
+    completion."""
     rng = np.random.default_rng(seed)
     completions, used = [], 0
     for group, index in itertools.product(range(num_groups), range(k)):
@@ -70,7 +71,7 @@ def section_of(**settings) -> LearnerSection:
 
 
 def check(world: World, section: LearnerSection, max_tokens: int = 10_000) -> tuple[TableLearner, StepSums]:
-    """Take a step, and the same one by the reference; every update's loss and gradient must agree."""
+    """Run one step and assert that each update's loss and gradient match the reference implementation."""
     learner = TableLearner(world, section)
     sums = learner.step(max_tokens)
     wanted, returns = advantages(world, section)
@@ -193,7 +194,7 @@ def test_any_combination_of_settings_equals_the_reference(settings, seed, max_to
 
 
 def test_the_entropy_coefficient_rewards_entropy():
-    """Its gradient is minus the coefficient times each token's weight in the loss."""
+    """The gradient with respect to each entropy is minus the coefficient times the token's loss weight."""
     world, section = make_world(), section_of(entropy_coefficient=0.2, aggregation="sequence_mean")
     learner, _ = check(world, section)
     wanted, _ = advantages(world, section)
@@ -206,8 +207,8 @@ def test_the_entropy_coefficient_rewards_entropy():
     np.testing.assert_allclose(learner.entropies.grad.numpy(), expected, rtol=2e-5, atol=2e-8)
 
 
-def test_clip_cov_stops_the_gradient_of_as_many_tokens_of_the_range_and_of_no_others():
-    """The draw is random; given which tokens it took, loss and gradient follow."""
+def test_clip_cov_masks_the_expected_number_of_tokens_in_the_covariance_range():
+    """The selection is random, so the test infers the selected tokens and then checks the loss and gradient."""
     world = make_world(seed=2)
     chosen = {"mode": "clip", "share": 0.1, "low": 0.1, "high": 2.0}
     settings = {"old_logprobs": "rollout", "loss": "policy_gradient", "algorithm": "reinforce_pp_baseline"}
@@ -230,7 +231,7 @@ def test_clip_cov_stops_the_gradient_of_as_many_tokens_of_the_range_and_of_no_ot
     np.testing.assert_allclose(found[others], plain[others], rtol=1e-12)
 
 
-def test_tokens_that_importance_masks_have_exactly_no_gradient():
+def test_importance_masked_tokens_have_zero_gradient():
     world = make_world()
     section = section_of(importance={"mode": "mask", "low": 0.8, "high": 1.25}, algorithm="reinforce_pp_baseline")
     learner = TableLearner(world, section)
@@ -243,7 +244,7 @@ def test_tokens_that_importance_masks_have_exactly_no_gradient():
 
 
 def test_an_adaptive_coefficient_moves_by_the_clipped_error_of_each_step():
-    """Steps far above the target: error 0.2, 15 completions over a horizon of 100; then the next step uses it."""
+    """Far from the target, the error is clipped to 0.2. It is scaled by 15 completions over a horizon of 100."""
     kl = {"coefficient": 0.3, "place": "loss", "target": 1e-6, "horizon": 100}
     learner = TableLearner(make_world(), section_of(kl=kl))
     assert learner.step().kl_coefficient == pytest.approx(0.3)
@@ -254,8 +255,8 @@ def test_an_adaptive_coefficient_moves_by_the_clipped_error_of_each_step():
     assert learner.step().kl_coefficient == pytest.approx(0.3 * (1 - 0.2 * 15 / 100))
 
 
-def test_a_kl_in_the_reward_needs_no_pass_where_the_samplers_know_the_policy():
-    """The ratio is 1, so the gradient at each token is its advantage over the number of tokens."""
+def test_kl_reward_can_use_sampler_logprobs_without_a_policy_pass():
+    """The ratio is 1, so each token's gradient is minus its advantage divided by the number of tokens."""
     world, section = make_world(), section_of(kl={"coefficient": 0.3})
     learner = TableLearner(world, section, has_policy_pass=False)
     calls = []

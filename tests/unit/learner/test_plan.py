@@ -1,4 +1,4 @@
-"""The plan of a step: updates, ranks, micro-batches, and what a batch is made of."""
+"""Tests for splitting a step into updates, ranks and micro-batches, and for collating micro-batches."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ NO_MODEL = Path("unused")
 
 
 def rows_of(shapes):
-    """Of groups by the tokens of their prompt and of each completion."""
+    """Build rows from one (prompt length, completion lengths) pair per group."""
     return [Row(i, j, prompt + n, prompt) for i, (prompt, sizes) in enumerate(shapes) for j, n in enumerate(sizes)]
 
 
@@ -40,7 +40,7 @@ rows_of_groups = st.builds(
 
 
 @given(rows_of_groups, st.integers(1, 5), st.integers(1, 2000))
-def test_every_row_is_planned_once_and_ranks_march_in_step(rows, num_ranks, max_tokens):
+def test_every_row_is_planned_once_and_ranks_get_equally_many_micro_batches(rows, num_ranks, max_tokens):
     plan = plan_rows(rows, num_ranks, max_tokens)
     assert sorted(row.key for rank in plan for batch in rank for row in batch) == [row.key for row in rows]
     assert len(plan) == num_ranks and len(set(map(len, plan))) == 1
@@ -50,7 +50,7 @@ def test_every_row_is_planned_once_and_ranks_march_in_step(rows, num_ranks, max_
 
 
 def size(batch):
-    """What a micro-batch's limit counts, from its rows alone."""
+    """Return the token count that the micro-batch limit applies to, including the cost of reused prompts."""
     prompts = {row.group: row.prompt_tokens for row in batch if row.is_shared}
     repeats = [row for row in batch if row.is_shared]
     copies = sum(-(-row.prompt_tokens // REPEATED_WEIGHT) for row in repeats)
@@ -59,9 +59,7 @@ def size(batch):
 
 
 @given(rows_of_groups, st.integers(1, 5), st.integers(1, 2000), st.booleans())
-def test_prompts_are_shared_where_repeating_them_is_a_large_part_and_nowhere_else(
-    rows, num_ranks, max_tokens, may_share
-):
+def test_prompts_are_shared_exactly_when_repetition_exceeds_the_threshold(rows, num_ranks, max_tokens, may_share):
     plan = plan_rows(rows, num_ranks, max_tokens, may_share=may_share)
     repeated = sum(row.prompt_tokens for row in rows) - sum({row.group: row.prompt_tokens for row in rows}.values())
     wanted = may_share and repeated > MIN_REPEATED_SHARE * sum(row.num_tokens for row in rows)
@@ -69,7 +67,7 @@ def test_prompts_are_shared_where_repeating_them_is_a_large_part_and_nowhere_els
     assert planned == [row._replace(is_shared=wanted) for row in rows]
 
 
-def test_a_longer_row_goes_alone_and_the_others_are_packed():
+def test_overlong_row_gets_a_separate_micro_batch():
     [own] = plan_rows(rows_of([(10, [90, 30, 30, 20])]), 1, 80, may_share=False)
     assert [[row.num_tokens for row in batch] for batch in own] == [[100], [40], [40, 30]]
 
@@ -86,7 +84,7 @@ def test_fewer_completions_than_ranks_leave_dummies():
     ],
 )
 def test_collated_positions_point_at_the_token_before_each_target(may_share, ids, lengths, continues, positions):
-    """A shared prompt stands first, and its end predicts the first token of each completion."""
+    """A shared prompt comes first, and its last position predicts the first token of each completion."""
     group = make_group([(7, 8, 9), (6,)], prompt=make_prompt(0, (3, 4, 5)))
     [[micro_batch]] = plan_rows(rows_of([(3, [3, 1])]), 1, 100, may_share=may_share)
     batch = collate(micro_batch, {0: group})
@@ -103,7 +101,7 @@ def test_collated_positions_point_at_the_token_before_each_target(may_share, ids
     st.integers(20, 200),
 )
 def test_expanding_a_shared_row_gives_the_row_without_sharing(shapes, max_tokens):
-    """Sequence by sequence: what a completion continues, and itself, is its row; it is predicted at the same tokens."""
+    """Prepending the shared prompt to each completion must reproduce the unshared tokens, positions and targets."""
     tokens = iter(range(10**6))
 
     def draw(count):
@@ -126,7 +124,7 @@ def test_expanding_a_shared_row_gives_the_row_without_sharing(shapes, max_tokens
 
 
 def batch_of(train_masks):
-    """A group of two completions per mask, of 2 + i and 1 tokens."""
+    """Build one group per mask. Group i has two completions, of 2 + i tokens and 1 token."""
     scored = [
         make_scored(make_group([[5] * (2 + i), [7]], group_id=i), [1, 0], train_mask=mask)
         for i, mask in enumerate(train_masks)
@@ -136,8 +134,8 @@ def batch_of(train_masks):
     )
 
 
-def test_a_step_s_groups_are_split_evenly_and_in_order_between_the_updates_of_an_epoch():
-    """Four updates in two epochs are two parts; the third group has nothing to train on and goes to neither."""
+def test_groups_are_split_evenly_and_in_order_across_updates():
+    """Four updates over two epochs give two parts. The third group has nothing to train on and is in neither part."""
     masks = [[True, True], [False, True], [False, False], [True, False], [True, True], [True, True]]
     planned = plan_step(batch_of(masks), make_config(NO_MODEL, updates_per_step=4, epochs_per_step=2))
     for orders in planned:
@@ -149,7 +147,7 @@ def test_a_step_s_groups_are_split_evenly_and_in_order_between_the_updates_of_an
 
 
 def shares_of(rewards, **learner):
-    """Of one update on a rank: groups of two completions, of 3 tokens each."""
+    """Plan one update with one group per reward pair. Return the sets of groups [without, with] a backward pass."""
     scored = [make_scored(make_group([[5] * 3] * 2, group_id=i), pair) for i, pair in enumerate(rewards)]
     groups, receipts = tuple(one.group for one in scored), tuple(map(make_receipt, scored))
     config = make_config(NO_MODEL, num_ranks=1, **learner)
@@ -159,9 +157,11 @@ def shares_of(rewards, **learner):
     return [{row.group for micro_batch in part for row in micro_batch} for part in parts]
 
 
-def test_groups_that_all_earn_the_same_are_only_measured():
+def test_groups_with_equal_rewards_skip_the_backward_pass():
     assert shares_of([[1, 0], [1, 1], [0, 0]], algorithm={"name": "rloo"}) == [{1, 2}, {0}]
-    assert shares_of([[1, 1]], algorithm={"name": "rloo"}) == [{0}, set()], "an update has a gradient, if of nothing"
+    assert shares_of([[1, 1]], algorithm={"name": "rloo"}) == [{0}, set()], (
+        "a dummy micro-batch provides the backward pass"
+    )
 
 
 @pytest.mark.parametrize(
@@ -174,18 +174,18 @@ def test_groups_that_all_earn_the_same_are_only_measured():
         {"zero_stage": 3, "offload": "all"},
     ],
 )
-def test_nothing_is_only_measured_that_may_have_a_gradient(learner):
+def test_groups_that_may_have_a_gradient_get_a_backward_pass(learner):
     assert shares_of([[1, 0], [1, 1]], **learner) == [set(), {0, 1}]
 
 
-def test_more_updates_than_groups_make_one_per_group_and_nothing_to_train_on_none():
+def test_empty_updates_are_not_planned():
     [orders] = plan_step(batch_of([[True, True]] * 2), make_config(NO_MODEL, num_ranks=1, updates_per_step=8))
     assert [share.positions for share in orders.updates] == [(0,), (1,)]
     assert plan_step(batch_of([[False, False]]), make_config(NO_MODEL)) == []
 
 
 @pytest.mark.parametrize(("zero", "elements"), [({}, FEWEST_ELEMENTS), ({"reduce_bucket_size": 50}, 50)])
-def test_a_bucket_is_as_large_as_the_user_says_and_holds_any_parameter(zero, elements):
+def test_bucket_size_follows_the_setting_and_fits_the_largest_parameter(zero, elements):
     section = LearnerSection(deepspeed={"zero_optimization": zero})
     assert bucket_elements(100, 7, section) == elements
     assert bucket_elements(100, FEWEST_ELEMENTS + 1, section) == FEWEST_ELEMENTS + 1

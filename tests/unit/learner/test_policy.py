@@ -1,4 +1,4 @@
-"""Log-probabilities and scores of packed rows."""
+"""Tests for the policy's log-probabilities, entropies and self-certainty on packed rows."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ def tiny_model(kind=transformers.Qwen2Config, **settings):
 
 IDS = torch.tensor([[3, 4, 5, 6, 7, 8, 9, 10]])
 BATCH = (IDS, (5, 3), torch.tensor([1, 2, 3, 6]), torch.tensor([5, 6, 7, 10]))
-"""Token ids, lengths, positions, targets."""
+"""The policy inputs (token IDs, lengths, positions, targets)."""
 
 
 def reference(model, temperature=1.0):
-    """By the book: every sequence alone, under the model's own attention."""
+    """Compute the expected log-probabilities and entropies by running each sequence separately with eager attention."""
     model.set_attn_implementation("eager")
     logprobs, entropies = [], []
     for tokens, start in ((IDS[0, :5], 2), (IDS[0, 5:], 2)):
@@ -102,7 +102,7 @@ def test_self_certainty_is_the_divergence_of_the_uniform_distribution(num_chunks
 
 
 def in_half_precision(precise, autocast=None, bias=False, **options):
-    """Log-probabilities of the batch and the gradients, with the output layer's product in float32 or without."""
+    """Return log-probabilities and gradients in half precision. `precise` selects float32 logits."""
     model = tiny_model()
     if bias:
         model.lm_head.bias = torch.nn.Parameter(torch.linspace(-1, 1, 32))
@@ -139,7 +139,7 @@ def make_policy(kind: type = transformers.Qwen2Config, **settings) -> Policy:
 
 
 def rows_and_groups(is_shared: bool):
-    """Two groups, of which one prompt is shared by three completions and the other by one."""
+    """Build two groups, one with three completions and one with a single completion, and their rows."""
     groups = [
         make_group([(5, 6, 7, 8, 9), (5, 6), (9,)], group_id=0, prompt=make_prompt(0, range(3, 10))),
         make_group([(1, 2, 3)], group_id=1, prompt=make_prompt(1, (4, 2))),
@@ -173,14 +173,14 @@ def test_values_and_gradients_are_the_same_with_a_shared_prompt(kind, is_critic)
         assert float((shared - plain).norm() / plain.norm()) <= 1e-5
 
 
-def test_a_model_that_packs_shares_prompts_and_one_that_is_padded_does_not():
+def test_prompt_sharing_requires_packed_attention():
     policy = make_policy()
     assert Forward(policy, policy, CPU).may_share()
     policy.model.set_attn_implementation("eager")
     assert not Forward(policy, policy, CPU).may_share()
 
 
-def test_a_gpu_shares_in_half_precision_alone():
+def test_prompt_sharing_on_a_gpu_requires_half_precision():
     policy, cuda = make_policy(), torch.device("cuda")
     assert not policy.shares_prompts(cuda)
     policy.autocast = torch.bfloat16

@@ -1,4 +1,4 @@
-"""Cutting packed rows for ranks that share them, and which models can."""
+"""Tests for slicing packed rows under sequence parallelism, and for which models support it."""
 
 import pytest
 
@@ -15,9 +15,11 @@ def place(monkeypatch, size, rank):
     monkeypatch.setattr(attention, "_groups", Groups(size, rank, None, None))
 
 
-def test_a_row_is_cut_evenly_and_its_padding_is_a_sequence_of_its_own(monkeypatch):
-    """Sequences of 4 and 3 tokens on two ranks: slices of 4, one token of padding; completion tokens are predicted at
-    2, 3 and 6 of the row, which are 2 and 3 of the first slice and 2 of the second."""
+def test_row_is_split_evenly_with_padding_as_an_extra_sequence(monkeypatch):
+    """Sequences of 4 and 3 tokens on two ranks give slices of 4 tokens and one padding token.
+
+    Row positions 2, 3 and 6 become positions 2 and 3 of the first slice and position 2 of the second.
+    """
     row, positions, targets = torch.arange(10, 17).unsqueeze(0), torch.tensor([2, 3, 6]), torch.tensor([7, 8, 9])
     found = []
     for rank in range(2):
@@ -49,13 +51,13 @@ def test_a_size_that_does_not_divide_the_heads_is_refused(monkeypatch):
     model = policy_model()
     Policy(model, temperature=1.0)
     place(monkeypatch, 3, 0)
-    with pytest.raises(DataError, match="3 does not divide the model's 4 attention heads"):
+    with pytest.raises(DataError, match="3 does not fit the model's 4 attention heads"):
         share_rows(model)
 
 
-def test_a_model_that_cannot_pack_its_rows_is_refused(monkeypatch):
+def test_model_without_packed_attention_is_rejected(monkeypatch):
     model = policy_model()
     model.set_attn_implementation("eager")
     place(monkeypatch, 2, 0)
-    with pytest.raises(DataError, match="Qwen2ForCausalLM cannot attend within packed sequences"):
+    with pytest.raises(DataError, match="Qwen2ForCausalLM does not support packed attention"):
         share_rows(model)

@@ -1,4 +1,4 @@
-"""What `quorum experiment` leaves when something fails after the last run."""
+"""Tests for the checks of `quorum experiment`, and for its output when a final stage fails."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from quorum.errors import ConfigError, DataError, StageError
 from quorum.orchestration.cli.experiment import experiment
 
 
-def test_offline_learning_that_fails_does_not_keep_back_what_the_runs_measured(
+def test_results_are_written_when_offline_training_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def fail(*_: object) -> None:
@@ -31,14 +31,12 @@ def test_offline_learning_that_fails_does_not_keep_back_what_the_runs_measured(
     assert "RESULT " in capsys.readouterr().out
 
 
-def test_what_a_cluster_does_not_finish_is_not_published_from_there(tmp_path: Path) -> None:
+def test_publish_with_address_is_rejected_for_offline_arms(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="--address"):
         experiment("srt-vs-gold", out=tmp_path, overrides=[], address="http://h:8265", publish=True, dry_run=True)
 
 
-def test_every_model_and_file_that_is_missing_is_named_before_anything_starts(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_missing_inputs_are_reported_before_any_run_starts(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     arms = {
         "one": [f"model.path={tmp_path}/one"],
         "two": ["data.train=[{path: runs/miniatures/walk-9/train.parquet}]"],
@@ -47,12 +45,10 @@ def test_every_model_and_file_that_is_missing_is_named_before_anything_starts(
     (tmp_path / "mine.yaml").write_text(write_yaml({"title": "x", "base": "demo", "arms": arms}))
     with pytest.raises(DataError, match="labels.parquet"):
         experiment(str(tmp_path / "mine.yaml"), out=tmp_path / "out", dry_run=True)
-    assert "two " in capsys.readouterr().out, "the runs are listed all the same"
+    assert "two " in capsys.readouterr().out, "the runs are still listed"
 
 
-def test_a_run_of_an_offline_learned_model_is_checked_against_the_numbers_of_its_method(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_check_requires_a_variant_for_offline_presets(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "run.json").write_text("{}")
     preset = "paper/distill-groups-dapo"
     with pytest.raises(ConfigError, match="--variant"):

@@ -1,4 +1,4 @@
-"""Runs of an experiment: their order, and as jobs of a cluster."""
+"""Tests for the order and status of an experiment's runs, and for running them as cluster jobs."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ def runs_in(folder: Path, *overrides: str, seeds: int = 2) -> list[ArmRun]:
 
 
 def leave(run: ArmRun, state: str) -> None:
-    """A run directory as a driver that ended left it."""
+    """Create the run's directory as an exited driver would leave it, in the given state."""
     made = RunDir.create(run.config, "hash")
     made.set_state(state)
     made.close()
 
 
-def test_every_arm_has_its_first_seed_before_one_has_its_second(tmp_path: Path) -> None:
+def test_runs_are_ordered_by_seed_then_by_arm(tmp_path: Path) -> None:
     found = [(run.arm, run.seed) for run in runs_in(tmp_path)]
     assert found == [(arm, seed) for seed in (0, 1) for arm in ARMS]
     assert runs_in(tmp_path)[len(ARMS)].path == tmp_path / "srt" / "seed-1"
@@ -47,13 +47,13 @@ def test_a_run_is_new_then_begun_then_done(tmp_path: Path) -> None:
     leave(run, "interrupted")
     assert run.standing() == "begun"
     info = json.loads((run.path / "run.json").read_text())
-    for state in ("done", "stopped"):  # the latter by its guard
+    for state in ("done", "stopped"):  # "stopped" means that the guard ended the run.
         (run.path / "run.json").write_text(json.dumps(info | {"state": state}))
         assert run.standing() == "done"
 
 
 @pytest.mark.parametrize("word", ["learner.warmup_steps=9", "run.num_steps=3", "data.train.0.size=100"])
-def test_a_directory_of_another_configuration_is_refused_by_field(tmp_path: Path, word: str) -> None:
+def test_directory_with_a_different_configuration_is_rejected_naming_the_setting(tmp_path: Path, word: str) -> None:
     leave(runs_in(tmp_path)[0], "done")
     other = runs_in(tmp_path, word)
     with pytest.raises(ConfigError, match=word.partition("=")[0]):
@@ -61,45 +61,47 @@ def test_a_directory_of_another_configuration_is_refused_by_field(tmp_path: Path
 
 
 def first_of(folder: Path) -> tuple[ArmRun, list[ArmRun]]:
-    """A run that is left to do, and the others, which are done."""
+    """Return the first run, which has not started, and the other runs, which are marked as done."""
     first, *others = runs_in(folder, seeds=1)
     for run in others:
         leave(run, "done")
     return first, others
 
 
-def test_a_run_that_is_being_driven_is_not_taken_and_holds_up_no_other(tmp_path: Path) -> None:
+def test_locked_run_is_skipped_without_blocking_the_others(tmp_path: Path) -> None:
     first, others = first_of(tmp_path)
     made = RunDir.create(first.config, "hash")
     assert first.standing() == "running"
     outcomes = run_all([first, *others], lambda text: None)
-    assert "being driven by another process" in str(outcomes[0].error)
+    assert "in use by another process" in str(outcomes[0].error)
     assert all(outcome.error is None for outcome in outcomes[1:])
     made.close()
 
 
-def test_a_run_that_another_process_has_just_begun_did_not_fail(tmp_path: Path) -> None:
+def test_run_started_concurrently_by_another_process_is_reported_as_in_use(tmp_path: Path) -> None:
     first, _ = first_of(tmp_path)
     made: list[RunDir] = []
-    begin = f"{first.name}: {first.config.run.num_steps} steps"
+    begin = f"{first.name}: running {first.config.run.num_steps} steps"
     outcomes = run_all(
         [first], lambda text: made.append(RunDir.create(first.config, "hash")) if text.startswith(begin) else None
     )
-    assert len(made) == 1 and "being driven by another process" in str(outcomes[0].error)
+    assert len(made) == 1 and "in use by another process" in str(outcomes[0].error)
     made[0].close()
 
 
-def test_runs_that_are_done_start_nothing(tmp_path: Path) -> None:
+def test_finished_runs_are_skipped(tmp_path: Path) -> None:
     found = runs_in(tmp_path, seeds=1)
     for run in found:
         leave(run, "done")
     said: list[str] = []
     outcomes = run_all(found, said.append)
     assert all(outcome.error is None for outcome in outcomes) and len(outcomes) == len(ARMS)
-    assert said == [f"{run.name}: done before ({i} of {len(ARMS)})" for i, run in enumerate(found, 1)]
+    assert said == [f"{run.name}: already done (run {i} of {len(ARMS)})" for i, run in enumerate(found, 1)]
 
 
-def test_every_run_is_a_job_and_a_failure_holds_up_no_other(ray: FakeRay, jobs: Jobs, tmp_path: Path) -> None:
+def test_each_run_becomes_a_job_and_a_failure_does_not_block_the_others(
+    ray: FakeRay, jobs: Jobs, tmp_path: Path
+) -> None:
     name, experiment = load_experiment("srt-vs-gold", FIGURES, seeds=1)
     runs = arm_runs(name, experiment, tmp_path)[:3]
     ray.ends = [("SUCCEEDED", None, 0), ("FAILED", None, 3), ("SUCCEEDED", None, 0)]
@@ -114,7 +116,7 @@ def test_every_run_is_a_job_and_a_failure_holds_up_no_other(ray: FakeRay, jobs: 
     assert f"--run {tmp_path}/gold/seed-0" in entry and "voting.labels=ground_truth" in entry and "--resume" in entry
 
 
-def test_a_silent_cluster_is_asked_again_and_no_run_is_sent_twice(ray: FakeRay, jobs: Jobs, tmp_path: Path) -> None:
+def test_connection_errors_are_retried_without_duplicate_submissions(ray: FakeRay, jobs: Jobs, tmp_path: Path) -> None:
     name, experiment = load_experiment("srt-vs-gold", FIGURES, seeds=1)
     runs = arm_runs(name, experiment, tmp_path)[:2]
     ray.failures = [(call, ConnectionError("no route")) for call in ("submit_job", "answer", "get_job_info")]
@@ -128,7 +130,7 @@ def test_a_silent_cluster_is_asked_again_and_no_run_is_sent_twice(ray: FakeRay, 
     assert len(ray.sent) == 2 and not ray.failures
 
 
-def test_an_arm_has_its_preset_and_is_done_where_its_guard_ended_it(ray: FakeRay, jobs: Jobs, tmp_path: Path) -> None:
+def test_job_uses_the_arm_preset_and_a_guard_stop_counts_as_success(ray: FakeRay, jobs: Jobs, tmp_path: Path) -> None:
     name, experiment = load_experiment("collapse", FIGURES, seeds=1)
     [run] = [run for run in arm_runs(name, experiment, tmp_path) if run.arm == "walk"]
     ray.ends = [("FAILED", None, StoppedByGuard.exit_code)]
@@ -136,7 +138,7 @@ def test_an_arm_has_its_preset_and_is_done_where_its_guard_ended_it(ray: FakeRay
     assert outcome.error is None and "mini/walk" in ray.sent[0]["entrypoint"]
 
 
-def test_a_job_that_is_under_way_is_waited_for_and_not_sent_again(ray: FakeRay, jobs: Jobs, tmp_path: Path) -> None:
+def test_active_job_is_awaited_and_not_resubmitted(ray: FakeRay, jobs: Jobs, tmp_path: Path) -> None:
     name, experiment = load_experiment("srt-vs-gold", FIGURES, seeds=1)
     runs = arm_runs(name, experiment, tmp_path)[:1]
     job = submit(name, experiment, runs[0], jobs, None, str)
@@ -147,4 +149,4 @@ def test_a_job_that_is_under_way_is_waited_for_and_not_sent_again(ray: FakeRay, 
         ray.end(job.id, "SUCCEEDED")
 
     [outcome] = run_on_cluster(name, experiment, runs, jobs, say, at_once=1, working_dir=None)
-    assert outcome.error is None and len(ray.sent) == 1 and said[0] == f"srt seed 0: is job {job.id}"
+    assert outcome.error is None and len(ray.sent) == 1 and said[0] == f"srt seed 0: already running as job {job.id}"

@@ -1,4 +1,4 @@
-"""Figures and bands on rows made by hand."""
+"""Tests for the summary metrics and confidence intervals of experiments, on synthetic curves."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def run(arm: str, seed: int, accuracy: list[float], agreement: list[float] | Non
 
 
 def guarded(alarm: int | None, lost: float | None, num_steps: int = 100) -> RunCurves:
-    """A run of which only the guard's view counts."""
+    """Build a run that has only collapse detection results and no curves."""
     return RunCurves("x", 0, {}, guard=Replay(num_steps, alarm, "", {}, lost, 0))
 
 
@@ -47,17 +47,17 @@ def test_a_gain_is_last_minus_first_averaged_over_seeds() -> None:
     assert figure("ahead_of", RUNS, arm="gold", of="srt") == pytest.approx(0.7 - 0.45)
 
 
-def test_a_share_is_of_mean_gains_and_undefined_where_the_measure_gained_nothing() -> None:
+def test_share_of_is_a_ratio_of_mean_gains_and_undefined_without_baseline_gain() -> None:
     assert figure("share_of", RUNS, arm="srt", of="gold") == pytest.approx(0.25 / 0.5)
     assert figure("share_of", RUNS, arm="srt", of="still") is None
     assert figure("share_of", RUNS, arm="absent", of="gold") is None
 
 
-def test_what_is_kept_of_the_peak_shows_a_collapse() -> None:
+def test_final_over_peak_shows_a_collapse() -> None:
     assert figure("final_over_peak", RUNS, arm="srt") == pytest.approx((0.5 / 0.6 + 1) / 2)
 
 
-def test_the_worst_run_speaks_for_all_where_that_is_asked() -> None:
+def test_worst_option_reports_the_lowest_run() -> None:
     assert figure("final_over_peak", RUNS, arm=["srt", "gold"], worst=True) == pytest.approx(0.5 / 0.6)
     assert figure("lost_from_peak", RUNS, arm="srt") == pytest.approx((0.1 + 0.0) / 2)
 
@@ -84,8 +84,8 @@ def test_false_alarms_are_counted_per_thousand_steps_of_runs_that_did_not_collap
     assert figure("false_alarm_rate", runs, arm="lost") is None
 
 
-def test_other_thresholds_and_a_perfect_estimate_are_judged_on_the_same_runs() -> None:
-    """The estimate falls by 3% while accuracy is lost at step 2.2; in the other run by 4%, and nothing is lost."""
+def test_alarm_metrics_accept_other_thresholds_and_a_perfect_estimate() -> None:
+    """In one run the estimate first falls 3% and accuracy collapses at step 2.2. In the other it dips 4% harmlessly."""
     falls = {ACCURACY: [1.0, 1.0, 0.94, 0.74], "eval/health": [1.0, 1.0, 0.97, 0.74]}
     stays = {ACCURACY: [1.0, 1.0, 1.0, 1.0], "eval/health": [1.0, 1.0, 0.96, 1.0]}
     both = [{name: dict(enumerate(values)) for name, values in held.items()} for held in (falls, stays)]
@@ -105,10 +105,10 @@ def test_other_thresholds_and_a_perfect_estimate_are_judged_on_the_same_runs() -
         ({"detectors": ["helth"]}, "did you mean 'health'"),
         ({"detectors": [{"name": "health", "options": {"sigmas": -1}}]}, "detectors.0.options.sigmas"),
         ({"detectors": [{"name": "health", "options": {"metric": ACCURACY}}]}, "needs reference answers"),
-        ({"health": ACCURACY}, "name some"),
+        ({"health": ACCURACY}, "List at least one"),
     ],
 )
-def test_a_guard_that_cannot_be_judged_is_refused_before_any_run(options, said) -> None:
+def test_invalid_detector_options_are_rejected_up_front(options, said) -> None:
     [problem] = check_plugin(Plugin(name="early_alarms", options=options), FIGURES, "figures.x")
     assert said in problem
 
@@ -119,12 +119,12 @@ def test_errors_of_an_estimate_do_not_cancel() -> None:
     assert figure("estimate_error", runs) is None, "eval/health was not measured"
 
 
-def test_nothing_is_said_of_alarms_where_the_guard_did_something_about_them() -> None:
+def test_alarm_metrics_are_undefined_when_the_guard_intervened() -> None:
     runs = {"srt": [replace(guarded(10, 30.0), interventions=("rollback after 10",)), guarded(12, 30.0)]}
     assert {figure(name, runs) for name in ("early_alarms", "false_alarms", "alarm_lead")} == {None}
 
 
-def test_a_run_lasts_until_its_accuracy_is_lost_however_long_it_goes_on() -> None:
+def test_run_duration_ends_at_the_collapse() -> None:
     runs = {"srt": [guarded(None, 30.0), guarded(None, None, 90)], "better": [guarded(None, None, 300)] * 2}
     assert figure("times_as_long", runs, arm="better", than="srt") == pytest.approx(300 / 60)
     runs["better"].append(guarded(None, 20.0, 300))
@@ -132,13 +132,13 @@ def test_a_run_lasts_until_its_accuracy_is_lost_however_long_it_goes_on() -> Non
     assert figure("times_as_long", runs, arm="better", than="absent") is None
 
 
-def test_the_gap_of_a_label_free_choice_is_what_the_best_evaluation_had_more() -> None:
+def test_pick_gap_is_the_accuracy_lost_by_label_free_selection() -> None:
     assert figure("pick_gap", RUNS, arm="srt", by=AGREEMENT) == pytest.approx((0.1 + 0.0) / 2)
     assert figure("pick_gap", RUNS, arm="gold", by=AGREEMENT) is None, "no agreement was measured there"
 
 
-def test_what_predicts_a_gain_sorts_the_arms_as_the_gain_does() -> None:
-    """Ranks of agreement before training 1, 2.5, 2.5, 4 against those of the gains 2, 1, 3, 4."""
+def test_predicts_is_the_rank_correlation_of_predictor_and_gain() -> None:
+    """The initial agreement has ranks 1, 2.5, 2.5, 4, and the gains have ranks 2, 1, 3, 4."""
     before, gained = [0.1, 0.3, 0.3, 0.9], [0.2, 0.1, 0.3, 0.4]
     runs = {
         name: [run(name, 0, [0.5, 0.6, 0.6 + gain], [agreed, agreed - gain, 0.0])]
@@ -147,16 +147,16 @@ def test_what_predicts_a_gain_sorts_the_arms_as_the_gain_does() -> None:
     arms = list(runs)
     assert figure("predicts", runs, arm=arms, by=AGREEMENT) == pytest.approx(3 / 22.5**0.5)
     assert figure("predicts", runs, arm=arms, by=AGREEMENT, after=1) == pytest.approx(-1)
-    assert figure("predicts", runs, arm=arms, by=AGREEMENT, minus=AGREEMENT) is None, "all alike"
+    assert figure("predicts", runs, arm=arms, by=AGREEMENT, minus=AGREEMENT) is None, "the predictor is constant"
     assert figure("predicts", runs, arm=arms, by=AGREEMENT, minus="eval/health") is None, "not measured"
     assert figure("predicts", runs, arm=arms, by=AGREEMENT, after=2) is None, "nothing is left to predict"
-    assert figure("predicts", runs, arm=["a", "b"], by=AGREEMENT) is None, "two are always sorted"
+    assert figure("predicts", runs, arm=["a", "b"], by=AGREEMENT) is None, "two arms are too few"
     twice = runs | {"a": [*runs["a"], *runs["a"]]}
     assert figure("predicts", twice, arm=arms, by=AGREEMENT) == pytest.approx(3 / 22.5**0.5), "an arm counts once"
 
 
 @pytest.mark.parametrize("wrong", [{"by": "eval/agreement"}, {"by": AGREEMENT, "minus": AGREEMENT, "after": 3}])
-def test_a_prediction_by_what_is_no_metric_is_refused(wrong: dict[str, object]) -> None:
+def test_invalid_predictor_options_are_rejected(wrong: dict[str, object]) -> None:
     with pytest.raises(ValueError, match="eval/agreement_mean|not both"):
         figure("predicts", RUNS, arm="srt", **wrong)
 
@@ -177,11 +177,11 @@ def test_a_band_is_the_t_interval_and_one_seed_has_none() -> None:
         band([])
 
 
-def test_the_quantiles_fall_to_the_normal_one_without_a_jump() -> None:
+def test_t_quantiles_decrease_smoothly_toward_the_normal_quantile() -> None:
     values = [t_quantile(degrees) for degrees in range(1, 200)]
     assert all(a > b for a, b in zip(values, values[1:], strict=False))
     assert t_quantile(31) == pytest.approx(2.0395, abs=5e-4)
-    with pytest.raises(ValueError, match="want at least 1"):
+    with pytest.raises(ValueError, match="must be at least 1"):
         t_quantile(0)
 
 

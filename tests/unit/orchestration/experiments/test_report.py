@@ -1,4 +1,4 @@
-"""Table, figure and published summary of an experiment made by hand."""
+"""Tests for the tables, plots and published summary of a synthetic experiment."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def watched(arm: str, accuracy: dict[int, float], alarm: int | None, **trips: in
     return RunCurves(arm, 0, {"eval/average_accuracy": accuracy}, guard=guard)
 
 
-def test_the_guard_is_told_run_by_run_and_detector_by_detector() -> None:
+def test_guard_tables_have_a_row_per_run_and_per_detector() -> None:
     falls, keeps = {0: 0.5, 4: 1.0, 8: 0.8}, {0: 0.5, 4: 1.0, 8: 0.95}
     runs = {
         "early": [watched("early", falls, 4, health=4, kl=8)],
@@ -59,14 +59,15 @@ def test_the_guard_is_told_run_by_run_and_detector_by_detector() -> None:
     assert "| early | 0 | 100% | 80% | 6.0 | 4 | +2.0 |  |" in text
     assert "| late | 0 | 100% | 80% | 6.0 | 8 | -2.0 |  |" in text
     assert "| kept | 0 | 100% | 95% | never | 4 |  |  |" in text
-    assert "| detector | early, of 2 collapses | late | median steps early | of 1 others |" in text
+    assert "| detector | fired early (of 2 collapses) | fired late | median lead in steps |" in text
     assert "| health | 1 | 1 | +0.0 | 0 |\n| kl | 0 | 1 | -2.0 | 1 |" in text
-    assert "The guard" not in markdown(results()), "nothing to tell where none of it ran"
+    assert "| false alarms (of 1 stable runs) |" in text and "## Collapse detection" in text
+    assert "Collapse detection" not in markdown(results()), "the section is omitted without guard results"
 
 
-def test_a_run_that_went_back_is_not_said_to_have_had_no_alarm() -> None:
+def test_rolled_back_run_is_not_shown_as_having_had_no_alarm() -> None:
     run = replace(watched("back", {0: 0.5, 8: 1.0}, None), interventions=("rollback after 4",))
-    assert "| never | none that still counts |  | rollback after 4 |" in markdown(results(runs={"back": [run]}))
+    assert "| never | none after rollback |  | rollback after 4 |" in markdown(results(runs={"back": [run]}))
 
 
 def test_the_summary_keeps_the_figures_of_other_experiments(tmp_path: Path) -> None:
@@ -75,13 +76,13 @@ def test_the_summary_keeps_the_figures_of_other_experiments(tmp_path: Path) -> N
     publish(results(figures=FIGURES | {"open": None}), 3, tmp_path)
     summary = json.loads((tmp_path / "summary.json").read_text())
     assert (summary["other"], summary["open"], summary["srt_gain"]) == (1.0, 3.0, 0.2)
-    assert not {"share", "renamed"} & set(summary), "what is not decided any more does not stay"
+    assert not {"share", "renamed"} & set(summary), "metrics that are no longer computed are removed"
     assert list(summary["experiments"]) == ["old", "mine"]
     entry = summary["experiments"]["mine"]
     assert entry["commit"] == "abc" and entry["config_hash"] == "f00" and entry["figures"] == FIGURES | {"open": None}
 
 
-def test_the_curves_are_published_as_they_were_measured(tmp_path: Path) -> None:
+def test_published_curves_keep_the_measured_values(tmp_path: Path) -> None:
     publish(results(), 3, tmp_path)
     rows = pq.read_table(tmp_path / "mine.parquet", filters=[("arm", "=", "srt"), ("seed", "=", 1)]).to_pylist()
     assert [row["step"] for row in rows] == [0, 1, 2, 3, 4]
@@ -89,7 +90,7 @@ def test_the_curves_are_published_as_they_were_measured(tmp_path: Path) -> None:
     assert rows[2]["vote/reward_mean"] == pytest.approx(0.7)
 
 
-def test_nothing_is_published_with_fewer_runs_than_are_asked_for(tmp_path: Path) -> None:
+def test_publishing_fails_with_missing_runs_or_a_damaged_summary(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="3 of 4 runs are done"):
         publish(results(), 4, tmp_path)
     (tmp_path / "summary.json").write_text("[")
@@ -97,7 +98,7 @@ def test_nothing_is_published_with_fewer_runs_than_are_asked_for(tmp_path: Path)
         publish(results(), 3, tmp_path)
 
 
-def test_of_more_arms_than_colours_each_has_a_plot_of_its_own(tmp_path: Path) -> None:
+def test_each_arm_gets_a_separate_plot_when_arms_outnumber_colors(tmp_path: Path) -> None:
     runs = {f"arm-{number}": [run("x", 0, 0.2, 0.3), run("x", 1, 0.2, 0.5)] for number in range(9)}
     write(results(runs=runs), tmp_path)
     figure = (tmp_path / "mine.svg").read_text()
@@ -113,14 +114,14 @@ def test_the_table_has_intervals_over_prompts_and_the_median_step() -> None:
     assert "| 50% (50 to 50) | 50% (25 to 75) |  | 8 |" in markdown(results(runs={"srt": [made]}))
 
 
-def test_the_matrix_has_the_base_once_and_every_arm_at_its_end() -> None:
+def test_accuracy_table_lists_the_base_model_once_and_each_final_model() -> None:
     head, rows = matrix_rows(results().cells)
-    assert head == ["trained as", "sums, t=1"]
+    assert head == ["model", "sums, t=1"]
     assert rows == [["base", "20.0 / 30.0"], ["gold", "60.0 / 70.0"], ["srt", "40.0 / 50.0"]]
-    assert matrix_rows([]) == (["trained as"], [])
+    assert matrix_rows([]) == (["model"], [])
 
 
-def test_sets_of_one_name_in_two_tasks_are_not_averaged() -> None:
+def test_same_named_sets_from_different_presets_are_not_averaged() -> None:
     head, rows = matrix_rows(cells_of([run("srt", 0, 0.2, 0.3), run("other", 0, 0.6, 0.7)], 1.0, {"other": "mine"}))
     assert head[1:] == ["sums, t=1", "sums of mine, t=1"]
     assert rows[0] == ["base", "20.0 / 30.0", "60.0 / 70.0"]

@@ -1,4 +1,4 @@
-"""What is done after an experiment's last run, where a part of it is missing."""
+"""Tests for finishing an experiment when an offline arm fails or an evaluation is not yet scored."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from quorum.orchestration.experiments.report import is_scored
 from quorum.orchestration.records.jsonl import append_rows
 
 
-def test_an_offline_arm_that_elected_nobody_holds_up_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_offline_arm_does_not_block_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     _, experiment = load_experiment("srt-vs-gold", FIGURES)
     arms = [name for name, arm in experiment.arms.items() if arm.distill]
     runs: list[Any] = [SimpleNamespace(arm=arm, seed=0, name=arm, path=tmp_path / arm, config=None) for arm in arms]
@@ -36,7 +36,7 @@ def test_an_offline_arm_that_elected_nobody_holds_up_no_other(tmp_path: Path, mo
     assert said == [f"{arms[0]}: no pair"]
 
 
-def test_a_run_is_scored_once_the_audit_came_to_its_last_evaluation(tmp_path: Path) -> None:
+def test_run_is_scored_once_its_last_evaluation_is_audited(tmp_path: Path) -> None:
     (tmp_path / "groups").mkdir()
     (tmp_path / "audit").mkdir()
     for step in (0, 40):

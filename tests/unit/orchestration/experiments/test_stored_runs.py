@@ -1,4 +1,4 @@
-"""`quorum experiment --publish`: results as they come, and going on from them without the runs' directories."""
+"""Tests for publishing results after each run, and for resuming an experiment from its published curves."""
 
 import json
 import shutil
@@ -27,7 +27,7 @@ FILE = {
 
 
 class Trainer:
-    """In the place of a training: leaves a run that rises and falls, or fails as it is told."""
+    """A fake `train` that writes a run whose accuracy rises and falls, or raises the error set in `failures`."""
 
     def __init__(self):
         self.made, self.failures = [], {}
@@ -64,11 +64,11 @@ def figures():
     return json.loads((RESULTS / "summary.json").read_text())["experiments"]["mine"]["figures"]
 
 
-def test_an_experiment_that_lost_its_runs_goes_on_from_what_it_published_and_ends_alike(trainer):
+def test_experiment_resumes_from_published_curves_with_identical_results(trainer):
     experiment("mine.yaml", publish=True)
     whole = {path.name: path.read_bytes() for path in RESULTS.iterdir()}
     assert figures() == {"lead": pytest.approx(0.1 / 0.375), "won": 0.125}
-    assert b"added up: 1\n" in whole["mine.md"]
+    assert b"evaluation: 1 hours\n" in whole["mine.md"]
     shutil.rmtree("runs")
     shutil.rmtree(RESULTS)
 
@@ -82,21 +82,21 @@ def test_an_experiment_that_lost_its_runs_goes_on_from_what_it_published_and_end
     assert {path.name: path.read_bytes() for path in RESULTS.iterdir()} == whole
 
 
-def test_published_runs_count_only_with_publish_and_the_same_settings(trainer):
+def test_published_runs_are_reused_only_with_publish_and_the_same_settings(trainer):
     experiment("mine.yaml", publish=True)
     experiment("mine.yaml", out=Path("again"))
     experiment("mine.yaml", ["learner.learning_rate=0.5"], out=Path("other"), publish=True)
     assert trainer.made == ["srt", "soft"] * 3
 
 
-def test_a_setting_that_a_later_version_adds_voids_no_run_unless_it_is_used():
+def test_newly_added_setting_invalidates_a_stored_run_only_if_it_is_changed():
     stored = result_fields(load_config("demo"))
     del stored["voting.elect.min_margin"]
     assert has_result_fields(load_config("demo"), stored)
     assert not has_result_fields(load_config("demo", ["voting.elect.min_margin=0.5"]), stored)
 
 
-def test_arms_are_published_one_by_one_under_the_command_of_all(trainer, monkeypatch):
+def test_arms_publish_separately_and_record_the_command_without_arm_options(trainer, monkeypatch):
     monkeypatch.setattr("sys.argv", ["quorum", "experiment", "--arm=soft", "mine.yaml", "--arm", "soft", "--publish"])
     experiment("mine.yaml", arm=["soft"], publish=True)
     assert trainer.made == ["soft"] and "`quorum experiment mine.yaml`" in (RESULTS / "mine.md").read_text()
@@ -106,7 +106,7 @@ def test_arms_are_published_one_by_one_under_the_command_of_all(trainer, monkeyp
     assert set(pq.read_table(RESULTS / "mine.parquet")["arm"].to_pylist()) == {"soft"}
 
 
-def test_a_file_of_curves_alone_stands_for_no_run_and_a_broken_one_is_refused_first(trainer):
+def test_curves_without_run_metadata_are_ignored_and_a_broken_file_is_rejected(trainer):
     RESULTS.mkdir(parents=True)
     (RESULTS / "mine.parquet").write_text("version https://git-lfs")
     with pytest.raises(DataError, match="mine.parquet"):

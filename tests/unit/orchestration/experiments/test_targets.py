@@ -1,4 +1,4 @@
-"""Targets: every bound on hand-made rows, what was not measured, and the file of the presets."""
+"""Tests for comparing runs with published targets, and for the shipped targets file."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def target(**changes: Any) -> Target:
 
 
 def rows(*values: float | None, metric: str = ACCURACY) -> list[dict[str, Any]]:
-    """One row per hundred steps, from 0."""
+    """Build one metrics row per value, at steps 0, 100, 200 and so on."""
     return [{"step": 100 * index, metric: value} for index, value in enumerate(values)]
 
 
@@ -40,7 +40,7 @@ def rows(*values: float | None, metric: str = ACCURACY) -> list[dict[str, Any]]:
         ("last", {"about": 0.22, "tolerance": 0.01}, "missed", 300),
     ],
 )
-def test_a_bound_holds_for_the_rows_that_it_names(of: str, bound: dict[str, float], status: str, step: int) -> None:
+def test_target_is_checked_only_within_its_step_range(of: str, bound: dict[str, float], status: str, step: int) -> None:
     # Rows outside the steps (0 and 400) would change every verdict.
     [check] = check_targets(rows(0.9, 0.21, 0.3, 0.2, 0.0), [target(of=of, **bound)])
     assert (check.status, check.step) == (status, step)
@@ -57,19 +57,21 @@ def test_a_bound_holds_for_the_rows_that_it_names(of: str, bound: dict[str, floa
         ("last", {"at_least": 0.3}, "not_measured"),
     ],
 )
-def test_what_steps_to_come_may_change_is_not_judged_before_them(of: str, bound: dict[str, float], status: str) -> None:
+def test_target_stays_unmeasured_while_later_steps_could_change_it(
+    of: str, bound: dict[str, float], status: str
+) -> None:
     [check] = check_targets(rows(0.9, 0.21, 0.3), [target(of=of, **bound)])
     assert check.status == status
 
 
-def test_what_was_not_measured_is_not_met() -> None:
+def test_unmeasured_target_is_not_met() -> None:
     late, never = target(at_most=1.0, steps=[500, 600]), target(metric="vote/agreement_mean", at_most=1.0)
     checks = check_targets(rows(0.1, 0.2, None), [late, never])
     assert [(check.status, check.value) for check in checks] == [("not_measured", None)] * 2
     assert checks[0].sentence.startswith("not measured")
 
 
-def test_sets_are_averaged_alike_and_all_of_them_must_be_there() -> None:
+def test_sets_are_weighted_equally_and_must_all_be_present() -> None:
     sources = {"a": {"average_accuracy": [0.2, 0, 1]}, "b": {"average_accuracy": [0.4, 0, 1]}}
     row = {"step": 100, ACCURACY: 0.9, "sources": sources}
     both = target(sets=["a", "b"], about=0.3, tolerance=0.001)
@@ -82,14 +84,14 @@ def test_sets_are_averaged_alike_and_all_of_them_must_be_there() -> None:
     [
         ({"at_least": 0.1, "at_most": 0.2}, "exactly one"),
         ({}, "exactly one"),
-        ({"at_least": 0.1, "tolerance": 0.1}, "tolerance belongs to about"),
-        ({"at_least": 0.1, "steps": [3, 1]}, "the first comes first"),
+        ({"at_least": 0.1, "tolerance": 0.1}, "tolerance applies only to about"),
+        ({"at_least": 0.1, "steps": [3, 1]}, "start <= end"),
         ({"at_least": 0.1, "metric": "eval/avrage_accuracy"}, "did you mean eval/average_accuracy"),
         ({"at_least": 0.1, "metric": "learn/kl_mean", "sets": ["a"]}, "not measured by data source"),
         ({"at_least": 0.1, "unit": "x"}, "unit"),
     ],
 )
-def test_a_target_that_says_nothing_sound_is_refused(tmp_path: Path, changes: dict[str, Any], message: str) -> None:
+def test_invalid_target_is_rejected(tmp_path: Path, changes: dict[str, Any], message: str) -> None:
     fields = {"metric": ACCURACY, "steps": [0, 1], "from": "x", **changes}
     path = tmp_path / "targets.yaml"
     path.write_text(json.dumps({"tolerance": 0.1, "presets": {"p": [fields]}}))
@@ -97,7 +99,7 @@ def test_a_target_that_says_nothing_sound_is_refused(tmp_path: Path, changes: di
         load_targets(path)
 
 
-def test_a_run_s_superseded_rows_do_not_count(tmp_path: Path) -> None:
+def test_superseded_rows_are_ignored(tmp_path: Path) -> None:
     (tmp_path / "audit").mkdir()
     evaluations = [
         {"step": 100, "branch": 0, "incarnation": 1, ACCURACY: 0.1, "sources": {}},
@@ -111,7 +113,7 @@ def test_a_run_s_superseded_rows_do_not_count(tmp_path: Path) -> None:
     assert [check.status for check in checks] == ["met", "met"]
 
 
-def test_every_paper_preset_has_a_target_or_says_why_not_and_no_target_is_without_a_preset() -> None:
+def test_targets_file_covers_exactly_the_paper_presets() -> None:
     targets = load_targets()
     assert sorted(targets) == [name for name in preset_names() if name.startswith("paper/")]
     for name, one in targets.items():

@@ -1,4 +1,4 @@
-"""Offline learning, labelling and evaluation: what they take, and what they refuse."""
+"""Tests for building offline training data, and for the input checks of distill, label, eval and probe."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def voted(clusters: Sequence[int], label: int, *, group_id: int = 0, cut: Sequen
     }
 
 
-def test_supervised_examples_are_all_whole_completions_with_the_pseudo_label() -> None:
+def test_sft_examples_are_the_untruncated_completions_with_the_pseudo_label() -> None:
     rows = [voted([0, 1, 0, -1, 0], 0, cut=[2]), voted([0, 1], -1, group_id=1)]
     examples, selection = majority_examples(rows)
     assert examples == [Example((1, 2), (10,)), Example((1, 2), (14,))]
@@ -54,10 +54,10 @@ def test_supervised_examples_are_all_whole_completions_with_the_pseudo_label() -
     assert selection.provenances == {"majority": 1}
 
 
-def test_a_pair_sets_the_most_against_the_least_consistent_answer_with_the_share_of_votes_between_them() -> None:
-    # Votes 4, 2, 1 of k = 8; one abstains. w = (4 - 1) / 8.
+def test_pair_contrasts_the_most_and_least_common_answers_weighted_by_vote_margin() -> None:
+    # The answers have 4, 2 and 1 votes among k = 8 completions, and one abstains. The weight is (4 - 1) / 8.
     [pair], _ = preference_pairs([voted([0, 0, 1, 0, 2, -1, 1, 0], 0)], min_votes=2, seed=0)
-    assert pair.rejected_ids == (14,), "the only completion with the answer that fewest gave"
+    assert pair.rejected_ids == (14,), "this is the only completion with the rarest answer"
     assert pair.chosen_ids in {(10,), (11,), (13,), (17,)}
     assert pair.weight == 0.375
 
@@ -73,24 +73,24 @@ def test_a_pair_sets_the_most_against_the_least_consistent_answer_with_the_share
         (voted([0, 1, 1, 1], 0), "too few votes"),
     ],
 )
-def test_a_group_without_a_pair_says_why(row: dict[str, Any], reason: str) -> None:
+def test_group_without_a_pair_reports_the_reason(row: dict[str, Any], reason: str) -> None:
     pairs, selection = preference_pairs([row], min_votes=2, seed=0)
     assert pairs == [] and selection.left_out == {reason: 1}
 
 
-def test_pairs_depend_on_seed_and_group_alone() -> None:
+def test_pairs_depend_only_on_seed_and_group() -> None:
     rows = [voted([0] * 8 + [1] * 3 + [2] * 3, 0, group_id=i) for i in range(40)]
     first, _ = preference_pairs(rows, min_votes=2, seed=0)
     again, _ = preference_pairs(list(reversed(rows)), min_votes=2, seed=0)
     other, _ = preference_pairs(rows, min_votes=2, seed=1)
     assert first == list(reversed(again)) and first != other
     assert len({pair.chosen_ids for pair in first}) > 4 and len({pair.rejected_ids for pair in first}) > 3, (
-        "both are drawn"
+        "chosen and rejected completions are both picked at random"
     )
 
 
 def write_run(path: Path, texts: Sequence[Sequence[str]]) -> list[VotedGroup]:
-    """A closed step of groups, voted on as a run does."""
+    """Write one completed step whose groups have been voted on as in a real run."""
     groups = [
         make_group([make_completion(i, [5 + i, 1], text=text) for i, text in enumerate(one)], group_id=number)
         for number, one in enumerate(texts)
@@ -102,20 +102,20 @@ def write_run(path: Path, texts: Sequence[Sequence[str]]) -> list[VotedGroup]:
     return votes
 
 
-def test_stored_groups_are_read_with_tokens_and_votes_as_they_are(tmp_path: Path) -> None:
+def test_stored_groups_are_read_with_their_tokens_and_votes(tmp_path: Path) -> None:
     seven, three = r"\boxed{7}", r"\boxed{3}"
     write_run(tmp_path, [[seven, seven, three, "none"], [seven, three, "none", "none"]])
     rows = list(read_voted(tmp_path))
     assert [row["group_id"] for row in rows] == [0, 1]
     assert [one["token_ids"] for one in rows[0]["completions"]] == [[5, 1], [6, 1], [7, 1], [8, 1]]
     assert rows[0]["prompt_token_ids"] == [3, 4, 5] and rows[0]["cluster"] == [0, 0, 1, -1]
-    assert [row["label_cluster"] for row in rows] == [0, -1], "a tie elects nobody"
+    assert [row["label_cluster"] for row in rows] == [0, -1], "a tie selects no label"
     assert list(read_voted(tmp_path, range(1))) == rows
-    with pytest.raises(DataError, match="no closed training step"):
+    with pytest.raises(DataError, match="no completed training step"):
         next(read_voted(tmp_path, range(1, 5)))
 
 
-def test_contradicting_options_are_refused_together_before_anything_is_read(tmp_path: Path) -> None:
+def test_all_conflicting_options_are_reported_before_reading_the_run(tmp_path: Path) -> None:
     options = DistillOptions(method="sft", batch_size=6, micro_batch_size=4, min_votes=1, epochs=0)
     with pytest.raises(ConfigError) as caught:
         distill(tmp_path / "no-run", tmp_path, options)
@@ -124,7 +124,7 @@ def test_contradicting_options_are_refused_together_before_anything_is_read(tmp_
         distill(tmp_path / "no-run", tmp_path / "out", replace(options, batch_size=8, epochs=1))
 
 
-def test_a_place_that_cannot_be_written_is_said_before_anything_is_read(tmp_path: Path) -> None:
+def test_unwritable_output_is_reported_before_reading_the_run(tmp_path: Path) -> None:
     pytest.importorskip("trl")
     (tmp_path / "file").write_text("")
     with pytest.raises(StorageError, match="file"):
@@ -138,16 +138,14 @@ def test_data_without_answers_is_refused_before_anything_starts(tmp_path: Path) 
     assert not (tmp_path / "out").exists()
 
 
-def test_a_rule_that_weighs_by_a_learners_scores_is_refused(tmp_path: Path) -> None:
+def test_label_rejects_a_rule_that_needs_learner_scores(tmp_path: Path) -> None:
     rule = "voting.rule={name: majority, options: {weight: self_certainty}}"
     with pytest.raises(ConfigError, match="quorum label"):
         label("m", "p.jsonl", num_completions=4, temperature=1.0, out=tmp_path / "labels", overrides=[rule])
     assert not (tmp_path / "labels").exists()
 
 
-def test_what_a_preset_says_of_training_alone_is_no_reason_to_refuse(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_label_ignores_training_only_settings_of_a_preset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def opened(config: object, live: object) -> None:
         raise LookupError
 
@@ -162,7 +160,7 @@ def test_what_a_preset_says_of_training_alone_is_no_reason_to_refuse(
 
 
 @pytest.mark.parametrize(("overrides", "size"), [([], 5 * 64), (["data.train.0.size=7"], 7)])
-def test_of_a_generated_task_no_more_prompts_are_made_than_are_drawn(
+def test_probe_generates_only_as_many_prompts_as_it_needs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overrides: list[str], size: int
 ) -> None:
     seen: list[RunConfig] = []

@@ -1,4 +1,4 @@
-"""Replays without a stack: which steps, which settings, and what counts as different."""
+"""Tests for replay that need no Ray actors: step ranges, allowed overrides and the comparison of results."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -38,13 +38,13 @@ TEXTS = [[SEVEN, SEVEN, THREE, "none"], [SEVEN, THREE], [THREE, THREE, SEVEN]]
 
 @pytest.fixture
 def run(tmp_path: Path) -> Path:
-    """One closed step as a run leaves it; the second group ties and is dropped."""
+    """Create a run with one completed step. Its second group is a tie and is dropped."""
     write_run(tmp_path, TEXTS)
     return tmp_path
 
 
 def ledger_of(stored: StoredStep) -> Any:
-    """As far as it is compared."""
+    """Build a stub ledger that has only the token hashes, which are all that the comparison reads."""
     return {(one.branch, one.group_id): SimpleNamespace(tokens_hash=one.content_hash()) for one in stored.groups}
 
 
@@ -56,7 +56,7 @@ def again(stored: StoredStep, ledger: Any = None) -> VoteComparison:
         return compare_votes(stored, vote_on(stored, voting, {}), ledger or ledger_of(stored), TRAINED)
 
 
-def test_the_same_vote_again_is_equal_and_makes_the_batch_that_was_trained(run: Path) -> None:
+def test_unchanged_vote_matches_and_rebuilds_the_training_batch(run: Path) -> None:
     stored = read_step(run, 0)
     compared = again(stored)
     assert compared.is_equal and (compared.num_groups, compared.num_kept) == (3, 2)
@@ -84,8 +84,8 @@ def test_a_column_that_an_earlier_release_did_not_write_is_not_compared(run: Pat
     assert again(read_step(run, 0)).is_equal
 
 
-def test_scores_that_the_learner_makes_again_weigh_the_votes_again(run: Path) -> None:
-    """One sure answer outweighs two unsure ones."""
+def test_recomputed_learner_scores_weight_the_replayed_votes(run: Path) -> None:
+    """One confident answer outweighs two uncertain ones."""
     stored = read_step(run, 0)
     section = VotingSection.model_validate({"rule": {"name": "majority", "options": {"weight": "self_certainty"}}})
     certain = [(0.1, 0.1, 5.0, 0.0), (1.0, 2.0), (1.0, 1.0, 1.0)]
@@ -96,7 +96,7 @@ def test_scores_that_the_learner_makes_again_weigh_the_votes_again(run: Path) ->
     assert votes[0].tally.self_certainties == certain[0] and votes[0].tally.weights == certain[0]
 
 
-def test_labels_from_elsewhere_keep_the_stored_tallies(run: Path) -> None:
+def test_external_labels_reuse_the_stored_tallies(run: Path) -> None:
     stored = read_step(run, 0)
     section = VotingSection.model_validate({"labels": {"name": "table", "options": {"path": "gone.parquet"}}})
     with Voting(section) as voting:
@@ -104,12 +104,12 @@ def test_labels_from_elsewhere_keep_the_stored_tallies(run: Path) -> None:
     assert [vote.tally.answers for vote in votes] == [tally.answers for tally in stored.tallies]
 
 
-def test_a_step_that_is_not_closed_is_named(run: Path) -> None:
-    with pytest.raises(DataError, match="no closed groups of step 4"):
+def test_incomplete_step_is_rejected(run: Path) -> None:
+    with pytest.raises(DataError, match="no stored groups for step 4"):
         read_step(run, 4)
 
 
-def test_a_span_goes_from_a_checkpoint_to_the_next_or_says_what_there_is(run: Path) -> None:
+def test_span_runs_between_checkpoints_or_lists_the_available_ones(run: Path) -> None:
     for step in (2, 6):
         (run / "checkpoints" / f"step-{step:06d}").mkdir(parents=True)
     (run / "checkpoints" / "latest").write_text("step-000006\n")
@@ -122,14 +122,14 @@ def test_a_span_goes_from_a_checkpoint_to_the_next_or_says_what_there_is(run: Pa
         find_span(run, 6, None)
 
 
-def test_an_algorithm_is_an_override_with_options() -> None:
+def test_algorithm_option_becomes_a_config_override() -> None:
     assert _algorithm("rloo") == 'learner.algorithm={"name": "rloo", "options": {}}'
     assert _algorithm("x,a=[1, 2],b=true") == 'learner.algorithm={"name": "x", "options": {"a": [1, 2], "b": true}}'
     with pytest.raises(ConfigError, match="option=value"):
         _algorithm("rloo,scale")
 
 
-def test_only_what_a_replay_does_can_be_set_and_what_it_changes_is_told_from_operation(tmp_path: Path) -> None:
+def test_overrides_are_restricted_and_only_result_changing_ones_are_reported(tmp_path: Path) -> None:
     (tmp_path / "config.yaml").write_text(dump_config(load_config("demo")))
     config, changed = replay_config(tmp_path, ["timeouts.learn_seconds=5", "cluster.cpus_per_rank=2"])
     assert isinstance(config, RunConfig) and config.deadlines.learn_seconds == 5 and changed == ()
@@ -141,17 +141,17 @@ def test_only_what_a_replay_does_can_be_set_and_what_it_changes_is_told_from_ope
         replay_config(tmp_path, ["voting.labels=ground_truth"])
 
 
-def test_answers_that_a_jury_gave_are_not_read_again(tmp_path: Path) -> None:
+def test_extractor_cannot_change_with_external_labels(tmp_path: Path) -> None:
     (tmp_path / "config.yaml").write_text(dump_config(load_config("demo", ["voting.labels=ground_truth"])))
     with pytest.raises(ConfigError, match="voting.extractor"):
         replay_config(tmp_path, ["voting.extractor=last_number"])
     assert replay_config(tmp_path, ["voting.extractor=last_number", "voting.labels=vote"])[1]
 
 
-def test_a_run_that_learned_nothing_has_nothing_to_replay(tmp_path: Path) -> None:
+def test_rollout_only_run_cannot_be_replayed(tmp_path: Path) -> None:
     config = load_config("demo", ["run.mode=rollout_only"])
     (tmp_path / "config.yaml").write_text(dump_config(config))
-    with pytest.raises(ConfigError, match="learned nothing"):
+    with pytest.raises(ConfigError, match="did not train"):
         replay_config(tmp_path, [])
 
 
@@ -171,12 +171,17 @@ def test_the_verdict_names_what_differs() -> None:
     assert made().is_equal and "step 4: EQUAL" in _verdict(made()) and "all 41 tensors" in _verdict(made())
     assert "no checkpoint after 5 steps" in _verdict(made(None)) and made(None).is_equal
     unlogged = replace(made(), steps=(replace(made().steps[0], before={}),))
-    assert "logged none of step 4" in _verdict(unlogged) and "logged none" not in _verdict(made())
+    assert "logged no metrics for step 4" in _verdict(unlogged) and "logged no metrics" not in _verdict(made())
     text = _verdict(made(["lm_head.weight"], votes=2, loss=0.5))
-    for part in ("DIFFERENT", "learn/loss of step 4", "votes of step 4", "1 of 41 tensors, first lm_head.weight"):
+    for part in (
+        "DIFFERENT",
+        "learn/loss of step 4",
+        "votes of step 4",
+        "1 of 41 tensors, starting with lm_head.weight",
+    ):
         assert part in text
     assert not made(["x"]).is_equal and not made(votes=1).is_equal and not made(loss=0.5).is_equal
     changed = replace(made(["x"]), changed=("learner.algorithm.name",), differing_tensors=None)
-    assert "changed on purpose (learner.algorithm.name)" in _verdict(changed)
+    assert "changed settings (learner.algorithm.name)" in _verdict(changed)
     table = _table(made(votes=2, loss=0.5))
     assert "2 rewards" in table and "0.25 > 0.5" in table and "9 =" in table

@@ -1,4 +1,4 @@
-"""What users stored with commit 5283677 is read as that commit read it."""
+"""Tests that a run stored by release 5283677 is still read as that release read it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def expected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     return unpack(tmp_path)
 
 
-def test_its_ledger_metrics_and_groups_are_read(expected: dict[str, Any]) -> None:
+def test_old_ledger_metrics_and_groups_are_readable(expected: dict[str, Any]) -> None:
     rows = [
         [row.group_id, row.step, str(row.end_state), list(row.versions), row.prompt_id, row.reward_hash]
         for row in read_ledger(RUN)
@@ -40,7 +40,7 @@ def test_its_ledger_metrics_and_groups_are_read(expected: dict[str, Any]) -> Non
     assert read_groups(RUN, role=Role.EVAL).num_rows == 6
 
 
-def test_its_configuration_is_read_with_what_it_had(expected: dict[str, Any]) -> None:
+def test_old_configuration_keeps_its_original_settings(expected: dict[str, Any]) -> None:
     config = read_config(Path(RUN))
     assert (config.model.path, config.voting.extractor.name, config.learner.learning_rate) == (
         "base",
@@ -50,8 +50,8 @@ def test_its_configuration_is_read_with_what_it_had(expected: dict[str, Any]) ->
     assert read_info(Path(RUN)).quorum_version == "0.1.0"
 
 
-def test_a_dry_run_of_its_resume_refuses_what_the_resume_refuses(expected: dict[str, Any]) -> None:
-    """Its prompts are rendered as they were: changed data is refused, and all else shown."""
+def test_dry_run_of_a_resume_applies_the_resume_checks(expected: dict[str, Any]) -> None:
+    """The prompts are rendered as in the old release, and changed training data is rejected."""
     finished = CliRunner().invoke(app, ["train", "--resume", RUN, "--dry-run"])
     assert "there is nothing to train" in " ".join(finished.output.split())
     command = ["train", "--resume", RUN, "run.num_steps=5", "--dry-run"]
@@ -64,7 +64,7 @@ def test_a_dry_run_of_its_resume_refuses_what_the_resume_refuses(expected: dict[
     assert "the training prompts are not those that run" in " ".join(changed.output.split())
 
 
-def test_its_votes_are_taken_again_to_the_same_rewards(expected: dict[str, Any]) -> None:
+def test_voting_again_on_an_old_run_gives_the_same_rewards(expected: dict[str, Any]) -> None:
     result = CliRunner().invoke(app, ["vote", RUN, "--rule", "majority", "--out", "votes.parquet"])
     assert result.exit_code == 0, result.output
     made = {row["group_id"]: row for row in pq.read_table("votes.parquet").to_pylist()}
@@ -75,11 +75,11 @@ def test_its_votes_are_taken_again_to_the_same_rewards(expected: dict[str, Any])
 
 
 @pytest.mark.parametrize("words", [["report", RUN], ["guard", "--replay", RUN], ["guard", "--pick", RUN]])
-def test_commands_that_read_runs_open_it(expected: dict[str, Any], words: list[str]) -> None:
+def test_report_and_guard_commands_open_an_old_run(expected: dict[str, Any], words: list[str]) -> None:
     result = CliRunner().invoke(app, words)
     assert result.exit_code == 0, result.output
 
 
-def test_its_table_of_labels_is_taken(expected: dict[str, Any]) -> None:
+def test_old_label_table_is_readable(expected: dict[str, Any]) -> None:
     agreements = load_agreements("labels/labels.parquet")
     assert len(agreements) == 12 and agreements["0b19ec01d5a4b4d6aebbb98905ddbfed"] == 0.25

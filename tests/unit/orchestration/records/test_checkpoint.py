@@ -1,4 +1,4 @@
-"""Checkpoints of a run: whole or absent, completed beside training, kept by count and by evaluation, damage noticed."""
+"""Tests for saving run checkpoints atomically and in the background, pruning them and detecting damage."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ HEALTH, ACCURACY = "eval/health", "eval/average_accuracy"
 
 
 class Learner:
-    """Writes like the ranks do; what is saved is complete only when told."""
+    """A fake learner that writes files like the ranks. The test decides when its save has finished."""
 
     def __init__(self) -> None:
         self.is_done, self.error = True, None
@@ -71,7 +71,7 @@ def kept(run: Path) -> list[str]:
     return sorted(path.name for path in (run / "checkpoints").iterdir() if path.is_dir())
 
 
-def test_what_is_saved_is_read_back(tmp_path: Path) -> None:
+def test_saved_checkpoint_is_read_back(tmp_path: Path) -> None:
     assert latest_checkpoint(tmp_path) is None
     save(checkpoints(tmp_path), 3)
     path, found = latest_checkpoint(tmp_path)  # type: ignore[misc]
@@ -80,7 +80,7 @@ def test_what_is_saved_is_read_back(tmp_path: Path) -> None:
     assert checkpoint_of_step(tmp_path, 3) == (path, found)
 
 
-def test_the_older_one_counts_until_the_new_one_is_complete(tmp_path: Path) -> None:
+def test_previous_checkpoint_stays_latest_until_the_new_one_is_complete(tmp_path: Path) -> None:
     learner = Learner()
     made = checkpoints(tmp_path, learner)
     save(made, 1)
@@ -95,7 +95,9 @@ def test_the_older_one_counts_until_the_new_one_is_complete(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("error", [StorageError("disk full"), RankFailure("rank 1 died")])
-def test_a_failed_save_surfaces_at_the_next_one_and_keeps_the_older_one(tmp_path: Path, error: Exception) -> None:
+def test_failed_save_raises_at_the_next_save_and_keeps_the_previous_checkpoint(
+    tmp_path: Path, error: Exception
+) -> None:
     learner = Learner()
     made = checkpoints(tmp_path, learner)
     save(made, 1)
@@ -107,7 +109,7 @@ def test_a_failed_save_surfaces_at_the_next_one_and_keeps_the_older_one(tmp_path
 
 
 class FullDisk(Learner):
-    """Writes until the disk is full, and notes what had room on it then."""
+    """A fake learner that fails with a full disk, and records which checkpoint directories existed at that time."""
 
     def save(self, path: str, client_state: dict[str, Any]) -> Path:
         super().save(path, client_state)
@@ -115,13 +117,13 @@ class FullDisk(Learner):
         raise StorageError("disk full")
 
 
-def test_a_full_disk_gets_back_the_room_of_what_was_not_completed(tmp_path: Path) -> None:
+def test_partial_checkpoints_are_deleted_to_free_disk_space(tmp_path: Path) -> None:
     save(checkpoints(tmp_path), 1)
-    checkpoints(tmp_path).save(state(2), {}, {})  # and killed
+    checkpoints(tmp_path).save(state(2), {}, {})  # The driver is killed before completing this one.
     learner = FullDisk()
     with pytest.raises(StorageError, match="disk full"):
         checkpoints(tmp_path, learner).save(state(3), {}, {})
-    assert learner.beside == [".step-000003.tmp", "step-000001"], "leftovers go before anything is written"
+    assert learner.beside == [".step-000003.tmp", "step-000001"], "leftovers are deleted before writing"
     assert kept(tmp_path) == ["step-000001"]
 
 
@@ -132,10 +134,10 @@ def test_the_newest_and_the_best_are_kept(tmp_path: Path) -> None:
     assert kept(tmp_path) == ["step-000002", "step-000003", "step-000005"]
     held = json.loads((tmp_path / "checkpoints" / "best").read_text())
     assert held == {"metric": HEALTH, "evaluation": "", "checkpoints": {"step-000002": 0.9, "step-000003": 0.7}}
-    assert list(held["checkpoints"]) == ["step-000002", "step-000003"], "the best first"
+    assert list(held["checkpoints"]) == ["step-000002", "step-000003"], "the best checkpoint is listed first"
 
 
-def test_an_evaluation_among_the_best_is_saved_at_once(tmp_path: Path) -> None:
+def test_best_evaluation_triggers_a_checkpoint(tmp_path: Path) -> None:
     made = checkpoints(tmp_path, every_steps=10, keep_best=1)
     assert made.is_due(3, {HEALTH: 0.5})
     save(made, 3, 0.5)
@@ -146,8 +148,9 @@ def test_an_evaluation_among_the_best_is_saved_at_once(tmp_path: Path) -> None:
     assert not checkpoints(tmp_path, every_steps=0).is_due(4, {HEALTH: 0.9})
 
 
-def test_only_another_evaluation_makes_the_best_incomparable(tmp_path: Path) -> None:
-    save(checkpoints(tmp_path, keep=1, keep_best=1), 1, 0.9)  # by a release that did not name its evaluation
+def test_best_ranking_restarts_only_when_the_evaluation_changes(tmp_path: Path) -> None:
+    # Saved as by an older release, without an evaluation hash.
+    save(checkpoints(tmp_path, keep=1, keep_best=1), 1, 0.9)
     for incarnation, number in enumerate([0, 0, 1]):
         note_evaluation(tmp_path, incarnation, [make_prompt(number)], {})
         save(checkpoints(tmp_path, keep=1, keep_best=1), incarnation + 2, 0.5)
@@ -157,7 +160,7 @@ def test_only_another_evaluation_makes_the_best_incomparable(tmp_path: Path) -> 
 
 @pytest.mark.parametrize("name", ["state.json", "labels.json", "manifest.json", f"learner/{MANIFEST}"])
 @pytest.mark.parametrize("place", [0, 7, -1])
-def test_a_wrong_byte_is_noticed_with_the_file_and_the_way_out(tmp_path: Path, name: str, place: int) -> None:
+def test_corrupt_or_missing_file_is_reported_with_its_name_and_a_fix(tmp_path: Path, name: str, place: int) -> None:
     save(checkpoints(tmp_path), 1)
     file = tmp_path / "checkpoints" / "step-000001" / name
     data = bytearray(file.read_bytes())
@@ -166,27 +169,27 @@ def test_a_wrong_byte_is_noticed_with_the_file_and_the_way_out(tmp_path: Path, n
     with pytest.raises(DataError, match=f"{file} .*older checkpoint"):
         latest_checkpoint(tmp_path)
     file.unlink()
-    if name != "manifest.json":  # those of an earlier release have none
+    if name != "manifest.json":  # Checkpoints from older releases have no manifest.
         with pytest.raises(DataError, match=f"{file} "):
             latest_checkpoint(tmp_path)
 
 
-def test_a_failure_elsewhere_keeps_a_checkpoint_that_only_had_to_be_completed(tmp_path: Path) -> None:
+def test_pending_checkpoint_is_completed_after_the_run_fails(tmp_path: Path) -> None:
     learner = Learner()
     made = checkpoints(tmp_path, learner)
     made.save(state(1), {}, {})
     learner.is_done = False
-    made.keep_what_is_whole(wait=False)  # the ranks are dead, and had not hashed it
+    made.keep_what_is_whole(wait=False)  # The ranks died before hashing the files.
     assert latest_checkpoint(tmp_path) is None
     made.keep_what_is_whole(wait=True)
     assert latest_checkpoint(tmp_path)[1] == state(1)  # type: ignore[index]
     made.save(state(2), {}, {})
     learner.error = RankFailure("dead too")
-    made.keep_what_is_whole(wait=True)  # says nothing: the failure that led here is told
+    made.keep_what_is_whole(wait=True)  # Raises nothing, because the caller reports the original failure.
     assert latest_checkpoint(tmp_path)[1] == state(1)  # type: ignore[index]
 
 
-def test_the_checkpoint_that_somebody_is_sent_to_outlives_what_is_saved_after_it(tmp_path: Path) -> None:
+def test_protected_checkpoint_survives_pruning(tmp_path: Path) -> None:
     made = checkpoints(tmp_path, keep=1)
     save(made, 1)
     made.spare(1)
@@ -196,7 +199,7 @@ def test_the_checkpoint_that_somebody_is_sent_to_outlives_what_is_saved_after_it
 
 
 class Impatience(Learner):
-    """Ctrl-C is pressed twice while the ranks write."""
+    """A fake learner that receives Ctrl-C twice while it writes."""
 
     num_saves = 0
 
@@ -216,12 +219,12 @@ def test_a_second_ctrl_c_waits_until_the_ranks_have_written(tmp_path: Path) -> N
         with pytest.raises(Interrupted):
             made.save(state(1), {}, {})
         with signals.ignored():
-            save(made, 1)  # as every interrupted run does
+            save(made, 1)  # Every interrupted run saves once more.
     assert latest_checkpoint(tmp_path)[1] == state(1)  # type: ignore[index]
-    assert learner.num_saves == 1, "the checkpoint under way is the one that the run ends with"
+    assert learner.num_saves == 1, "the run reuses the checkpoint that was being written"
 
 
-def test_a_step_that_is_not_kept_is_refused_with_those_that_are(tmp_path: Path) -> None:
+def test_missing_checkpoint_error_lists_the_available_steps(tmp_path: Path) -> None:
     made = checkpoints(tmp_path, keep=2)
     for step in (1, 2, 3):
         save(made, step)
@@ -229,7 +232,7 @@ def test_a_step_that_is_not_kept_is_refused_with_those_that_are(tmp_path: Path) 
         checkpoint_of_step(tmp_path, 1)
 
 
-def test_accuracy_decides_only_when_the_configuration_names_it(tmp_path: Path) -> None:
+def test_accuracy_ranks_checkpoints_only_when_it_is_the_best_metric(tmp_path: Path) -> None:
     values = {HEALTH: 0.4, ACCURACY: 0.9}
     made = checkpoints(tmp_path, keep_best=1)
     made.save(state(1), {}, values)

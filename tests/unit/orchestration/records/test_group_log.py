@@ -1,4 +1,4 @@
-"""The group log: bit-exact rows, torn tails, kills, full disks and supersession, all on real files."""
+"""Tests for the group log on real files: exact round trips, partial writes, kills, full disks and restarts."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ROOT = Path(__file__).parents[4]
 
 
 def make_group(number: int, *, branch: int = 0, role: Role = Role.TRAIN, seed: int = 0) -> RolloutGroup:
-    """Three completions of two versions with random tokens, the first cut at the limit."""
+    """Build a group of three random completions that span two policy versions. The first one is truncated."""
     rng = np.random.default_rng((seed, number))
     completions = [
         builders.make_completion(
@@ -52,7 +52,7 @@ def make_group(number: int, *, branch: int = 0, role: Role = Role.TRAIN, seed: i
 
 
 def make_tally(group: RolloutGroup) -> Tally:
-    """Two of three agree."""
+    """Build a tally in which two of three answers agree."""
     return builders.make_scored(group, (0, 1, 1)).tally
 
 
@@ -66,7 +66,7 @@ def close(log: GroupLogWriter, step: int, groups: Sequence[RolloutGroup]) -> Pat
 
 
 def ids(log: GroupLogWriter, from_step: int = 0) -> list[int]:
-    """Of the training groups that a writer finds."""
+    """Return the IDs of the training groups that the writer recovers."""
     return [key.group_id for key in log.recover(0, Role.TRAIN, from_step)]
 
 
@@ -114,7 +114,7 @@ def test_tokens_and_logprobs_round_trip_bit_for_bit_even_for_odd_floats(tmp_path
 
 
 @pytest.mark.parametrize("cut", [1, 9, 200])
-def test_a_torn_stream_is_readable_to_the_last_whole_record(tmp_path: Path, cut: int) -> None:
+def test_truncated_stream_is_readable_up_to_the_last_complete_record(tmp_path: Path, cut: int) -> None:
     log, groups = GroupLogWriter(str(tmp_path), 0), [make_group(number) for number in range(4)]
     log.append_all(0, *groups[:3])
     log.append_all(0, groups[3])
@@ -128,7 +128,7 @@ def test_a_torn_stream_is_readable_to_the_last_whole_record(tmp_path: Path, cut:
 
 
 @pytest.mark.parametrize("length", [0, 1, 40])
-def test_a_stream_torn_in_its_header_holds_nothing(tmp_path: Path, length: int) -> None:
+def test_stream_truncated_in_its_header_is_empty(tmp_path: Path, length: int) -> None:
     GroupLogWriter(str(tmp_path), 0).append_all(0, make_group(0))
     (file,) = list_group_files(tmp_path)
     os.truncate(file.path, length)
@@ -192,13 +192,13 @@ def test_a_stream_stays_until_all_its_groups_are_closed(tmp_path: Path) -> None:
     assert [file.is_closed for file in list_group_files(tmp_path)] == [True, True]
 
 
-def test_the_highest_branch_and_incarnation_counts_for_a_step(tmp_path: Path) -> None:
+def test_highest_branch_and_incarnation_supersede_other_files_of_a_step(tmp_path: Path) -> None:
     for incarnation, step, group in (
         (0, 3, make_group(1)),
         (2, 3, make_group(2)),
         (1, 3, make_group(3, branch=1)),
         (0, 2, make_group(0)),
-        (0, 4, make_group(4)),  # of the branch that was left at step 3
+        (0, 4, make_group(4)),  # This belongs to the branch that was rolled back at step 3.
     ):
         close(GroupLogWriter(str(tmp_path), incarnation), step, [group])
     assert read_groups(tmp_path)["group_id"].to_pylist() == [0, 3]
@@ -261,7 +261,7 @@ def test_a_full_disk_is_a_storage_error_and_loses_nothing_written_before(tmp_pat
     assert [file.suffix for file in (tmp_path / "groups").iterdir()] == [".arrow"]
 
 
-def test_a_file_of_an_earlier_release_is_read_with_its_new_columns_empty(tmp_path: Path) -> None:
+def test_file_from_an_older_release_is_read_with_null_new_columns(tmp_path: Path) -> None:
     group = make_group(3)
     path = close(GroupLogWriter(str(tmp_path), 0), 0, [group])
     new = ["weights", "jury", "jury_provenance", "is_paid", "num_unjudged", "num_undecided_pairs", "weight", "penalty"]
@@ -274,16 +274,16 @@ def test_a_file_of_an_earlier_release_is_read_with_its_new_columns_empty(tmp_pat
 
 
 def rewrite(path: Path, schema: pa.Schema) -> None:
-    """Give a running stream other columns, as another release would have written it."""
+    """Rewrite a log stream with a different schema, as another release would have written it."""
     batches, beside = read_running(path), path.with_suffix(".tmp")
     with pa.ipc.new_stream(str(beside), schema) as stream:
         for batch in batches:
             columns = [batch.column(field.name).cast(field.type) for field in schema]
             stream.write_batch(pa.RecordBatch.from_arrays(columns, schema=schema))
-    beside.replace(path)  # what was read is mapped still
+    beside.replace(path)  # The original file is still memory-mapped.
 
 
-def test_a_running_log_of_an_earlier_release_is_gone_on_with(tmp_path: Path) -> None:
+def test_log_stream_from_an_older_release_is_recovered(tmp_path: Path) -> None:
     log, group = GroupLogWriter(str(tmp_path), 0), make_group(3)
     log.append_all(0, group)
     log.append_tallies([(group.key, make_tally(group))], 0)
@@ -297,7 +297,7 @@ def test_a_running_log_of_an_earlier_release_is_gone_on_with(tmp_path: Path) -> 
     assert tally == make_tally(group)
 
 
-def test_a_running_log_with_another_kind_of_column_is_refused_by_name(tmp_path: Path) -> None:
+def test_log_stream_with_a_changed_column_type_is_rejected(tmp_path: Path) -> None:
     GroupLogWriter(str(tmp_path), 0).append_all(0, make_group(3))
     [file] = list_group_files(tmp_path)
     place = GROUP_SCHEMA.get_field_index("attempts")
@@ -306,14 +306,16 @@ def test_a_running_log_with_another_kind_of_column_is_refused_by_name(tmp_path: 
         GroupLogWriter(str(tmp_path), 1)
 
 
-def test_a_group_that_was_drawn_again_does_not_get_the_tally_of_its_earlier_draw(tmp_path: Path) -> None:
+def test_regenerated_group_does_not_reuse_the_old_tally(tmp_path: Path) -> None:
     first, second = make_group(0, seed=1), make_group(0, seed=2)
     log = GroupLogWriter(str(tmp_path), 0)
     log.append_all(1, first)
     log.append_tallies([(first.key, make_tally(first))], 0)
     again = GroupLogWriter(str(tmp_path), 1)
     assert ids(again) == [0]
-    assert again.fetch(first.key)[2] == make_tally(first), "drawn ahead, under the last step that may take it"
+    assert again.fetch(first.key)[2] == make_tally(first), (
+        "the tally is found although the group was logged under a later step"
+    )
     again.append_all(1, second)
     third = GroupLogWriter(str(tmp_path), 2)
     assert ids(third) == [0]
@@ -323,7 +325,7 @@ def test_a_group_that_was_drawn_again_does_not_get_the_tally_of_its_earlier_draw
     assert ids(third) == [0] and third.fetch(first.key)[2] == make_tally(second)
 
 
-def test_a_group_that_arrow_cannot_address_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_group_above_the_arrow_size_limit_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_table, "ARROW_BYTES", 10)
     with pytest.raises(StorageError, match="max_completion_tokens"):
         GroupLogWriter(str(tmp_path), 0).append_all(0, make_group(0))

@@ -1,4 +1,4 @@
-"""Label flips: what is a change, what is not, and a state that goes through a checkpoint."""
+"""Tests for detecting label flips and for saving the label history in checkpoints."""
 
 from __future__ import annotations
 
@@ -12,11 +12,13 @@ from tests.unit.orchestration.watch.run_builder import make_tally
 from tests.votes import decide
 
 
-def test_another_label_is_a_change_and_the_same_is_none() -> None:
+def test_flip_is_reported_only_when_the_label_changes() -> None:
     history = LabelHistory()
     flips = [history.visit("p", [label], label) for label in ("7", "7", "8", "7", "7")]
     assert flips == [None, False, True, True, False]
-    assert history.visit("p", {"7.0", "7"}, "7.0") is False, "another spelling in the winning cluster"
+    assert history.visit("p", {"7.0", "7"}, "7.0") is False, (
+        "an equivalent spelling in the winning cluster is not a flip"
+    )
     assert history.visit("p", {"7"}, "7") is True
 
 
@@ -31,8 +33,8 @@ def test_groups_are_visited_in_order_with_every_answer_of_the_winning_cluster() 
     assert {name: held[0] for name, held in history.state().items()} == {"p": "0.5", "q": "3", "r": "0.5"}
 
 
-def test_a_majority_is_supported_that_half_of_the_completions_answered_with_first() -> None:
-    """By any of them; through a checkpoint too. The first visit here has one answer of four and does not count."""
+def test_majority_is_supported_if_it_appeared_in_the_first_mostly_answered_group() -> None:
+    """The first group has only one answer in four completions, so the second group supplies the initial answers."""
     history, found = LabelHistory(), []
     for answers in ((None, None, None, "9"), ("7", "7", "8", None), ("8", "8"), ("9", "9"), ("8", "9"), ("7", None)):
         tally = make_tally(0, answers)
@@ -41,7 +43,7 @@ def test_a_majority_is_supported_that_half_of_the_completions_answered_with_firs
     assert found == [None, None, True, False, None, True]
 
 
-def test_a_history_with_memory_keeps_the_last_visits_through_json() -> None:
+def test_recent_history_survives_a_json_round_trip() -> None:
     history = LabelHistory(memory=3)
     for label, agreement in (("7", 0.25), ("8", 0.5), ("8", 0.75), (None, 0.9), ("7", 1.0), ("7", 0.5)):
         history.visit("p", (), label, agreement)
@@ -50,13 +52,13 @@ def test_a_history_with_memory_keeps_the_last_visits_through_json() -> None:
     state = json.loads(json.dumps(history.state()))
     assert state == {"p": ["7", "010", [0.75, 1.0, 0.5], {}, []]}
     assert LabelHistory.from_state(state, memory=3).past("p") == past
-    assert LabelHistory.from_state(state).past("p") == PromptPast("7"), "a history without memory keeps the label alone"
-    for earlier in ("7", ["7", "", []], ["7", "", [], {"7": 2}]):  # as earlier releases wrote it
+    assert LabelHistory.from_state(state).past("p") == PromptPast("7"), "without memory only the label is kept"
+    for earlier in ("7", ["7", "", []], ["7", "", [], {"7": 2}]):  # These are the formats of older releases.
         assert LabelHistory.from_state({"p": earlier}, memory=3).past("p") == PromptPast("7")
     assert history.past("q").label is None
 
 
-def test_votes_of_all_visits_add_up_through_json_with_a_label_or_without() -> None:
+def test_vote_counts_accumulate_across_occurrences_with_or_without_a_label() -> None:
     history = LabelHistory(keeps_votes=True)
     for answers in (("7", "8"), ("8", "8", None)):
         tally = make_tally(0, answers)

@@ -1,4 +1,4 @@
-"""Rows of a ledger, of branches and of ranges of steps."""
+"""Tests for the ledger, superseded rows, step ranges and the record of evaluation settings."""
 
 from __future__ import annotations
 
@@ -48,20 +48,20 @@ def test_a_later_incarnation_supersedes_the_rows_it_repeats(tmp_path: Path) -> N
     assert [r.tokens_hash for r in read_ledger(tmp_path)] == ["new", "kept"]
 
 
-def test_what_was_quarantined_once_stays_so_on_its_branch(tmp_path: Path) -> None:
+def test_quarantined_groups_stay_quarantined_on_their_branch(tmp_path: Path) -> None:
     Ledger(tmp_path, 0).append([row(1), replace(row(2), end_state=EndState.QUARANTINED)])
     Ledger(tmp_path, 1).append([replace(row(3), end_state=EndState.QUARANTINED)])
     assert quarantined_groups(tmp_path, 0, 2) == [GroupKey(0, Role.TRAIN, 2), GroupKey(0, Role.TRAIN, 3)]
     assert quarantined_groups(tmp_path, 1, 2) == quarantined_groups(tmp_path / "none", 0, 2) == []
 
 
-def test_a_step_that_was_given_up_whole_is_drawn_again(tmp_path: Path) -> None:
+def test_fully_quarantined_step_is_generated_again(tmp_path: Path) -> None:
     lost = [replace(row(number, step=number // 2), end_state=EndState.QUARANTINED) for number in (0, 1, 2)]
     Ledger(tmp_path, 0).append([*lost, row(3, step=1)])
     assert quarantined_groups(tmp_path, 0, 2) == [GroupKey(0, Role.TRAIN, 2)]
 
 
-def test_a_torn_last_line_is_left_out_and_the_next_writer_starts_a_fresh_one(tmp_path: Path) -> None:
+def test_partial_last_line_is_ignored_and_truncated_by_the_next_writer(tmp_path: Path) -> None:
     Ledger(tmp_path, incarnation=0).append([row(0), row(1)])
     file = tmp_path / FILE_NAME
     file.write_text(file.read_text()[:-20])
@@ -70,14 +70,14 @@ def test_a_torn_last_line_is_left_out_and_the_next_writer_starts_a_fresh_one(tmp
     assert [r.group_id for r in read_ledger(tmp_path)] == [0, 1, 2]
 
 
-def test_rows_of_an_abandoned_branch_beyond_the_newer_one_are_left_out() -> None:
+def test_rollback_supersedes_later_rows_of_the_old_branch() -> None:
     old = [{"step": step, "branch": 0, "incarnation": 0, "x": 0} for step in range(6)]
     new = [{"step": step, "branch": 1, "incarnation": 1, "x": 1} for step in (2, 3)]
     found = {step: rows[0]["x"] for step, rows in current_rows(old + new).items()}
     assert found == {0: 0, 1: 0, 2: 1, 3: 1}
 
 
-def test_a_restart_of_the_learner_leaves_no_row_out() -> None:
+def test_learner_restart_keeps_rows_of_steps_not_yet_repeated() -> None:
     rows = [{"step": 3, "branch": 0, "incarnation": 0}, {"step": 2, "branch": 0, "incarnation": 1}]
     assert list(current_rows(rows)) == [2, 3]
 
@@ -86,21 +86,21 @@ def test_a_restart_of_the_learner_leaves_no_row_out() -> None:
     ("text", "steps", "shown"),
     [("5", range(5, 6), "5..6"), ("2..6", range(2, 6), "2..6"), ("2..", range(2, END), "2.."), ("0", range(1), "0..1")],
 )
-def test_steps_are_read_and_written(text: str, steps: range, shown: str) -> None:
+def test_step_ranges_round_trip_through_text(text: str, steps: range, shown: str) -> None:
     assert parse_steps(text) == steps == parse_steps(shown)
     assert steps_text(steps) == shown
 
 
 @pytest.mark.parametrize("text", ["", "5..5", "6..5", "a..b", "..5", "-1", "1..2..3", "1.5"])
-def test_what_names_no_step_is_refused(text: str) -> None:
-    with pytest.raises(ConfigError, match="wanted a step"):
+def test_invalid_step_range_is_rejected(text: str) -> None:
+    with pytest.raises(ConfigError, match="Give one step"):
         parse_steps(text)
 
 
 BOTH = [make_prompt(0), make_prompt(1)]
 
 
-def test_groups_and_numbers_need_the_same_prompts_and_settings_and_answers_the_same_prompts(tmp_path: Path) -> None:
+def test_evaluations_are_comparable_only_with_the_same_prompts_and_settings(tmp_path: Path) -> None:
     assert alike_since(tmp_path) == 0 and incomparable(tmp_path) == frozenset()
     note_evaluation(tmp_path, 0, BOTH, {"n": 4})
     note_evaluation(tmp_path, 1, BOTH, {"n": 4})
@@ -112,12 +112,12 @@ def test_groups_and_numbers_need_the_same_prompts_and_settings_and_answers_the_s
     note_evaluation(tmp_path, 3, BOTH[:1], {"n": 5})
     assert alike_since(tmp_path) == 3 and on_other_prompts(tmp_path) == {0, 1, 2}
     note_evaluation(tmp_path, 4, BOTH, {"n": 4})
-    assert alike_since(tmp_path) == 4, "those of incarnation 0 were superseded since"
+    assert alike_since(tmp_path) == 4, "the evaluations of attempt 0 have been superseded"
     assert incomparable(tmp_path) == {2, 3} and on_other_prompts(tmp_path) == {3}
 
 
-def test_prompts_of_another_file_with_the_same_row_numbers_are_others(tmp_path: Path) -> None:
+def test_prompts_with_the_same_ids_but_different_content_are_not_comparable(tmp_path: Path) -> None:
     note_evaluation(tmp_path, 3, BOTH[:1], {})
-    assert alike_since(tmp_path) == 0, "a run that noted nothing before is gone on with"
+    assert alike_since(tmp_path) == 0, "a run without earlier records can be resumed"
     note_evaluation(tmp_path, 4, [make_prompt(0, token_ids=(9, 9))], {})
     assert alike_since(tmp_path) == 4 and incomparable(tmp_path) == {3}

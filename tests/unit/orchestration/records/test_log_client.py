@@ -1,4 +1,4 @@
-"""Groups on their way to the log and back."""
+"""Tests for the driver's side of the group log: batched writes and lazy recovery."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ exceptions = pytest.importorskip("ray.exceptions")
 
 
 def lost() -> Exception:
-    """A group died with its node."""
+    """Return the error that Ray raises for an object that was lost with its node."""
     made: Exception = exceptions.ObjectLostError("ab" * 28, None, "")
     return made
 
 
 class Writer:
-    """Stands for the log's actor: notes what it is given, and is answered by hand."""
+    """A fake log writer actor that records its calls. The test supplies the replies."""
 
     def __init__(self) -> None:
         self.records: list[tuple[int, tuple[Any, ...]]] = []
@@ -47,7 +47,7 @@ class Writer:
 
 @dataclass
 class Desk:
-    """A lane with its writer, and what became of the groups."""
+    """An `AppendLane` with a fake writer, which records the result reported for each group."""
 
     keeps: bool = False
     limit_seconds: float = 60.0
@@ -69,11 +69,11 @@ class Desk:
             self.lane.add(Group(GroupKey(0, role, number), log_step=step, ref=number))
 
     def _note(self, group: Group, error: BaseException | None) -> None:
-        assert group.key.group_id not in self.told, "each group is told of once"
+        assert group.key.group_id not in self.told, "each group is reported once"
         self.told[group.key.group_id] = error or group.ref
 
     def answer(self, error: BaseException | None = None) -> None:
-        """The writer answers its last call."""
+        """Complete the writer's most recent call, successfully or with `error`."""
         if error is None:
             self.writer.answers[-1].set_result(None)
         else:
@@ -81,7 +81,7 @@ class Desk:
         self.inbox.take_in(0)
 
 
-def test_groups_that_wait_for_the_writer_share_its_next_record() -> None:
+def test_waiting_groups_are_batched_into_the_next_record() -> None:
     desk = Desk()
     desk.add(1, 2, 3)
     desk.answer()
@@ -91,7 +91,7 @@ def test_groups_that_wait_for_the_writer_share_its_next_record() -> None:
     assert desk.told == {1: 1, 2: 2, 3: 3}
 
 
-def test_a_record_holds_groups_of_one_step_and_role_and_not_too_many() -> None:
+def test_record_is_limited_to_one_step_one_role_and_a_maximum_size() -> None:
     desk = Desk()
     desk.add(0)
     desk.add(*range(1, MOST_GROUPS + 3))
@@ -104,7 +104,7 @@ def test_a_record_holds_groups_of_one_step_and_role_and_not_too_many() -> None:
     assert not len(desk.lane) and len(desk.told) == MOST_GROUPS + 5
 
 
-def test_the_writers_copies_are_handed_on_where_nodes_may_be_lost() -> None:
+def test_groups_refer_to_the_writer_copies_when_keeps_is_set() -> None:
     desk = Desk(keeps=True)
     desk.add(1, 2, 3)
     desk.answer()
@@ -113,7 +113,7 @@ def test_the_writers_copies_are_handed_on_where_nodes_may_be_lost() -> None:
     assert desk.told == {1: "kept 1", 2: "kept 2", 3: "kept 3"}
 
 
-def test_a_group_lost_with_its_node_takes_no_other_with_it() -> None:
+def test_lost_group_does_not_fail_the_rest_of_its_batch() -> None:
     desk = Desk()
     desk.add(1, 2, 3)
     desk.answer()
@@ -127,7 +127,7 @@ def test_a_group_lost_with_its_node_takes_no_other_with_it() -> None:
     assert desk.told == {1: 1, 2: 2, 3: error, 4: 4}
 
 
-def test_a_full_disk_is_told_to_all_groups_of_the_record() -> None:
+def test_write_error_is_reported_for_every_group_in_the_batch() -> None:
     desk = Desk()
     desk.add(1, 2, 3)
     desk.answer()
@@ -138,7 +138,7 @@ def test_a_full_disk_is_told_to_all_groups_of_the_record() -> None:
         desk.writer.records[2]
 
 
-def test_a_recovered_group_is_read_when_it_is_asked_for_and_a_quarantined_one_never() -> None:
+def test_recovered_groups_load_lazily_and_quarantined_groups_map_to_none() -> None:
     asked: list[GroupKey] = []
 
     def read(key: GroupKey) -> tuple[str, str, None]:

@@ -1,4 +1,4 @@
-"""A run's directory, and the small files in it."""
+"""Tests for creating and locking a run directory, and for the metadata files in it."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ from tests.builders import run_config
 from tests.told import Told
 
 
-def test_an_existing_directory_is_refused_with_the_ways_out_that_there_are(tmp_path: Path) -> None:
+def test_existing_directory_is_rejected_with_the_applicable_fixes(tmp_path: Path) -> None:
     RunDir.create(run_config(tmp_path / "run"), "hash of its training prompts").close()
     with pytest.raises(ConfigError, match=r"exists.*run\.dir=.*--resume"):
         RunDir.create(run_config(tmp_path / "run"))
@@ -56,8 +56,8 @@ def test_an_existing_directory_is_refused_with_the_ways_out_that_there_are(tmp_p
     assert "--resume" not in str(caught.value)
 
 
-def test_a_start_that_is_killed_early_leaves_no_directory_in_its_place(tmp_path: Path) -> None:
-    """What makes the directory is as slow as git may be: killed meanwhile, the run can be started again."""
+def test_kill_during_creation_leaves_no_run_directory(tmp_path: Path) -> None:
+    """Creating the directory waits for Git, which can be slow. A run killed at that point can be started again."""
     code = (
         "import os, sys\n"
         "from quorum.orchestration import run_dir; from tests.builders import run_config\n"
@@ -71,7 +71,7 @@ def test_a_start_that_is_killed_early_leaves_no_directory_in_its_place(tmp_path:
     assert [path.name for path in tmp_path.iterdir()] == ["run"]
 
 
-def test_of_two_drivers_that_make_a_run_at_once_one_gets_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_one_of_two_concurrent_drivers_creates_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def meanwhile() -> str:
         monkeypatch.undo()
         winners.append(RunDir.create(run_config(tmp_path / "run")))
@@ -98,7 +98,7 @@ def test_a_run_is_found_by_path_or_by_name(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.chdir(tmp_path)
     RunDir.create(run_config(tmp_path / "runs" / "mine")).close()
     assert resolve_run("mine") == resolve_run("runs/mine") == tmp_path / "runs" / "mine"
-    with pytest.raises(DataError, match="runs here: mine"):
+    with pytest.raises(DataError, match="Available runs: mine"):
         resolve_run("other")
 
 
@@ -114,7 +114,9 @@ def test_a_failed_atomic_write_leaves_the_old_file(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.parametrize("name", ["", "my-run"])
-def test_a_run_of_a_job_is_continued_by_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+def test_resume_hint_uses_the_job_name_for_a_submitted_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
     monkeypatch.setenv(SUBMITTED_AS, name)
     run = RunDir.create(run_config(tmp_path / "run"), "hash of prompts")
     way_on = "quorum resume my-run" if name else f"quorum train --resume {tmp_path / 'run'}"
@@ -123,31 +125,31 @@ def test_a_run_of_a_job_is_continued_by_its_name(tmp_path: Path, monkeypatch: py
     assert f"continue: {way_on}" in story(run.path)
 
 
-def test_a_directory_that_cannot_be_made_starts_nothing() -> None:
+def test_uncreatable_directory_raises_a_resource_error() -> None:
     with pytest.raises(ResourceError, match="run.dir"):
         RunDir.create(run_config(Path("/proc/x/y")))
 
 
-def test_a_full_disk_is_told_even_where_the_end_cannot_be_recorded(tmp_path: Path) -> None:
+def test_original_error_is_raised_when_the_final_state_cannot_be_saved(tmp_path: Path) -> None:
     run = RunDir.create(run_config(tmp_path / "run"), "hash of prompts")
     (run.path / "run.json").unlink()
-    (run.path / "run.json").mkdir()  # nothing is renamed over a directory
+    (run.path / "run.json").mkdir()  # Renaming a file onto a directory fails.
     with pytest.raises(StorageError, match="disk full") as told, run.recording_end():
         raise StorageError("disk full")
-    assert "what was finished is kept" in told.value.__notes__[0]
+    assert "Finished work has been saved" in told.value.__notes__[0]
     for end in (Interrupted(15), StoppedByGuard("collapsed", 3)):
         with pytest.raises(type(end)), run.recording_end():
             raise end
 
 
-def test_a_place_that_cannot_be_written_to_is_known_beforehand(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_preflight_detects_an_unwritable_run_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "access", lambda path, mode: Path(path) != tmp_path)
     with pytest.raises(ResourceError, match="run.dir"):
         checks._check_run_dir(run_config(tmp_path / "run"))
     checks._check_run_dir(run_config(tmp_path / "not there yet" / "run"))
 
 
-def test_the_budget_is_halved_and_a_resume_takes_the_half_unless_the_user_changed_it(tmp_path: Path) -> None:
+def test_halved_token_budget_persists_unless_the_user_changes_the_setting(tmp_path: Path) -> None:
     out = LearnerOutOfMemory("rank 0 ran out of memory")
     for configured, halved in ((2048, 1024), (4096, 2048)):
         config = run_config(learner={"max_tokens_per_micro_batch": configured})
@@ -157,14 +159,14 @@ def test_the_budget_is_halved_and_a_resume_takes_the_half_unless_the_user_change
         assert f"{halved}, not {configured}" in budget_note(config, tmp_path)[0]
 
 
-def test_a_damaged_file_says_what_to_do(tmp_path: Path) -> None:
+def test_damaged_budget_file_error_suggests_a_fix(tmp_path: Path) -> None:
     (tmp_path / LEARNED_BUDGETS).write_text('{"configured": 20')
     with pytest.raises(DataError, match="remove it"):
         with_learned_budgets(run_config(), tmp_path)
 
 
 class Clock:
-    """A monotonic clock that is turned by hand."""
+    """A fake monotonic clock that the test advances."""
 
     now = 100.0
 
@@ -188,7 +190,7 @@ def started(clock: Clock) -> StartTimes:
     return times
 
 
-def test_phases_follow_one_another_and_sum_to_the_first_update(clock: Clock, tmp_path: Path) -> None:
+def test_startup_phases_sum_to_the_time_of_the_first_update(clock: Clock, tmp_path: Path) -> None:
     times, said = started(clock), Told()
     clock.now += 3.0
     times.mark(GROUPS)
@@ -196,13 +198,13 @@ def test_phases_follow_one_another_and_sum_to_the_first_update(clock: Clock, tmp
     times.end(tmp_path)
     table = read_start(tmp_path)
     assert table["seconds"] == sum(times.phases.values()) == 19.0
-    assert table["ready_seconds"] == 15.0, "until every sampler holds the weights"
+    assert table["ready_seconds"] == 15.0, "the run is ready when every sampler has the weights"
     assert list(times.phases) == [IMPORTS, RAY, ACTORS, FILES, WEIGHTS, GROUPS, UPDATE]
     [line] = said
     assert "first update after 19.0 s" in line and "actors 10.0 (learner 6.0, samplers 9.5), run files 0.5" in line
 
 
-def test_nothing_is_noted_after_the_first_update(clock: Clock, tmp_path: Path) -> None:
+def test_startup_timing_stops_after_the_first_update(clock: Clock, tmp_path: Path) -> None:
     times, said = started(clock), Told()
     times.end(tmp_path)
     before = read_start(tmp_path)
