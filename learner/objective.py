@@ -45,14 +45,14 @@ def kl_per_token(reference: Tensor, policy: Tensor, estimator: str) -> Tensor:
     if estimator == "k3":
         within = d.clamp(-2 * KL_CLAMP, 2 * KL_CLAMP)
         value = (within.expm1() - within).clamp(max=KL_CLAMP)
-        return value + _pull(policy, value >= KL_CLAMP, d, 1.0)
+        return value + _gradient_at_bound(policy, value >= KL_CLAMP, d, 1.0)
     within = d.clamp(-KL_CLAMP, KL_CLAMP)
     if estimator == "k1":
         return -within
-    return within * within / 2 + _pull(policy, within <= -KL_CLAMP, d, KL_CLAMP)
+    return within * within / 2 + _gradient_at_bound(policy, within <= -KL_CLAMP, d, KL_CLAMP)
 
 
-def _pull(policy: Tensor, is_bounded: Tensor, d: Tensor, slope: float) -> Tensor:
+def _gradient_at_bound(policy: Tensor, is_bounded: Tensor, d: Tensor, slope: float) -> Tensor:
     """Return zeros whose gradient with respect to `policy` is `slope` for clamped tokens with d < 0, and 0
     elsewhere."""
     return torch.where(is_bounded & (d < 0), slope * (policy - policy.detach()), torch.zeros_like(policy))
@@ -167,9 +167,9 @@ def hold(
     columns = np.zeros((2, used))
     for row in share.rows:
         columns[:, places[row.key]] = old_logprobs[row.key], advantages[row.key]
-    everyone = torch.from_numpy(columns).to(device)
-    dist.all_reduce(everyone, group=data_group())
-    logprobs, values = everyone.cpu().numpy()
+    all_tokens = torch.from_numpy(columns).to(device)
+    dist.all_reduce(all_tokens, group=data_group())
+    logprobs, values = all_tokens.cpu().numpy()
     covariance = (logprobs - logprobs.mean()) * (values - values.mean())  # arXiv 2505.22617, equation 11
     wanted = max(1, int(section.share * used))
     if section.mode == "kl":

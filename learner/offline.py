@@ -28,7 +28,7 @@ from quorum.learner.export import write_model
 from quorum.learner.lora import name_of
 
 Method = Literal["sft", "dpo", "scpo"]
-SAY_SECONDS = 10.0
+PROGRESS_SECONDS = 10.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,7 +88,7 @@ def train_offline(
             need `prompt_ids`, `chosen_ids` and `rejected_ids`. ScPO also needs `weight`.
         out: the output directory, which must not exist yet.
         dtype: the data type in which the weights are saved.
-        say: receives a progress message every SAY_SECONDS.
+        say: receives a progress message every PROGRESS_SECONDS.
 
     Raises:
         StorageError: the model could not be written.
@@ -170,19 +170,19 @@ class _WithWeights(DataCollatorForPreference):
         return {**super().torch_call(examples), "weights": weights}
 
 
-class _Course(TrainerCallback):
+class _ProgressCallback(TrainerCallback):
     """Trainer callback that reports progress and stops training when the token budget is reached."""
 
     def __init__(self, limit: int | None, say: Callable[[str], None]) -> None:
         self.limit, self.say = limit, say
-        self._said = time.monotonic()
+        self._last_report = time.monotonic()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> Any:
         done = state.num_input_tokens_seen
         if self.limit is not None and done >= self.limit:
             control.should_training_stop = True
-        if time.monotonic() - self._said >= SAY_SECONDS:
-            self._said = time.monotonic()
+        if time.monotonic() - self._last_report >= PROGRESS_SECONDS:
+            self._last_report = time.monotonic()
             self.say(f"Finished update {state.global_step} of at most {state.max_steps} ({done:,} tokens so far).")
         return control
 
@@ -222,7 +222,7 @@ def _trainer(
         config = DPOConfig(scratch, beta=settings.beta, **losses, **arguments)
     # Use at most one GPU. Otherwise the trainer multiplies the batch size by the number of visible GPUs.
     config._n_gpu = min(config.n_gpu, 1)
-    common = {"args": config, "processing_class": tokenizer, "callbacks": [_Course(settings.max_tokens, say)]}
+    common = {"args": config, "processing_class": tokenizer, "callbacks": [_ProgressCallback(settings.max_tokens, say)]}
     model = _load(settings.model)
     if is_supervised:
         pairs = list(zip(columns["prompt_ids"], columns["completion_ids"], strict=True))

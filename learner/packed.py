@@ -57,7 +57,7 @@ TOLERANCES = {torch.float32: 1e-4, torch.float64: 1e-4}
 HALF_TOLERANCE = 5e-2
 """Largest accepted relative error in half precision. Attention that leaks across sequences causes a larger error,
 unless the model barely depends on attention."""
-_NOT_SERVED = (TypeError, ValueError, KeyError, AttributeError, RuntimeError)
+_UNSUPPORTED_ERRORS = (TypeError, ValueError, KeyError, AttributeError, RuntimeError)
 """Exception types that a model may raise when it does not support an attention function."""
 
 
@@ -86,14 +86,14 @@ def _run(module: Any, input_ids: Tensor, lengths: Sequence[int], continues: Sequ
         positions = own_slice(packing.positions, input_ids.shape[1])
         made = module(input_ids=input_ids, position_ids=positions, packing=packing, use_cache=False)
         return getattr(made, output).squeeze(0)
-    whole = _each_whole(input_ids.squeeze(0), lengths, continues)
+    whole = _with_prefixes(input_ids.squeeze(0), lengths, continues)
     # Causal attention never reaches the padding on the right, so no mask is needed.
     padded = pad_sequence(whole, batch_first=True)
     made = getattr(module(input_ids=padded, use_cache=False), output)
     return torch.cat([row[len(ids) - n : len(ids)] for row, ids, n in zip(made, whole, lengths, strict=True)])
 
 
-def _each_whole(tokens: Tensor, lengths: Sequence[int], continues: Sequence[int]) -> list[Tensor]:
+def _with_prefixes(tokens: Tensor, lengths: Sequence[int], continues: Sequence[int]) -> list[Tensor]:
     """Split a packed row [T] into its sequences and prepend each sequence's shared prefix, if it has one."""
     parts = tokens.split(list(lengths))
     parents = continues or (-1,) * len(parts)
@@ -137,9 +137,9 @@ def choose_attention(model: Any) -> None:
     device = next(model.parameters()).device
     tokens = torch.arange(sum(PROBE_LENGTHS), device=device).remainder(model.config.get_text_config().vocab_size)
     with torch.no_grad():
-        right = _right_states(model, tokens)
+        expected = _expected_states(model, tokens)
         for name in (PACKED, "sdpa"):
-            if _is_right(model, name, tokens[None], right):
+            if _matches_expected(model, name, tokens[None], expected):
                 break
         else:
             model.set_attn_implementation("eager")
@@ -154,19 +154,19 @@ def choose_attention(model: Any) -> None:
         )
 
 
-def _right_states(model: Any, tokens: Tensor) -> Tensor:
+def _expected_states(model: Any, tokens: Tensor) -> Tensor:
     """Compute the expected last hidden states [T, H] of the probe by running each sequence separately with its
     prefix."""
 
     def under(name: str) -> Tensor:
         model.set_attn_implementation(name)
-        whole = _each_whole(tokens, PROBE_LENGTHS, PROBE_CONTINUES)
+        whole = _with_prefixes(tokens, PROBE_LENGTHS, PROBE_CONTINUES)
         states = [run_body(model, ids[None], (len(ids),)) for ids in whole]
         return torch.cat([one[-length:] for one, length in zip(states, PROBE_LENGTHS, strict=True)])
 
     try:
         return under(EXACT)
-    except _NOT_SERVED as error:  # The model bypasses the attention interface of transformers.
+    except _UNSUPPORTED_ERRORS as error:  # The model bypasses the attention interface of transformers.
         logger.info(
             "%s cannot run its attention in float32, so it is tested in its native precision: %r",
             type(model).__name__,
@@ -175,18 +175,18 @@ def _right_states(model: Any, tokens: Tensor) -> Tensor:
         return under("eager")
 
 
-def _is_right(model: Any, name: str, tokens: Tensor, right: Tensor) -> bool:
+def _matches_expected(model: Any, name: str, tokens: Tensor, expected: Tensor) -> bool:
     kinds = getattr(model.config.get_text_config(), "layer_types", None) or ()
     if name == PACKED and not KINDS.issuperset(kinds):
         return False  # Other layer types restrict attention in long sequences, which the short probe cannot test.
     try:
         model.set_attn_implementation(name)
         got = run_body(model, tokens, PROBE_LENGTHS, PROBE_CONTINUES)
-    except _NOT_SERVED as error:
+    except _UNSUPPORTED_ERRORS as error:
         logger.info("Attention implementation %r does not work with %s: %r", name, type(model).__name__, error)
         return False
-    distance = (got.float() - right.float()).norm() / right.float().norm()
-    return bool(distance <= TOLERANCES.get(right.dtype, HALF_TOLERANCE))
+    distance = (got.float() - expected.float()).norm() / expected.float().norm()
+    return bool(distance <= TOLERANCES.get(expected.dtype, HALF_TOLERANCE))
 
 
 # ---- Collating a micro-batch into the input arrays of a forward pass, and splitting outputs by completion.

@@ -104,11 +104,11 @@ def plan_rows(
     if may_share and _should_share(rows):
         shared = [row._replace(is_shared=True) for row in rows]
         shared.sort(key=lambda row: (-row.prompt_tokens, row.group, _by_length(row)))
-        shares = _deal(shared, num_ranks)
+        shares = _assign_contiguous(shared, num_ranks)
     else:
         shares = _balance(sorted(rows, key=_by_length), num_ranks)
-    count = max(len(_cut(share, max_tokens)) for share in shares)
-    cut = (_cut_into(share, count, max_tokens) for share in shares)
+    count = max(len(_split_by_limit(share, max_tokens)) for share in shares)
+    cut = (_split_into(share, count, max_tokens) for share in shares)
     return [tuple(tuple(sorted(part, key=_by_length)) for part in parts) for parts in cut]
 
 
@@ -135,13 +135,13 @@ def _balance(rows: Sequence[Row], num_ranks: int) -> list[list[Row]]:
     return shares
 
 
-def _deal(rows: Sequence[Row], num_ranks: int) -> list[list[Row]]:
+def _assign_contiguous(rows: Sequence[Row], num_ranks: int) -> list[list[Row]]:
     """Give each rank a contiguous range of sequences of similar total cost. At most `num_ranks - 1` groups are
     split."""
     shares: list[list[Row]] = [[] for _ in range(num_ranks)]
     costs = []
     for row, previous in zip(rows, [None, *rows], strict=False):
-        saved = row.prompt_tokens if _repeats(row, previous) else 0
+        saved = row.prompt_tokens if _reuses_prompt(row, previous) else 0
         costs.append((row.num_tokens - saved) * (1 + (row.num_tokens + saved) / ATTENTION_TOKENS))
     total = sum(costs)
     for row, cost, end in zip(rows, costs, itertools.accumulate(costs), strict=True):
@@ -149,17 +149,17 @@ def _deal(rows: Sequence[Row], num_ranks: int) -> list[list[Row]]:
     return shares
 
 
-def _repeats(row: Row, previous: Row | None) -> bool:
+def _reuses_prompt(row: Row, previous: Row | None) -> bool:
     return previous is not None and row.is_shared and previous.group == row.group
 
 
-def _cut(rows: Sequence[Row], max_tokens: int) -> list[MicroBatch]:
+def _split_by_limit(rows: Sequence[Row], max_tokens: int) -> list[MicroBatch]:
     """Split sequences, in order, into micro-batches of at most `max_tokens`. A longer sequence forms one by itself."""
     micro_batches: list[list[Row]] = []
     used = 0
     for row, previous in zip(rows, [None, *rows], strict=False):
         used += row.num_tokens
-        if _repeats(row, previous):
+        if _reuses_prompt(row, previous):
             used += -(-row.prompt_tokens // REPEATED_WEIGHT) - row.prompt_tokens
         if not micro_batches or used > max_tokens:
             micro_batches.append([])
@@ -168,14 +168,14 @@ def _cut(rows: Sequence[Row], max_tokens: int) -> list[MicroBatch]:
     return [tuple(micro_batch) for micro_batch in micro_batches]
 
 
-def _cut_into(rows: Sequence[Row], count: int, max_tokens: int) -> list[MicroBatch]:
+def _split_into(rows: Sequence[Row], count: int, max_tokens: int) -> list[MicroBatch]:
     """Split sequences into exactly `count` micro-batches of similar size.
 
     A binary search finds the smallest token limit, up to `max_tokens`, that yields at most `count` micro-batches. If it
     yields fewer, those with the most sequences are halved, and empty dummies fill the remainder.
     """
-    limit = 1 + bisect_left(range(1, max_tokens), True, key=lambda limit: len(_cut(rows, limit)) <= count)
-    micro_batches = _cut(rows, limit)
+    limit = 1 + bisect_left(range(1, max_tokens), True, key=lambda limit: len(_split_by_limit(rows, limit)) <= count)
+    micro_batches = _split_by_limit(rows, limit)
     while 0 < len(micro_batches) < count:
         largest = max(range(len(micro_batches)), key=lambda i: len(micro_batches[i]))
         whole = micro_batches[largest]
@@ -404,7 +404,7 @@ def plan_step(
     if not trained:
         return []
     # ZeRO-3 prefetches parameters only if all passes make the same module calls, so every pass gets a gradient.
-    is_moving = table.moving_groups(section) | (section.stage == 3)
+    needs_gradient = table.moving_groups(section) | (section.stage == 3)
     together, max_tokens = section.sequence_parallel_size, micro_batch_tokens(section, device)
     updates: list[list[UpdateShare]] = [[] for _ in range(section.num_ranks)]
     for part in np.array_split(trained, section.updates_per_step // section.epochs_per_step):
@@ -412,9 +412,9 @@ def plan_step(
             continue
         positions = tuple(part.tolist())
         rows = table.rows(positions)
-        still, moving = (
+        without_gradient, with_gradient = (
             plan_rows(
-                [row for row in rows if is_moving[row.group] == wanted],
+                [row for row in rows if needs_gradient[row.group] == wanted],
                 section.num_ranks // together,
                 max_tokens,
                 may_share=may_share and together == 1,
@@ -422,7 +422,7 @@ def plan_step(
             for wanted in (False, True)
         )
         # Each update needs at least one backward pass, so add a dummy if no micro-batch has a gradient.
-        plan = [one + (other or ((),)) for one, other in zip(still, moving, strict=True)]
+        plan = [one + (other or ((),)) for one, other in zip(without_gradient, with_gradient, strict=True)]
         # The rank with the most tokens determines the number of logit chunks for all ranks.
         row_tokens = [max(map(computed_tokens, parts)) for parts in zip(*plan, strict=True)]
         if section.stage == 3:
@@ -430,7 +430,9 @@ def plan_step(
         num_tokens = sum(row.completion_tokens for row in rows)
         for rank, shares in enumerate(updates):
             own = plan[rank // together]
-            shares.append(UpdateShare(own, tuple(row_tokens), positions, num_tokens, len(rows), len(still[0])))
+            shares.append(
+                UpdateShare(own, tuple(row_tokens), positions, num_tokens, len(rows), len(without_gradient[0]))
+            )
     return [StepOrders(batch.step, table, tuple(shares), section.epochs_per_step) for shares in updates]
 
 

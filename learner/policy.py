@@ -224,8 +224,8 @@ class Policy(nn.Module):
             if num_chunks == 1:
                 return self._score(self.model.get_output_embeddings()(hidden), targets, *options)
             if self.use_reentrant and hidden.requires_grad:
-                hidden.register_hook(lambda _: self._release_head(True))
-            compute: Callable[..., tuple[Tensor, ...]] = self._part_of_head
+                hidden.register_hook(lambda _: self._set_head_gradient_ready(True))
+            compute: Callable[..., tuple[Tensor, ...]] = self._score_chunk
             if torch.is_grad_enabled():
                 compute = functools.partial(checkpoint, compute, use_reentrant=self.use_reentrant)
             parts = [
@@ -236,7 +236,7 @@ class Policy(nn.Module):
             ]
             return tuple(torch.cat(pieces) for pieces in zip(*parts, strict=True))
 
-    def _part_of_head(self, index: int, hidden: Tensor, targets: Tensor, *options: bool) -> tuple[Tensor, ...]:
+    def _score_chunk(self, index: int, hidden: Tensor, targets: Tensor, *options: bool) -> tuple[Tensor, ...]:
         """Apply the output layer to one chunk of hidden states and score its targets.
 
         Under reentrant checkpointing, each chunk has a separate backward pass that adds to the output layer's gradient,
@@ -244,16 +244,16 @@ class Policy(nn.Module):
         """
         if self.use_reentrant and torch.is_grad_enabled():
             head = self.model.get_output_embeddings().weight
-            self._release_head(index == 0 and head is not self.model.get_input_embeddings().weight)
+            self._set_head_gradient_ready(index == 0 and head is not self.model.get_input_embeddings().weight)
         return self._score(self.model.get_output_embeddings()(hidden), targets, *options)
 
-    def _release_head(self, is_whole: bool) -> None:
+    def _set_head_gradient_ready(self, is_complete: bool) -> None:
         """Mark whether the output layer's gradient is complete, so that ZeRO-3 may reduce it.
 
         With tied weights, the gradient is complete only after the input embedding has added its part.
         """
         for weight in self.model.get_output_embeddings().parameters():
-            weight.ds_grad_is_ready = is_whole
+            weight.ds_grad_is_ready = is_complete
 
     def _score(self, logits: Tensor, targets: Tensor, *options: bool) -> tuple[Tensor, ...]:
         logits = logits.float()
@@ -393,7 +393,7 @@ def score_groups(
     ]
     [own] = plan_rows(rows, 1, max_tokens, may_share=policy.may_share())
     found = [np.zeros((2, len(group.completions))) for group in groups]
-    for micro_batch, row_tokens in _in_step(own, device):
+    for micro_batch, row_tokens in _align_across_ranks(own, device):
         batch = collate(micro_batch, dict(enumerate(groups)), row_tokens)
         with torch.no_grad():
             _, *scores = policy(batch, want_self_certainty=True)
@@ -405,7 +405,7 @@ def score_groups(
     return [GroupScores(entropies=tuple(pair[0].tolist()), self_certainties=tuple(pair[1].tolist())) for pair in found]
 
 
-def _in_step(own: tuple[MicroBatch, ...], device: torch.device) -> list[tuple[MicroBatch, int]]:
+def _align_across_ranks(own: tuple[MicroBatch, ...], device: torch.device) -> list[tuple[MicroBatch, int]]:
     """Pad this rank's micro-batches with dummies so that all ranks have equally many. All ranks must call this.
 
     Each micro-batch is returned with the largest token count that any rank has at the same index.

@@ -78,7 +78,7 @@ def step_advantages(
         for key in kl:
             sums[:, *key] = kl[key].sum(), shown[key].sum()
         if "reference" in passes:
-            sums = _summed(sums, device)
+            sums = _sum_across_ranks(sums, device)
         rewards = table.rewards - kl_weight * sums[0] * table.has_kl[:, None]
         per_completion = table.advantages(section, rewards)
         tokens = {key: np.full(len(logprobs), per_completion[key]) for key, logprobs in passes["policy"].items()}
@@ -94,7 +94,7 @@ def step_advantages(
             tokens[key] = algorithm.estimate(rewards, values, options)
             if values is not None:
                 returns[key] = (tokens[key] + values).astype(np.float32)
-        kl_sum = float(_summed(np.array([sum(float(part.sum()) for part in shown.values())]), device)[0])
+        kl_sum = float(_sum_across_ranks(np.array([sum(float(part.sum()) for part in shown.values())]), device)[0])
     if algorithm.is_standardized:
         tokens = _standardized(tokens, table, device)
     if table.is_weighed:
@@ -114,7 +114,7 @@ def _kl(passes: Mapping[str, TokenArrays], estimator: str) -> _PerToken:
 def _standardized(tokens: _PerToken, table: StepTable, device: torch.device) -> _PerToken:
     """Standardize advantages to mean 0 and standard deviation 1 over the tokens of all ranks."""
     flat = np.concatenate([np.zeros(0), *tokens.values()])
-    count, total, squares = _summed(np.array([len(flat), flat.sum(), np.square(flat).sum()]), device)
+    count, total, squares = _sum_across_ranks(np.array([len(flat), flat.sum(), np.square(flat).sum()]), device)
     mean = total / count
     deviation = np.sqrt(max(squares / count - mean * mean, 0.0)) + EPSILON
     # With equal rewards, only the small KL term varies. Do not scale it up to unit variance.
@@ -123,7 +123,7 @@ def _standardized(tokens: _PerToken, table: StepTable, device: torch.device) -> 
     return {key: (values - mean) / deviation for key, values in tokens.items()}
 
 
-def _summed(values: NDArray[np.float64], device: torch.device) -> NDArray[np.float64]:
+def _sum_across_ranks(values: NDArray[np.float64], device: torch.device) -> NDArray[np.float64]:
     """Sum `values` elementwise across the data-parallel ranks."""
     tensor = torch.from_numpy(values).to(device)
     dist.all_reduce(tensor, group=data_group())
@@ -261,7 +261,7 @@ class Updater:
             loss, sums = local.reduced(table.group_ids)
             norm = self._step(rate, critic_rate)
         except NonFiniteLoss as error:
-            self._not_finite(step, share, error)
+            self._handle_non_finite(step, share, error)
             return None
         self.on_progress("step")
         return loss, norm, sums
@@ -277,7 +277,7 @@ class Updater:
             critic.step(critic_rate)
         return self.engine.step(rate)
 
-    def _not_finite(self, step: _Step, share: UpdateShare, error: NonFiniteLoss) -> None:
+    def _handle_non_finite(self, step: _Step, share: UpdateShare, error: NonFiniteLoss) -> None:
         """Discard the gradients, then raise the error or skip the update, according to `learner.non_finite`.
 
         All ranks take the same action because they see the same reduced values.

@@ -40,7 +40,7 @@ class Algorithm:
     needs_critic: bool = False
 
 
-def _among_different(
+def _estimate_if_rewards_differ(
     rewards: NDArray[np.float64],
     train_mask: NDArray[np.bool_],
     estimate: Callable[[NDArray[np.float64]], NDArray[np.float64]],
@@ -63,7 +63,7 @@ def above_mean(rewards: NDArray[np.float64], train_mask: NDArray[np.bool_], opti
     This is GRPO without division by the group's standard deviation, and equals RLOO times (n - 1) / n. Dr. GRPO also
     drops the per-completion length normalization. Set `learner.aggregation: sequence_constant` for that part.
     """
-    return _among_different(rewards, train_mask, lambda trained: trained - trained.mean())
+    return _estimate_if_rewards_differ(rewards, train_mask, lambda trained: trained - trained.mean())
 
 
 class GRPOOptions(Options):
@@ -85,7 +85,7 @@ def group_standardized(
     def standardized(trained: NDArray[np.float64]) -> NDArray[np.float64]:
         return (trained - trained.mean()) / (np.std(trained, ddof=1) + options.epsilon)
 
-    return _among_different(rewards, train_mask, standardized)
+    return _estimate_if_rewards_differ(rewards, train_mask, standardized)
 
 
 def leave_one_out(rewards: NDArray[np.float64], train_mask: NDArray[np.bool_], options: Options) -> NDArray[np.float64]:
@@ -98,7 +98,7 @@ def leave_one_out(rewards: NDArray[np.float64], train_mask: NDArray[np.bool_], o
         n = len(trained)
         return (n * trained - trained.sum()) / (n - 1)
 
-    return _among_different(rewards, train_mask, over_others)
+    return _estimate_if_rewards_differ(rewards, train_mask, over_others)
 
 
 def plain(rewards: NDArray[np.float64], train_mask: NDArray[np.bool_], options: Options) -> NDArray[np.float64]:
@@ -125,11 +125,11 @@ def generalized(rewards: NDArray[np.float64], values: NDArray[np.float64], optio
     The caller trains the critic on the returns A + V and then standardizes A over all tokens of the batch.
     """
     advantages = np.zeros(len(rewards), dtype=np.float64)
-    ahead, value_ahead = 0.0, 0.0
+    next_advantage, next_value = 0.0, 0.0
     for t in range(len(rewards) - 1, -1, -1):
-        delta = rewards[t] + options.discount * value_ahead - values[t]
-        ahead = delta + options.discount * options.trace * ahead
-        advantages[t], value_ahead = ahead, values[t]
+        delta = rewards[t] + options.discount * next_value - values[t]
+        next_advantage = delta + options.discount * options.trace * next_advantage
+        advantages[t], next_value = next_advantage, values[t]
     return advantages
 
 

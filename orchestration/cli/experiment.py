@@ -105,9 +105,9 @@ def experiment(
     root = directory_of(found, out)
     if publish:
         _check_publish(loaded, is_whole=not arm, is_here=address is None)
-    as_they_come = publish and not loaded.needs_models
+    incremental = publish and not loaded.needs_models
     left = _of_arms(runs, arm) if arm else runs
-    left = _unpublished(found, left) if as_they_come else left
+    left = _unpublished(found, left) if incremental else left
     if dry_run:
         _print_runs(loaded, left)
     _check_needs(loaded, left, root, is_here=address is None)
@@ -116,13 +116,13 @@ def experiment(
     if address is not None:
         outcomes = _on_cluster(found, loaded, left, address, at_once, working_dir)
     else:
-        outcomes = run_all(left, say, lambda: as_they_come and _results(found, loaded, runs, root, [], publish=True))
+        outcomes = run_all(left, say, lambda: incremental and _results(found, loaded, runs, root, [], publish=True))
     if arm and not publish:
         say("When all arms have finished, run the command again without --arm to write the plots and the table.")
     else:
-        may_publish = as_they_come or all(outcome.error is None for outcome in outcomes)
-        _conclude(found, loaded, runs, root, is_here=address is None, publish=publish and may_publish)
-    _end(outcomes)
+        may_publish = incremental or all(outcome.error is None for outcome in outcomes)
+        _finish_and_report(found, loaded, runs, root, is_here=address is None, publish=publish and may_publish)
+    _exit_on_failure(outcomes)
 
 
 def _unpublished(name: str, runs: list[ArmRun]) -> list[ArmRun]:
@@ -161,7 +161,7 @@ def _check_publish(loaded: ExperimentConfig, *, is_whole: bool, is_here: bool) -
         )
 
 
-def _conclude(
+def _finish_and_report(
     name: str, loaded: ExperimentConfig, runs: list[ArmRun], root: Path, *, is_here: bool, publish: bool
 ) -> None:
     """Run the offline training and the evaluations at further temperatures, then write the report.
@@ -262,7 +262,7 @@ def _write(
     tell_result("experiment", values, seed=loaded.first_seed, repeats=loaded.seeds)
 
 
-def _end(outcomes: list[Outcome]) -> None:
+def _exit_on_failure(outcomes: list[Outcome]) -> None:
     # A run that was locked by another process may have finished since then.
     failed = [outcome for outcome in outcomes if outcome.error is not None and outcome.run.standing() != "done"]
     for outcome in failed:

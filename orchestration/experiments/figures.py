@@ -233,7 +233,7 @@ class PredictsOptions(RunOptions):
         return self
 
 
-def _ends(runs: Sequence[RunCurves], metric: str) -> list[tuple[float, float]]:
+def _first_and_last_values(runs: Sequence[RunCurves], metric: str) -> list[tuple[float, float]]:
     """Return each run's first and last value of a metric, or an empty list if any run has fewer than two values."""
     ends = [both for run in runs if (both := run.first_and_last(metric)) is not None]
     return ends if len(ends) == len(runs) else []
@@ -241,24 +241,24 @@ def _ends(runs: Sequence[RunCurves], metric: str) -> list[tuple[float, float]]:
 
 def gains(runs: Sequence[RunCurves], metric: str = ACCURACY) -> list[float]:
     """Return each run's last minus first value of a metric, or an empty list if any run has fewer than two values."""
-    return [last - first for first, last in _ends(runs, metric)]
+    return [last - first for first, last in _first_and_last_values(runs, metric)]
 
 
 def gain(runs: Runs, options: ArmOptions) -> float | None:
     """Return the change in a metric from before training to the end, averaged over the selected runs."""
-    return _mean(gains(_of(runs, options.arm), options.metric))
+    return _mean(gains(_runs_of_arms(runs, options.arm), options.metric))
 
 
 def share_of(runs: Runs, options: ShareOptions) -> float | None:
     """Return the mean gain of `arm` divided by the mean gain of the baseline `of`, or None if the baseline did not
     gain."""
-    one, other = (_mean(gains(_of(runs, arm), options.metric)) for arm in (options.arm, options.of))
+    one, other = (_mean(gains(_runs_of_arms(runs, arm), options.metric)) for arm in (options.arm, options.of))
     return None if one is None or other is None or other <= 0 else one / other
 
 
 def final(runs: Runs, options: ArmOptions) -> float | None:
     """Return a metric's last value averaged over the selected runs, or None if any run has fewer than two values."""
-    return _mean([last for _, last in _ends(_of(runs, options.arm), options.metric)])
+    return _mean([last for _, last in _first_and_last_values(_runs_of_arms(runs, options.arm), options.metric)])
 
 
 def ahead_of(runs: Runs, options: ShareOptions) -> float | None:
@@ -272,7 +272,7 @@ def final_over_peak(runs: Runs, options: KeptOptions) -> float | None:
 
     A result of 1 means no decline. The result is None if any run has fewer than two values or no positive value.
     """
-    series = [run.series.get(options.metric, {}) for run in _of(runs, options.arm)]
+    series = [run.series.get(options.metric, {}) for run in _runs_of_arms(runs, options.arm)]
     if not series or any(len(values) < 2 or max(values.values()) <= 0 for values in series):
         return None
     kept = [values[max(values)] / max(values.values()) for values in series]
@@ -281,7 +281,7 @@ def final_over_peak(runs: Runs, options: KeptOptions) -> float | None:
 
 def lost_from_peak(runs: Runs, options: ArmOptions) -> float | None:
     """Return a metric's peak value minus its final value, averaged over the selected runs."""
-    series = [run.series.get(options.metric, {}) for run in _of(runs, options.arm)]
+    series = [run.series.get(options.metric, {}) for run in _runs_of_arms(runs, options.arm)]
     return _mean([max(values.values()) - values[max(values)] for values in series]) if all(series) else None
 
 
@@ -291,7 +291,7 @@ def pick_gap(runs: Runs, options: PickOptions) -> float | None:
     A result of 0 means that `by` selects the best checkpoint. Ties go to the earliest step.
     """
     gaps = []
-    for run in _of(runs, options.arm):
+    for run in _runs_of_arms(runs, options.arm):
         values, chooser = run.series.get(options.metric, {}), run.series.get(options.by, {})
         both = sorted(values.keys() & chooser.keys())
         if not both:
@@ -311,7 +311,7 @@ def early_alarms(runs: Runs, options: AlarmOptions) -> float | None:
 
     The result is None if no run collapsed or if the guard intervened in any run.
     """
-    found = _undisturbed(runs, options)
+    found = _uninterrupted_replays(runs, options)
     leads = [one.lead(one.alarm_step) for one in found or () if one.lost_step is not None]
     return _mean([float(lead is not None and lead > 0) for lead in leads])
 
@@ -321,7 +321,7 @@ def false_alarms(runs: Runs, options: AlarmOptions) -> float | None:
 
     The result is None if the guard intervened in any run, because its outcome without the intervention is unknown.
     """
-    found = _undisturbed(runs, options)
+    found = _uninterrupted_replays(runs, options)
     return None if found is None else float(sum(one.is_false_alarm is True for one in found))
 
 
@@ -338,7 +338,9 @@ def false_alarm_rate(runs: Runs, options: AlarmOptions) -> float | None:
 
 def estimate_error(runs: Runs, options: PickOptions) -> float | None:
     """Return the mean absolute difference between the estimate `by` and `metric`, over all evaluations of all runs."""
-    pairs = [(run.series.get(options.by, {}), run.series.get(options.metric, {})) for run in _of(runs, options.arm)]
+    pairs = [
+        (run.series.get(options.by, {}), run.series.get(options.metric, {})) for run in _runs_of_arms(runs, options.arm)
+    ]
     return _mean([abs(said[step] - true[step]) for said, true in pairs for step in said.keys() & true.keys()])
 
 
@@ -347,7 +349,7 @@ def alarm_lead(runs: Runs, options: AlarmOptions) -> float | None:
 
     The result is None if the guard intervened in any run.
     """
-    leads = [one.lead(one.alarm_step) for one in _undisturbed(runs, options) or ()]
+    leads = [one.lead(one.alarm_step) for one in _uninterrupted_replays(runs, options) or ()]
     return _mean([lead for lead in leads if lead is not None])
 
 
@@ -356,7 +358,9 @@ def times_as_long(runs: Runs, options: LongerOptions) -> float | None:
 
     A run lasts until it collapses or, if it never does, until its final step.
     """
-    one, other = (_mean([_lasted(run) for run in _of(runs, arms)]) for arms in (options.arm, options.than))
+    one, other = (
+        _mean([_steps_until_collapse(run) for run in _runs_of_arms(runs, arms)]) for arms in (options.arm, options.than)
+    )
     return None if one is None or not other else one / other
 
 
@@ -367,7 +371,7 @@ def predicts(runs: Runs, options: PredictsOptions) -> float | None:
     `by: eval/average_accuracy` as a control. The result is None with fewer than three arms, missing values or constant
     values.
     """
-    arms = [_of(runs, [arm]) for arm in options.arm or runs]
+    arms = [_runs_of_arms(runs, [arm]) for arm in options.arm or runs]
     pairs = [[pair for run in arm if (pair := _early_and_late(run, options)) is not None] for arm in arms]
     if len(arms) < 3 or any(not found or len(found) < len(arm) for found, arm in zip(pairs, arms, strict=True)):
         return None
@@ -420,23 +424,23 @@ def decide(figures: Mapping[str, Plugin], runs: Runs, missing: Collection[str] =
     return decided
 
 
-def _of(runs: Runs, arms: Sequence[str]) -> list[RunCurves]:
+def _runs_of_arms(runs: Runs, arms: Sequence[str]) -> list[RunCurves]:
     return [run for arm in arms or runs for run in runs.get(arm, ())]
 
 
-def _lasted(run: RunCurves) -> float:
+def _steps_until_collapse(run: RunCurves) -> float:
     if run.guard is None:
         return 0.0
     return run.guard.num_steps if run.guard.lost_step is None else run.guard.lost_step
 
 
 def _replays(runs: Runs, options: RunOptions) -> list[Replay]:
-    return [run.guard for run in _of(runs, options.arm) if run.guard is not None]
+    return [run.guard for run in _runs_of_arms(runs, options.arm) if run.guard is not None]
 
 
-def _undisturbed(runs: Runs, options: AlarmOptions) -> list[Replay] | None:
+def _uninterrupted_replays(runs: Runs, options: AlarmOptions) -> list[Replay] | None:
     """Return the collapse detectors' results for the selected runs, or None if the guard intervened in any of them."""
-    named = _of(runs, options.arm)
+    named = _runs_of_arms(runs, options.arm)
     if any(run.interventions for run in named):
         return None
     if not options.detectors:

@@ -60,7 +60,10 @@ Table = tuple[list[str], list[list[str]]]
 
 def has_alarms(runs: Runs) -> bool:
     """Return whether any run had a collapse, a guard alarm or a guard intervention."""
-    return any(run.interventions or (guard.alarm_step, guard.lost_step) != (None, None) for run, guard in _of(runs))
+    return any(
+        run.interventions or (guard.alarm_step, guard.lost_step) != (None, None)
+        for run, guard in _runs_with_guard_results(runs)
+    )
 
 
 def run_rows(runs: Runs) -> Table:
@@ -76,7 +79,7 @@ def run_rows(runs: Runs) -> Table:
         "guard actions",
     ]
     rows = []
-    for run, guard in _of(runs):
+    for run, guard in _runs_with_guard_results(runs):
         accuracy, lead = run.series[ACCURACY], guard.lead(guard.alarm_step)
         ends = [share(max(accuracy.values())), share(accuracy[max(accuracy)])]
         lost = "never" if guard.lost_step is None else f"{guard.lost_step:.1f}"
@@ -92,7 +95,7 @@ def detector_rows(runs: Runs) -> Table:
 
     Runs in which the guard intervened are excluded, because their outcome without the intervention is unknown.
     """
-    replays = [guard for run, guard in _of(runs) if not run.interventions]
+    replays = [guard for run, guard in _runs_with_guard_results(runs) if not run.interventions]
     lost = [one for one in replays if one.lost_step is not None]
     kept = [one for one in replays if one.lost_step is None]
     head = [
@@ -112,7 +115,7 @@ def detector_rows(runs: Runs) -> Table:
     return head, [row for *_, row in sorted(rows)]
 
 
-def _of(runs: Runs) -> Iterator[tuple[RunCurves, Replay]]:
+def _runs_with_guard_results(runs: Runs) -> Iterator[tuple[RunCurves, Replay]]:
     """Yield each run that trained and was evaluated at least twice, together with its collapse detection results."""
     for run in chain.from_iterable(runs.values()):
         if run.guard is not None and run.guard.num_steps and len(run.series.get(ACCURACY, {})) > 1:
@@ -133,7 +136,7 @@ PLOTS: tuple[tuple[str, str, Callable[[float], str]], ...] = (
     ("Distinct answers per prompt", "vote/distinct_answers_per_prompt", number),
     ("Distinct answers across prompts", "vote/distinct_answers", number),
 )
-OF_AN_ARM = {"true accuracy": ACCURACY, "estimated accuracy": "eval/health", "agreement": "eval/agreement_mean"}
+ARM_CURVES = {"true accuracy": ACCURACY, "estimated accuracy": "eval/health", "agreement": "eval/agreement_mean"}
 """The curves in each arm's plot, as {legend label: metric}. All are measured on the held-out prompts."""
 COLUMNS = {
     "label accuracy": ("audit/label_accuracy", share),
@@ -224,15 +227,15 @@ def arm_rows(runs: Runs) -> Table:
         series = [values for run in held if (values := run.series.get(ACCURACY))]
         of_each = ([values[min(values)], max(values.values()), values[max(values)]] for values in series)
         ends = [share(band(found).mean) for found in zip(*of_each, strict=True)] or ["", "", ""]
-        ends[1] += _over_prompts([run.best_scores for run in held])
-        ends[2] += _over_prompts([run.last_scores for run in held])
+        ends[1] += _format_prompt_interval([run.best_scores for run in held])
+        ends[2] += _format_prompt_interval([run.last_scores for run in held])
         lost = [run.guard.lost_step for run in held if run.guard is not None]
         ends.append(", ".join("never" if step is None else f"{step:.0f}" for step in lost))
         seconds = [value for run in held for value in run.series.get("time/step_seconds", {}).values()]
         ends.append(number(statistics.median(seconds)) if seconds else "")
-        gained = _points(gains(held))
-        majority = _last(held, "eval/majority_accuracy", share)
-        others = [_last(held, name, shown) for name, shown in COLUMNS.values()]
+        gained = _format_gain(gains(held))
+        majority = _format_final_value(held, "eval/majority_accuracy", share)
+        others = [_format_final_value(held, name, shown) for name, shown in COLUMNS.values()]
         rows.append([arm, str(len(held)), *ends, gained, majority, *others])
     return head, rows
 
@@ -299,23 +302,23 @@ def html(results: Results) -> str:
 
 def charts(runs: Runs) -> list[tuple[str, str]]:
     """Return one plot per metric that has data, comparing the arms. Each plot is (title, HTML with legend and SVG)."""
-    drawn = []
+    plots = []
     for title, metric, shown in PLOTS:
         lines = [_series(arm, arm_curve(held, metric)) for arm, held in list(runs.items())[:MAX_ARMS]]
         chart = line_chart(lines, shown=shown)
         if chart:
-            drawn.append((title, chart))
-    return drawn
+            plots.append((title, chart))
+    return plots
 
 
 def arm_charts(runs: Runs) -> list[tuple[str, str]]:
     """Return one accuracy plot per evaluated arm, all on the same scale. Each is (arm, HTML with legend and SVG)."""
-    lines = {arm: [_range(name, held, metric) for name, metric in OF_AN_ARM.items()] for arm, held in runs.items()}
+    lines = {arm: [_range(name, held, metric) for name, metric in ARM_CURVES.items()] for arm, held in runs.items()}
     return [(arm, chart) for arm in runs if (chart := line_chart(lines[arm], shown=share, span=(0.0, 1.0)))]
 
 
-def _cards(drawn: Iterable[tuple[str, str]]) -> str:
-    return f'<div class="plots">{"".join(card(title, chart) for title, chart in drawn)}</div>'
+def _cards(plots: Iterable[tuple[str, str]]) -> str:
+    return f'<div class="plots">{"".join(card(title, chart) for title, chart in plots)}</div>'
 
 
 def write(results: Results, folder: Path, *, with_page: bool = True) -> list[Path]:
@@ -327,15 +330,15 @@ def write(results: Results, folder: Path, *, with_page: bool = True) -> list[Pat
     name = results.origin.name
     texts = {f"{name}.md": markdown(results)} | ({f"{name}.html": html(results)} if with_page else {})
     runs = results.runs
-    lines, drawn = (list(runs), charts(runs)) if len(runs) <= MAX_ARMS else (list(OF_AN_ARM), arm_charts(runs))
-    texts[f"{name}.svg"] = sheet(results.experiment.title, lines, drawn)
+    lines, plots = (list(runs), charts(runs)) if len(runs) <= MAX_ARMS else (list(ARM_CURVES), arm_charts(runs))
+    texts[f"{name}.svg"] = sheet(results.experiment.title, lines, plots)
     folder.mkdir(parents=True, exist_ok=True)
     for file, text in texts.items():
         write_atomic(folder / file, text)
     return [folder / file for file in texts]
 
 
-def _over_prompts(scores: Sequence[Mapping[str, float]]) -> str:
+def _format_prompt_interval(scores: Sequence[Mapping[str, float]]) -> str:
     """Format the 95% bootstrap interval over prompts as " (low to high)". Return "" if the runs' prompts differ."""
     names = sorted(scores[0])
     if not names or any(sorted(own) != names for own in scores):
@@ -358,7 +361,7 @@ def _series(arm: str, curve: Mapping[int, Band]) -> Series:
     return Series(arm, list(curve), [point.mean for point in points], lows, highs)
 
 
-def _points(values: Sequence[float]) -> str:
+def _format_gain(values: Sequence[float]) -> str:
     if not values:
         return ""
     found = band(values)
@@ -366,7 +369,7 @@ def _points(values: Sequence[float]) -> str:
     return f"{100 * found.mean:+.1f}{half}"
 
 
-def _last(runs: Sequence[RunCurves], metric: str, shown: Callable[[float], str]) -> str:
+def _format_final_value(runs: Sequence[RunCurves], metric: str, shown: Callable[[float], str]) -> str:
     ends = [values[max(values)] for run in runs if (values := run.series.get(metric))]
     return shown(band(ends).mean) if ends else ""
 

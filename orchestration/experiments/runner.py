@@ -173,7 +173,7 @@ def run_all(
                 outcomes.append(Outcome(run))
                 continue
             if standing == "running":
-                outcomes.append(_elsewhere(run, say))
+                outcomes.append(_report_in_use(run, say))
                 continue
             say(f"{run.name}: running {run.config.run.num_steps} steps in {run.path} (run {number} of {len(runs)})")
             outcomes.append(_run(run, standing == "begun", say))
@@ -193,13 +193,13 @@ def _run(run: ArmRun, is_begun: bool, say: Callable[[str], None]) -> Outcome:
         say(f"{run.name}: {stopped}")
     except QuorumError as error:
         if run.standing() == "running":  # Another process started the run after its status was checked.
-            return _elsewhere(run, say)
+            return _report_in_use(run, say)
         say(f"{run.name}: failed: {error}")
         return Outcome(run, error, time.monotonic() - began)
     return Outcome(run, seconds=time.monotonic() - began)
 
 
-def _elsewhere(run: ArmRun, say: Callable[[str], None]) -> Outcome:
+def _report_in_use(run: ArmRun, say: Callable[[str], None]) -> Outcome:
     error = ConfigError(
         f"{run.path} is in use by another process. Run the command again when that process has finished."
     )
@@ -232,10 +232,10 @@ def run_on_cluster(
         ResourceError: the cluster is unreachable or has not responded for `SILENT_SECONDS`.
     """
     outcomes: dict[int, Outcome] = {}
-    waiting, going = deque(range(len(runs))), dict[int, tuple[Job, float]]()
+    waiting, active = deque(range(len(runs))), dict[int, tuple[Job, float]]()
     line = Line("submitted jobs may still be running. Run the same command again to wait for them and submit the rest.")
-    while waiting or going:
-        while waiting and len(going) < at_once:
+    while waiting or active:
+        while waiting and len(active) < at_once:
             run = runs[waiting[0]]
             if run.standing() == "done":  # It finished earlier, or in a job whose submission was never acknowledged.
                 outcomes[waiting.popleft()] = Outcome(run)
@@ -243,16 +243,16 @@ def run_on_cluster(
             job = line.ask(partial(submit, name, experiment, run, jobs, working_dir, say))
             if job is None:
                 break
-            going[waiting.popleft()] = job, time.monotonic()
-        for index, (job, began) in list(going.items()):
+            active[waiting.popleft()] = job, time.monotonic()
+        for index, (job, began) in list(active.items()):
             now = line.ask(partial(jobs.job, job.id))
             if now is None or now.is_live:
                 continue
-            del going[index]
+            del active[index]
             error = None if now.exit_code in (0, StoppedByGuard.exit_code) else _failure(now)
             say(f"{runs[index].name}: {now.state}, exit code {now.exit_code}")
             outcomes[index] = Outcome(runs[index], error, time.monotonic() - began)
-        if waiting or going:
+        if waiting or active:
             time.sleep(LOOK_SECONDS)
     return [outcomes[index] for index in range(len(runs))]
 

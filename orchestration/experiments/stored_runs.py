@@ -25,7 +25,7 @@ from quorum.orchestration.watch.guard.replay import replay_series
 KEYS = {"arm": pa.string(), "seed": pa.int32(), "step": pa.int32()}
 NOTE = b"quorum.runs"
 """The Parquet metadata key for a JSON list that holds each run's settings and other data besides its curves."""
-_AS_THEY_ARE = ("arm", "seed", "model", "last_scores", "best_scores", "seconds", "settings", "commit", "machine")
+_METADATA_FIELDS = ("arm", "seed", "model", "last_scores", "best_scores", "seconds", "settings", "commit", "machine")
 Stored = dict[tuple[str, int], RunCurves]
 """Stored run curves, keyed by (arm, seed)."""
 
@@ -43,7 +43,7 @@ def curves_table(runs: Runs) -> pa.Table:
             rows.append({"arm": run.arm, "seed": run.seed, "step": step} | there)
         ends = sorted(run.evaluations)
         sources = {step: run.evaluations[step].get("sources", {}) for step in ends[:1] + ends[-1:]}
-        note = {name: getattr(run, name) for name in _AS_THEY_ARE}
+        note = {name: getattr(run, name) for name in _METADATA_FIELDS}
         notes.append(note | {"interventions": run.interventions, "sources": sources})
     metrics = dict.fromkeys(sorted({name for row in rows for name in row} - KEYS.keys()), pa.float64())
     return pa.Table.from_pylist(rows, schema=pa.schema(KEYS | metrics, {NOTE: json.dumps(notes)}))
@@ -84,5 +84,5 @@ def _curves(table: pa.Table, note: dict[str, Any], run: ArmRun) -> RunCurves:
         evaluations={int(step): {"sources": sources} for step, sources in note["sources"].items()},
         guard=replay_series(series, run.config.guard),
         interventions=tuple(note["interventions"]),
-        **{name: note[name] for name in _AS_THEY_ARE},
+        **{name: note[name] for name in _METADATA_FIELDS},
     )

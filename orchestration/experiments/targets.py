@@ -22,7 +22,7 @@ from quorum.orchestration.watch.metrics import check_names
 
 TARGETS_FILE = PRESET_DIR.parent / "paper_targets.yaml"
 Status = Literal["met", "missed", "not_measured"]
-_OF_SETS = ("eval/average_accuracy", "eval/majority_accuracy", "eval/generation_verification_gap")
+_PER_SOURCE_METRICS = ("eval/average_accuracy", "eval/majority_accuracy", "eval/generation_verification_gap")
 """The metrics that are also reported for each data source separately."""
 
 
@@ -59,7 +59,7 @@ class Target(Section):
             raise ValueError("tolerance applies only to about. Remove it from a target with at_least or at_most.")
         if self.steps[0] > self.steps[1]:
             raise ValueError(f"steps must be [start, end] with start <= end, got {list(self.steps)}.")
-        if self.sets and self.metric not in _OF_SETS:
+        if self.sets and self.metric not in _PER_SOURCE_METRICS:
             raise ValueError(f"{self.metric} is not measured by data source. Remove `sets` from this target.")
         check_names([self.metric])
         return self

@@ -131,7 +131,7 @@ def distill(
         last_loss=result.losses[-1],
         seconds=result.seconds,
     )
-    _describe(made, options, path, section, time.monotonic() - began)
+    _write_summary(made, options, path, section, time.monotonic() - began)
     return made
 
 
@@ -217,11 +217,11 @@ def _train(
     return train_offline(settings, columns, out, getattr(torch, config.rollout.dtype), say)
 
 
-def _describe(made: Distilled, options: DistillOptions, path: Path, section: ModelSection, seconds: float) -> None:
+def _write_summary(made: Distilled, options: DistillOptions, path: Path, section: ModelSection, seconds: float) -> None:
     """Write the summary to `distill.json`. If that fails, delete the output directory."""
-    told = asdict(options) | {"min_votes": _min_votes(options), "model": section.path}
-    told["steps"] = None if options.steps is None else steps_text(options.steps)
-    facts = asdict(made) | {"path": str(made.path), "run": str(path), "options": told, "total_seconds": seconds}
+    used_options = asdict(options) | {"min_votes": _min_votes(options), "model": section.path}
+    used_options["steps"] = None if options.steps is None else steps_text(options.steps)
+    facts = asdict(made) | {"path": str(made.path), "run": str(path), "options": used_options, "total_seconds": seconds}
     try:
         write_atomic(made.path / FILE_NAME, json.dumps(facts, indent=2) + "\n")
     except BaseException:
@@ -283,7 +283,7 @@ def majority_examples(rows: Iterable[Mapping[str, Any]]) -> tuple[list[Example],
     selection = Selection()
     for row in rows:
         selection.num_groups += 1
-        own = _whole_of(row, [row["label_cluster"]]) if _has_label(row) else []
+        own = _untruncated_completions(row, [row["label_cluster"]]) if _has_label(row) else []
         if not own:
             selection.left_out["no whole completion with the label" if _has_label(row) else "no label"] += 1
             continue
@@ -325,7 +325,7 @@ def _pair(row: Mapping[str, Any], min_votes: int, rng: random.Random) -> Pair | 
     if least >= most:
         return "no answer is less consistent" if others else "all answers agree"
     rare = [number for number, size in others.items() if size == least]
-    candidates = _whole_of(row, [label]), _whole_of(row, rare)
+    candidates = _untruncated_completions(row, [label]), _untruncated_completions(row, rare)
     if not all(candidates):
         return "only cut completions"
     chosen, rejected = map(rng.choice, candidates)
@@ -336,7 +336,7 @@ def _has_label(row: Mapping[str, Any]) -> bool:
     return row["label_cluster"] is not None and row["label_cluster"] >= 0
 
 
-def _whole_of(row: Mapping[str, Any], clusters: Sequence[int]) -> list[tuple[int, ...]]:
+def _untruncated_completions(row: Mapping[str, Any], clusters: Sequence[int]) -> list[tuple[int, ...]]:
     """Return the token IDs of the completions in the given answer clusters, excluding truncated completions."""
     return [
         tuple(completion["token_ids"])

@@ -167,11 +167,11 @@ def measure(
             session.display.phase("evaluate", f"temperature {temperature:g}")
             Evaluator(at, session.rollout, session.log, session.prompts, branch=0).run(index, version=0)
             seconds = config.deadlines.vote_seconds + len(session.prompts) * num_completions / SLOWEST_SCORING
-            result.scores[temperature] = _scored(audit, index, seconds, data)
+            result.scores[temperature] = _wait_for_scores(audit, index, seconds, data)
     return result
 
 
-def _scored(audit: AuditProcess, step: int, timeout: float, data: str) -> dict[str, Any]:
+def _wait_for_scores(audit: AuditProcess, step: int, timeout: float, data: str) -> dict[str, Any]:
     row = audit.wait_for_row(step, Role.EVAL, timeout)
     if row is None:
         why = audit.failure or f"scoring did not finish within {timeout:.0f} s"

@@ -85,7 +85,7 @@ def label(
         path = session.path / FILE_NAME
         for step, start in enumerate(range(0, len(session.prompts), GROUPS_AT_ONCE)):
             session.display.phase("label", f"{start}/{len(session.prompts)} prompts")
-            rows += _label_part(config, session, session.prompts[start : start + GROUPS_AT_ONCE], step, start)
+            rows += _label_batch(config, session, session.prompts[start : start + GROUPS_AT_ONCE], step, start)
             # Rewrite the table after each batch, so that an interruption keeps the labels so far.
             write_labels(path, rows, _provenance(config))
     rated = write_pass_rates(path.parent, config) if config.report.audit else None
@@ -100,7 +100,7 @@ def label(
     )
 
 
-def _label_part(
+def _label_batch(
     config: RunConfig, session: ModelSession, prompts: Sequence[Prompt], step: int, first_id: int
 ) -> list[dict[str, Any]]:
     """Label one batch of prompts, save its groups as one file and return its rows for the label table.

@@ -54,7 +54,7 @@ _REWARD = ("rewards", "train_mask", "kl_mask", "is_paid", "num_unjudged", "weigh
 _ANSWERS = tuple(name for name, _ in VOTE_FIELDS if name not in (*_LABEL, *_REWARD, "end_state"))
 _PARTS = {"answers": _ANSWERS, "labels": _LABEL, "rewards": _REWARD, "end states": ("end_state",)}
 """The aspects of a vote that are compared, each with the group file columns that store it."""
-_LATER = (
+_NEWER_COLUMNS = (
     *("weights", "entropies", "self_certainties", "jury", "jury_provenance", "num_undecided_pairs"),
     *("label_cluster", "is_paid", "num_unjudged", "weight", "penalty"),
 )
@@ -169,7 +169,9 @@ def compare_votes(
         )
     }
     for part, columns in _PARTS.items():
-        known = [name for name in columns if name not in _LATER or stored.rows[name].null_count < len(stored.rows)]
+        known = [
+            name for name in columns if name not in _NEWER_COLUMNS or stored.rows[name].null_count < len(stored.rows)
+        ]
         before, after = (table.select(known).to_pylist() for table in (stored.rows, again))
         differing[part] = sum(one != other for one, other in zip(before, after, strict=True))
     num_kept = sum(vote.scored is not None for vote in votes)
@@ -272,12 +274,12 @@ def replay(
             steps = tuple(_replay_steps(path, config, learner, span, say))
             found = _checksums(learner, span.last)
     names = sorted({*(expected or {}), *found})
-    told = "".join(f"{name}={found[name]}\n" for name in sorted(found)).encode()
+    listing = "".join(f"{name}={found[name]}\n" for name in sorted(found)).encode()
     return Replay(
         span=span,
         changed=tuple(changed),
         steps=steps,
-        weights_hash=hashlib.blake2b(told, digest_size=8).hexdigest(),
+        weights_hash=hashlib.blake2b(listing, digest_size=8).hexdigest(),
         num_tensors=len(found),
         differing_tensors=(
             None if expected is None else tuple(name for name in names if expected.get(name) != found.get(name))
@@ -311,12 +313,12 @@ def _replay_steps(
             batch = batch_of(held, votes)
             stats = learner.update(batch)
             kept = kept_states(config, batch.receipts, has_learner=True, left_out=stats.left_out)
-            after = _learned(learn_metrics(stats, has_kl=True))
+            after = _comparable_metrics(learn_metrics(stats, has_kl=True))
             known = {name: value for row in logged.get(step, ()) for name, value in row.items() if name in after}
             yield StepReplay(step, compare_votes(held, votes, ledger, kept), stats, known, after)
 
 
-def _learned(metrics: Mapping[str, Any]) -> dict[str, float]:
+def _comparable_metrics(metrics: Mapping[str, Any]) -> dict[str, float]:
     """Select the deterministic learner metrics, leaving out timings."""
     return {
         name: value
@@ -361,10 +363,10 @@ def replay_config(path: Path, overrides: Sequence[str]) -> tuple[RunConfig, tupl
             "to repeat its votes."
         )
     names = {text: f"{own_name(text.partition('=')[0].strip())}." for text in overrides}
-    idle = [text for text, name in names.items() if not name.startswith(tuple(f"{root}." for root in SETTABLE))]
-    if idle:
+    unsupported = [text for text, name in names.items() if not name.startswith(tuple(f"{root}." for root in SETTABLE))]
+    if unsupported:
         raise ConfigError(
-            f"A replay only votes and trains, so it cannot apply {', '.join(idle)}. It can override only these "
+            f"A replay only votes and trains, so it cannot apply {', '.join(unsupported)}. It can override only these "
             f"settings: {', '.join(SETTABLE)}."
         )
     new = as_begun(path, load_run_config(path / "config.yaml", overrides), overrides)

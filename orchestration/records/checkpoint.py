@@ -62,7 +62,7 @@ def _read_state(checkpoint: Path) -> LoopState:
 
 
 @dataclass(frozen=True, slots=True)
-class _Unfinished:
+class _PendingCheckpoint:
     """A pending checkpoint, whose files have been written but not yet hashed and moved to their final path."""
 
     saving: Saving | None
@@ -72,7 +72,7 @@ class _Unfinished:
     """The checkpoint's value of `checkpoint.best_metric`, or None if it was not evaluated."""
 
     @property
-    def beside(self) -> Path:
+    def staging_path(self) -> Path:
         return self.final.with_name(f".{self.final.name}.tmp")
 
 
@@ -85,13 +85,13 @@ class Checkpoints:
 
     def __init__(self, run_path: Path, section: CheckpointSection, learner: LearnerRanks | None) -> None:
         self._folder, self._section, self._learner = run_path / "checkpoints", section, learner
-        self._best = _Best(self._folder, section, evaluation_now(run_path))
-        self._unfinished: _Unfinished | None = None
-        self._spared: set[str] = set()
+        self._best = _BestCheckpoints(self._folder, section, evaluation_now(run_path))
+        self._pending: _PendingCheckpoint | None = None
+        self._protected: set[str] = set()
 
     def spare(self, step: int) -> None:
         """Protect the checkpoint saved after `step` steps from pruning for the lifetime of this object."""
-        self._spared.add(f"step-{step:06d}")
+        self._protected.add(f"step-{step:06d}")
 
     def is_due(self, step: int, values: Mapping[str, float]) -> bool:
         """Return whether to save a checkpoint after `step` steps.
@@ -120,27 +120,27 @@ class Checkpoints:
         """
         self.settle()
         final = self._folder / f"step-{state.step:06d}"
-        if final.exists() and _target(self._folder) == final.name:
+        if final.exists() and _latest_name(self._folder) == final.name:
             self._best.note(final.name, values.get(self._section.best_metric))
             return
         # Free the disk space of partial checkpoints that a killed driver left behind.
         for leftover in self._folder.glob(".step-*.tmp"):
             shutil.rmtree(leftover, ignore_errors=True)
-        beside = final.with_name(f".{final.name}.tmp")
+        staging_path = final.with_name(f".{final.name}.tmp")
         # Defer stop signals until the ranks have finished writing.
-        with held_back(), _removed_on_failure(beside):
-            with storage_errors(beside):
-                beside.mkdir(parents=True)
-            write_atomic(beside / STATE_FILE, json.dumps(asdict(state), indent=2) + "\n")
-            write_atomic(beside / LABELS_FILE, json.dumps(labels) + "\n")
+        with held_back(), _removed_on_failure(staging_path):
+            with storage_errors(staging_path):
+                staging_path.mkdir(parents=True)
+            write_atomic(staging_path / STATE_FILE, json.dumps(asdict(state), indent=2) + "\n")
+            write_atomic(staging_path / LABELS_FILE, json.dumps(labels) + "\n")
             saving = None
             if self._learner is not None:
-                saving = self._learner.save(str(beside), {"step": state.step, "version": state.version})
-            self._unfinished = _Unfinished(saving, final, values.get(self._section.best_metric))
+                saving = self._learner.save(str(staging_path), {"step": state.step, "version": state.version})
+            self._pending = _PendingCheckpoint(saving, final, values.get(self._section.best_metric))
 
     def poll(self) -> None:
         """Complete the pending checkpoint if the ranks have finished hashing it. Raises the same errors as `settle`."""
-        saving = None if self._unfinished is None else self._unfinished.saving
+        saving = None if self._pending is None else self._pending.saving
         if self._learner is None or saving is None or self._learner.has_hashed(saving):
             self.settle()
 
@@ -158,18 +158,20 @@ class Checkpoints:
         Raises:
             StorageError, LearnerError: the checkpoint could not be completed. The previous one remains valid.
         """
-        if self._unfinished is None:
+        if self._pending is None:
             return
-        made, self._unfinished = self._unfinished, None
-        with _removed_on_failure(made.beside):
+        made, self._pending = self._pending, None
+        with _removed_on_failure(made.staging_path):
             if self._learner is not None and made.saving is not None:
                 self._learner.finish_save(made.saving)
-            hashes = {name: hash_file(made.beside / name) for name in HASHED if (made.beside / name).exists()}
-            write_atomic(made.beside / MANIFEST, json.dumps(hashes, indent=1) + "\n")
+            hashes = {
+                name: hash_file(made.staging_path / name) for name in HASHED if (made.staging_path / name).exists()
+            }
+            write_atomic(made.staging_path / MANIFEST, json.dumps(hashes, indent=1) + "\n")
             with storage_errors(made.final):
                 # A crash after the rename, but before `latest` was updated, may have left a directory here.
                 shutil.rmtree(made.final, ignore_errors=True)
-                os.replace(made.beside, made.final)
+                os.replace(made.staging_path, made.final)
                 fsync_dir(self._folder)
         self._best.note(made.final.name, made.value)
         write_atomic(self._folder / "latest", made.final.name + "\n")
@@ -180,22 +182,22 @@ class Checkpoints:
 
         Checkpoints newer than the one named by `latest` are always deleted.
         """
-        latest = _target(self._folder) or ""
+        latest = _latest_name(self._folder) or ""
         with storage_errors(self._folder):
             whole = sorted(path.name for path in self._folder.glob("step-*"))
             past = [name for name in whole if name <= latest]
             best = self._best.names() if self._section.keep_best else []
-            for name in set(whole) - set(past[-self._section.keep :]) - (set(past) & {*best, *self._spared}):
+            for name in set(whole) - set(past[-self._section.keep :]) - (set(past) & {*best, *self._protected}):
                 shutil.rmtree(self._folder / name)
 
 
 @contextlib.contextmanager
-def _removed_on_failure(beside: Path) -> Iterator[None]:
+def _removed_on_failure(staging_path: Path) -> Iterator[None]:
     """Delete the partial checkpoint if the enclosed block fails, so that it does not keep a disk full."""
     try:
         yield
     except BaseException:
-        shutil.rmtree(beside, ignore_errors=True)
+        shutil.rmtree(staging_path, ignore_errors=True)
         raise
 
 
@@ -205,7 +207,7 @@ def latest_checkpoint(run_path: Path) -> tuple[Path, LoopState] | None:
     Raises:
         DataError: the checkpoint named by `checkpoints/latest` is missing or damaged.
     """
-    name = _target(run_path / "checkpoints")
+    name = _latest_name(run_path / "checkpoints")
     return None if name is None else read_checkpoint(run_path, name)
 
 
@@ -245,7 +247,7 @@ def read_checkpoint(run_path: Path, name: str) -> tuple[Path, LoopState]:
 def checkpoint_steps(run_path: Path) -> list[int]:
     """Return the step counts of the run's checkpoints in ascending order, up to the one named by `latest`."""
     folder = run_path / "checkpoints"
-    latest = _target(folder) or ""
+    latest = _latest_name(folder) or ""
     return [step for step, path in _by_step(folder).items() if path.name <= latest]
 
 
@@ -279,11 +281,11 @@ def set_back(run_path: Path, step: int, branch: int) -> None:
                 fsync_dir(folder)
     with storage_errors(folder):
         for done, path in _by_step(folder).items():
-            if done > step and _is_before(path, branch):
+            if done > step and _is_from_older_branch(path, branch):
                 shutil.rmtree(path)
 
 
-def _is_before(checkpoint: Path, branch: int) -> bool:
+def _is_from_older_branch(checkpoint: Path, branch: int) -> bool:
     """Return whether a checkpoint's rollback number is below `branch`, or the checkpoint is partly deleted."""
     try:
         return _read_state(checkpoint).branch < branch
@@ -300,7 +302,7 @@ def read_labels(checkpoint: Path) -> dict[str, Any]:
         raise DataError(f"Checkpoint file {path} is not readable ({exc}). {OLDER}") from exc
 
 
-def _target(folder: Path) -> str | None:
+def _latest_name(folder: Path) -> str | None:
     """Return the checkpoint name stored in the file `latest`, or None if that file does not exist."""
     pointer = folder / "latest"
     return pointer.read_text(encoding="utf-8").strip() if pointer.exists() else None
@@ -328,7 +330,7 @@ def _verify(checkpoint: Path) -> None:
             )
 
 
-class _Best:
+class _BestCheckpoints:
     """Tracks the checkpoints with the highest `checkpoint.best_metric` and records them in `checkpoints/best`."""
 
     def __init__(self, folder: Path, section: CheckpointSection, evaluation: str) -> None:

@@ -47,7 +47,7 @@ REPEATED = (Role.EVAL, Role.PROBE)
 RECOVERED = "recovered"
 """Placeholder sampler ID in the metadata of a group that was restored from the log."""
 _LOGPROBS = "completions.list.element.rollout_logprobs.list.element"
-_STRINGS = ["role", "data_source", "end_state", "provenance"]
+_DICTIONARY_COLUMNS = ["role", "data_source", "end_state", "provenance"]
 """The columns to dictionary-encode. Floats are excluded because the encoding would merge NaNs with different bits."""
 
 
@@ -84,7 +84,7 @@ def read_running(path: Path) -> list[pa.RecordBatch]:
 
 
 @dataclass(slots=True)
-class _Found:
+class _RecoveryIndex:
     """An index of the groups recovered from the log, with the vote tallies that were logged for them."""
 
     places: dict[GroupKey, tuple[pa.RecordBatch | Path, int]] = field(default_factory=dict)
@@ -120,7 +120,7 @@ class GroupLogWriter:
     def __init__(self, run_dir: str, incarnation: int) -> None:
         self._run_dir, self._incarnation = Path(run_dir), incarnation
         self._folder = self._run_dir / "groups"
-        self._found: dict[Role, _Found] = {}
+        self._found: dict[Role, _RecoveryIndex] = {}
         self._last_read: dict[Role, tuple[Path, pa.Table]] = {}
         """The most recently read file of each role. Reads alternate between training groups and teacher groups."""
         with storage_errors(self._folder):
@@ -167,12 +167,12 @@ class GroupLogWriter:
 
     def _append(self, step: int, keys: Sequence[GroupKey], batch: pa.RecordBatch) -> None:
         wanted = (step, keys[0].branch, self._incarnation, keys[0].role)
-        file = next((file for file in self._opened if file[:4] == wanted), None) or self._begin(*wanted)
+        file = next((file for file in self._opened if file[:4] == wanted), None) or self._open_stream(*wanted)
         with storage_errors(file.path):
             append(self._opened[file], batch.serialize())
         self._unclosed[file].update(keys)
 
-    def _begin(self, step: int, branch: int, incarnation: int, role: Role) -> GroupFile:
+    def _open_stream(self, step: int, branch: int, incarnation: int, role: Role) -> GroupFile:
         """Create a log stream, choosing a file name that no earlier writer of this attempt has used."""
         stem = file_stem(step, branch, incarnation, role)
         names = [f"{stem}.running.arrow", *(f"{stem}.running-{part}.arrow" for part in range(1, 1000))]
@@ -209,8 +209,11 @@ class GroupLogWriter:
                 f"Expected one record per group, got {len(records)} records for {len(groups)} groups of step {step}."
             )
         path = self._folder / f"{file_stem(step, branch, self._incarnation, role)}.parquet"
-        options = {"use_dictionary": _STRINGS, "column_encoding": {_LOGPROBS: "BYTE_STREAM_SPLIT"}}
-        with replacing(path) as beside, pq.ParquetWriter(beside, GROUP_SCHEMA, compression="zstd", **options) as writer:
+        options = {"use_dictionary": _DICTIONARY_COLUMNS, "column_encoding": {_LOGPROBS: "BYTE_STREAM_SPLIT"}}
+        with (
+            replacing(path) as temporary,
+            pq.ParquetWriter(temporary, GROUP_SCHEMA, compression="zstd", **options) as writer,
+        ):
             for part in in_records(groups, ROWS_PER_ROW_GROUP):
                 writer.write_batch(to_batch(step, self._incarnation, groups[part], records[part]))
         closed = {record.key for record in records}
@@ -235,7 +238,7 @@ class GroupLogWriter:
         Returns:
             The group keys in ID order. Pass each key to `fetch` to load its group.
         """
-        found = self._found[role] = _Found()
+        found = self._found[role] = _RecoveryIndex()
         files = list_group_files(self._run_dir, role)
         for file in sorted(files, key=lambda file: (file.incarnation, file.is_closed, file.step)):
             is_in_time = file.step == from_step or (file.step > from_step and role not in REPEATED)

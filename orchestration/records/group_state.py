@@ -89,23 +89,23 @@ class Groups:
     """The driver's table of all active rollout groups, including training, teacher and evaluation groups."""
 
     def __init__(self) -> None:
-        self._of: dict[Role, dict[GroupKey, Group]] = {role: {} for role in Role}
-        self._num_there = 0
+        self._by_role: dict[Role, dict[GroupKey, Group]] = {role: {} for role in Role}
+        self._num_complete = 0
 
     def of(self, role: Role) -> Mapping[GroupKey, Group]:
         """Return the groups that have the given role, in the order in which they were added."""
-        return self._of[role]
+        return self._by_role[role]
 
     def __getitem__(self, key: GroupKey) -> Group:
-        return self._of[key.role][key]
+        return self._by_role[key.role][key]
 
     def get(self, key: GroupKey) -> Group | None:
         """Return the group with this key, or None if it is not in the table."""
-        return self._of[key.role].get(key)
+        return self._by_role[key.role].get(key)
 
     def add(self, key: GroupKey) -> Group:
         """Return the record for this key, creating it if necessary."""
-        return self._of[key.role].setdefault(key, Group(key))
+        return self._by_role[key.role].setdefault(key, Group(key))
 
     def finish(self, key: GroupKey, *, is_quarantined: bool = False) -> None:
         """Mark a group as written to the log, or as dropped after repeated failures. Call this once per group."""
@@ -113,11 +113,11 @@ class Groups:
         assert group.state is GroupState.ASKED, f"Group {key.group_id} finished twice."
         group.state = GroupState.QUARANTINED if is_quarantined else GroupState.FINISHED
         turn = self.get(key._replace(role=Role.TRAIN)) if key.role is Role.TEACHER else group
-        if turn is not None and self._is_there(turn):
-            turn.place = self._num_there
-            self._num_there += 1
+        if turn is not None and self._is_complete(turn):
+            turn.place = self._num_complete
+            self._num_complete += 1
 
-    def _is_there(self, group: Group) -> bool:
+    def _is_complete(self, group: Group) -> bool:
         """Return whether neither the group nor its teacher group is still being generated or logged."""
         teacher = self.get(group.key._replace(role=Role.TEACHER)) if group.key.role is Role.TRAIN else None
         return group.state is not GroupState.ASKED and (teacher is None or teacher.state is not GroupState.ASKED)
@@ -125,9 +125,9 @@ class Groups:
     def forget(self, keys: Iterable[GroupKey]) -> None:
         """Remove these groups and their teacher groups from the table."""
         for key in keys:
-            self._of[key.role].pop(key, None)
+            self._by_role[key.role].pop(key, None)
             if key.role is Role.TRAIN:
-                self._of[Role.TEACHER].pop(key._replace(role=Role.TEACHER), None)
+                self._by_role[Role.TEACHER].pop(key._replace(role=Role.TEACHER), None)
 
 
 # ---- Each prompt's label history, which detects label flips. Checkpoints store it as JSON.

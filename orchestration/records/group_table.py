@@ -39,7 +39,7 @@ ARROW_BYTES = (1 << 31) - 1
 RECORD_BYTES = 1 << 30
 """A new record batch is started when adding a group would exceed this many bytes."""
 FINISH_REASONS: tuple[str, ...] = get_args(FinishReason)
-_OF_GROUP = ("group_id", "prompt_id", "branch", "role", "data_source", "prompt_text", "attempts")
+_GROUP_FIELDS = ("group_id", "prompt_id", "branch", "role", "data_source", "prompt_text", "attempts")
 
 
 def _list_of(value_type: pa.DataType) -> pa.ListType:
@@ -85,12 +85,12 @@ VOTE_FIELDS = [
     ("end_state", pa.string()),
 ]
 """The columns for votes and rewards. They are null until the group has been voted on or rewarded."""
-_OF_TALLY = (
+_TALLY_FIELDS = (
     *("answers", "outcomes", "cluster", "sizes", "representatives", "num_intransitive_merges", "num_undecided_pairs"),
     *("weights", "entropies", "self_certainties", "jury", "jury_provenance"),
 )
-_OF_RESOLUTION = ("label_cluster", "pseudo_label", "provenance", "agreement", "margin", "is_paid")
-_OF_RECEIPT = ("rewards", "kl_mask", "num_unjudged", "weight", "penalty")
+_RESOLUTION_FIELDS = ("label_cluster", "pseudo_label", "provenance", "agreement", "margin", "is_paid")
+_REWARD_FIELDS = ("rewards", "kl_mask", "num_unjudged", "weight", "penalty")
 """The reward fields that are stored in columns of the same name. The two tuples above do the same for vote fields."""
 GROUP_SCHEMA = pa.schema(
     [
@@ -152,11 +152,11 @@ def file_stem(step: int, branch: int, incarnation: int, role: Role) -> str:
 def list_group_files(run_dir: str | Path, role: Role | None = None) -> list[GroupFile]:
     """Return a run's Parquet files and log streams of groups in sorted order, optionally for one role only."""
     folder = Path(run_dir) / "groups"
-    files = map(_file_of_name, folder.iterdir() if folder.is_dir() else ())
+    files = map(_parse_file_name, folder.iterdir() if folder.is_dir() else ())
     return sorted(file for file in files if file is not None and (role is None or file.role is role))
 
 
-def _file_of_name(path: Path) -> GroupFile | None:
+def _parse_file_name(path: Path) -> GroupFile | None:
     match = _FILE_NAME.fullmatch(path.name)
     if match is None or (match["role"] and match["role"] not in set(Role)):
         return None
@@ -178,7 +178,7 @@ class ClosedFiles:
         names = os.listdir(self._folder) if self._folder.is_dir() else []
         new = [name for name in names if name not in self._seen and name.endswith(".parquet")]
         self._seen.update(new)
-        found = sorted(file for name in new if (file := _file_of_name(self._folder / name)) is not None)
+        found = sorted(file for name in new if (file := _parse_file_name(self._folder / name)) is not None)
         for file in found:
             begins = self._begins.setdefault(file.role, {})
             begins[file.branch] = min(file.step, begins.get(file.branch, file.step))
@@ -270,13 +270,13 @@ def _array(values: Any, kind: pa.DataType) -> pa.Array:
     try:
         return pa.array(values, kind)
     except UnicodeEncodeError:
-        return pa.array(_storable(values), kind)
+        return pa.array(_replace_surrogates(values), kind)
 
 
-def _storable(value: Any) -> Any:
+def _replace_surrogates(value: Any) -> Any:
     if isinstance(value, str):
         return value.encode("utf-8", "replace").decode("utf-8")
-    return list(map(_storable, value)) if isinstance(value, (list, tuple)) else value
+    return list(map(_replace_surrogates, value)) if isinstance(value, (list, tuple)) else value
 
 
 def _lists(arrays: Sequence[np.ndarray], dtype: type[np.generic]) -> pa.ListArray:
@@ -306,7 +306,7 @@ def _completions(groups: Sequence[RolloutGroup]) -> pa.ListArray:
 def _row(step: int, incarnation: int, record: StepRecord) -> dict[str, Any]:
     """Return a group's key, step, vote and reward columns. The prompt and completions are not included."""
     row = {"step": step, "incarnation": incarnation, "end_state": record.end_state} | record.key._asdict()
-    parts = (record.tally, _OF_TALLY), (record.resolution, _OF_RESOLUTION), (record.receipt, _OF_RECEIPT)
+    parts = (record.tally, _TALLY_FIELDS), (record.resolution, _RESOLUTION_FIELDS), (record.receipt, _REWARD_FIELDS)
     row |= {name: getattr(part, name) for part, names in parts if part is not None for name in names}
     return row if record.receipt is None else row | {"train_mask": record.receipt.trained}
 
@@ -357,7 +357,7 @@ def to_batch(
     for group, record in zip(groups, records, strict=True):
         if group.key != record.key:
             raise ValueError(f"The record of group {tuple(record.key)} was paired with group {tuple(group.key)}.")
-        rows.append(_row(step, incarnation, record) | {name: getattr(group, name) for name in _OF_GROUP})
+        rows.append(_row(step, incarnation, record) | {name: getattr(group, name) for name in _GROUP_FIELDS})
     large = {
         "prompt_token_ids": _lists([group.prompt_token_ids for group in groups], np.int32),
         "completions": _completions(groups),
@@ -381,7 +381,7 @@ def tally_batch(step: int, incarnation: int, tallies: Sequence[tuple[GroupKey, T
 
 def tally_at(rows: pa.Table | pa.RecordBatch, index: int) -> Tally | None:
     """Return the vote tally stored in row `index`, or None if that group was not tallied."""
-    held = {name: rows.column(name)[index].as_py() for name in ("group_id", *_OF_TALLY)}
+    held = {name: rows.column(name)[index].as_py() for name in ("group_id", *_TALLY_FIELDS)}
     if held["answers"] is None:
         return None
     held["outcomes"] = [Outcome(outcome) for outcome in held["outcomes"]]
@@ -398,7 +398,7 @@ def groups_of(rows: pa.Table | pa.RecordBatch) -> list[RolloutGroup]:
     Raises:
         DataError: a completion has a finish reason that this release does not know.
     """
-    lists = _whole(rows, "completions")
+    lists = _contiguous_column(rows, "completions")
     flat = lists.flatten()
     fields = {field.name: flat.field(field.name) for field in flat.type}
     reasons = fields["finish_reason"].to_pylist()
@@ -421,8 +421,10 @@ def groups_of(rows: pa.Table | pa.RecordBatch) -> list[RolloutGroup]:
     ]
     ends = lists.offsets.to_numpy() - lists.offsets[0].as_py()
     names = rows.schema.names
-    prompts = _arrays(_whole(rows, "prompt_token_ids") if "prompt_token_ids" in names else None, len(rows), np.int32)
-    entries = rows.select([name for name in _OF_GROUP if name in names]).to_pylist()
+    prompts = _arrays(
+        _contiguous_column(rows, "prompt_token_ids") if "prompt_token_ids" in names else None, len(rows), np.int32
+    )
+    entries = rows.select([name for name in _GROUP_FIELDS if name in names]).to_pylist()
     return [
         RolloutGroup(
             **(values | {"role": Role(values["role"])}),
@@ -433,7 +435,7 @@ def groups_of(rows: pa.Table | pa.RecordBatch) -> list[RolloutGroup]:
     ]
 
 
-def _whole(rows: pa.Table | pa.RecordBatch, name: str) -> pa.Array:
+def _contiguous_column(rows: pa.Table | pa.RecordBatch, name: str) -> pa.Array:
     column = rows.column(name)
     return column.combine_chunks() if isinstance(column, pa.ChunkedArray) else column
 

@@ -15,7 +15,7 @@ from quorum.orchestration.records.jsonl import append_rows, as_fields, read_rows
 
 FILE_NAME = "guard.jsonl"
 WITHDRAWN = "withdrawn"
-_TURNED = frozenset({"lower_lr", "raise_kl"})
+_TUNING_ACTIONS = frozenset({"lower_lr", "raise_kl"})
 """The guard actions that change a hyperparameter for the rest of the run."""
 
 
@@ -82,7 +82,7 @@ class GuardRecord:
             StorageError: the withdrawal could not be written.
         """
         here = [row for row in self.standing if (row.branch, row.step) == (branch, step) and row.kind != kind]
-        if not any(_TURNED & {*row.actions} for row in here):
+        if not any(_TUNING_ACTIONS & {*row.actions} for row in here):
             return False
         reason = "the intervention did not recur when the step was repeated"
         self.add(
@@ -106,7 +106,7 @@ class GuardRecord:
 
         Groups logged by earlier attempts may come from a differently trained policy and must not be reused.
         """
-        turned = [row for row in self.rows if row.kind == WITHDRAWN or _TURNED & {*row.actions}]
+        turned = [row for row in self.rows if row.kind == WITHDRAWN or _TUNING_ACTIONS & {*row.actions}]
         own = [row for row in turned if row.branch == branch]
         return max((row.incarnation for row in own), default=0)
 

@@ -19,8 +19,8 @@ from quorum.types import EndState, GroupKey, Role
 
 Row = Mapping[str, Any]
 PLACE = ("step", "branch", "incarnation")
-_OF_EVALUATIONS = "eval/agreement_mean"
-_LABELLED = (
+_EVALUATION_MARKER = "eval/agreement_mean"
+_GROUND_TRUTH_METRICS = (
     "average_accuracy",
     "majority_accuracy",
     "pass_accuracy",
@@ -37,7 +37,7 @@ def append_rows(path: Path, rows: Iterable[Mapping[str, Any]]) -> None:
     """
     data = "".join(map(_line, rows)).encode()
     with storage_errors(path), open(path, "ab+", buffering=0) as file:
-        file.truncate(_whole_length(file.fileno()))
+        file.truncate(_complete_lines_length(file.fileno()))
         append(file, data)
 
 
@@ -99,19 +99,19 @@ def supersession(row: Row) -> tuple[int, int]:
 
 def is_evaluation(row: Row) -> bool:
     """Return whether a metrics row comes from an evaluation. Its `step` is then the number of completed steps."""
-    return _OF_EVALUATIONS in row
+    return _EVALUATION_MARKER in row
 
 
 def place_of(row: Row) -> dict[str, Any]:
     """Reduce a row to the fields that `current_rows` needs to decide whether it is superseded."""
-    return {key: row[key] for key in (*PLACE, _OF_EVALUATIONS) if key in row}
+    return {key: row[key] for key in (*PLACE, _EVALUATION_MARKER) if key in row}
 
 
 def needs_reference(name: str) -> bool:
     """Return whether a metric is computed from ground-truth answers. Label-free components must not read such
     metrics."""
     stage, _, what = name.partition("/")
-    return stage == "audit" or (stage == "eval" and what in _LABELLED)
+    return stage == "audit" or (stage == "eval" and what in _GROUND_TRUTH_METRICS)
 
 
 def current_rows(rows: Iterable[Row]) -> dict[int, list[Row]]:
@@ -144,7 +144,7 @@ def as_fields(row: Row) -> dict[str, Any]:
     return {name: tuple(value) if isinstance(value, list) else value for name, value in row.items()}
 
 
-def _whole_length(descriptor: int) -> int:
+def _complete_lines_length(descriptor: int) -> int:
     """Return the length of the file in bytes, up to and including its last newline."""
     if not os.fstat(descriptor).st_size:
         return 0

@@ -32,7 +32,7 @@ class DurableLog:
             seconds: the timeout for waiting on the writer, from `deadlines.save_seconds`.
         """
         self.writer, self._seconds = writer, seconds
-        self._under_way: list[Any] = []
+        self._in_flight: list[Any] = []
 
     @classmethod
     def start(cls, run_path: Path, incarnation: int, seconds: float) -> DurableLog:
@@ -44,19 +44,19 @@ class DurableLog:
 
     def append_tallies(self, tallies: Sequence[tuple[GroupKey, Tally]], step: int) -> None:
         """Start logging the vote tallies of groups with one step, branch and role. They are on disk after `settle`."""
-        self._under_way.append(self.writer.append_tallies.remote(tallies, step))
+        self._in_flight.append(self.writer.append_tallies.remote(tallies, step))
 
     def close_step(self, step: int, branch: int, role: Role, groups: Sequence[Group]) -> None:
         """Start writing a step's Parquet file with its groups, votes and outcomes. The file is complete after
         `settle`."""
         records = [StepRecord(one.key, one.tally, one.resolution, one.end_state, one.rewards) for one in groups]
         refs = [group.ref for group in groups]
-        self._under_way.append(self.writer.close_step.remote(step, branch, role, records, *refs))
+        self._in_flight.append(self.writer.close_step.remote(step, branch, role, records, *refs))
 
     def settle(self) -> None:
         """Wait until all pending writes are on disk. Raises StorageError if a write fails or times out."""
-        self.values(self._under_way, "write to the group log")
-        self._under_way.clear()
+        self.values(self._in_flight, "write to the group log")
+        self._in_flight.clear()
 
     def recover(
         self, branch: int, roles: Sequence[Role], step: int, since: int = 0, quarantined: Iterable[GroupKey] = ()
@@ -131,14 +131,14 @@ class AppendLane:
         self._log, self._inbox, self._written = log, inbox, written
         self._folder, self._limit_seconds, self._keeps = folder, limit_seconds, keeps
         self._waiting: deque[Group] = deque()
-        self._alone: deque[Group] = deque()
+        self._retries: deque[Group] = deque()
         """Groups from batches that failed because one member was lost with its node. Each is retried separately."""
-        self._under_way: list[Group] = []
+        self._in_flight: list[Group] = []
         self._sent_at = 0.0
 
     def __len__(self) -> int:
         """Return the number of groups that are not on disk yet."""
-        return len(self._waiting) + len(self._alone) + len(self._under_way)
+        return len(self._waiting) + len(self._retries) + len(self._in_flight)
 
     def add(self, group: Group) -> None:
         """Queue a generated group for writing."""
@@ -151,28 +151,28 @@ class AppendLane:
         Raises:
             StorageError: the write has taken longer than `limit_seconds`.
         """
-        if self._under_way and time.monotonic() - self._sent_at > self._limit_seconds:
+        if self._in_flight and time.monotonic() - self._sent_at > self._limit_seconds:
             raise StorageError(
-                f"Writing {len(self._under_way)} finished groups to the group log {self._folder} took longer than "
+                f"Writing {len(self._in_flight)} finished groups to the group log {self._folder} took longer than "
                 f"{self._limit_seconds:g} s (deadlines.save_seconds). Check that the file system responds, then "
                 "continue with `quorum train --resume RUN`."
             )
 
     def _send(self) -> None:
         """Send the next batch of groups to the writer, unless a write is already in flight."""
-        if self._under_way or not (groups := self._next_record()):
+        if self._in_flight or not (groups := self._next_batch()):
             return
-        self._under_way, self._sent_at = groups, time.monotonic()
+        self._in_flight, self._sent_at = groups, time.monotonic()
         step, refs = groups[0].log_step, [group.ref for group in groups]
         if self._keeps:
             answer, *refs = self._log.keep_all.options(num_returns=1 + len(refs)).remote(step, *refs)
         else:
             answer = self._log.append_all.remote(step, *refs)
 
-        def then(_: Any, error: BaseException | None) -> None:
-            self._under_way = []
+        def on_reply(_: Any, error: BaseException | None) -> None:
+            self._in_flight = []
             if error is not None and len(groups) > 1 and is_lost(error):
-                self._alone += groups
+                self._retries += groups
                 self._send()
                 return
             self._send()
@@ -180,13 +180,13 @@ class AppendLane:
                 group.ref = ref if error is None else None
                 self._written(group, error)
 
-        self._inbox.expect(answer, then)
+        self._inbox.expect(answer, on_reply)
 
-    def _next_record(self) -> list[Group]:
+    def _next_batch(self) -> list[Group]:
         """Dequeue the next batch, which is one group to retry or up to MOST_GROUPS with the same step, branch and
         role."""
-        if self._alone:
-            return [self._alone.popleft()]
+        if self._retries:
+            return [self._retries.popleft()]
         groups: list[Group] = []
         while self._waiting and len(groups) < MOST_GROUPS:
             if groups and _file_of(self._waiting[0]) != _file_of(groups[0]):

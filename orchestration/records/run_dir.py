@@ -110,7 +110,7 @@ class RunDir:
         if path.exists():
             raise is_taken(path)
         run_id = uuid.uuid4().hex[:12]
-        words, ours = tuple(overrides), _driver(run_id, 0, config)
+        words, ours = tuple(overrides), _driver_fields(run_id, 0, config)
         info = RunInfo(run_id=run_id, branch=0, prompts_hash=prompts_hash, readers=READERS, overrides=words, **ours)
         beside = path.with_name(f".{path.name}.{info.run_id}.tmp")
         try:
@@ -118,7 +118,7 @@ class RunDir:
                 (beside / name).mkdir(parents=True)
             run = cls(beside, config, info, _lock(beside))
             write_atomic(beside / "config.yaml", dump_config(config))
-            run._note()
+            run._write_info()
             beside.rename(path)  # The lock moves with the directory. The rename fails if another run took the path.
         except (OSError, StorageError) as exc:
             if path.exists():
@@ -137,31 +137,31 @@ class RunDir:
         path = path.absolute()
         lock = _lock(path)
         old = read_info(path)
-        ours = _driver(old.run_id, old.incarnation + 1, config) | {"overrides": (*old.overrides, *overrides)}
+        ours = _driver_fields(old.run_id, old.incarnation + 1, config) | {"overrides": (*old.overrides, *overrides)}
         run = cls(path, config, replace(old, state="running", message="", **ours), lock)
         write_atomic(path / "config.yaml", dump_config(as_stored(path, config)))
-        run._note()
+        run._write_info()
         return run
 
     def begin_incarnation(self) -> None:
         """Start a new attempt after a learner restart. Records written from now on supersede those of the same
         steps."""
-        self._note(incarnation=self.info.incarnation + 1)
+        self._write_info(incarnation=self.info.incarnation + 1)
 
     def begin_branch(self, branch: int) -> None:
         """Start a new attempt on branch `branch` after a guard rollback. Its records supersede the rolled-back
         steps."""
-        self._note(branch=branch, incarnation=self.info.incarnation + 1)
+        self._write_info(branch=branch, incarnation=self.info.incarnation + 1)
 
     def set_address(self, address: str) -> None:
         """Save the address of the run's Ray cluster in `run.json`."""
-        self._note(address=address)
+        self._write_info(address=address)
 
     def set_state(self, state: str, message: str = "") -> None:
         """Save the run's state and an optional explanation in `run.json`."""
-        self._note(state=state, message=message)
+        self._write_info(state=state, message=message)
 
-    def _note(self, **changes: Any) -> None:
+    def _write_info(self, **changes: Any) -> None:
         """Apply `changes` to the run's info and rewrite `run.json`."""
         self.info = replace(self.info, **changes)
         write_atomic(self.path / "run.json", json.dumps(asdict(self.info), indent=2) + "\n")
@@ -178,20 +178,20 @@ class RunDir:
             has_saved = not is_training or (self.path / "checkpoints" / "latest").is_file()
             way_on = self.info.way_on(self.path) if is_training else None
             named = Interrupted(exc.signum, way_on, has_saved=has_saved)
-            self._note_error("interrupted", str(named))
+            self._record_failure("interrupted", str(named))
             raise named from exc
         except StoppedByGuard as exc:
-            self._note_error("stopped", str(exc))
+            self._record_failure("stopped", str(exc))
             raise
         except BaseException as exc:
-            self._note_error("failed", f"{type(exc).__name__}: {' '.join(str(exc).split())}")
+            self._record_failure("failed", f"{type(exc).__name__}: {' '.join(str(exc).split())}")
             if isinstance(exc, (StageError, NothingToLearn)) and self.info.prompts_hash:
                 exc.add_note(f"Finished work has been saved. Resume with `{self.info.way_on(self.path)}`")
             raise
         finally:
             self.close()
 
-    def _note_error(self, state: str, message: str) -> None:
+    def _record_failure(self, state: str, message: str) -> None:
         with suppress(StorageError):  # A full disk must not hide the error that ended the run.
             self.set_state(state, message)
 
@@ -288,7 +288,7 @@ def read_info(path: Path) -> RunInfo:
         ) from exc
 
 
-def _driver(run_id: str, incarnation: int, config: RunConfig) -> dict[str, Any]:
+def _driver_fields(run_id: str, incarnation: int, config: RunConfig) -> dict[str, Any]:
     """Return the `run.json` fields that identify this process as the run's driver."""
     return {
         "namespace": _namespace(run_id, incarnation),
@@ -389,12 +389,12 @@ def alike_since(run_path: Path) -> int:
 
 def incomparable(run_path: Path) -> frozenset[int]:
     """Return the attempts whose evaluation prompts or settings differ from those of the latest attempt."""
-    return _others(run_path, "evaluation")
+    return _attempts_differing_in(run_path, "evaluation")
 
 
 def on_other_prompts(run_path: Path) -> frozenset[int]:
     """Return the attempts whose evaluation prompts differ from those of the latest attempt."""
-    return _others(run_path, "prompts")
+    return _attempts_differing_in(run_path, "prompts")
 
 
 def evaluation_now(run_path: Path) -> str:
@@ -403,7 +403,7 @@ def evaluation_now(run_path: Path) -> str:
     return str(rows[-1]["evaluation"]) if rows else ""
 
 
-def _others(run_path: Path, what: str) -> frozenset[int]:
+def _attempts_differing_in(run_path: Path, what: str) -> frozenset[int]:
     rows = read_rows(run_path / EVALUATED_ON)
     return frozenset(row["incarnation"] for row in rows if row[what] != rows[-1][what])
 

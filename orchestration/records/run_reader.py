@@ -98,7 +98,7 @@ class RunReader:
         first appearance, with null where it was not measured. Scores against ground truth are merged into their step's
         row and override any value that the driver logged.
         """
-        counting = {name: self._counting(name) for name in RUN_FILES}
+        counting = {name: self._current_row_keys(name) for name in RUN_FILES}
         places = {row["step"]: row for name in reversed(RUN_FILES) for row in counting[name].values()}
         steps = sorted(places)
         positions = {step: position for position, step in enumerate(steps)}
@@ -115,7 +115,7 @@ class RunReader:
         table = {key: pa.array([places[step][key] for step in steps], pa.int64()) for key in PLACE}
         return pa.table(table | {name: pa.array(found[name], pa.float64(), from_pandas=True) for name in names})
 
-    def _counting(self, name: str) -> dict[int, Row]:
+    def _current_row_keys(self, name: str) -> dict[int, Row]:
         """Return the step, branch and attempt of each current row, by row number. Full rows would need far more
         memory."""
         rows = enumerate(stream_rows(self.path / name))

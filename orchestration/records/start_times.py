@@ -22,7 +22,7 @@ _LOG = logging.getLogger(__name__)
 FILE = "start.json"
 IMPORTS, CHECKS, RAY, NODES, MODELS, ACTORS = "imports", "checks", "ray", "nodes", "models", "actors"
 FILES, WEIGHTS, EVALUATION, GROUPS, UPDATE = "run files", "first weights", "evaluation", "first groups", "first update"
-LEAST_SECONDS = 1e-3
+MIN_PHASE_SECONDS = 1e-3
 """A phase shorter than this is treated as skipped, and its time is added to the next phase."""
 READY_WITH = WEIGHTS
 """The phase after which the run is ready: all actors are running and every sampler has the weights."""
@@ -50,7 +50,7 @@ class StartTimes:
     @classmethod
     def of_process(cls) -> StartTimes:
         """Return a stopwatch that counts from the moment the operating system started this process."""
-        return cls(time.monotonic() - _age())
+        return cls(time.monotonic() - _process_age())
 
     @classmethod
     def over(cls) -> StartTimes:
@@ -60,7 +60,7 @@ class StartTimes:
     def mark(self, name: str, at: float | None = None) -> None:
         """Record that phase `name` ended now, or at the monotonic time `at`. Phases under a millisecond are omitted."""
         ended = time.monotonic() if at is None else at
-        if self.is_over or ended - self.last < LEAST_SECONDS:
+        if self.is_over or ended - self.last < MIN_PHASE_SECONDS:
             return
         self.phases[name] = self.phases.get(name, 0.0) + ended - self.last
         self.last = ended
@@ -98,7 +98,7 @@ def read_start(directory: Path) -> Mapping[str, Any]:
     return table
 
 
-def _age() -> float:
+def _process_age() -> float:
     """Return the seconds since this process started, or 0 if the operating system does not report it."""
     try:
         ticks = float(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
