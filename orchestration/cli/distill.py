@@ -108,7 +108,7 @@ def distill(
 
 
 def _distill(run: str, out: Path, **given: Any) -> None:
-    from quorum.orchestration.offline.distill import METHODS, DistillOptions
+    from quorum.orchestration.offline.distill import METHODS, DistillOptions, describe_skip_reason
     from quorum.orchestration.offline.distill import distill as run_distill
     from quorum.orchestration.records.run_dir import resolve_run
 
@@ -117,7 +117,7 @@ def _distill(run: str, out: Path, **given: Any) -> None:
     options = DistillOptions(**given)
     made = run_distill(resolve_run(run), out, options, say=say)
     for reason, count in sorted(made.left_out.items()):
-        tell(f"Skipped {count:,} of {made.num_groups:,} groups: {reason}")
+        tell(f"Skipped {count:,} of {made.num_groups:,} groups: {describe_skip_reason(reason)}")
     for provenance, count in sorted(made.provenances.items()):
         if provenance != "majority":
             tell(

@@ -33,6 +33,12 @@ METHODS: tuple[Method, ...] = ("sft", "dpo", "scpo")
 FILE_NAME = "distill.json"
 MIN_VOTES = {"sft": 0, "dpo": 2, "scpo": 2}
 """Default threshold for each method: a pair is used only if its chosen answer has more votes than this."""
+_SKIP_REASONS = {
+    "no whole completion with the label": "every completion with the label was truncated",
+    "no answer is less consistent": "no other answer has fewer votes than the label",
+    "only cut completions": "all candidates for the chosen or the rejected completion were truncated",
+}
+"""Wording for the keys of `Distilled.left_out` that do not explain themselves. The keys are stored in distill.json."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -158,6 +164,11 @@ def _check(out: Path, options: DistillOptions) -> None:
         TemporaryDirectory(dir=out.parent).cleanup()
 
 
+def describe_skip_reason(reason: str) -> str:
+    """Return the text to show users for a key of `Distilled.left_out`."""
+    return _SKIP_REASONS.get(reason, reason)
+
+
 def check_installed() -> None:
     """Raise ResourceError if TRL is not installed."""
     if importlib.util.find_spec("trl") is None:
@@ -181,7 +192,9 @@ def _examples(path: Path, options: DistillOptions) -> tuple[Sequence[Example | P
     else:
         found, selection = preference_pairs(rows, min_votes=_min_votes(options), seed=options.seed)
     if not found:
-        why = ", ".join(f"{number} groups: {reason}" for reason, number in selection.left_out.most_common())
+        why = ", ".join(
+            f"{number} groups: {describe_skip_reason(reason)}" for reason, number in selection.left_out.most_common()
+        )
         raise DataError(
             f"Run {path} has nothing to train on ({why or 'no group in the selected steps was voted on'}). Try other "
             "steps, another method or a lower --min-votes."
