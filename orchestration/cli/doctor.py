@@ -49,8 +49,8 @@ def doctor(
 ) -> None:
     """Say what this machine can run, what is missing and how to get it. Exit code 0, or 4 when something is missing.
 
-    With --determinism, exit code 0 means "tokens and logprobs reproducible" and 5 means "ledger exact, tokens not":
-    runs of that model are then resumed from their record, but not repeated token for token.
+    With --determinism, exit code 0 means that the model's tokens and log-probabilities are reproducible. Exit code 5
+    means that they are not. A resumed run then reuses its logged completions, but a repeated run generates others.
     """
     if determinism is not None:
         _report_determinism(determinism, dtype)

@@ -87,8 +87,8 @@ class StartTimes:
             for name, took in self.phases.items()
         )
         _LOG.info(
-            f"Ready after {table['ready_seconds']:.1f} s, first update after {table['seconds']:.1f} s. Seconds per "
-            f"startup phase: {shown}"
+            f"Startup: ready after {table['ready_seconds']:.1f} s, first update after {table['seconds']:.1f} s. "
+            f"Seconds per phase: {shown}"
         )
 
 

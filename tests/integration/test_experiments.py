@@ -52,7 +52,7 @@ def test_equal_arms_have_equal_histories_and_the_figures_are_what_the_runs_measu
     assert (out / "three.md").is_file() and (out / "three.svg").is_file()
 
     again = quorum("experiment", str(file), "--out", str(out))
-    assert again.code == 0 and again.output.count("done before") == 3
+    assert again.code == 0 and again.output.count("already done") == 3
     assert again.result["final"] == result["final"]
 
 

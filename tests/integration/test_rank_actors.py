@@ -98,7 +98,7 @@ def test_a_start_that_cannot_succeed_says_why(ray, config, tmp_path):
     soon = config.model_copy(update={"deadlines": config.deadlines.model_copy(update={"start_seconds": 2.0})})
     with pytest.raises(ResourceError, match=r"rank 0 \(needs 64 CPU\).*could not be placed"):
         LearnerRanks.start(soon, device="cpu", actor_options=[{"num_cpus": 64}] * 2)
-    with pytest.raises(DataError, match="cannot load a causal language model"):
+    with pytest.raises(DataError, match="Cannot load a causal language model"):
         LearnerRanks.start(make_config(tmp_path / "nothing", num_ranks=1), device="cpu")
 
 

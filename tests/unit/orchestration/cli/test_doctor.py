@@ -131,10 +131,10 @@ def test_the_verdict_counts_tokens_and_logprob_bits_apart() -> None:
     tokens = [make_group([make_completion(0, [1, 9]), make_completion(1, [3])], group_id=7)]
     assert compare(alone, {"same": same}).text == "tokens and logprobs reproducible"
     verdict = compare(alone, {"bits": bits, "tokens": tokens})
-    assert verdict.text == "ledger exact, tokens not"
+    assert verdict.text == "only logged completions are reproducible"
     assert verdict.details[1:] == (
-        "bits: 0 completions with other tokens, 1 with other logprobs",
-        "tokens: 1 completions with other tokens, 0 with other logprobs",
+        "bits: 0 completions with different tokens, 1 with different logprobs",
+        "tokens: 1 completions with different tokens, 0 with different logprobs",
     )
 
 

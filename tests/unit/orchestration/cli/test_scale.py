@@ -70,7 +70,7 @@ def test_a_run_that_is_not_running_is_refused_with_how_it_stands(tmp_path: Path,
 
 def test_an_unknown_run_is_a_data_error() -> None:
     code, output = scaled("no-such-run")
-    assert code == 3 and "no run at no-such-run" in output
+    assert code == 3 and "No run found at no-such-run" in output
 
 
 def test_a_ray_that_is_not_reached_is_a_resource_error(tmp_path: Path) -> None:

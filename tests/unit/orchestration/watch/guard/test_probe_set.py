@@ -148,11 +148,11 @@ def test_trial_that_improves_without_collapse_has_no_objections() -> None:
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"answered": 0.2}, "only 20% .*voting.extractor"),
-        ({"accuracy": (0.3, 0.25)}, "right for 25.0% .*nothing to teach"),
+        ({"answered": 0.2}, "Only 20% .*voting.extractor"),
+        ({"accuracy": (0.3, 0.25)}, "Majority-vote accuracy .25.0%.*nothing to teach"),
         ({"accuracy": (0.99, 1.0)}, "99.0% .*harder prompts"),
-        ({"collapse_step": 12}, "after 12 steps, and may not recover: lower learner.learning_rate"),
-        ({"health": (0.6, 0.61)}, "gained 1.0 points"),
+        ({"collapse_step": 12}, "after 12 steps, and it may not recover. Lower learner.learning_rate"),
+        ({"health": (0.6, 0.61)}, "gained only 1.0 points"),
     ],
 )
 def test_each_objection_explains_the_problem(changes: dict[str, object], said: str) -> None:
