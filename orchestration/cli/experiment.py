@@ -19,68 +19,77 @@ if TYPE_CHECKING:
     from quorum.orchestration.experiments.report import Results
     from quorum.orchestration.experiments.runner import ArmRun, Cell, Outcome
 
+_Name = Annotated[str | None, typer.Argument(help="Name of a built-in experiment (see --list) or path to a YAML file.")]
+_Overrides = Annotated[
+    list[str] | None, typer.Argument(help="Setting overrides for every arm, as section.field=value.")
+]
+_Seeds = Annotated[
+    int | None,
+    typer.Option("--seeds", min=1, help="Number of seeds to run for each arm.  [default: set by the experiment file]"),
+]
+_Out = Annotated[
+    Path | None, typer.Option("--out", help="Directory for the runs and results.  [default: runs/experiments/NAME]")
+]
+_Arm = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--arm",
+        help="Run only this arm and skip the report. Repeat the option for several arms. Use it to run arms "
+        "in parallel processes.",
+    ),
+]
+_Cold = Annotated[
+    bool, typer.Option("--cold", hidden=True, help="Has no effect, because every run starts with new processes.")
+]
+_Publish = Annotated[
+    bool,
+    typer.Option(
+        "--publish",
+        help="Write the results to docs/results after every run, and skip runs that are already published there.",
+    ),
+]
+_DryRun = Annotated[
+    bool, typer.Option("--dry-run", help="Validate the experiment and list its runs without starting them.")
+]
+_Address = Annotated[
+    str | None,
+    typer.Option("--address", help="Submit the runs as jobs to the Ray cluster at this address (http://HEAD:8265)."),
+]
+_AtOnce = Annotated[
+    int, typer.Option("--at-once", min=1, help="With --address: the maximum number of concurrent jobs.")
+]
+_WorkingDir = Annotated[
+    str, typer.Option("--working-dir", help="With --address: the directory to upload to all nodes, or `none`.")
+]
+_Check = Annotated[
+    str | None,
+    typer.Option("--check", metavar="RUN", help="Compare this run with the published results for --preset."),
+]
+_Preset = Annotated[
+    str | None, typer.Option("--preset", help="With --check: the preset whose published results to compare with.")
+]
+_Variant = Annotated[
+    str | None,
+    typer.Option("--variant", help="With --check: the model variant to compare, if the preset has several."),
+]
+
 
 def experiment(
-    name: Annotated[
-        str | None, typer.Argument(help="Name of a built-in experiment (see --list) or path to a YAML file.")
-    ] = None,
-    overrides: Annotated[
-        list[str] | None, typer.Argument(help="Setting overrides for every arm, as section.field=value.")
-    ] = None,
-    seeds: Annotated[
-        int | None,
-        typer.Option(
-            "--seeds", min=1, help="Number of seeds to run for each arm.  [default: set by the experiment file]"
-        ),
-    ] = None,
-    out: Annotated[
-        Path | None, typer.Option("--out", help="Directory for the runs and results.  [default: runs/experiments/NAME]")
-    ] = None,
-    arm: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--arm",
-            help="Run only this arm and skip the report. Repeat the option for several arms. Use it to run arms "
-            "in parallel processes.",
-        ),
-    ] = None,
-    cold: Annotated[
-        bool, typer.Option("--cold", hidden=True, help="Has no effect, because every run starts with new processes.")
-    ] = False,
-    publish: Annotated[
-        bool,
-        typer.Option(
-            "--publish",
-            help="Write the results to docs/results after every run, and skip runs that are already published there.",
-        ),
-    ] = False,
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Validate the experiment and list its runs without starting them.")
-    ] = False,
+    name: _Name = None,
+    overrides: _Overrides = None,
+    seeds: _Seeds = None,
+    out: _Out = None,
+    arm: _Arm = None,
+    cold: _Cold = False,
+    publish: _Publish = False,
+    dry_run: _DryRun = False,
     list_all: Annotated[bool, typer.Option("--list", help="List the built-in experiments.")] = False,
-    address: Annotated[
-        str | None,
-        typer.Option(
-            "--address", help="Submit the runs as jobs to the Ray cluster at this address (http://HEAD:8265)."
-        ),
-    ] = None,
-    at_once: Annotated[
-        int, typer.Option("--at-once", min=1, help="With --address: the maximum number of concurrent jobs.")
-    ] = 1,
-    working_dir: Annotated[
-        str, typer.Option("--working-dir", help="With --address: the directory to upload to all nodes, or `none`.")
-    ] = ".",
-    check: Annotated[
-        str | None,
-        typer.Option("--check", metavar="RUN", help="Compare this run with the published results for --preset."),
-    ] = None,
-    preset: Annotated[
-        str | None, typer.Option("--preset", help="With --check: the preset whose published results to compare with.")
-    ] = None,
-    variant: Annotated[
-        str | None,
-        typer.Option("--variant", help="With --check: the model variant to compare, if the preset has several."),
-    ] = None,
+    address: _Address = None,
+    at_once: _AtOnce = 1,
+    working_dir: _WorkingDir = ".",
+    check: _Check = None,
+    preset: _Preset = None,
+    variant: _Variant = None,
 ) -> None:
     """Train and compare several configurations (arms) over several seeds, then write plots and a results table.
 
