@@ -222,7 +222,7 @@ def resolve_run(run: str) -> Path:
         if (candidate / "run.json").is_file():
             return candidate.absolute()
     known = sorted(p.parent.name for p in Path("runs").glob("*/run.json"))
-    hint = f"Available runs: {', '.join(known[:8])}" if known else ""
+    hint = f" Available runs: {', '.join(known[:8])}" if known else ""
     raise DataError(
         f"No run found at {run}. Give a directory that contains run.json, or the name of a run under runs/.{hint}"
     )

@@ -98,7 +98,7 @@ def test_a_run_is_found_by_path_or_by_name(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.chdir(tmp_path)
     RunDir.create(run_config(tmp_path / "runs" / "mine")).close()
     assert resolve_run("mine") == resolve_run("runs/mine") == tmp_path / "runs" / "mine"
-    with pytest.raises(DataError, match="Available runs: mine"):
+    with pytest.raises(DataError, match=r"runs/\. Available runs: mine"):
         resolve_run("other")
 
 

@@ -184,7 +184,7 @@ def test_unparsed_answers_cause_an_objection_instead_of_an_error(tmp_path: Path)
     run = write_run(tmp_path / "run", {0: 0.0})
     row = {"step": 0, "branch": 0, "incarnation": 0, "eval/abstain_share": 1.0, "eval/agreement_mean": 0.0}
     (run / "metrics.jsonl").write_text(json.dumps(row | {"eval/margin_mean": 0.0}) + "\n")
-    assert "only 0% of the completions have an answer" in outlook(run).objections[0]
+    assert "Only 0% of the completions have an extractable answer" in outlook(run).objections[0]
 
 
 def test_outlook_includes_accuracies_when_ground_truth_is_available(tmp_path: Path) -> None:
