@@ -122,7 +122,7 @@ def test_resume_hint_uses_the_job_name_for_a_submitted_run(
     way_on = "quorum resume my-run" if name else f"quorum train --resume {tmp_path / 'run'}"
     with pytest.raises(Interrupted, match=f"continue with `{way_on}`"), run.recording_end():
         raise Interrupted(15)
-    assert f"continue: {way_on}" in story(run.path)
+    assert f"to resume: {way_on}" in story(run.path)
 
 
 def test_uncreatable_directory_raises_a_resource_error() -> None:
