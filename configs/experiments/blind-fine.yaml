@@ -5,7 +5,7 @@
 # it collapses only there. `sums` is excluded because it collapsed in only one of nine runs.
 # - Run seven seeds. If fewer than 12 runs lose a tenth of their accuracy, add two seeds per task.
 # - Leave the guard unchanged, and report every run that starts.
-title: The guard, scored blind, with twice the evaluations
+title: Blind test of the collapse guard with twice as many evaluations
 source: "arXiv 2505.21444, figure 3: accuracy falls while agreement is rewarded"
 base:
   preset: mini/pairs

@@ -5,7 +5,7 @@
 # - Use the tasks and learning rates of `blind-fine` with new seeds.
 # - Run seven seeds. If fewer than 12 runs lose a tenth of their accuracy, add two seeds per task.
 # - Leave the detectors and thresholds unchanged, and report every run that starts.
-title: The guard, scored blind, evaluating when the KL jumps
+title: Blind test of the collapse guard with evaluations triggered by KL jumps
 source: "arXiv 2505.21444, figure 3: accuracy falls while agreement is rewarded"
 base:
   preset: mini/pairs

@@ -2,7 +2,7 @@
 # and `sort`. At the higher rate, accuracy falls within two or three steps and some alarms are late. This experiment
 # tests whether they are timely when accuracy falls more slowly. It has four tasks, four seeds and 80 steps. It was
 # designed after half of the results of `blind` were known. Every run of both experiments is reported.
-title: The guard, scored blind, at half the learning rate
+title: Blind test of the collapse guard at half the learning rate
 source: "arXiv 2505.21444, figure 3: accuracy falls while agreement is rewarded"
 base:
   preset: mini/pairs

@@ -5,7 +5,7 @@
 # - Leave the detectors, thresholds and settings unchanged, whatever the result.
 # - Run four seeds. If fewer than 12 of the 16 runs lose a tenth of their accuracy, add a fifth seed per task.
 # - Report every run that starts.
-title: The guard, scored blind
+title: Blind test of the collapse guard
 source: "arXiv 2505.21444, figure 3: accuracy falls while agreement is rewarded"
 base:
   preset: mini/pairs

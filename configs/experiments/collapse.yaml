@@ -1,6 +1,6 @@
 # Trains until collapse, to measure when the guard raises an alarm and which checkpoint it would pick. The guard takes
 # no action.
-title: Prolonged self-training, and what the guard sees of it
+title: Collapse and its detection in prolonged self-training
 source: "arXiv 2505.21444, figure 3: accuracy falls while agreement is rewarded"
 base:
   preset: mini/reverse

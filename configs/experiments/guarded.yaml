@@ -1,7 +1,7 @@
 # Three tasks from `collapse`, with a guard that rolls back to the checkpoint with the best estimated accuracy and
 # halves the learning rate.
-title: Prolonged self-training under the guard
-source: "arXiv 2505.21444, section 4.2, whose remedies without labels delay the collapse"
+title: Prolonged self-training with guard rollbacks
+source: "arXiv 2505.21444, section 4.2, where label-free mitigations delay the collapse"
 base:
   preset: mini/reverse
   overrides:

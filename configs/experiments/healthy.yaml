@@ -1,6 +1,6 @@
 # Checks for false alarms in long runs without a collapse, on tasks that were not used to tune the guard's thresholds.
-title: What the guard makes of healthy runs
-source: "reference labels, and self-training at a low learning rate"
+title: False alarms of the collapse guard on healthy runs
+source: "control runs with ground-truth labels or a low learning rate"
 base:
   preset: mini/nines
   overrides: ["run.num_steps=200", "rollout.prompts_per_step=8", "rollout.completions_per_prompt=8"]

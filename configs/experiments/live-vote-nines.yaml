@@ -1,8 +1,8 @@
 # Repeats `live-vote` with a base model whose majority is correct on three prompts in four instead of one in three. The
 # design was fixed in advance. Create the base model and prompts with:
 #   python -m quorum.data.prepare.miniatures nines runs/miniatures/nines-25 --noise 0.25 --steps 250
-title: A live vote against a frozen teacher's, where most majorities are right
-source: "arXiv 2505.21444v2, figure 2: evolving against fixed teachers"
+title: Policy votes versus frozen teacher votes when most majorities are correct
+source: "arXiv 2505.21444v2, figure 2: evolving versus fixed teachers"
 base:
   preset: mini/nines
   overrides:

@@ -3,7 +3,7 @@
 #   python -m quorum.data.prepare.miniatures TASK runs/miniatures/TASK-NN --noise 0.NN --steps 250
 # Create the prompts of `maximum` and `count` with the same command and their plain names.
 title: What predicts the gain of self-training
-source: "arXiv 2505.21444 names the majority's lead over single answers as what is learned"
+source: "arXiv 2505.21444, which attributes the gain to the gap between majority-vote and single-sample accuracy"
 base:
   preset: mini/nines
   overrides: ["learner.learning_rate=1e-4", "rollout.prompts_per_step=8"]

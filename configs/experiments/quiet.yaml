@@ -2,8 +2,8 @@
 # on ground truth, and self-training at a low learning rate. The protocol was fixed in advance: 24 runs of 210 steps, or
 # 5,040 steps in total. A run that still loses a tenth of its accuracy is not healthy, so its steps and alarms are
 # excluded.
-title: The guard on healthy runs, scored blind
-source: "reference labels, and self-training at a low learning rate"
+title: Blind test of the collapse guard on healthy runs
+source: "control runs with ground-truth labels or a low learning rate"
 base:
   preset: mini/pairs
   overrides: ["run.num_steps=210", "rollout.prompts_per_step=8", "rollout.completions_per_prompt=8"]

@@ -1,6 +1,6 @@
 # Compares majority-vote rewards with ground-truth rewards, random rewards and offline training on the same votes.
 # Compute is equal: every arm samples the same number of completions and trains on each one once.
-title: Self-rewarded training against gold labels, random rewards and offline learning
+title: Self-rewarded training versus ground-truth labels, random rewards and offline training
 source: "arXiv 2505.21444, figure 2 and (version 2) table 1"
 base:
   preset: mini/reverse

@@ -1,7 +1,7 @@
 # Uses a learning rate at which plain self-training collapses. Measures how long training lasts if only answers that the
 # frozen base model also gives can win the vote, and the guard rolls back to the best checkpoint.
-title: Prolonged self-training, plain and sustained
-source: "arXiv 2505.21444, figure 3; the remedy is voting.labels=anchored"
+title: Prolonged self-training with and without anchored labels
+source: "arXiv 2505.21444, figure 3; the mitigation is voting.labels=anchored"
 base:
   preset: mini/addition
   overrides: ["learner.learning_rate=2e-4", "run.num_steps=200"]

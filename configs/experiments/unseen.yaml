@@ -2,7 +2,7 @@
 # variants of known tasks use their learning rate from `collapse`, and `turn` uses that of the similar task `reverse`.
 # Some arms keep their accuracy at these rates, so they also run at twice the rate. Create the longer variants with:
 #   python -m quorum.data.prepare.miniatures TASK runs/miniatures/TASK-long --level 1 --steps 400      TASK: reverse, sort, walk
-title: The guard on what it was not made with
+title: The collapse guard on tasks not used to develop it
 source: "arXiv 2505.21444, figure 3: accuracy falls while agreement is rewarded"
 base:
   preset: mini/turn
