@@ -1,4 +1,4 @@
-"""Benchmarks: what `quorum bench` and `make gpu-check` measure."""
+"""The benchmarks behind `quorum bench` and `make gpu-check`."""
 
 from quorum.old_names import settle
 

@@ -1,8 +1,8 @@
-"""`quorum bench elastic`: samplers join and leave a live run; and what stopping decided votes saves.
+"""`quorum bench elastic`: the cost of adding and removing a sampler, and the gain from stopping decided votes.
 
-A run (vLLM, ZeRO) goes from one sampler to two and back by order to its control actor. Measured are tokens/s before,
-between and after, the seconds from the order to READY and from READY to the new sampler's first token, and groups that
-never ended. The overlapped schedule keeps work waiting for who joins.
+A real asynchronous run is scaled from one sampler to two and back, as by `quorum scale`. The benchmark reports the
+throughput in each stage, the time until the new sampler is ready, the time from then to its first token, and the number
+of lost groups. Asynchronous training ensures that work is waiting for the new sampler.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ VOTES, TRAINED, AGREEMENT = 64, 32, 0.8
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
-    """Measure. `repeats` is the number of steps of each part that are averaged."""
+    """Run the benchmark and return its figures. Each throughput is averaged over `repeats` steps."""
     words = prepare(root, small(256, 4), 20_000, seed)
     with training_loop(load_run_config("bench", [*words, f"run.dir={root / 'run'}", *SETTINGS])) as loop:
         figures = grow_and_shrink(loop, repeats)
@@ -48,7 +48,7 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 
 def grow_and_shrink(loop: TrainingLoop, steps: int) -> Figures:
-    """Steps with one sampler, then with two, then with one again."""
+    """Measure `steps` steps with one sampler, then with two, then with one again."""
     pool, scaling = loop.stack.pool, loop.run.scaling
     assert pool is not None and scaling is not None
     control = RunControl(loop.run_dir.path, scaling.control)
@@ -76,7 +76,7 @@ def grow_and_shrink(loop: TrainingLoop, steps: int) -> Figures:
 
 
 def _watch(pool: SamplerPool, times: dict[str, float]) -> None:
-    """Note when a second sampler becomes READY, and when its first token comes; it is only asked once it is READY."""
+    """Record in `times` when the new sampler becomes ready and when it generates its first token."""
     import ray
 
     known = {sampler.sampler_id for sampler in pool.samplers}
@@ -91,12 +91,12 @@ def _watch(pool: SamplerPool, times: dict[str, float]) -> None:
 
 
 def lost_groups(ended: list[int]) -> int:
-    """Ids below the highest that never ended, and ends beyond one of each id."""
+    """Count the group IDs below the highest that are missing from `ended`, plus all duplicates."""
     return max(ended) + 1 - len(set(ended)) + len(ended) - len(set(ended))
 
 
 def _rate(loop: TrainingLoop, steps: int) -> float:
-    """Completion tokens per second over some steps."""
+    """Take `steps` steps and return the completion tokens per second."""
     rows = [loop.step() for _ in range(steps)]
     tokens = sum(row["rollout/tokens_per_second"] * row["time/step_seconds"] for row in rows)
     return tokens / sum(row["time/step_seconds"] for row in rows)
@@ -106,12 +106,15 @@ def _step_until(loop: TrainingLoop, condition: Callable[[], bool]) -> None:
     began = time.monotonic()
     while not condition():
         if time.monotonic() - began > MOST_SECONDS:
-            raise StageError(f"the samplers did not change within {MOST_SECONDS:g} s: {loop.stack.pool}")
+            raise StageError(f"Scaling the samplers took more than {MOST_SECONDS:g} s. Retry on an idle machine.")
         loop.step()
 
 
 def _saved_by_stopping(root: Path, model: list[str], steps: int) -> float:
-    """Share of the vote-only tokens that are not drawn, at 64 votes, 32 of them trained on, and agreement 0.8."""
+    """Return the fraction of vote-only tokens that `rollout.stop_decided` saves in a simulated run.
+
+    Vote-only completions count in the vote but are not trained on.
+    """
     words = (
         *model,
         "rollout.num_samplers=2",

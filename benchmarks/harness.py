@@ -1,4 +1,4 @@
-"""What benches share: sides in processes of their own that take turns, and runs that are driven step by step."""
+"""Helpers for benchmarks: progress output, implementations in separate processes, and runs driven step by step."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ if TYPE_CHECKING:
     from quorum.orchestration.driver.loop import TrainingLoop
 
 ANSWER_SECONDS = 900.0
-"""Longer than any start or step takes on a slow machine."""
+"""The default timeout for a reply from a child process. It allows for a start or a step on a slow machine."""
 IDLE_SECONDS = 7200.0
 SETTLE_SECONDS = 0.5
 LOOK_SECONDS = 3.0
-"""Between two looks at what processes hold, each of which costs them time."""
+"""The interval between memory samples. It is long because each sample slows the measured processes."""
 _SERVE = "from quorum.benchmarks.harness import serve; serve()"
 _OFFLINE = {"HF_HUB_OFFLINE": "1", "TOKENIZERS_PARALLELISM": "false"}
 QUIET_SECONDS = 30.0
@@ -80,8 +80,11 @@ def sampler_dtype(device: str | None = None) -> str:
 
 
 class Side:
-    """A function in a process of its own. It is called with a pipe, of which it receives orders and to which it sends
-    an answer to each, and with arguments of its own. Whatever it started ends with it, or with this process."""
+    """One implementation in a comparison, run as a function in a separate process.
+
+    The function is called with a pipe and the given arguments. It reads requests from the pipe and sends one reply to
+    each. All processes that it starts are ended when this context exits or when the parent process dies.
+    """
 
     def __init__(
         self,
@@ -91,8 +94,15 @@ class Side:
         env: Mapping[str, str] | None = None,
         log: Path | None = None,
     ) -> None:
-        """`name` says in errors which side it is; `env` is set over this process's environment; `log` gets what the
-        side prints."""
+        """Start the process.
+
+        Args:
+            name: The name of the implementation in error messages.
+            function: A module-level function to run in the process.
+            arguments: Picklable arguments that follow the pipe in the call.
+            env: Environment variables to add to those of this process.
+            log: A file for the output of the process. The default is a temporary file.
+        """
         self.name = name
         self._output = log.open("w+b") if log else tempfile.TemporaryFile()
         self._mark, scratch = watchdog.new_mark("side"), tempfile.mkdtemp(prefix="quorum-side-")
@@ -120,49 +130,50 @@ class Side:
 
     @property
     def pid(self) -> int:
-        """Of its process."""
         return self._process.pid
 
     def tell(self, order: Any = None) -> None:
-        """Give an order. Raises StageError when the side is dead."""
+        """Send a request without waiting for the reply. Raise StageError if the process has exited."""
         try:
             self._pipe.send(order)
         except OSError as error:
             raise self._ended() from error
 
     def answer(self, timeout: float = ANSWER_SECONDS) -> Any:
-        """The next answer. Raises StageError when the side died or is late."""
+        """Wait for the next reply. Raise StageError if the process exits or the timeout passes."""
         if not self._pipe.poll(timeout):
-            raise StageError(f"{self.name} did not answer within {timeout:g} s")
+            raise StageError(
+                f"The process of {self.name} did not answer within {timeout:g} s. Retry on an idle machine."
+            )
         try:
             return self._pipe.recv()
         except (EOFError, OSError) as error:
             raise self._ended() from error
 
     def ask(self, order: Any = None) -> Any:
-        """Give an order and wait for its answer."""
+        """Send a request and return the reply."""
         self.tell(order)
         return self.answer()
 
     def _ended(self) -> StageError:
         lines = [line for line in self.output().splitlines() if line.strip()]
-        return StageError(f"{self.name} ended: {lines[-1] if lines else 'no word'}")
+        return StageError(f"The process of {self.name} exited. Its last output was: {lines[-1] if lines else '(none)'}")
 
     def output(self) -> str:
-        """What it has printed."""
+        """Return everything that the process has printed so far."""
         self._output.seek(0)
         return self._output.read().decode(errors="replace")
 
 
 def next_order(pipe: Connection) -> Any:
-    """For a side: what it is to do next. Raises EOFError: nobody wants more, or has for hours."""
+    """Wait for the next request in a `Side` process. Raise EOFError if the pipe closes or stays idle for hours."""
     if not pipe.poll(IDLE_SECONDS):
         raise EOFError
     return pipe.recv()
 
 
 def serve() -> None:
-    """What a side's process runs."""
+    """Receive a function from the parent and run it. This is the entry point of a `Side` process."""
     pipe = Connection(int(sys.argv[1]))
     try:
         function, arguments = next_order(pipe)
@@ -172,7 +183,10 @@ def serve() -> None:
 
 
 def in_turns(repeats: int, *sides: Callable[[], Any], warm_up: int = 1) -> list[tuple[Any, ...]]:
-    """What the sides returned in every repeat after those that warm up. Who begins changes from one to the next."""
+    """Call each function once per repeat, and return one tuple of results for each repeat after the warm-up.
+
+    The call order is reversed on every other repeat, so that no function benefits from its position.
+    """
     found = []
     for repeat in range(warm_up + repeats):
         began = time.monotonic()
@@ -186,15 +200,17 @@ def in_turns(repeats: int, *sides: Callable[[], Any], warm_up: int = 1) -> list[
 
 @contextmanager
 def folder(keep: Path | None = None) -> Iterator[Path]:
-    """Where a bench puts its files: `keep`, or one that is deleted in the end."""
+    """Provide the folder for a benchmark's files: `keep`, or else a temporary folder that is deleted afterwards."""
     with tempfile.TemporaryDirectory(prefix="quorum-bench-", ignore_cleanup_errors=True) as scratch:
         yield keep or Path(scratch)
 
 
 @contextmanager
 def training_loop(config: RunConfig, open_stack: OpenStack | None = None) -> Iterator[TrainingLoop]:
-    """The loop of a run whose actors have started and whose samplers have the first weights. `open_stack` may start
-    others than a run has."""
+    """Start a run and provide its training loop once the samplers have the initial weights.
+
+    `open_stack` can replace the usual actors, for example with a simulated learner.
+    """
     from quorum.orchestration.cluster.stack import own_stack
     from quorum.orchestration.driver.checks import preflight
     from quorum.orchestration.driver.training import open_attempts
@@ -212,7 +228,10 @@ def training_loop(config: RunConfig, open_stack: OpenStack | None = None) -> Ite
 
 
 def step_of(loop: TrainingLoop) -> dict[str, float]:
-    """Take a step; returns its metrics. The driver still writes its file then, which must not weigh on another side."""
+    """Take one training step and return its metrics.
+
+    The function then pauses briefly, so that the background writes of the step do not slow the next measurement.
+    """
     values = loop.step()
     time.sleep(SETTLE_SECONDS)
     return values
@@ -220,7 +239,7 @@ def step_of(loop: TrainingLoop) -> dict[str, float]:
 
 @contextmanager
 def local_ray(num_cpus: int = 8) -> Iterator[Any]:
-    """The module `ray`, connected to one on this machine alone, which is set as a run sets it."""
+    """Start a local Ray with the settings that a training run uses, and provide the `ray` module."""
     import ray
 
     from quorum.orchestration.cluster.cluster import hush, set_environment, start_ray
@@ -237,7 +256,7 @@ def local_ray(num_cpus: int = 8) -> Iterator[Any]:
 def learner_config(
     model: Path, *, cores: int = 1, rollout: Mapping[str, Any] | None = None, **learner: Any
 ) -> RunConfig:
-    """Of a learner without a run, whose groups are made up."""
+    """Build a configuration for a standalone learner that trains on synthetic groups."""
     from quorum.configs.schema import RunConfig
 
     return RunConfig.model_validate(
@@ -254,8 +273,10 @@ def learner_config(
 
 @contextmanager
 def held_together(pid: int) -> Iterator[list[float]]:
-    """What a process and all that it started hold while the block runs, in GiB, by proportional set size: what they
-    share counts once."""
+    """Sample the total memory of a process and its descendants while the block runs, and provide the samples in GiB.
+
+    The samples are proportional set sizes, so shared memory counts once.
+    """
     looks, is_over = [0.0], threading.Event()
 
     def watch() -> None:
@@ -275,17 +296,17 @@ def held_together(pid: int) -> Iterator[list[float]]:
 def _held(process: psutil.Process) -> int:
     try:
         return int(process.memory_full_info().pss)
-    except psutil.Error:  # it has ended
+    except psutil.Error:  # The process has exited.
         return 0
 
 
 class PeakMemory:
-    """How far this process's resident memory has grown at most since this object was made."""
+    """Tracks the peak growth of this process's resident memory since the object was created."""
 
     def __init__(self) -> None:
         gc.collect()
-        trim_heap()  # what was freed would hide later growth
-        Path("/proc/self/clear_refs").write_text("5")  # the high-water mark starts anew
+        trim_heap()  # Reusing freed heap memory would hide later growth.
+        Path("/proc/self/clear_refs").write_text("5")  # This resets the peak resident size.
         self._start = self._read("VmRSS")
 
     def mib(self) -> int:
@@ -293,6 +314,6 @@ class PeakMemory:
 
     @staticmethod
     def _read(name: str) -> int:
-        """In KiB."""
+        """Return a field of /proc/self/status in KiB."""
         lines = Path("/proc/self/status").read_text().splitlines()
         return next(int(line.split()[1]) for line in lines if line.startswith(name))

@@ -1,11 +1,12 @@
-"""`quorum bench learn`: one optimizer step of our learner beside one of TRL's GRPO trainer, on the same tensors.
+"""`quorum bench learn`: one optimizer step of Quorum's learner and of TRL's GRPO trainer on the same tensors.
 
-Prompts of 12 tokens; "spread": 16 completions per prompt, of 77 tokens in the mean and at most 192; "short": of 4 to
-30. Each side is a process of its own with all cores, float32. TRL's micro-batch is the fastest of a few at 3 M
-parameters, and the gradient's norm is compared, so that both have done the same work. The bound is 6 x parameters x
-tokens over the rate of (tokens x hidden) @ (hidden x 4 hidden), measured before every pair; tokens are those of prompts
-and completions, a prompt's for each of its completions although ours may compute it once, without padding. Peak memory
-is how far a side's resident memory grows from before its model is loaded.
+Each trainer runs in a separate process, in float32 and with all cores. Prompts have 12 tokens and 16 completions each.
+TRL uses the fastest of several micro-batch sizes, chosen on the 3M-parameter model. The gradient norms must agree,
+which shows that both trainers do the same work.
+
+`share_of_bound` compares the step with 6 x parameters x tokens FLOP at the machine's measured matmul rate. Each prompt
+counts once per completion, although Quorum may compute it only once. Peak memory is the growth of resident memory since
+just before the model was loaded.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from quorum.types import RolloutGroup
 
 LEARNING_RATE = 1e-6
 SAME_NORM = 1e-3
-"""Largest relative difference of the two sides' gradient norms in the first step."""
+"""The largest accepted relative difference between the two trainers' gradient norms in the first step."""
 RATE_TOKENS, RATE_SECONDS = 2048, 0.3
 CASES = {
     "3m": (small(256, 4), Work(32, 16)),
@@ -40,12 +41,15 @@ CASES = {
     "10m": (small(384, 6), Work(4, 16)),
     "50m": (small(640, 10), Work(1, 16)),
 }
-"""The first two are the whole workload; the others take fewer prompts, so that they end in time. That costs the larger
-models some of their share: the optimizer's pass over all weights is spread over fewer tokens."""
+"""The model and batch of each case. Completions average 77 tokens, except in `3m_short`, where they have 4 to 30.
+
+The last three cases use fewer prompts to save time. This lowers `share_of_bound` for the larger models, because the
+fixed cost of the optimizer is spread over fewer tokens.
+"""
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
-    """Measure."""
+    """Run the benchmark and return its figures."""
     values: dict[str, object] = {}
     rows: tuple[int, ...] = (8, 16, 32, 64)
     for name, (sizes, work) in CASES.items():
@@ -62,13 +66,16 @@ def _measure(root: Path, sizes: Sizes, work: Work, repeats: int, rows: tuple[int
     model = save_model(root, sizes, seed=work.seed)
     trl_work = TrlWork(str(model), work.prompts, work.k, LEARNING_RATE, given=work)
     few = replace(trl_work, prompts=4, given=replace(work, prompts=4))
-    with Side("TRL", serve_trl, trl_work, candidates, few) as trl, Side("our learner", serve_ours, model, work) as ours:
+    with (
+        Side("TRL", serve_trl, trl_work, candidates, few) as trl,
+        Side("Quorum's learner", serve_ours, model, work) as ours,
+    ):
         trl_rows, _ = trl.answer()
         norms = ours.ask()["grad_norm"], trl.ask()["grad_norm"]
         if abs(norms[0] - norms[1]) > SAME_NORM * norms[1]:
             raise StageError(
-                f"{root.name}: the gradient's norm is {norms[0]:.6g} here and {norms[1]:.6g} with TRL, on the same "
-                "tensors: they do not compute the same step, so their times must not be compared"
+                f"In case {root.name}, the gradient norm is {norms[0]:.6g} with Quorum and {norms[1]:.6g} with TRL, so "
+                "their times cannot be compared. Check the installed versions with `quorum doctor`."
             )
         steps = in_turns(repeats, lambda: matmul_rate(sizes["hidden_size"]), ours.ask, trl.ask, warm_up=0)
     tokens = work.num_tokens()
@@ -85,11 +92,11 @@ def _measure(root: Path, sizes: Sizes, work: Work, repeats: int, rows: tuple[int
 
 
 def serve_ours(pipe: Connection, model: Path, work: Work) -> None:
-    """One rank of the learner as a run has it: a step per order."""
+    """Run a single rank of Quorum's learner, taking one optimizer step per request."""
 
     class MeasuredRank(Rank):
         def _report(self, phase: str) -> None:
-            if phase == "loading":  # everything is imported, nothing of the model is there yet
+            if phase == "loading":  # All libraries are imported, and the model is not loaded yet.
                 self.memory = PeakMemory()
             super()._report(phase)
 
@@ -106,7 +113,7 @@ def serve_ours(pipe: Connection, model: Path, work: Work) -> None:
 def open_rank(
     config: RunConfig, work: Work, device: str, kind: type[Rank] = Rank
 ) -> tuple[Any, StepOrders, dict[int, RolloutGroup]]:
-    """The only rank of a learner, started without Ray, and what it is to be called with for a step."""
+    """Start a single learner rank without Ray, and return it with the two arguments for its `step` method."""
     rank = kind(RankSettings(config, 0, device))
     rank.start(*rank.open_rendezvous())
     batch = work.batch()
@@ -115,7 +122,7 @@ def open_rank(
 
 
 def matmul_rate(hidden: int) -> float:
-    """Operations per second of (2048 x hidden) @ (hidden x 4 hidden) in float32: median over 0.3 s."""
+    """Measure the median float32 FLOP/s of multiplying a 2048 x `hidden` matrix by a `hidden` x 4 `hidden` matrix."""
     import torch
 
     torch.set_num_threads(usable_cores())

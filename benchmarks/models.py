@@ -1,4 +1,4 @@
-"""Models in known shapes with random weights, and prompts for them: nothing is downloaded."""
+"""Synthetic models, prompts and groups for benchmarks. Models have random weights, so nothing is downloaded."""
 
 from __future__ import annotations
 
@@ -30,17 +30,19 @@ from quorum.voting.rewards import reward_hash
 
 CHARACTERS = "0123456789+=-*;? ()abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
 FIRST_CHARACTER = 3
-"""Token of the first of CHARACTERS, after the special ones."""
+"""The token ID of the first of `CHARACTERS`. Lower IDs are special tokens."""
 VOCABULARY = FIRST_CHARACTER + len(CHARACTERS)
 END_TOKEN = 1
-"""A model with random weights draws it once in its vocabulary's size: most completions run to their limit."""
+"""The usual end-of-text token. A random model rarely samples it, so most completions reach the length limit."""
 ENDING = 26
-"""What ends a text instead where lengths are to vary: with seed 0 and the shape `small(256, 4)` completions then have
-77 tokens in the mean, cut at 192."""
+"""An alternative end-of-text token that gives completions of varying length.
+
+With seed 0, the shape `small(256, 4)` and a limit of 192 tokens, completions average 77 tokens.
+"""
 
 
 def small(hidden: int, layers: int, vocabulary: int = VOCABULARY) -> Sizes:
-    """Heads of 32 dimensions, two for each of keys and values."""
+    """Return the sizes of a small Qwen2 model with 32-dimensional heads and two query heads per key-value head."""
     heads = hidden // 32
     return model_sizes(hidden, 3 * hidden, layers, heads, heads // 2, vocabulary, tie_word_embeddings=True)
 
@@ -49,14 +51,14 @@ SHAPES = {"tiny": small(64, 2), **PUBLISHED}
 
 
 def shape_of(name: str) -> Sizes:
-    """Sizes of the model of that name. Raises ConfigError: there is none."""
+    """Return the sizes of a named model shape. Raise ConfigError if the name is unknown."""
     if name not in SHAPES:
-        raise ConfigError(f"no model shape {name!r}; there are: {', '.join(SHAPES)}")
+        raise ConfigError(f"Unknown model shape {name!r}. Choose one of: {', '.join(SHAPES)}.")
     return SHAPES[name]
 
 
 def transformers_config(sizes: Sizes) -> Any:
-    """For our tokenizer."""
+    """Build a transformers configuration whose special tokens match those of `save_tokenizer`."""
     from transformers import AutoConfig
 
     rope = {"rope_type": "default", "rope_theta": 1e6}
@@ -64,7 +66,7 @@ def transformers_config(sizes: Sizes) -> Any:
 
 
 def random_model(sizes: Sizes, dtype: str, device: str) -> Any:
-    """A model in transformers."""
+    """Build a transformers model with random weights."""
     import torch
     from transformers import AutoModelForCausalLM
 
@@ -73,7 +75,7 @@ def random_model(sizes: Sizes, dtype: str, device: str) -> Any:
 
 
 def save_shape(directory: Path, name: str) -> Path:
-    """Save configuration and tokenizer of a shape without weights, for an engine that makes random ones itself."""
+    """Save the configuration and tokenizer of a shape, for an engine that creates random weights itself."""
     model = random_model(shape_of(name), "bfloat16", "meta")
     model.config.architectures = [type(model).__name__]
     model.config.save_pretrained(directory)
@@ -84,8 +86,11 @@ def save_shape(directory: Path, name: str) -> Path:
 def save_model(
     directory: Path, sizes: Sizes, *, dtype: str = "float32", device: str = "cpu", seed: int = 0, ends: bool = False
 ) -> Path:
-    """Save a model with random weights: of torch's type `dtype`, made by `device`, on a CPU in minutes where there are
-    7 B. `ends`: whether ENDING ends a text."""
+    """Save a model with random weights and its tokenizer, and return the directory.
+
+    `dtype` is the name of a torch dtype. The weights are initialized on `device`, which takes minutes on a CPU for 7B
+    parameters. If `ends` is true, `ENDING` is the end-of-text token.
+    """
     import torch
     from transformers.utils.logging import disable_progress_bar
 
@@ -100,8 +105,7 @@ def save_model(
 
 
 def save_tokenizer(directory: Path, eos: int = END_TOKEN, size: int = VOCABULARY) -> None:
-    """Save a tokenizer of single characters whose end of text is the token `eos`; further ones, up to `size`, are
-    numbers that no prompt has."""
+    """Save a character-level tokenizer with `eos` as its end-of-text token, padded to `size` with filler tokens."""
     from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers
     from transformers import PreTrainedTokenizerFast
 
@@ -117,7 +121,7 @@ def save_tokenizer(directory: Path, eos: int = END_TOKEN, size: int = VOCABULARY
 
 
 def write_prompts(path: Path, num_prompts: int, seed: int) -> None:
-    """Sums of four numbers as prompts in JSONL, always 12 characters, without answers."""
+    """Write unlabeled JSONL prompts. Each is a sum of four two-digit numbers and has 12 characters."""
     rng = random.Random(seed)
     sums = ("+".join(str(rng.randint(10, 99)) for _ in range(4)) + "=" for _ in range(num_prompts))
     path.write_text("".join(json.dumps({"prompt": one}) + "\n" for one in sums))
@@ -133,35 +137,35 @@ def prepare(
     ends: bool = True,
     device: str = "cpu",
 ) -> list[str]:
-    """Save a model and prompts below `root`; returns the settings of a run with them. See `save_model`."""
+    """Save a random model and prompts below `root`, and return the overrides that make a run use them."""
     save_model(root / "model", sizes, dtype=dtype, device=device, ends=ends)
     write_prompts(root / "prompts.jsonl", num_prompts, seed)
     return [f"model.path={root / 'model'}", f"data.train.0.path={root / 'prompts.jsonl'}", f"run.seed={seed}"]
 
 
-# ---- Requests and groups made from a seed, without a model: what samplers, voters and learners are measured with.
+# ---- Synthetic requests and groups, generated from a seed without a model
 
 PROMPT_TOKENS = 12
 MAX_COMPLETION_TOKENS = 192
 END_PROBABILITY = 0.0115
-"""Of the end of text after each token: completions then have 77 tokens in the mean, when cut at 192."""
+"""The probability that a synthetic completion ends after each token. It gives a mean length of 77 tokens."""
 FIRST_TOKEN, END_OF_TOKENS = 3, 64
 
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """One step's groups, described so that a child process can make them itself."""
+    """A picklable description of one step's synthetic groups, from which a child process can generate them."""
 
     prompts: int
     k: int
     seed: int = 0
     tokens: int = 0
-    """Of every completion. 0: many short and some long ones, at most 192."""
+    """The length of every completion. With 0, lengths follow a geometric distribution capped at 192 tokens."""
     is_short: bool = False
-    """4 to 30 tokens instead, all numbers equally likely."""
+    """Whether lengths are instead uniform between 4 and 30 tokens."""
 
     def lengths(self) -> list[list[int]]:
-        """[P][k] completion tokens."""
+        """Return the length of each completion, with shape [prompts][k]."""
         rng, shape = np.random.default_rng(self.seed), (self.prompts, self.k)
         if self.tokens:
             return np.full(shape, self.tokens).tolist()
@@ -170,19 +174,19 @@ class Work:
         return np.minimum(rng.geometric(END_PROBABILITY, shape), MAX_COMPLETION_TOKENS).tolist()
 
     def batch(self) -> TrainingBatch:
-        """Groups with random tokens and rewards of 0 and 1."""
+        """Build a training batch with random tokens and random rewards of 0 or 1."""
         rng = np.random.default_rng(self.seed + 1)
         groups = tuple(random_group(number, lengths, rng) for number, lengths in enumerate(self.lengths()))
         receipts = tuple(_receipt(group, rng.integers(0, 2, self.k).astype(np.float32)) for group in groups)
         return TrainingBatch(step=0, branch=0, groups=groups, receipts=receipts)
 
     def num_tokens(self) -> int:
-        """Prompt and completion tokens, a prompt's for each of its completions."""
+        """Count prompt and completion tokens, counting each prompt once per completion."""
         return sum(PROMPT_TOKENS + tokens for lengths in self.lengths() for tokens in lengths)
 
 
 def random_group(group_id: int, lengths: Sequence[int], rng: np.random.Generator) -> RolloutGroup:
-    """Completions of random tokens, as long as `lengths` says."""
+    """Build a group of completions with random tokens and the given lengths."""
     prompt, *tokens = (
         rng.integers(FIRST_TOKEN, END_OF_TOKENS, count).astype(np.int32) for count in (PROMPT_TOKENS, *lengths)
     )
@@ -192,7 +196,7 @@ def random_group(group_id: int, lengths: Sequence[int], rng: np.random.Generator
 def make_group(
     group_id: int, texts: Sequence[str], tokens: Sequence[np.ndarray] = (), prompt: np.ndarray | None = None
 ) -> RolloutGroup:
-    """A group whose completions have these texts; without tokens it can be voted on."""
+    """Build a group whose completions have the given texts. Tokens are optional, because voting needs only text."""
     nothing = np.zeros(0, np.int32)
     completions = (
         Completion(
@@ -231,7 +235,7 @@ def _receipt(group: RolloutGroup, rewards: np.ndarray) -> ScoreReceipt:
 
 
 def make_request(group_id: int, k: int, seed: int, max_tokens: int = 1024, prompt_tokens: int = 64) -> GroupRequest:
-    """For a training group, whose prompt is random."""
+    """Build the request for a training group with a random prompt."""
     key = GroupKey(0, Role.TRAIN, group_id)
     tokens = np.random.default_rng(group_id).integers(FIRST_TOKEN, END_OF_TOKENS, prompt_tokens, dtype=np.int32)
     return GroupRequest(

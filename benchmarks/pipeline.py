@@ -1,8 +1,8 @@
-"""`quorum bench pipeline`: one whole step against bare vLLM plus a bare training loop, alternating in one run.
+"""`quorum bench pipeline`: a whole training step, compared with plain vLLM and a plain training loop.
 
-Both sides have the same model, prompts and seeds, and train on the tokens they drew. Updates are computed whole and
-leave the weights as they are, so that every step draws the same tokens on both sides. The bare side is one process with
-vLLM in it and a plain loop in torch, without actors.
+The baseline is a single process with vLLM and a torch loop, without Ray. Both implementations use the same model,
+prompts and seeds, and they alternate. The learning rate is 0, so updates are computed in full but both keep generating
+the same tokens.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.orchestration.planning.registries import load_run_config
 
 MICRO_BATCH_ROWS = 16
-"""Of the bare loop, sorted by length: on CPU faster than 32, as fast as 8."""
+"""Sequences per micro-batch in the baseline's loop. On CPUs, 16 is faster than 32 and as fast as 8."""
 BARE_ENGINE = {
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
     "VLLM_CPU_KVCACHE_SPACE": "1",
@@ -32,14 +32,14 @@ BARE_ENGINE = {
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
-    """Measure."""
+    """Run the benchmark and return its figures."""
     words = prepare(root, small(256, 4), 32 * (repeats + 2), seed)
     words += [f"run.dir={root / 'run'}", f"rollout.dtype={sampler_dtype()}", "learner.learning_rate=0"]
     config = load_run_config("bench", words)
     with training_loop(config) as loop:
         report_progress("starting plain vLLM and a plain training loop")
         with Side("the plain baseline", serve_bare, config.model.path, config.rollout.dtype, env=BARE_ENGINE) as bare:
-            # Both sides are asked for the same groups, whoever begins.
+            # The requests are built in advance, so both implementations get the same groups in either call order.
             orders = [_order(loop, config.rollout.prompts_per_step * step) for step in range(repeats + 1)]
             steps = in_turns(repeats, partial(step_of, loop), lambda: bare.ask(orders.pop(0)))
     parts = {
@@ -55,13 +55,13 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 
 def _order(loop: TrainingLoop, first: int) -> list[tuple[list[int], int]]:
-    """Prompts and seeds of a step's groups."""
+    """Return the prompt tokens and the seed of each group in a step, starting at group ID `first`."""
     requests = requests_of(loop.config, loop.intake.order, first, loop.config.run.seed)
     return [(one.prompt.token_ids.tolist(), one.seed) for one in requests]
 
 
 def serve_bare(pipe: Connection, model: str, dtype: str) -> None:
-    """Per order, draw the completions of its prompts and take one policy-gradient update on them."""
+    """Run the baseline: for each request, generate completions and take one policy-gradient update on them."""
     import torch
     from transformers import AutoModelForCausalLM
     from vllm import LLM, SamplingParams

@@ -1,12 +1,12 @@
-"""`quorum bench pipeline --against trl`: whole steps of a run beside those of TRL's GRPOTrainer.
+"""`quorum bench pipeline --against trl`: whole training steps of Quorum and of TRL's GRPOTrainer.
 
-Both sides have the same model, prompts in the same order, k, lengths, temperature, reward (agreement with the majority
-of the last numbers), float32 weights under AdamW and all cores that this process may use: TRL's one process has a
-thread on each of them; our samplers, and after them our ranks, have them together. Each side draws its own completions,
-whose mean lengths are compared, so that both do the same work. TRL takes the fastest of a few of its settings, tried
-before anything is measured. Its colocated vLLM updates weights in a way that vLLM's CPU build does not have, so on a
-CPU it generates with transformers; on a GPU it is given vLLM, and our side shares the GPU too (this has not been run).
-The sides take turns, except with a real model: the machine's memory does not hold both, and TRL ends before ours start.
+Both use the same model, prompt order, group size, length limit, temperature, majority-vote reward, float32 AdamW and
+cores. Each generates its own completions, and their mean lengths must agree. TRL uses the fastest of several settings,
+which are tried first.
+
+On CPUs, TRL generates with transformers, because its colocated vLLM needs a weight update that vLLM's CPU build lacks.
+On a GPU, both use a colocated vLLM; this path has not been run. The trainers alternate, except with a large model,
+where TRL finishes first because both would not fit in memory.
 """
 
 from __future__ import annotations
@@ -37,25 +37,25 @@ from quorum.orchestration.planning.registries import load_run_config
 from quorum.orchestration.planning.shape import Sizes
 
 TRY_SECONDS = 1800.0
-"""For TRL to try its settings."""
+"""The timeout for TRL to try all of its candidate settings."""
 SAME_LENGTH = 0.1
-"""Largest relative difference of the two sides' mean lengths, beyond what chance explains."""
+"""The largest accepted relative difference between the two trainers' mean completion lengths."""
 
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """A model and what is drawn with it in every step."""
+    """A model and the batch that is generated with it in every step."""
 
     sizes: Sizes
     prompts: int
     k: int
     max_tokens: int
     rows: tuple[int, ...]
-    """TRL's micro-batches to try."""
+    """The micro-batch sizes that TRL tries."""
     ours: tuple[str, ...] = ()
-    """Settings of our side."""
+    """Additional overrides for Quorum's run."""
     is_large: bool = False
-    """One side after the other, one sampler and one rank; completions run to their limit."""
+    """Whether the trainers run one after the other, with completions that reach the length limit."""
 
 
 _ONE_OF_EACH = ("rollout.num_samplers=1", "learner.num_ranks=1", "learner.max_tokens_per_micro_batch=16384")
@@ -64,8 +64,8 @@ WORKLOADS = {
     "short": Workload(small(128, 3), 64, 16, 4, (256, 1024), ("learner.max_tokens_per_micro_batch=8192",)),
     "real": Workload(SHAPES["qwen2.5-0.5b"], 2, 4, 48, (8,), _ONE_OF_EACH, is_large=True),
 }
-"""spread: 3.2 M parameters, completions of 77 tokens in the mean. short: 0.6 M, where a step is shorter than a hop from
-process to process."""
+"""The choices of `--workload`. `spread` has 3.2M parameters and completions that average 77 tokens. `short` has 0.6M
+parameters and very short completions, so communication between processes dominates."""
 REAL_ON_GPU = Workload(
     SHAPES["qwen2.5-1.5b"], 64, 8, 512, (16,), (*_ONE_OF_EACH, "learner.precision=bfloat16"), is_large=True
 )
@@ -73,16 +73,16 @@ TINY = Workload(SHAPES["tiny"], 2, 4, 16, (8,), _ONE_OF_EACH, is_large=True)
 
 
 def run(root: Path, repeats: int, seed: int, workload: str) -> Figures:
-    """Measure. Raises ConfigError: there is no such workload."""
+    """Run the named workload and return its figures. Raise ConfigError if the name is unknown."""
     if workload not in WORKLOADS:
-        raise ConfigError(f"no workload {workload!r} for --against trl; there are: {', '.join(WORKLOADS)}")
+        raise ConfigError(f"Unknown --workload {workload!r}. Choose one of: {', '.join(WORKLOADS)}.")
     device = device_here()
     work = REAL_ON_GPU if workload == "real" and device == "cuda" else WORKLOADS[workload]
     return measure(work, root, device, repeats, seed)
 
 
 def measure(work: Workload, root: Path, device: str, repeats: int, seed: int) -> Figures:
-    """Figures of a workload on "cpu" or "cuda". Raises StageError: the two sides did not do the same work."""
+    """Measure a workload on "cpu" or "cuda". Raise StageError if the trainers did different amounts of work."""
     dtype = "bfloat16" if device == "cuda" or not work.is_large else "float32"
     num_prompts = work.prompts * (repeats + 2)
     words = prepare(root, work.sizes, num_prompts, seed, dtype=dtype, ends=not work.is_large, device=device)
@@ -110,14 +110,17 @@ def measure(work: Workload, root: Path, device: str, repeats: int, seed: int) ->
 
 
 def figures(work: Workload, steps: Sequence[tuple[Any, ...]]) -> Figures:
-    """Of (our step's metrics, TRL's), medians; the ratio is paired. Raises StageError: one side drew longer completions
-    than the other, so its step is another work."""
+    """Compute medians from pairs of Quorum's and TRL's step metrics.
+
+    Raises:
+        StageError: The mean completion lengths differ too much for the times to be compared.
+    """
     tokens = [ours["learn/num_tokens"] / (work.prompts * work.k) for ours, _ in steps]
     trl_tokens = [trl["completions/mean_length"] for _, trl in steps]
     if abs(mean(tokens) - mean(trl_tokens)) > SAME_LENGTH * mean(trl_tokens):
         raise StageError(
-            f"completions have {mean(tokens):.1f} tokens in the mean here and {mean(trl_tokens):.1f} with TRL: that is "
-            "other work, and the times must not be compared"
+            f"Completions average {mean(tokens):.1f} tokens with Quorum and {mean(trl_tokens):.1f} with TRL, so the "
+            "times cannot be compared. Raise --repeats to average over more completions."
         )
     return {
         "over_trl": Median(trl["seconds"] / ours["time/step_seconds"] for ours, trl in steps),
@@ -131,12 +134,12 @@ def figures(work: Workload, steps: Sequence[tuple[Any, ...]]) -> Figures:
 
 
 def our_settings(work: Workload, device: str) -> list[str]:
-    """Of the preset. Samplers, and after them ranks, have all cores together, as TRL's process has."""
+    """Return the overrides of the `bench` preset. Rollout and learning each get all the cores that TRL uses."""
     cores = usable_cores() if work.is_large else max(1, usable_cores() // 2)
     return [
         f"cluster.cpus_per_sampler={cores}",
         f"cluster.cpus_per_rank={cores}",
-        "data.shuffle=false",  # TRL takes the file in order
+        "data.shuffle=false",  # TRL reads the prompts in file order.
         f"rollout.prompts_per_step={work.prompts}",
         f"rollout.completions_per_prompt={work.k}",
         f"rollout.max_completion_tokens={work.max_tokens}",
@@ -147,7 +150,7 @@ def our_settings(work: Workload, device: str) -> list[str]:
 
 
 def candidates(work: Workload, device: str) -> dict[str, dict[str, Any]]:
-    """Settings of TRL to try, by name."""
+    """Return the TRL settings to try, by name."""
     if device == "cuda":
         vllm = {"use_vllm": True, "vllm_mode": "colocate", "vllm_gpu_memory_utilization": 0.3, "bf16": work.is_large}
         return {f"vllm, {rows} rows": {"rows": rows, **vllm} for rows in work.rows}

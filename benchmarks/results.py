@@ -1,4 +1,4 @@
-"""What a bench measured: figures with the repeats behind them, as a table, a RESULT line and a stored baseline."""
+"""Benchmark results: their table, RESULT line and JSON file, and the comparison with a stored baseline."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from quorum.orchestration.cli.common import versions as installed_versions
 from quorum.orchestration.records.run_dir import commit
 
 Figures = Mapping[str, object]
-"""By name, the most important first."""
+"""A benchmark's figures by name, with the most important first."""
 
 
 class Median(float):
-    """The median of repeats, which remembers them.
+    """A float that is the median of repeated measurements and also keeps the individual values.
 
     Example:
         >>> Median([3.0, 1.0, 2.0]), Median([3.0, 1.0, 2.0]).values
@@ -29,7 +29,7 @@ class Median(float):
     """
 
     values: tuple[float, ...]
-    """In the order in which they were measured."""
+    """The individual values, in the order in which they were measured."""
 
     def __new__(cls, values: Iterable[float]) -> Median:
         kept = tuple(map(float, values))
@@ -40,15 +40,15 @@ class Median(float):
 
 @dataclass(frozen=True)
 class BenchResult:
-    """One call of `quorum bench`. Its text is the RESULT line."""
+    """The result of one `quorum bench` command. Converting it to a string gives the RESULT line."""
 
     bench: str
     figures: Figures
-    """A Median where one was repeated."""
+    """The figures by name. A figure that was measured repeatedly is a `Median`."""
     seed: int
     repeats: int
     workload: Mapping[str, object] = field(default_factory=dict)
-    """What was measured, as far as the command's options decide it: figures of another one do not compare."""
+    """The options that define the measured work. Only results with equal workloads can be compared."""
 
     machine: str = field(default_factory=this_machine)
     """The machine on which the benchmark's driver ran."""
@@ -79,7 +79,7 @@ class BenchResult:
         return cls(bench, figures, fields["seed"], fields["repeats"], workload, fields["machine"], fields["versions"])
 
     def document(self) -> dict[str, Any]:
-        """What `--json` stores and `--against` reads."""
+        """Return the JSON object that `--json` stores and `--against` reads."""
         return {
             "bench": self.bench,
             "schema": SCHEMA,
@@ -97,7 +97,7 @@ class BenchResult:
         }
 
     def table(self) -> str:
-        """Every figure: its value, and over the repeats the lowest and the highest."""
+        """Format a table with the median, lowest and highest value of each figure."""
         rows: list[tuple[str, ...]] = [("figure", "median", "lowest", "highest")]
         for name, value in self.figures.items():
             spread = (min(value.values), max(value.values)) if isinstance(value, Median) else ("", "")
@@ -112,12 +112,12 @@ def _shown(value: object) -> str:
 
 
 def write_result(path: Path, result: BenchResult) -> None:
-    """Store a result. Raises OSError."""
+    """Write a result as JSON. Raise OSError if the file cannot be written."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(result.document(), indent=2) + "\n", encoding="utf-8")
 
 
-# ---- A result against a stored one: each figure in its better direction, a verdict past the tolerance.
+# ---- Comparison with a stored baseline
 
 _DIRECTIONS = (
     (r"^(trl|bare|copy|fresh)_|^loop_per_second|_strict_step_seconds", ""),
@@ -126,50 +126,59 @@ _DIRECTIONS = (
     (r"per_second|linear_share|share_of|wire_share|saved", "higher"),
     (r"seconds|(^|_)ms(_|$)|mib", "lower"),
 )
-"""The first pattern found in a figure's name says what is better. Nothing, or no pattern: the other side of a
-comparison, whose speed is not ours to judge, or a figure that says what was measured, not how well."""
+"""Patterns that say whether a higher or a lower value of a figure is better. The first match decides.
+
+A figure with an empty direction or without a match is not judged. It describes the workload or the other implementation
+in a comparison.
+"""
 _RATIOS = re.compile(r"^(?!.*(seconds|linear_share)).*(over_|share)")
-"""Figures whose two sides were measured in one run: they mean something on another machine too. Not linear_share_N,
-which falls where N samplers are more than the machine has cores."""
+"""Matches ratios of two measurements from the same run, which remain comparable across machines.
+
+`linear_share_N` is excluded, because it falls once there are more samplers than cores.
+"""
 
 
 def better(name: str) -> str:
-    """ "higher", "lower", or empty where a figure of that name is not judged."""
+    """Return "higher" or "lower" for the better direction of a figure, or "" if the figure is not judged."""
     return next((side for pattern, side in _DIRECTIONS if re.search(pattern, name)), "")
 
 
 def read_baseline(path: Path, bench: str, workload: Mapping[str, object]) -> dict[str, Any]:
-    """A result that `--json` stored, of this bench and workload.
+    """Read a result that `--json` stored, and check that it matches the benchmark and workload.
 
     Raises:
-        DataError: it is not there, or is no such file.
-        ConfigError: it is of another bench or workload.
+        DataError: The file is missing or is not a benchmark result.
+        ConfigError: The file is from another benchmark or workload.
     """
-    hint = f"store one with `quorum bench {bench.partition('-')[0]} --json FILE`"
+    hint = f"Store a baseline with `quorum bench {bench.partition('-')[0]} --json FILE`."
     try:
         document: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError) as exc:
-        raise DataError(f"baseline {path} cannot be read ({exc}); {hint}") from exc
+        raise DataError(f"The baseline {path} cannot be read ({exc}). {hint}") from exc
     if not isinstance(document, dict) or not {"bench", "workload", "machine", "figures"} <= document.keys():
-        raise DataError(f"{path} is no stored bench result; {hint}")
+        raise DataError(f"{path} is not a benchmark result. {hint}")
     if document.get("schema") != SCHEMA:
-        raise DataError(f"{path} has schema {document.get('schema')}, this version writes {SCHEMA}: store it again")
+        raise DataError(f"{path} has schema {document.get('schema')}, but this version reads {SCHEMA}. {hint}")
     if document["bench"] != bench:
-        raise ConfigError(f"{path} is a result of bench {document['bench']}, this is {bench}: they do not compare")
+        raise ConfigError(f"{path} is from the benchmark {document['bench']}, not {bench}. {hint}")
     then = document["workload"]
     others = [
-        f"{name} {then.get(name)!r} there, {workload.get(name)!r} here"
+        f"{name} was {then.get(name)!r} and is now {workload.get(name)!r}"
         for name in sorted({*then, *workload})
         if then.get(name) != workload.get(name)
     ]
     if others:
-        raise ConfigError(f"{path} measured another workload: {'; '.join(others)}; give the same options")
+        raise ConfigError(f"{path} measured another workload: {'; '.join(others)}. Use the same options.")
     return document
 
 
 def compare(baseline: Mapping[str, Any], now: Mapping[str, Any], tolerance: float) -> tuple[str, list[str]]:
-    """The comparison as text, with what else differs between the two, and the figures that are worse by more than a
-    share of the baseline's. On another machine only ratios are judged, whose two sides were measured in one run."""
+    """Compare a result with a baseline. If their machines differ, only ratios are judged.
+
+    Returns:
+        The comparison as text, and the names of the figures that are worse by more than `tolerance`, which is a
+            fraction of the baseline value.
+    """
     is_elsewhere = baseline["machine"] != now["machine"]
     rows, worse = [("figure", "baseline", "now", "change", "verdict")], []
     for name, before in baseline["figures"].items():
@@ -185,12 +194,12 @@ def compare(baseline: Mapping[str, Any], now: Mapping[str, Any], tolerance: floa
         rows.append((name, _shown(before), _shown(after), f"{change:+.1%}", verdict))
     text = table(rows, of_numbers=True)
     if missing := sorted(set(baseline["figures"]) - set(now["figures"])):
-        text += f"\nin the baseline alone: {', '.join(missing)}"
+        text += f"\nOnly in the baseline: {', '.join(missing)}"
     if is_elsewhere:
-        text += f"\nANOTHER MACHINE, {baseline['machine']}: only ratios of two sides of one run are judged"
+        text += f"\nThe baseline is from another machine ({baseline['machine']}), so only ratios are judged."
     then = baseline.get("versions", {})
     if changed := [f"{name} {then[name]} -> {v}" for name, v in now["versions"].items() if then.get(name, v) != v]:
-        text += f"\nversions differ: {', '.join(changed)}"
+        text += f"\nVersions differ: {', '.join(changed)}"
     return text, worse
 
 

@@ -1,9 +1,8 @@
-"""`quorum bench rollout`: a step's groups drawn by 1, 2, 4 ... real samplers, as a run draws them, without a learner.
+"""`quorum bench rollout`: the generation throughput of 1, 2, 4 or more real samplers, without a learner.
 
-For every number of samplers the engines start anew; the first step warms up, every further one is timed from its first
-request to its last finished group. All samplers draw the same prompts from the same seeds, so the tokens are the same
-and the step's time is what changes with their number. Samplers have `cluster.cpus_per_sampler` cores each (1): beyond
-the cores of the machine the curve must go flat.
+The engines are restarted for each number of samplers, and the first step is a warm-up. Each later step is timed from
+its first request to its last finished group. The prompts and seeds are always the same, so only the time should change
+with the number of samplers. Each sampler has one core, so the curve flattens once there are more samplers than cores.
 """
 
 from __future__ import annotations
@@ -31,13 +30,13 @@ from quorum.types import GroupRequest, group_seed
 
 STEP_SECONDS = 600.0
 OWN_MODEL = "3m-spread"
-"""The 3.2 M-parameter model whose completions have 77 tokens in the mean."""
+"""The name of the default model. It has 3.2M parameters, and its completions average 77 tokens."""
 Step = tuple[float, int]
-"""Seconds, and completion tokens."""
+"""The duration of a step in seconds and its number of completion tokens."""
 
 
 def run(root: Path, repeats: int, seed: int, samplers: Sequence[int], model: str) -> Figures:
-    """Measure with so many samplers each. `model` is OWN_MODEL, or a shape whose random weights the engine makes."""
+    """Measure each number of samplers. `model` is `OWN_MODEL` or a shape that vLLM fills with random weights."""
     words = ["run.mode=rollout_only", f"rollout.dtype={sampler_dtype()}", f"run.dir={root / 'run'}"]
     if model != OWN_MODEL:
         words += [f"model.path={save_shape(root / 'shape', model)}", "rollout.engine.options.load_format=dummy"]
@@ -51,7 +50,7 @@ def run(root: Path, repeats: int, seed: int, samplers: Sequence[int], model: str
 
 
 def _steps(config: RunConfig, repeats: int) -> list[Step]:
-    # Not the checks of a run: they ask for weights, which an engine that makes its own needs not.
+    # The preflight checks are skipped. They require weight files, which an engine with random weights does not have.
     plan, order = make_plan(config, with_learner=False), prompts_of(config)
     stack = Stack.start(StackRequest(config, plan, f"quorum-bench-{uuid.uuid4().hex[:12]}"))
     firsts = count(0, config.rollout.prompts_per_step)
@@ -70,14 +69,14 @@ def _steps(config: RunConfig, repeats: int) -> list[Step]:
 
 
 def prompts_of(config: RunConfig) -> PromptOrder:
-    """Of a run, in its order."""
+    """Load the training prompts in the order in which a run would use them."""
     section, tokenizer = config.data, load_tokenizer(config.model)
     prompts = load_prompts(section.train, section, tokenizer, max_prompt_tokens=section.max_prompt_tokens)
     return prompts.order(config.run.seed, section.shuffle)
 
 
 def requests_of(config: RunConfig, order: PromptOrder, first: int, seed: int) -> list[GroupRequest]:
-    """For the groups of a step from number `first` on, as a run without a learner has them."""
+    """Build the requests for one step's groups, starting at group ID `first`, for weight version 0."""
     sampling = train_sampling(config)
     keys = [train_key(0, number) for number in range(first, first + config.rollout.prompts_per_step)]
     return [
@@ -93,21 +92,23 @@ def requests_of(config: RunConfig, order: PromptOrder, first: int, seed: int) ->
 
 
 def draw(pool: SamplerPool, requests: Sequence[GroupRequest]) -> list[FinishedGroup]:
-    """Groups as they finish. Raises StageError: one was given up, or they did not end in time."""
+    """Generate groups and return them in order of completion. Raise StageError on a dropped group or a timeout."""
     began = time.monotonic()
     pool.submit(*requests)
     groups: list[FinishedGroup] = []
     while len(groups) < len(requests):
         if time.monotonic() - began > STEP_SECONDS:
-            raise StageError(f"{len(groups)} of {len(requests)} groups came back within {STEP_SECONDS:.0f} s")
+            raise StageError(
+                f"Only {len(groups)} of {len(requests)} groups finished in {STEP_SECONDS:.0f} s. Use a smaller --model."
+            )
         groups += pool.pump(0.2)
         if lost := [group.request.key.group_id for group in groups if group.receipt is None]:
-            raise StageError(f"group {lost[0]} was given up")
+            raise StageError(f"Group {lost[0]} was dropped after repeated sampler failures, so the timing is invalid.")
     return groups
 
 
 def figures(steps: Mapping[int, Sequence[Step]]) -> Figures:
-    """Medians by number of samplers; shares are of what so many times the fewest samplers' rate would be."""
+    """Compute the median throughput of each number of samplers and its fraction of linear scaling from the smallest."""
     rates = {number: Median(tokens / seconds for seconds, tokens in drawn) for number, drawn in steps.items()}
     least = min(steps)
     values: dict[str, object] = {}

@@ -1,8 +1,8 @@
-"""`quorum bench rollout --speculate`: prompts that are answered again, with drafts from the visit before and without.
+"""`quorum bench rollout --speculate`: rollout on repeated prompts, with and without speculative decoding.
 
-Both sides have two samplers as a run starts them, on one Ray, and draw the same prompts from the same seeds in turns. A
-trained demo answers nearly the same each time; a model of random weights shows what drafts cost where they are worth
-nothing.
+Two pools of two samplers share one Ray cluster and alternate on the same prompts and seeds. One pool drafts tokens
+from the previous completions of each prompt. The trained demo model is the best case, because its answers barely
+change. A model with random weights is the worst case, and shows the cost of drafts that are always rejected.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from quorum.rollout.pool import SamplerPool
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
-    """Measure. A demo that is there already is used again."""
+    """Run the benchmark and return its figures. A demo model that was already trained below `root` is reused."""
     demo = root / "run-demo"
     if not (demo / "model").exists():
         words = [f"run.dir={demo}", f"run.seed={seed}", "evaluation.data=[]", "report.audit=false"]
@@ -44,7 +44,7 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 
 def _measure(root: Path, words: Sequence[str], seed: int, repeats: int) -> Median:
-    """Seconds without drafts over those with them."""
+    """Return the rollout time without speculative decoding divided by the time with it."""
     common = [f"run.dir={root / 'unused'}", "run.mode=rollout_only", "rollout.num_samplers=2", f"run.seed={seed}"]
     config = load_run_config(words[0], [*words[1:], *common])
     order = prompts_of(config)
@@ -53,7 +53,7 @@ def _measure(root: Path, words: Sequence[str], seed: int, repeats: int) -> Media
     sides = []
 
     def visits(pool: SamplerPool, drafts: bool) -> Callable[[], float]:
-        """The prompts of one step again and again, each time from other seeds."""
+        """Return a function that times one step of the same prompts, using a new seed on each call."""
         seeds, past = count(seed), dict[int, object]()
 
         def visit() -> float:

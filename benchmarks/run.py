@@ -183,7 +183,7 @@ def _scale_down(loop: TrainingLoop, count: int) -> None:
                 "Raise deadlines.stop_seconds, or benchmark each number of samplers separately."
             )
         loop.rollout.pump(POLL_SECONDS)
-        time.sleep(POLL_SECONDS)  # The call above returns at once while no group is being generated.
+        time.sleep(POLL_SECONDS)  # The call above does not block while no group is being generated.
 
 
 def make_point(layout: Layout, plan: ResourcePlan, first_step: int, rows: Sequence[StepMetrics]) -> Point:

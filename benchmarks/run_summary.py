@@ -1,6 +1,6 @@
 """The results of `quorum bench run`: scaling figures, the bottleneck with advice, a table and a chart.
 
-This module needs neither torch nor Ray, so a client that submitted the benchmark as a job can draw the chart.
+This module needs neither torch nor Ray, so a client that submitted the benchmark as a job can render the chart.
 """
 
 from __future__ import annotations
@@ -191,7 +191,7 @@ def read_stored_rates(path: Path) -> dict[str, Any] | None:
     return rates
 
 
-# ---- Table and chart. Both are drawn from the figures alone, which may come from a job's RESULT line.
+# ---- Table and chart. Both are built from the figures alone, which may come from a job's RESULT line.
 
 _COLUMNS = {
     "samplers": ("samplers", "d"),

@@ -1,9 +1,8 @@
-"""`quorum bench scale`: what one controller bears. 1 to 1,024 simulated samplers on one machine, each making one group
-of 64 KB per second.
+"""`quorum bench scale`: how many samplers one driver can serve, with 1 to 1,024 simulated samplers on one machine.
 
-Groups per second are counted at the pool's end. Controller CPU is that of the driver's process with Ray's threads in
-it, over the same seconds: everything it does from a request to a finished group. Samplers have two groups each, so that
-they need not wait for the next one. They share two actors, which take their part of this machine's cores.
+Each sampler produces one group of 64 KB per second and holds a second request, so that it never waits for work. The
+samplers share two Ray actors. The benchmark counts the groups that leave the sampler pool. It also measures the CPU
+time of the driver process, including Ray's threads, over the same interval.
 """
 
 from __future__ import annotations
@@ -32,18 +31,18 @@ SIZES = (1, 4, 16, 64, 256, 1024)
 NUM_HOSTS = 2
 K = 4
 GROUPS_AT_ONCE = 2
-# K completions at a time that take a second each: one group per second, the next begins as it ends.
+# An engine runs K completions at a time and each takes a second, which gives one group per second.
 ENGINE = {"seconds_per_group": 1.0, "max_running": K, "payload_bytes": 64 * 1024}
 START_SECONDS, WARM_UP_SECONDS, WINDOW_SECONDS = 120.0, 4.0, 5.0
 LONG_WINDOW_SECONDS = 20.0
-"""Where a few groups come per second, one more or less would be a tenth of them."""
+"""The measurement interval for few samplers, where one group more or less would distort a short interval."""
 
 
 class SamplerHost:
-    """A Ray actor of many simulated samplers, each an engine with a clock of its own.
+    """A Ray actor that hosts many independent simulated samplers.
 
-    The sampler's number and a method's own arguments come as one, pickled: Ray pays for every argument of a call, and a
-    real sampler needs no number.
+    Each call packs the index of the sampler and the arguments into one pickled value. Ray has a cost per argument, and
+    a real sampler would not need the index.
     """
 
     def __init__(self, settings: Sequence[SamplerSettings]) -> None:
@@ -51,7 +50,7 @@ class SamplerHost:
         self._engines = [FakeEngine(one, FakeOptions(**one.engine_options)) for one in settings]
 
     async def draw(self, call: bytes) -> tuple[bytes, RolloutGroup]:
-        """As `Sampler.draw`, of the sampler with this number here."""
+        """Generate a group on the selected sampler, and return its pickled metadata and the group."""
         number, packed = pickle.loads(call)
         request = unpacked_request(packed)
         began = time.perf_counter()
@@ -62,11 +61,11 @@ class SamplerHost:
         return pickle.dumps(receipt, pickle.HIGHEST_PROTOCOL), group
 
     async def probe(self, call: bytes) -> EngineProbe:
-        """As `Sampler.probe`."""
+        """Return the progress counters of the selected sampler."""
         return self._engines[pickle.loads(call)[0]].probe()
 
     async def check(self, call: bytes) -> None:
-        """As `Sampler.check`."""
+        """Run the health check of the selected sampler."""
         number, seconds = pickle.loads(call)
         await self._engines[number].check(seconds)
 
@@ -84,7 +83,7 @@ class _Method:
 
 
 class HostedSampler:
-    """What stands for the handle of a sampler's actor: its calls go to the host, with the sampler's number."""
+    """A stand-in for a sampler's actor handle that forwards each call to a `SamplerHost`."""
 
     def __init__(self, host: Any, number: int) -> None:
         self.draw = _Method(host.draw, number)
@@ -93,7 +92,7 @@ class HostedSampler:
 
 
 def sampler_settings(names: Sequence[str], options: Mapping[str, Any]) -> list[SamplerSettings]:
-    """Settings of simulated samplers with the same engine options."""
+    """Build the settings of simulated samplers that all have the same engine options."""
     return [
         SamplerSettings(sampler_id=name, model="none", max_model_len=4096, engine="fake", engine_options=options)
         for name in names
@@ -101,7 +100,7 @@ def sampler_settings(names: Sequence[str], options: Mapping[str, Any]) -> list[S
 
 
 def rollout_section(groups_at_once: int, k: int) -> RolloutSection:
-    """So many groups of k completions on each sampler at a time; none is replaced."""
+    """Build rollout settings with `groups_at_once` groups of `k` completions per sampler, and no restarts."""
     return RolloutSection(
         completions_per_prompt=k,
         dispatch=DispatchSection(max_completions_per_sampler=groups_at_once * k),
@@ -111,7 +110,7 @@ def rollout_section(groups_at_once: int, k: int) -> RolloutSection:
 
 @contextmanager
 def hosted_pool(num_samplers: int) -> Iterator[SamplerPool]:
-    """The real pool, over simulated samplers that are never lost, added or sent away."""
+    """Provide a real `SamplerPool` with a fixed set of simulated samplers."""
     import ray
 
     settings = sampler_settings([f"sampler-{number}" for number in range(num_samplers)], ENGINE)
@@ -119,7 +118,7 @@ def hosted_pool(num_samplers: int) -> Iterator[SamplerPool]:
     hosts = [remote.remote(settings[number::NUM_HOSTS]) for number in range(NUM_HOSTS)]
     try:
         ray.get([host.__ray_ready__.remote() for host in hosts], timeout=START_SECONDS)
-        nowhere: Any = None  # nobody is started or sent away
+        nowhere: Any = None  # No placements are needed, because no sampler is started or removed.
         pool = SamplerPool(nowhere, rollout_section(GROUPS_AT_ONCE, K), DeadlineSection())
         for slot, one in enumerate(settings):
             actor = HostedSampler(hosts[slot % NUM_HOSTS], slot // NUM_HOSTS)
@@ -133,7 +132,7 @@ def hosted_pool(num_samplers: int) -> Iterator[SamplerPool]:
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
-    """Measure."""
+    """Run the benchmark and return its figures."""
     figures: dict[str, object] = {}
     rates: dict[int, Median] = {}
     with local_ray(num_cpus=2):
@@ -141,7 +140,7 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
             report_progress(f"measuring with simulated samplers: {size}")
             with hosted_pool(size) as pool:
                 ids = count()
-                # Half a group per sampler waits in the driver.
+                # Fill every sampler, and queue another half a group per sampler in the driver.
                 for _ in range(size * GROUPS_AT_ONCE + max(1, size // 2)):
                     pool.submit(make_request(next(ids), K, seed))
                 _keep_busy(pool, ids, seed, WARM_UP_SECONDS)
@@ -156,8 +155,11 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 
 def _keep_busy(pool: SamplerPool, ids: Iterator[int], seed: int, seconds: float) -> tuple[float, float]:
-    """Hand out a new group for every one that finishes. Returns groups per second, and milliseconds of this process's
-    CPU per group."""
+    """Submit a new group for each finished one for `seconds`.
+
+    Returns:
+        The groups per second, and the CPU milliseconds of this process per group.
+    """
     began, cpu = time.monotonic(), time.process_time()
     num_groups = 0
     while (left := began + seconds - time.monotonic()) > 0:

@@ -1,8 +1,9 @@
-"""`quorum bench pipeline --schedule`: strict against overlapped, where generation and learning take known times.
+"""`quorum bench pipeline --schedule`: synchronous and asynchronous training, with known durations for each phase.
 
-On two cores both would share the same cores and overlapping could gain nothing, so the engine and the learner are
-simulated: a step's groups take G seconds on the samplers, an update L seconds, a swap of weights S. Driver, pool,
-voters, durable log and weight sync are real. Strict steps should take G + L + S, overlapped ones max(G, L) + S.
+On a small machine, real rollout and learning compete for the same cores and cannot gain from overlapping. The engine
+and the learner are therefore simulated: generation takes G seconds per step, an update L seconds and a weight sync S
+seconds. The driver, sampler pool, voting workers and log are real. Ideally, a synchronous step takes G + L + S, and an
+asynchronous step takes max(G, L) + S.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ from quorum.benchmarks.simulated import SimulatedLearner, simulated_run
 PROMPTS, K, SAMPLERS = 16, 4, 2
 SYNC_SECONDS = 0.1
 WARM_UP = 2
-"""Steps until the overlap is under way."""
+"""The number of steps discarded while the asynchronous pipeline fills."""
 OVERLAP = ("rollout.max_off_policy_steps=1", "learner.importance.mode=truncate")
 CASES = {"rollout_bound": (2.0, 1.6), "learner_bound": (1.6, 2.0)}
-"""Seconds of generation and of an update."""
+"""The seconds of generation and of the update in each case."""
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
-    """Measure `repeats` steps of each kind."""
+    """Measure `repeats` synchronous and `repeats` asynchronous steps for each case."""
     figures: dict[str, object] = {}
     over_max, over_sum = [], []
     words = prepare(root, small(64, 2), 4 * PROMPTS * (repeats + WARM_UP), seed)
@@ -41,8 +42,10 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 
 def _step_seconds(generate: float, learn: float, repeats: int, *words: str) -> float:
-    """Mean of the steps after the warm-up: with two steps' groups in the samplers at once, one step may find its groups
-    early and the next one late. All of a step's completions run at once."""
+    """Return the mean step time after the warm-up. All completions of a step are generated concurrently.
+
+    The mean is used because asynchronous steps can alternate between finding their groups early and late.
+    """
     words = (
         f"rollout.num_samplers={SAMPLERS}",
         f"rollout.prompts_per_step={PROMPTS}",

@@ -1,4 +1,4 @@
-"""A run of the real driver, pool, voters and log over simulated samplers and a simulated learner."""
+"""A training run with the real driver, sampler pool, voting workers and log, but simulated engines and learner."""
 
 from __future__ import annotations
 
@@ -21,12 +21,14 @@ from quorum.signals import StopSignals
 from quorum.types import TensorMeta, TrainingBatch, UpdateStats, WeightManifest
 
 WAIT_SECONDS = 0.02
-"""Between two looks at the clock, as the real group looks at its ranks."""
+"""The polling interval during a simulated update. It matches how often the real learner polls its ranks."""
 
 
 class SimulatedLearner:
-    """What `learner.ranks.LearnerRanks` is to the loop and to weight sync, without ranks. It publishes `metas`, whose
-    bytes are not sent."""
+    """A stand-in for `LearnerRanks` whose updates only take time.
+
+    Its weight sync announces the tensors in `metas` but sends no bytes.
+    """
 
     def __init__(
         self, update_seconds: float, metas: Sequence[TensorMeta] = (TensorMeta("w", "bfloat16", (1,)),)
@@ -36,7 +38,7 @@ class SimulatedLearner:
         self._threads = futures.ThreadPoolExecutor(1)
 
     def update(self, batch: TrainingBatch, meanwhile: Callable[[float], None] | None = None) -> UpdateStats:
-        """Take the time, and do the driver's other business meanwhile."""
+        """Wait for `update_seconds`, calling `meanwhile` repeatedly so that the driver can keep polling rollouts."""
         began = time.monotonic()
         while (left := began + self.update_seconds - time.monotonic()) > 0:
             if meanwhile is None:
@@ -55,7 +57,7 @@ class SimulatedLearner:
         return WeightManifest(version=version, incarnation=incarnation, buckets=(self._metas,))
 
     def send(self, sending: Sending) -> Callable[[float], Delivery | None]:
-        """Tell the samplers, whose engines receive nothing."""
+        """Start a weight sync without data, and return a function that waits for its outcome."""
         calls = self._threads.submit(deliver, sending)
 
         def wait(seconds: float) -> Delivery | None:
@@ -65,11 +67,11 @@ class SimulatedLearner:
         return wait
 
     def stop(self, timeout: float | None = None) -> None:
-        """Nothing runs."""
+        """Do nothing, because a simulated learner has no processes."""
 
 
 def deliver(sending: Sending) -> Delivery:
-    """What vLLM's engines have their client do, without weights."""
+    """Make the calls to the samplers that vLLM's weight transfer makes, without sending any weights."""
     client = SamplerClient(sending, 1)
     client.init_weight_transfer_engine({})
     client.start_weight_update()
@@ -80,8 +82,11 @@ def deliver(sending: Sending) -> Delivery:
 
 @contextmanager
 def simulated_run(learner: SimulatedLearner, *words: str) -> Iterator[TrainingLoop]:
-    """The loop of a run on this machine, with weights at version 0 published. `words` are settings besides the bench
-    preset's: directory, prompts, and a model that is not loaded."""
+    """Start a local simulated run and provide its training loop, with weight version 0 already synced.
+
+    `words` are overrides of the `bench` preset. They must set the run directory, the prompts and a model, whose weights
+    are not loaded.
+    """
     simulated = ("rollout.engine.name=fake", "voting.extractor=boxed", "sync.verify_every=0")
     with training_loop(load_run_config("bench", [*simulated, *words]), partial(_open_stack, learner)) as loop:
         yield loop

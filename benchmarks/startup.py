@@ -1,10 +1,11 @@
-"""`quorum bench startup`: a cold start of `quorum train`, from the command to the first update, phase by phase.
+"""`quorum bench startup`: the phases of a cold start of `quorum train`, up to the first update.
 
-Every repeat is a process of its own that nothing was started for: Ray, two samplers with vLLM, two learner ranks with a
-reference model, the voting service. `startup_over_slowest` is the time until everything is READY (all actors up, every
-sampler holding the first weights; the command's own imports and checks included) over what no order of things could
-save: Ray's start plus the slowest part that comes up beside the others. Both are of the same start, for parts
-that share cores slow each other down. Files may be in the page cache: cold are the processes.
+Each repeat is a new process that starts Ray, two vLLM samplers, two learner ranks with a reference model, and the
+voting service. Files may already be in the page cache.
+
+`startup_over_slowest` divides the time until every sampler has the initial weights by a lower bound: the start of Ray
+plus the slowest of the components that start in parallel. Both times come from the same start, because components that
+share cores slow each other down.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ SETTINGS = (
     "learner.num_ranks=2",
     "learner.kl.coefficient=0.01",
 )
-"""Beside the preset `bench`: one short step, and a KL, so that the ranks load a reference too."""
+"""Overrides of the `bench` preset: one short step, and a KL penalty so that the ranks load a reference model."""
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
-    """Measure."""
+    """Run the benchmark and return its figures."""
     starts = []
     words = prepare(root, small(256, 4), 16, seed)
     for repeat in range(repeats):
@@ -54,15 +55,14 @@ def _train(words: Sequence[str]) -> None:
             command, env=os.environ | {"HF_HUB_OFFLINE": "1"}, capture_output=True, text=True, timeout=RUN_SECONDS
         )
     except subprocess.TimeoutExpired as error:
-        raise StageError(f"`quorum train` took no step within {RUN_SECONDS:.0f} s") from error
+        raise StageError(f"`quorum train` did not finish in {RUN_SECONDS:.0f} s. Retry on an idle machine.") from error
     if done.returncode:
         said = " | ".join(done.stderr.strip().splitlines()[-3:])
-        raise StageError(f"`quorum train` ended with code {done.returncode}: {said}")
+        raise StageError(f"`quorum train` exited with code {done.returncode}. Its last output was: {said}")
 
 
 def figures(starts: Sequence[Mapping[str, Any]]) -> Figures:
-    """Medians over the repeats of what RUN/start.json tells: seconds of every phase, and of the parts of `actors`,
-    which come up side by side."""
+    """Compute medians from the start.json of each repeat, for every phase and for each component of `actors`."""
     values: dict[str, object] = {
         "startup_over_slowest": Median(
             start["ready_seconds"] / (start["phases"][RAY] + max(start["parts"].values())) for start in starts

@@ -1,8 +1,9 @@
-"""`quorum bench sync`: how long samplers wait for new weights, beside what has to be moved for it.
+"""`quorum bench sync`: the duration of a weight sync, compared with the cost of only moving the bytes.
 
-Two ranks that hold shares of 200 MB publish them to two samplers without an engine; beside it plain torch.distributed
-gathers and broadcasts as many bytes over the same connections. Then an engine takes 2 GB from a rank of its machine,
-checksums compared, and draws a token; beside it stands a copy of the same bytes into memory that nobody touched before.
+In the first part, two ZeRO-3 ranks send 200 MB to two samplers that have no engine. The baseline gathers and broadcasts
+the same number of bytes with torch.distributed over the same connections. In the second part, a rank sends 2 GB to a
+vLLM engine on the same machine, which verifies the checksums and runs one forward pass. The baseline copies the same
+bytes into newly allocated memory.
 """
 
 from __future__ import annotations
@@ -34,14 +35,14 @@ from quorum.wire import bucket_bytes
 SECONDS = 120.0
 START_SECONDS = 400.0
 PIECE_BYTES = 1 << 23
-"""Gathered at once by the plain side, about a layer's matrix: Gloo is slower with a whole bucket."""
+"""The size of one gather in the baseline, about one weight matrix. Gloo is slower with a whole bucket."""
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
-    """Measure."""
+    """Run the benchmark and return its figures."""
     report_progress("sending 200 MB from two ranks to two receivers")
     with local_ray() as ray:
-        model = save_model(root / "publish", small(1024, 8), seed=seed)  # 100 M parameters: 200 MB in bfloat16
+        model = save_model(root / "publish", small(1024, 8), seed=seed)  # 100M parameters, or 200 MB in bfloat16.
         published = measure_publish(ray, model, repeats)
     report_progress("sending 2 GB from one rank to a vLLM engine")
     with local_ray() as ray:
@@ -50,13 +51,13 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 
 def measure_publish(ray: Any, model: Path, repeats: int) -> Figures:
-    """The ranks' weights to two samplers, and plain collectives of as many bytes."""
+    """Compare a weight sync from two ranks to two samplers with plain collectives of the same size."""
     config = learner_config(model, rollout={"dtype": "bfloat16"}, precision="bfloat16", zero_stage=3, num_ranks=2)
     learner = Learner(config)
     samplers = [ray.remote(num_cpus=0)(BareSampler).remote(f"s{number}") for number in range(2)]
     for sampler in samplers:
         learner.add(sampler, ray.get(sampler.pid.remote(), timeout=START_SECONDS))
-    learner.publish()  # makes the connections
+    learner.publish()  # The first sync opens the connections.
     sizes = [bucket_bytes(bucket) for bucket in learner.group.describe_version(0, 0).buckets]
 
     def plain() -> float:
@@ -74,7 +75,7 @@ def measure_publish(ray: Any, model: Path, repeats: int) -> Figures:
 
 
 def measure_handover(ray: Any, model: Path, repeats: int) -> Figures:
-    """Half a billion parameters in float32 to an engine of this machine, and copies of as many bytes."""
+    """Compare a weight sync to a vLLM engine on this machine with a memory copy of the same size."""
     from quorum.rollout.sampler import Sampler
 
     learner = Learner(learner_config(model, rollout={"dtype": "float32"}, precision="float32"))
@@ -87,7 +88,7 @@ def measure_handover(ray: Any, model: Path, repeats: int) -> Figures:
     def hand_over() -> float:
         seconds = learner.publish(verify=True)
         began = time.monotonic()
-        ray.get(sampler.score.remote([5, 6]), timeout=SECONDS)  # a pass through the whole model
+        ray.get(sampler.score.remote([5, 6]), timeout=SECONDS)  # A forward pass touches every weight.
         return seconds + time.monotonic() - began
 
     pairs = in_turns(repeats, hand_over, learner.copy)
@@ -100,8 +101,10 @@ def measure_handover(ray: Any, model: Path, repeats: int) -> Figures:
 
 
 def measure_transfer(model: Path, backend: WeightBackend, repeats: int) -> Figures:
-    """A rank's weights to a sampler without an engine, by the engine of vLLM's that a run would take, and copies of as
-    many bytes: from pinned memory of the host to the rank's GPU, where it has one."""
+    """Compare a weight sync over `backend`, from one rank to a sampler without an engine, with a copy.
+
+    On a GPU, the baseline copies the weights from pinned host memory to the device.
+    """
     device, share = ("cpu", 0.0) if backend == "gloo" else ("cuda", 0.5 if backend == "ipc" else 1.0)
     with local_ray() as ray:
         config = learner_config(model, rollout={"dtype": "bfloat16"}, precision="bfloat16")
@@ -118,10 +121,10 @@ def measure_transfer(model: Path, backend: WeightBackend, repeats: int) -> Figur
 
 
 class TimedRank(Rank):
-    """A rank that can also do without us."""
+    """A learner rank that can also run the baselines: plain collectives and a plain copy."""
 
     def plain(self, sizes: Sequence[int]) -> None:
-        """Gather buckets of these sizes from all ranks' shares, and have rank 0 broadcast each. A collective."""
+        """Gather buckets of the given sizes and broadcast each from rank 0. All ranks must call this together."""
         import torch
         import torch.distributed as dist
 
@@ -137,7 +140,7 @@ class TimedRank(Rank):
                     work.wait(timedelta(seconds=SECONDS))
 
     def copy(self) -> float:
-        """Seconds for a copy of all weights into fresh memory; on a GPU, from pinned memory of the host to it."""
+        """Time a copy of all weights into new memory. On a GPU, the copy is from pinned host memory to the device."""
         import torch
 
         weights = [parameter.detach() for parameter in self._models.model.parameters()]
@@ -150,12 +153,12 @@ class TimedRank(Rank):
             torch.cuda.synchronize()
         seconds = time.monotonic() - began
         del copied
-        trim_heap()  # the next copy is into fresh memory too
+        trim_heap()  # Release the memory, so that the next copy also allocates new pages.
         return seconds
 
 
 class Learner:
-    """Such ranks, and the samplers that they send to."""
+    """A group of `TimedRank` actors and the samplers to which they send weights."""
 
     def __init__(
         self, config: RunConfig, device: str = "cpu", gpu_share: float = 0.0, backend: WeightBackend = "gloo"
@@ -172,14 +175,14 @@ class Learner:
         self._backend, self._version = backend, 0
 
     def add(self, actor: Any, pid: int) -> None:
-        """Send to this sampler too."""
+        """Add a sampler to the receivers of later weight syncs."""
         self.members.append(Member(f"s{len(self.members)}", pid, 1, actor))
 
     def publish(self, *, verify: bool = False) -> float:
-        """Seconds from the order to publish until every sampler has the version.
+        """Sync a new weight version and return the seconds until every sampler has it.
 
         Raises:
-            StageError: one has not, or has other bytes.
+            StageError: A sampler did not receive the weights, or its checksums differ.
         """
         self._version += 1
         began = time.monotonic()
@@ -190,21 +193,20 @@ class Learner:
             pass
         seconds = time.monotonic() - began
         if len(delivery.receipts) < len(self.members):
-            raise StageError(f"the weights did not arrive: {delivery.failed | delivery.lost}")
+            raise StageError(f"The weight sync failed for these samplers: {delivery.failed | delivery.lost}")
         if verify and any(dict(one.checksums) != delivery.checksums for one in delivery.receipts.values()):
-            raise StageError("other weights arrived than were sent")
+            raise StageError("The checksums of the received weights differ from those that the learner sent.")
         return seconds
 
     def copy(self) -> float:
-        """See `TimedRank.copy`."""
+        """Return the seconds that rank 0 takes for a plain copy of its weights."""
         import ray
 
         return float(ray.get(self.group.actors[0].copy.remote(), timeout=SECONDS))
 
 
 class BareSampler(VllmEngine):
-    """A sampler without an engine: vLLM's receiving half of a transfer, with a model that drops what it gets. To the
-    learner it is a sampler like any other."""
+    """A sampler without an engine. It runs vLLM's weight receiver and discards the weights."""
 
     def __init__(self, name: str, backend: WeightBackend = "gloo") -> None:
         import torch
@@ -220,12 +222,12 @@ class BareSampler(VllmEngine):
         return await super().update_weights(update, self._settings.sampler_id)
 
     async def drop(self, sizes: Sequence[int]) -> None:
-        """Take plain broadcasts of these sizes over the connection that there is."""
+        """Receive and discard plain broadcasts of the given sizes over the existing connection."""
         await asyncio.to_thread(self._llm.drop, sizes)
 
 
 class _BareLLM:
-    """As much of vLLM's `AsyncLLM` as an update calls, around one worker's receiver."""
+    """The subset of vLLM's `AsyncLLM` that a weight sync calls, wrapped around one weight receiver."""
 
     errored = False
 
@@ -234,7 +236,7 @@ class _BareLLM:
 
         from quorum.rollout.transfer import receiver
 
-        # A buffer, so that the model is on a device, and a method that forgets what it gets.
+        # The model discards the weights that it receives. Its one buffer gives it a device.
         model = type("Dropping", (torch.nn.Module,), {"load_weights": lambda self, weights: None})()
         model.register_buffer("there", torch.zeros(1))
         config = SimpleNamespace(
@@ -273,10 +275,10 @@ class _BareLLM:
         self._engine.finish_weight_update()
 
     async def pause_generation(self, **_: Any) -> None:
-        """Nothing runs."""
+        """Do nothing, because there is no generation to pause."""
 
     async def resume_generation(self) -> None:
-        """Nothing runs."""
+        """Do nothing, because there is no generation to resume."""
 
     async def reset_prefix_cache(self, **_: Any) -> bool:
         return True

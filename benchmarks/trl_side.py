@@ -1,4 +1,4 @@
-"""TRL's GRPOTrainer as the other side of a comparison: in its own training loop, a step per order."""
+"""Runs TRL's GRPOTrainer as the baseline of a comparison, taking one training step per request."""
 
 from __future__ import annotations
 
@@ -21,38 +21,41 @@ from quorum.orchestration.cluster.machine import usable_cores
 from quorum.voting.extractors.last_number import extract_last_number
 
 HOPELESS = 3.0
-"""Settings whose first step takes so many times the fastest first step are given no further one."""
+"""A candidate setting is abandoned if its first step takes this many times as long as the fastest first step."""
 TRIED_STEPS = 3
 
 
 @dataclass(frozen=True, slots=True)
 class TrlWork:
-    """What TRL is to do in every step; the same as the other side."""
+    """The work that TRL does in every step, which matches Quorum's."""
 
     model: str
     prompts: int
     k: int
     learning_rate: float
     data: str = ""
-    """JSONL of prompts, taken in order."""
+    """The path of a JSONL file of prompts, which are used in file order."""
     max_tokens: int = 1
     device: str = "cpu"
     given: Work | None = None
-    """Completions and rewards to learn from; nothing is generated then."""
+    """Synthetic completions and rewards to train on. If set, TRL generates nothing."""
 
 
 def serve_trl(
     pipe: Connection, work: TrlWork, candidates: Mapping[str, Mapping[str, Any]], trial: TrlWork | None = None
 ) -> None:
-    """Try all candidates (names of settings -> settings) on `trial`, tell the fastest and the seconds of a step with
-    each, or why there is none; then take a step per order with the fastest."""
+    """Find TRL's fastest settings, then take one training step with them per request.
+
+    `candidates` maps names to settings, which are tried on `trial` if given. The first reply has the name of the
+    fastest candidate and the step time or error of each.
+    """
     import torch
 
     torch.set_num_threads(usable_cores())
     tried = _try_all(trial or work, candidates) if len(candidates) > 1 else dict.fromkeys(candidates, 0.0)
     able = {name: seconds for name, seconds in tried.items() if isinstance(seconds, float)}
     if not able:
-        raise SystemExit(f"TRL runs with none of its settings: {tried}")
+        raise SystemExit(f"TRL failed with every candidate setting: {tried}")
     best = min(able, key=able.__getitem__)
     memory = PeakMemory()
     trainer = make_trainer(work, candidates[best], max_steps=10**6)
@@ -70,7 +73,7 @@ def _try_all(work: TrlWork, candidates: Mapping[str, Mapping[str, Any]]) -> dict
             trainer = make_trainer(work, settings, max_steps=TRIED_STEPS)
             trainer.add_callback(_stepper(lambda: None, steps.append, limit))
             trainer.train()
-        except Exception as error:  # noqa: BLE001 - a setting that does not run here is an answer too
+        except Exception as error:  # noqa: BLE001 - A failing candidate is recorded and skipped.
             tried[name] = f"{type(error).__name__}: {error}"[:200]
         else:
             tried[name] = min(step["seconds"] for step in steps)
@@ -79,8 +82,11 @@ def _try_all(work: TrlWork, candidates: Mapping[str, Mapping[str, Any]]) -> dict
 
 
 def majority_rewards(prompts: Sequence[str], completions: Sequence[str], **_: Any) -> list[float]:
-    """1 for every completion whose last number is its prompt's most frequent one, else 0: the reward of the preset
-    `bench`, in a few lines, so that TRL's side pays for no voting service. Among equals the first wins."""
+    """Give a reward of 1 to completions whose last number is the most frequent for their prompt, and 0 to others.
+
+    Ties go to the earliest answer. This reproduces the reward of the `bench` preset without the cost of a voting
+    service.
+    """
     answers = [extract_last_number(text) for text in completions]
     counts: dict[str, Counter[str]] = {}
     for prompt, answer in zip(prompts, answers, strict=True):
@@ -90,8 +96,10 @@ def majority_rewards(prompts: Sequence[str], completions: Sequence[str], **_: An
 
 
 def make_trainer(work: TrlWork, settings: Mapping[str, Any], *, max_steps: int) -> Any:
-    """GRPOTrainer with the same objective as ours: token mean, ratio 1, no KL, AdamW, float32 weights. Of `settings`
-    `rows` is its micro-batch; everything else is handed to GRPOConfig."""
+    """Build a GRPOTrainer with Quorum's objective: a mean over tokens, on-policy, no KL, AdamW and float32 weights.
+
+    `settings["rows"]` is the micro-batch size. The other settings are passed to GRPOConfig.
+    """
     import torch
     from datasets import Dataset
     from transformers import AutoTokenizer
@@ -141,7 +149,7 @@ def make_trainer(work: TrlWork, settings: Mapping[str, Any], *, max_steps: int) 
 
 
 def padded_batch(work: Work) -> dict[str, np.ndarray]:
-    """What TRL's generation returns: prompts, right-padded completions, their masks, advantages and token count."""
+    """Convert synthetic groups to the padded arrays that TRL's generation step would return."""
     batch = work.batch()
     completions = [made.token_ids for group in batch.groups for made in group.completions]
     prompts = np.stack([group.prompt_token_ids for group in batch.groups for _ in group.completions]).astype(np.int64)
@@ -156,14 +164,16 @@ def padded_batch(work: Work) -> dict[str, np.ndarray]:
         "prompt_mask": np.ones_like(prompts),
         "completion_ids": ids,
         "completion_mask": mask,
-        "advantages": (rewards - others).reshape(-1).astype(np.float32),  # leave one out, as ours
+        "advantages": (rewards - others).reshape(-1).astype(np.float32),  # RLOO, as in Quorum.
         "num_items_in_batch": np.asarray(mask.sum()),
     }
 
 
 def _stepper(next_order: Callable[[], Any], answer: Callable[[dict[str, Any]], None], limit: float = math.inf) -> Any:
-    """Trainer callback: takes a step per order, timed from the order to the optimizer's end, generation and rewards in
-    it. Training ends with a step that took more than `limit` seconds."""
+    """Build a trainer callback that waits for a request before each step and replies with its duration and logs.
+
+    The duration includes generation and rewards. Training stops after a step that takes more than `limit` seconds.
+    """
     from transformers import TrainerCallback
 
     class Stepper(TrainerCallback):
@@ -176,7 +186,7 @@ def _stepper(next_order: Callable[[], Any], answer: Callable[[dict[str, Any]], N
             control.should_training_stop = control.should_training_stop or self.seconds > limit
 
         def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **_: Any) -> None:
-            if "grad_norm" in logs:  # not the summary at the end
+            if "grad_norm" in logs:  # The summary at the end of training has no gradient norm.
                 answer({"seconds": self.seconds, **logs})
 
     return Stepper()

@@ -1,8 +1,8 @@
-"""`quorum bench vote`: how many answers per second are voted on, and what an answer that hangs costs the others.
+"""`quorum bench vote`: the throughput of voting, and the slowdown caused by answers whose comparison hangs.
 
-512 prompts x 32 completions of about 300 characters. "cold" is with nothing remembered, "warm" the same groups again.
-The loop that math-verify is compared with does what other systems do: it calls math-verify on every completion against
-the majority, one after the other. What the demo waits for its votes is measured in a run of the demo.
+The workload is 512 prompts with 32 completions of about 300 characters. The "cold" pass starts with empty caches, and
+the "warm" pass repeats the same groups. The baseline is a sequential loop that checks every completion against the
+majority answer with math-verify. A short run of the demo measures the fraction of a step spent waiting for votes.
 """
 
 from __future__ import annotations
@@ -31,31 +31,31 @@ from quorum.voting.phases import Phases
 
 PROMPTS, K = 512, 32
 LOOP_GROUPS = 24
-"""Groups that the plain loop is timed on; its rate does not depend on how many."""
+"""The number of groups on which the baseline loop is timed. Its rate does not depend on this number."""
 OPEN_GROUPS = 64
 HANGING_SHARE = 0.01
 HANGING_ANSWER = r"\operatorname{forever}(0)"
-"""What `HangingMathVerify` never gets done with."""
+"""An answer on which `HangingMathVerify` never finishes."""
 DEMO_STEPS = 12
 SENTENCE = "Since the first factor cannot vanish, we divide by it. "
 
 
 class HangingMathVerify(MathVerify):
-    """math-verify, but for answers that never end."""
+    """The math-verify equivalence check, modified to hang on `HANGING_ANSWER`."""
 
     preload = (*MathVerify.preload, "quorum.benchmarks.vote")
     check = "quorum.benchmarks.vote:check"
 
 
 def check(answer: str, strict: bool, float_rounding: int, numeric_precision: int) -> bool:
-    """As `voting.answers.mathematics.check`; never returns for an answer that is to hang."""
+    """Run the usual math-verify check of an answer, but never return if it contains `HANGING_ANSWER`."""
     while HANGING_ANSWER in answer:
         pass
     return mathematics.check(answer, strict, float_rounding, numeric_precision)
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
-    """Measure."""
+    """Run the benchmark and return its figures."""
     texts = make_texts(seed)
     groups = [make_group(number, drawn) for number, drawn in enumerate(texts)]
     report_progress("voting with math-verify, and running a plain loop over it")
@@ -73,8 +73,11 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 
 def make_texts(seed: int) -> list[list[str]]:
-    """[P][k] completions. In every group one answer is the most likely, between 20% and 95% of the time, and eight
-    others share the rest, the first of them most (1/rank); each is written in one of several equivalent ways."""
+    """Generate completion texts with shape [prompts][k].
+
+    In each group, one answer has a probability between 20% and 95%. Eight others share the rest in inverse proportion
+    to their rank. Each answer is written in one of several equivalent ways.
+    """
     generator = random.Random(seed)
     texts = []
     for _ in range(PROMPTS):
@@ -85,7 +88,7 @@ def make_texts(seed: int) -> list[list[str]]:
 
 
 def _writings(generator: random.Random) -> Sequence[str]:
-    """An answer of a kind that competition problems ask for, half of them integers, in several ways."""
+    """Return equivalent spellings of one random competition-style answer. About half of the answers are integers."""
     a, b = generator.randint(1, 60), generator.choice([2, 3, 4, 5, 7, 8, 9, 11])
     kinds = (
         (rf"\frac{{{a}}}{{{b}}}", rf"\dfrac{{{a}}}{{{b}}}", f"{a}/{b}"),
@@ -108,7 +111,7 @@ def _phases(equivalence: str, workers: int) -> Phases:
 
 
 def _rates(groups: Sequence[RolloutGroup]) -> tuple[float, float]:
-    """Answers per second, cold and warm, with one worker process."""
+    """Return the answers per second with cold and with warm caches, using one worker process."""
     phases = _phases("math_verify", 1)
     try:
         times = [time.perf_counter()]
@@ -121,7 +124,7 @@ def _rates(groups: Sequence[RolloutGroup]) -> tuple[float, float]:
 
 
 def _loop_rate(texts: Sequence[Sequence[str]]) -> float:
-    """Answers per second of a plain loop: math-verify on every completion against the group's most frequent answer."""
+    """Return the answers per second of a loop that checks each completion against its group's most frequent answer."""
     from math_verify import parse, verify
 
     began = time.perf_counter()
@@ -134,7 +137,7 @@ def _loop_rate(texts: Sequence[Sequence[str]]) -> float:
 
 
 def _share_beside_hanging(texts: Sequence[Sequence[str]], seed: int) -> float:
-    """The rate of groups beside some with answers that hang, over their rate when nothing hangs."""
+    """Return the rate of unaffected groups while other groups hang, as a fraction of their normal rate."""
     generator = random.Random(seed)
     chosen = set(generator.sample(range(PROMPTS * K), round(HANGING_SHARE * PROMPTS * K)))
     changed = [
@@ -150,7 +153,7 @@ def _share_beside_hanging(texts: Sequence[Sequence[str]], seed: int) -> float:
 
 
 def _seconds_of(texts: Sequence[Sequence[str]], wanted: set[int]) -> float:
-    """Until the wanted groups are tallied, all groups begun at once, with two worker processes."""
+    """Submit all groups together to two worker processes, and return the seconds until the `wanted` ones finish."""
     groups = [make_group(number, drawn) for number, drawn in enumerate(texts)]
     phases = _phases("bench_hanging", 2)
 
@@ -171,7 +174,7 @@ def _seconds_of(texts: Sequence[Sequence[str]], wanted: set[int]) -> float:
 
 
 def _share_of_step(run: Path, seed: int) -> float:
-    """Median share of a demo step that the driver waits for votes, the first step left out."""
+    """Return the median fraction of a demo step that the driver waits for votes, excluding the first step."""
     words = [f"run.dir={run}", f"run.seed={seed}", f"run.num_steps={DEMO_STEPS}", "evaluation.data=[]"]
     report_progress(f"training the demo for {DEMO_STEPS} steps to measure the time spent waiting for votes")
     train("demo", words, live=False)

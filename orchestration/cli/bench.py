@@ -128,7 +128,7 @@ def bench(
 ) -> None:
     """Measure throughput, and print a table and a RESULT line with the machine and library versions.
 
-    To find the bottleneck of your own model, prompts and layout:
+    To find the bottleneck of your model, prompts and layout:
 
     \b
       quorum bench run my.yaml --samplers 1,2,4 --steps 5

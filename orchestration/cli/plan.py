@@ -1,4 +1,4 @@
-"""`quorum plan`: memory, balance and cost of a run before any GPU is taken."""
+"""`quorum plan`: estimate the memory, GPU split and cost of a run before it starts."""
 
 from __future__ import annotations
 
@@ -19,41 +19,52 @@ if TYPE_CHECKING:
 
 
 def plan(
-    config: Annotated[str | None, typer.Argument(help="Preset name or YAML file. Left out with --check.")] = None,
-    overrides: Annotated[list[str] | None, typer.Argument(help="section.field=value")] = None,
-    gpus: Annotated[int | None, typer.Option("--gpus", min=1, help="GPUs in all; 8 if left out.")] = None,
+    config: Annotated[str | None, typer.Argument(help="Preset name or YAML file. Not needed with --check.")] = None,
+    overrides: Annotated[list[str] | None, typer.Argument(help="Settings as section.field=value.")] = None,
+    gpus: Annotated[int | None, typer.Option("--gpus", min=1, help="Total number of GPUs. Defaults to 8.")] = None,
     gpu_memory: Annotated[
-        float | None, typer.Option("--gpu-memory", min=1, help="GB (10^9 bytes) of each; default: the named device's.")
+        float | None,
+        typer.Option(
+            "--gpu-memory", min=1, help="Memory per GPU in GB (10^9 bytes). Defaults to that of --device-name."
+        ),
     ] = None,
     gpus_per_node: Annotated[
-        int | None, typer.Option("--gpus-per-node", min=1, help="GPUs that a sampler can span; 8 if left out.")
+        int | None, typer.Option("--gpus-per-node", min=1, help="Number of GPUs on each node. Defaults to 8.")
     ] = None,
     device_name: Annotated[
-        str | None, typer.Option("--device-name", help="h100 (if left out), h200 or a100: for estimated rates.")
+        str | None, typer.Option("--device-name", help="GPU type for the estimates: h100 (default), h200 or a100.")
     ] = None,
     rates: Annotated[
         str | None,
-        typer.Option("--rates", metavar="FILE|RUN", help="Measured rates: a JSON file, or a run whose metrics to use."),
+        typer.Option(
+            "--rates",
+            metavar="FILE|RUN",
+            help="Use measured rates from a result of `quorum bench run --json`, a JSON file of rates, or a run.",
+        ),
     ] = None,
     mean_tokens: Annotated[
-        float | None, typer.Option("--mean-tokens", min=1, help="Expected mean length of a completion.")
+        float | None, typer.Option("--mean-tokens", min=1, help="Expected mean completion length in tokens.")
     ] = None,
-    price: Annotated[float | None, typer.Option("--price", min=0, help="Of a GPU-hour, in any currency.")] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="One JSON object instead of the table.")] = False,
+    price: Annotated[
+        float | None, typer.Option("--price", min=0, help="Price of one GPU-hour, in any currency.")
+    ] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object instead of the table.")] = False,
     check: Annotated[
-        bool, typer.Option("--check", help="Measure small learner ranks on this machine beside their prediction.")
+        bool, typer.Option("--check", help="Compare the predicted memory of small learners with measurements here.")
     ] = False,
     scale_study: Annotated[
-        bool, typer.Option("--scale-study", help="Project runs of 1.5B to 72B on up to 1,000 GPUs.")
+        bool, typer.Option("--scale-study", help="Project runs of 1.5B to 72B parameters on up to 1,000 GPUs.")
     ] = False,
     fit: Annotated[
-        Path | None, typer.Option("--fit", help="--scale-study: output of `quorum bench scale` to fit the driver to.")
+        Path | None,
+        typer.Option("--fit", help="--scale-study: fit the driver's cost to this output of `quorum bench scale`."),
     ] = None,
-    seed: Annotated[int | None, typer.Option(min=0, help="--check: of the tokens; 0 if left out.")] = None,
+    seed: Annotated[int | None, typer.Option(min=0, help="--check: random seed for the tokens. Defaults to 0.")] = None,
 ) -> None:
-    """Say what a run takes and how long a step will be, from its configuration and the model's config.json.
+    """Estimate a run's memory and step time from its configuration and the model's config.json.
 
-    No weights are loaded and nothing is started, except with --check. Rates that are not given are estimates.
+    No weights are loaded and nothing is started, except with --check. Without --rates, speeds are estimated from the
+    GPU's data sheet.
     """
     given = _given(locals())
     _refuse_strangers(given)
@@ -68,7 +79,7 @@ def plan(
         tell(study(fit_of_file(fit) if fit else MEASURED))
         return
     if config is None:
-        raise ConfigError("nothing to plan: name a preset or a YAML file, or give --check or --scale-study")
+        raise ConfigError("There is nothing to plan. Name a preset or a YAML file, or pass --check or --scale-study.")
     from quorum.orchestration.planning.estimate import as_json as json_of
     from quorum.orchestration.planning.estimate import render
     from quorum.orchestration.planning.registries import load_run_config
@@ -78,7 +89,10 @@ def plan(
     loaded = load_run_config(config, overrides or [])
     if loaded.cluster.device == "cpu":
         if wrong := sorted(given - {"CONFIG", "overrides"}):
-            raise ConfigError(f"cluster.device is cpu, and {', '.join(wrong)} plan GPUs: leave one of the two out")
+            raise ConfigError(
+                f"cluster.device is cpu, so these GPU options do not apply: {', '.join(wrong)}. Remove them, or set "
+                "cluster.device=cuda."
+            )
         _print_machine(config, overrides or [])
         return
     device = find_device(device_name or "h100")
@@ -100,8 +114,8 @@ def _estimate(config: RunConfig, hardware: Hardware, rates: str | None, mean_tok
 
     if config.rollout.fleet:
         raise ConfigError(
-            "quorum plan counts samplers of one kind, rollout.fleet has several: plan with rollout.fleet=[] and the "
-            "rollout.tensor_parallel_size of each, or count the fleet's workers with `quorum train --dry-run`"
+            "`quorum plan` supports one kind of sampler, but rollout.fleet is set. Plan each kind with "
+            "rollout.fleet=[] and its rollout.tensor_parallel_size, or list the fleet with `quorum train --dry-run`."
         )
     planner = Planner(read_shape(config.model), hardware, _load_rates(rates) if rates else None, mean_tokens)
     return make_estimate(laid_out(config, hardware.gpus), planner)
@@ -123,7 +137,7 @@ def _load_rates(source: str) -> Rates:
 
 
 def _print_machine(config: str, overrides: Sequence[str]) -> None:
-    """Of a run on CPUs: memory and disk of this machine."""
+    """Print the memory and disk that a CPU run would need on this machine."""
     from quorum.orchestration.driver.checks import plan_lines, preflight
     from quorum.orchestration.driver.resume import config_of_run
 
@@ -133,16 +147,16 @@ def _print_machine(config: str, overrides: Sequence[str]) -> None:
 
 
 def _given(values: Mapping[str, object]) -> Set[str]:
-    """Of `plan`'s parameters those that have a value, as they are spelled."""
+    """Return the command-line names of the parameters of `plan` that have a value."""
     spelled = {"config": "CONFIG", "overrides": "overrides", "as_json": "--json"}
     given = (name for name, value in values.items() if value is not None and value is not False and value != [])
     return {spelled.get(name, f"--{name.replace('_', '-')}") for name in given}
 
 
 def _refuse_strangers(given: Set[str]) -> None:
-    """Options that the chosen mode has no use for."""
+    """Raise ConfigError if an option does not apply to the chosen mode."""
     for mode, own in (("--check", "--seed"), ("--scale-study", "--fit")):
         if mode in given and (wrong := given - {mode, own}):
-            raise ConfigError(f"`quorum plan {mode}` does not take {', '.join(sorted(wrong))}; it takes {own}")
+            raise ConfigError(f"`quorum plan {mode}` does not take {', '.join(sorted(wrong))}. It takes only {own}.")
         if own in given and mode not in given:
-            raise ConfigError(f"{own}: only with `quorum plan {mode}`")
+            raise ConfigError(f"{own} can only be used with `quorum plan {mode}`.")

@@ -1,4 +1,4 @@
-"""What is told of a finished step: a row of metrics, alarms, the timeline, a line on the screen; later the audit's."""
+"""Reporting of finished steps: metrics, alarms, the timeline, the progress line, and the records on disk."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ from quorum.voting.tally import MAX_COMPARED
 _LOG = logging.getLogger(__name__)
 
 EVAL_SHOWN = ("health", "average_accuracy", "majority_accuracy", "abstain_share", "completion_tokens_mean")
-"""What the line about an evaluation says of it."""
+"""The `eval/` metrics that appear in the log line of an evaluation."""
 
 
 class StepClock:
-    """Wall time of a step by phase, and of what goes on between two steps."""
+    """Measures the wall time of each phase of a step, and of the work between steps."""
 
     PHASES = ("rollout", "vote", "learn", "sync")
 
@@ -50,14 +50,14 @@ class StepClock:
         self.begin()
 
     def begin(self) -> None:
-        """A step begins."""
+        """Start timing a new step."""
         self.began = time.monotonic()
         self.spans: list[Span] = []
-        """Its phases in the order in which they ended."""
+        """The step's phases, in the order in which they ended."""
 
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
-        """The body belongs to a phase of the step."""
+        """Count the time of the block towards the named phase of the current step."""
         began = time.monotonic()
         try:
             yield
@@ -66,13 +66,13 @@ class StepClock:
 
     @contextmanager
     def between(self, metric: str) -> Iterator[None]:
-        """The body belongs to no step; the next one tells of it."""
+        """Time work between two steps. The next step reports the time under the name `metric`."""
         began = time.monotonic()
         yield
         self._between[metric] = self._between.get(metric, 0.0) + time.monotonic() - began
 
     def metrics(self) -> dict[str, float]:
-        """time/* metrics in seconds; what no phase claims is `wait`, so that the parts sum to the step."""
+        """Return the `time/` metrics in seconds. Time outside all phases is `wait`, so the parts add up to the step."""
         values = {f"time/{name}_seconds": 0.0 for name in self.PHASES}
         for span in self.spans:
             values[f"time/{span.name}_seconds"] += span.ended - span.began
@@ -81,13 +81,16 @@ class StepClock:
 
 
 class StepReporter:
-    """Of one attempt. It counts from the step that the attempt begins with."""
+    """Computes, writes and displays the metrics of steps and evaluations, from one start or restart to the next."""
 
     def __init__(
         self, run: Run, state: LoopState, guard: Guarding, rollout: RolloutPhase, tracer: Tracer | None
     ) -> None:
-        """Begin to tell from `state` on: `guard` sees every row before it is written, `rollout` and `tracer` know who
-        worked when; without a tracer there is no timeline."""
+        """Prepare to report the steps from `state` onwards.
+
+        `guard` sees every row of metrics before it is written. `rollout` and `tracer` supply the timings for the
+        timeline, which is not written if `tracer` is None.
+        """
         self._run, self._config, self._guard, self._rollout, self._tracer = run, run.config, guard, rollout, tracer
         self._branch, self._incarnation = state.branch, run.run_dir.info.incarnation
         self._metrics = MetricsWriter(run.run_dir.path, run.config, run.run_dir.info.run_id)
@@ -95,18 +98,18 @@ class StepReporter:
         pool = run.stack.pool
         self._num_lost, self._num_requeued = (0, 0) if pool is None else (pool.roster.num_lost, pool.num_requeued)
         self._completions = self._tokens = 0
-        """Of all steps so far."""
+        """The completions and completion tokens of all steps reported so far."""
         self._has_told = False
         self._token_seconds = token_seconds(run.config, find_rank_accelerators(run.stack))
         self.alarms = Alarms({**alarm_limits(run.config.voting.alarms), GAP: MOST_GAP}, state.alarms)
         self.gaps = GapLimit(state.first_gaps, has_usual=not run.config.rollout.max_off_policy_steps)
 
     def close(self, kind: object, error: BaseException | None, trace: object) -> None:
-        """The attempt is over; `error` ended it, if any."""
+        """Close the metric writers, and mark the run as failed in them if `error` is set."""
         self._metrics.close(is_failed=error is not None)
 
     def write(self, step: int, values: Mapping[str, float]) -> None:
-        """Write a row."""
+        """Write one row of metrics for a step."""
         self._metrics.log(step, self._branch, self._incarnation, dict(values))
 
     def report(
@@ -118,17 +121,21 @@ class StepReporter:
         synced: dict[str, float],
         clock: StepClock,
     ) -> dict[str, float]:
-        """Write and show a step, and what the audit found meanwhile in those before; returns the step's metrics.
+        """Compute, write and display the metrics of a step, and return them.
+
+        Audit results that have arrived for earlier steps are written as well.
 
         Args:
-            visits: one per group of the vote.
-            synced: metrics of its weight sync; empty where no weights were sent.
+            visits: For each group of the vote, how its label compares with earlier occurrences of its prompt.
+            synced: The metrics of the step's weight sync, or an empty dictionary if no weights were sent.
         """
         self._num_done = step + 1
         times, scoring = clock.metrics(), self._rollout.take_scoring_seconds()
         times["time/rollout_seconds"] -= scoring
         times["time/learn_seconds"] += scoring
-        is_ahead = self._config.rollout.max_off_policy_steps > 0  # samplers draw while a step is learnt from
+        is_ahead = (
+            self._config.rollout.max_off_policy_steps > 0
+        )  # Asynchronous samplers generate during the whole step.
         generating = times["time/step_seconds" if is_ahead else "time/rollout_seconds"]
         drawn = [group.receipt for group in vote.groups if group.receipt is not None]
         values = vote_metrics(
@@ -158,8 +165,8 @@ class StepReporter:
         return values
 
     def report_evaluation(self, step: int, values: dict[str, float]) -> dict[str, float]:
-        """Write and show an evaluation after `step` steps, with what the audit makes of it; returns all its metrics."""
-        values["guard/score"] = self._guard.see(step, values)  # before any reference is read
+        """Write and display the evaluation after `step` steps, and return its metrics with the audited scores."""
+        values["guard/score"] = self._guard.see(step, values)  # The guard must not see ground-truth scores.
         audit = self._run.audit
         found: dict[str, float] | None = {}
         if audit is not None:
@@ -167,16 +174,16 @@ class StepReporter:
             found = audit.wait_for(step, Role.EVAL, self._config.deadlines.vote_seconds, place)
             if audit.failure:
                 _LOG.info(audit.failure)
-        values = {**(found or {}), **values}  # what both measure: over all prompts, not the scored
+        values = {**(found or {}), **values}  # Prefer the driver's values, which also cover unlabeled prompts.
         self.write(step, values)
         _LOG.info(eval_line(step, values, found))
         return values
 
     def write_audited(self, seconds: float = 0.0) -> dict[str, float]:
-        """Write what the audit found in earlier steps, each under its own step, or finds within so many seconds.
+        """Write the audit's results for finished steps, each under its own step, waiting up to `seconds` for more.
 
         Returns:
-            The newest of it; empty when there is nothing new.
+            The metrics of the latest newly audited step, or an empty dictionary if there is none.
         """
         newest: dict[str, float] = {}
         audit, deadline = self._run.audit, time.monotonic() + seconds
@@ -193,7 +200,7 @@ class StepReporter:
     def _sampler_metrics(
         self, step: int, vote: StepVote, drawn: Sequence[Receipt], times: Mapping[str, float]
     ) -> dict[str, float]:
-        """What samplers did and waited; the autoscaling policy goes by it."""
+        """Return the samplers' metrics for a step, and pass the step's waiting times to the autoscaler."""
         pool, scaling = self._run.stack.pool, self._run.scaling
         if pool is None:
             return {}
@@ -222,19 +229,19 @@ class StepReporter:
         }
 
     def _tell_of_many_answers(self, step: int, vote: StepVote) -> None:
-        """Once: the vote compares only so many answers of a group with one another."""
+        """Warn once if a group has more distinct answers than the vote compares with each other."""
         num_answers = max((len(set(tally.answers)) for tally in vote.tallies), default=0)
         if num_answers > MAX_COMPARED and not self._has_told:
             self._has_told = True
             _LOG.warning(
-                f"a group of step {step} has {num_answers:,} different answers: the {MAX_COMPARED:,} most frequent are "
-                "compared with one another, the others equal only themselves (voting.extractor may read too much)"
+                f"A group in step {step} has {num_answers:,} different answers. Only the {MAX_COMPARED:,} most "
+                "frequent are checked for equivalence. Check that voting.extractor extracts only the final answer."
             )
 
     def _show_parts(
         self, step: int, vote: StepVote, rates: Mapping[str, float], transfer: float | None, clock: StepClock
     ) -> None:
-        """What a step has more to show than its row: values by sampler for the sinks, and its timeline."""
+        """Send per-sampler values to the experiment trackers, and write the step's timeline."""
         pool = self._run.stack.pool
         samplers = [] if pool is None else pool.samplers
         running = {sampler.sampler_id: len(sampler.calls) for sampler in samplers}
@@ -259,7 +266,7 @@ def _num_completions(drawn: Iterable[Receipt]) -> int:
 
 
 def rollout_metrics(drawn: Sequence[Receipt], seconds: float) -> dict[str, float]:
-    """rollout/* metrics of a step's groups, dropped ones too, that took so many seconds."""
+    """Compute the `rollout/` metrics of a step's groups, including dropped ones, generated in `seconds`."""
     if not drawn:
         return {"rollout/num_groups": 0.0}
     num_completions, num_tokens = _num_completions(drawn), sum(receipt.num_tokens for receipt in drawn)
@@ -276,7 +283,7 @@ def rollout_metrics(drawn: Sequence[Receipt], seconds: float) -> dict[str, float
 
 
 def tokens_per_second(drawn: Iterable[Receipt], seconds: float) -> dict[str, float]:
-    """Completion tokens per second by sampler."""
+    """Return the completion tokens per second of each sampler."""
     tokens: Counter[str] = Counter()
     for receipt in drawn:
         tokens[receipt.sampler_id] += receipt.num_tokens
@@ -284,7 +291,7 @@ def tokens_per_second(drawn: Iterable[Receipt], seconds: float) -> dict[str, flo
 
 
 def learn_metrics(stats: UpdateStats, has_kl: bool) -> dict[str, float]:
-    """learn/* metrics of a step."""
+    """Convert the statistics of a step's update to metrics."""
     if not stats.num_updates:
         skipped = stats.extra.get("learn/num_skipped_updates", 0.0)
         return {"learn/num_updates": 0.0, "learn/num_tokens": 0.0, "learn/num_skipped_updates": skipped}
@@ -302,20 +309,22 @@ def learn_metrics(stats: UpdateStats, has_kl: bool) -> dict[str, float]:
 
 
 def eval_line(step: int, values: Mapping[str, float], scores: Mapping[str, float] | None) -> str:
-    """What is shown of an evaluation; `scores` are those of its values that needed references, None while the audit
-    still works on them."""
+    """Format the log line of an evaluation.
+
+    `scores` holds the metrics that need ground truth. It is None if the audit has not finished them yet.
+    """
     shown = [f"{name} {values[f'eval/{name}']:.3f}" for name in EVAL_SHOWN if f"eval/{name}" in values]
     if scores is None:
-        shown.append("scores were not there within deadlines.vote_seconds and will be in audit/eval.jsonl")
+        shown.append("scoring exceeded deadlines.vote_seconds (the scores will be in audit/eval.jsonl)")
     elif not scores:
-        shown.append("not scored against references")
+        shown.append("not scored against ground truth")
     return f"evaluation after {step} steps: {', '.join(shown)}"
 
 
-# ---- How well a step used its machines: idle learner, bubbles, MFU.
+# ---- Hardware utilization: idle time, device counts and MFU
 
 PEAK_FLOPS = {"B200": 2250e12, "L40S": 362e12, "L4": 121e12, "A10G": 70e12}
-"""Dense bf16 FLOP/s of one GPU, by Ray's name of the accelerator; of those that `planning.shape` does not know."""
+"""Dense bfloat16 FLOP/s of GPUs that the planner does not list, keyed by Ray's accelerator type."""
 FORWARD_FLOPS = 2
 """FLOP per parameter and token of a forward pass."""
 NODE_QUERY_SECONDS = 60.0
@@ -370,10 +379,11 @@ def count_devices(plan: ResourcePlan, num_samplers: int) -> int:
 
 
 def load_metrics(plan: ResourcePlan, values: Mapping[str, float], needed: float | None) -> dict[str, float]:
-    """learn/idle_share, learn/mfu_share and time/bubble_share, each where it can be measured.
+    """Compute the learner's idle fraction, the overall idle fraction and MFU, omitting any that cannot be measured.
 
-    `values` are the step's metrics so far: the times, rollout/* and learn/*; `needed` are the seconds that its tokens
-    take at the ranks' peak, None where that is not known."""
+    `values` holds the step's `time/`, `rollout/` and `learn/` metrics. `needed` is the time in seconds that the update
+    would take at the peak FLOP/s of the ranks' GPUs, or None if that is unknown.
+    """
     if not plan.num_ranks:
         return {}
     seconds = values["time/learn_seconds"]
@@ -389,22 +399,26 @@ def load_metrics(plan: ResourcePlan, values: Mapping[str, float], needed: float 
 
 
 def trained_tokens(config: RunConfig, receipts: Sequence[ScoreReceipt]) -> float:
-    """Prompt and completion tokens of the completions trained on; a prompt counts for each, computed once or not. Those
-    without a gradient count a third: they go forward only."""
+    """Count the prompt and completion tokens of an update for MFU. Each prompt counts once per completion.
+
+    Groups without a gradient only need a forward pass, so their tokens are weighted by its share of the FLOP.
+    """
     table = StepTable.of(receipts, config.learner.overlong, config.rollout.max_completion_tokens)
     shares = np.where(table.moving_groups(config.learner), 1.0, FORWARD_FLOPS / training_flops(config))
     return float(sum(shares[row.group] * row.num_tokens for row in table.rows(table.trained_groups())))
 
 
-# ---- What the disk keeps of a finished step
+# ---- The records of a finished step on disk
 
 
 def write_step(log: DurableLog, ledger: Ledger, state: LoopState, vote: StepVote, kept: Iterable[EndState]) -> None:
-    """Write the groups of a step with their votes, and a ledger row for every one; whole once the log has settled.
+    """Write a step's groups with their votes, and add a ledger row for each group.
+
+    The group files are written in the background and are complete once `log` has been flushed.
 
     Args:
-        state: before the step.
-        kept: how each group ends that stayed in the batch.
+        state: The state of the loop before the step.
+        kept: The outcome of each group that stayed in the batch.
     """
     log.settle()
     for group, end in zip(vote.kept, kept, strict=True):

@@ -1,7 +1,7 @@
-"""What self-training learns where a format can win the vote: `python -m scripts.benchmarks.format_game`.
+"""Show what self-training learns when an answer format can win the vote: `python -m scripts.benchmarks.format_game`.
 
-A model of half a million parameters adds two digits, wrongly in a third of its answers, and puts half of them into a
-code fence. The first release's `final_answer` read such an answer as the fence, whatever stood in it.
+A model with 0.5M parameters adds two digits. A third of its answers are wrong, and half are inside a code fence. The
+legacy extractor `final_answer_1` reads every fenced answer as the fence itself, so all fenced answers agree.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ FENCE = "```"
 
 
 def main() -> None:
-    """Make the model, train it by both readers, and print how many answers are fenced and how many are right."""
+    """Build the model, train it with each extractor, and print the fractions of fenced and of correct answers."""
     with tempfile.TemporaryDirectory(prefix="quorum-bench-") as scratch:
         root = Path(scratch)
         _make_model(root / "base")
@@ -60,7 +60,7 @@ def _make_model(path: Path) -> None:
 
 
 def _run(root: Path, reader: str) -> list[tuple[float, float]]:
-    """(share of fenced answers, share of right ones) in the first and in the last step."""
+    """Train with one extractor, and return the fractions of fenced and correct answers in the first and last step."""
     run = root / reader
     train(
         "demo",

@@ -1,8 +1,7 @@
-"""Memory and time of commands that read what people have, at 1 and at 100 times the size: `python -m
-scripts.benchmarks.growth`.
+"""Measure how the memory and time of commands grow with their input: `python -m scripts.benchmarks.growth`.
 
-Every command runs in a process of its own. A long run has the groups of the short one again and again, under further
-steps.
+Each command runs in a separate process, once on a small input and once on an input 100 times as large. The large run
+directory repeats the groups of the small one under later step numbers.
 """
 
 from __future__ import annotations
@@ -25,10 +24,10 @@ from quorum.data.prepare.write import Example, content_keys, write_prepared
 
 MODEL = Path(__file__).parents[2] / "data/demo/base"
 STEPS, GROUPS = 50, 64
-"""Of the short run."""
+"""The number of steps, and of groups per step, in the small run."""
 PROMPTS, TEST_PROMPTS = 10_000, 500
 LONG_STEPS, LONG_GROUPS = 1000, 4
-"""Of the run whose metrics and ledger alone are read."""
+"""The same two numbers for the commands that read only the metrics and the ledger."""
 PAGE = (
     "import sys; from pathlib import Path; from quorum.orchestration.watch.inspect.index import RunIndex, Selection; "
     "from quorum.orchestration.watch.inspect.pages import list_page; "
@@ -45,12 +44,13 @@ used = resource.getrusage(resource.RUSAGE_CHILDREN)
 print(used.ru_utime + used.ru_stime, used.ru_maxrss / 1024)
 sys.exit(code)
 """
-"""In a small process: Linux counts the memory of the one that starts a program as that program's."""
+"""A launcher that reports a command's CPU time and peak memory. It must be a small process, because Linux counts the
+memory of the launching process towards the command's peak."""
 LIMIT_SECONDS = 3600.0
 
 
 def main() -> None:
-    """Measure, and print a table and the RESULT line."""
+    """Run the measurements, and print a table and the RESULT line."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=list(ROWS), nargs="*", default=list(ROWS))
     parser.add_argument("--times", type=int, default=100)
@@ -66,7 +66,7 @@ def main() -> None:
 
 
 def _used(words: Sequence[str]) -> tuple[float, float]:
-    """Seconds of CPU that `python WORDS` took with its child processes, and MB of the largest of them."""
+    """Run `python WORDS`, and return its CPU seconds, including child processes, and the peak MB of any one process."""
     command = [sys.executable, "-S", "-c", _MEASURE, sys.executable, *words]
     done = subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=LIMIT_SECONDS)
     seconds, megabytes = map(float, done.stdout.split())
@@ -118,7 +118,7 @@ def _subset(root: Path, times: int) -> list[str]:
 
 
 def _of_run(words: Sequence[str], root: Path, times: int) -> list[str]:
-    """Of the short run, or of one with all its groups `times` times."""
+    """Return the arguments of a command that reads a run with `times` copies of all groups."""
     run = _short_run(root)
     if times > 1:
         run = _repeated(run, times, GROUPS)
@@ -130,12 +130,12 @@ def _of_run(words: Sequence[str], root: Path, times: int) -> list[str]:
 
 
 def _of_steps(words: Sequence[str], root: Path, times: int) -> list[str]:
-    """Of a run with many steps of few groups."""
+    """Return the arguments of a command that reads a run with many steps and few groups per step."""
     return [*words, str(_repeated(_short_run(root), times * LONG_STEPS // STEPS, LONG_GROUPS))]
 
 
 def _short_run(root: Path) -> Path:
-    """Of simulated samplers; once for both sizes."""
+    """Create the small run with simulated samplers, unless it exists already, and return its path."""
     run = root / "run"
     if not run.exists():
         words = (f"run.dir={run}", f"model.path={MODEL}", _rows(root / "prompts.jsonl", _sums(4096)))
@@ -147,7 +147,7 @@ def _short_run(root: Path) -> Path:
 
 
 def _repeated(run: Path, times: int, groups_per_step: int) -> Path:
-    """A copy whose metrics and ledger go on for `times` as many steps, with so many groups of each in the ledger."""
+    """Copy a run, repeat its metrics and ledger `times` times, and keep `groups_per_step` ledger rows per step."""
     copy = run.with_name(f"run-{times}")
     shutil.copytree(run, copy)
     for name in ("metrics.jsonl", "ledger.jsonl"):
@@ -174,7 +174,7 @@ ROWS: dict[str, Callable[[Path, int], list[str]]] = {
     "report of steps": partial(_of_steps, ("-m", "quorum", "report")),
     "ledger of 10 steps": partial(_of_steps, ("-c", SPAN)),
 }
-"""Name -> what makes the files of a size below a folder, and returns the arguments of the Python that reads them."""
+"""The measured commands by name. Each function creates an input of a given size and returns Python's arguments."""
 
 if __name__ == "__main__":
     main()

@@ -1,4 +1,4 @@
-"""What the durable log costs per group when groups share records: `python -m scripts.benchmarks.log_records [DIR]`."""
+"""Measure the write-ahead log with several groups per record: `python -m scripts.benchmarks.log_records [DIR]`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NUM_GROUPS = 64
 
 
 def main() -> None:
-    """Print milliseconds per group by its completions and tokens, and by groups in a record, on the disk of DIR."""
+    """Print the milliseconds per group for several group and record sizes, writing to the disk that holds DIR."""
     for completions, tokens in ((16, 4), (32, 1000)):
         groups = [random_group(n, [tokens] * completions, np.random.default_rng(n)) for n in range(NUM_GROUPS)]
         for size in (1, 4, 16):

@@ -1,11 +1,10 @@
-"""What `quorum probe` is worth: its verdicts on settings whose long runs are known.
+"""Check the verdicts of `quorum probe` against settings whose full training results are known.
 
     python -m scripts.benchmarks.probe_verdicts ARM_DIR... [--steps 20] [--out runs/probes]
 
-An ARM_DIR holds runs of one setting as `seed-N`, as `quorum experiment` leaves them. Each is probed once, on its
-training prompts, with a seed that none of its runs had. A verdict, made without references, is right when it says go
-and the runs gained `MIN_GAIN` in true accuracy in the mean, or says no go and they did not. Beside it stands what
-always saying go would score.
+Each ARM_DIR holds the `seed-N` runs that `quorum experiment` wrote for one setting. Each setting is probed once on its
+training prompts, with a new seed and without ground truth. A "go" verdict is correct if the runs gained at least
+`MIN_GAIN` in accuracy on average, and a "no go" verdict is correct otherwise. The baseline always says "go".
 """
 
 from __future__ import annotations
@@ -22,22 +21,22 @@ from quorum.orchestration.offline.probe import MIN_GAIN, Outlook, outlook, try_o
 from quorum.orchestration.records.run_dir import read_config, read_info
 
 SEED = 1000
-"""Of the probes; no run of an experiment has it."""
+"""The seed of all probes. No experiment uses it."""
 
 
 def long_gain(arm: Path) -> float:
-    """What the arm's runs gained in accuracy, mean over seeds."""
+    """Return the accuracy gain of an arm's runs, averaged over seeds."""
     runs = sorted(arm.glob("seed-*"))
     gained = gains([read_run(arm.name, 0, run) for run in runs if read_info(run).state == "done"])
     if not runs or len(gained) != len(runs):
         raise SystemExit(
-            f"{arm}: want finished runs in seed-N directories, evaluated before the first and after the last step"
+            f"{arm} must hold finished runs in seed-N directories, each evaluated before and after training."
         )
     return math.fsum(gained) / len(gained)
 
 
 def probe(arm: Path, out: Path, num_steps: int) -> Outlook:
-    """The verdict without references; one that is there already is read again."""
+    """Probe an arm's setting, or reuse a finished probe in `out`, and return the verdict without ground truth."""
     if not out.exists():
         like = min(arm.glob("seed-*"))
         config = read_config(like)
@@ -52,7 +51,7 @@ def probe(arm: Path, out: Path, num_steps: int) -> Outlook:
             live=False,
         )
     elif read_info(out).state not in ("done", "stopped") or read_config(out).run.num_steps != num_steps:
-        raise SystemExit(f"{out} holds another probe, or one that was cut off: move it away, or name another --out")
+        raise SystemExit(f"{out} holds a different or unfinished probe. Move it, or choose another --out.")
     return dataclasses.replace(outlook(out), accuracy=None)
 
 
@@ -60,7 +59,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     summary = (__doc__ or "").partition("\n")[0]
     parser = argparse.ArgumentParser(prog="python -m scripts.benchmarks.probe_verdicts", description=summary)
     parser.add_argument("arms", nargs="+", type=Path, metavar="ARM_DIR", help="runs/experiments/NAME/ARM")
-    parser.add_argument("--steps", type=int, default=20, help="of each probe")
+    parser.add_argument("--steps", type=int, default=20, help="training steps of each probe")
     parser.add_argument("--out", type=Path, default=Path("runs/probes"), help="directory of the probes")
     args = parser.parse_args(argv)
     truths, estimates, rights = [long_gain(arm) for arm in args.arms], [], []

@@ -1,7 +1,8 @@
-"""Seconds from a data file to rendered prompts, beside `datasets.map`: `python -m scripts.benchmarks.prompts`.
+"""Compare the time to render prompts with that of `datasets.map`: `python -m scripts.benchmarks.prompts`.
 
-Both sides read a JSONL file of short questions, apply the model's chat template and tokenize, over all cores, each in a
-process of its own. Then the same set is opened again, beside one of a thousand prompts.
+Each implementation runs in a separate process with all cores. It reads a JSONL file of short questions, applies the
+model's chat template and tokenizes. Quorum then opens the same file again from its cache, and also a file of 1,000
+prompts for comparison.
 """
 
 from __future__ import annotations
@@ -25,12 +26,12 @@ LIMIT_SECONDS = 3600.0
 
 
 def main() -> None:
-    """Measure, and print the RESULT line."""
+    """Run the measurements and print the RESULT line."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--prompts", type=int, default=1_000_000)
-    parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="whose tokenizer is used")
+    parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="model whose tokenizer is used")
     options = parser.parse_args()
-    from transformers import AutoTokenizer  # takes seconds, which --help need not
+    from transformers import AutoTokenizer  # This import takes seconds, so --help skips it.
 
     tokenizer = AutoTokenizer.from_pretrained(options.model)
 
@@ -58,21 +59,21 @@ def _write(path: Path, count: int) -> Path:
 
 
 def serve(pipe: Connection, render: Callable[[Path, Any], None], file: Path, tokenizer: Any) -> None:
-    """Render once, and tell the seconds."""
+    """Render the prompts once and send the elapsed seconds to the parent process."""
     began = time.monotonic()
     render(file, tokenizer)
     pipe.send(time.monotonic() - began)
 
 
 def by_us(file: Path, tokenizer: Any) -> None:
-    """Rendered prompts are kept beside the file."""
+    """Render the prompts with Quorum, caching them next to the file."""
     source = DataSource(path=str(file))
     section = DataSection(train=(source,))
     load_prompts([source], section, tokenizer, max_prompt_tokens=512, folder=file.parent / ".prompts")
 
 
 def by_datasets(file: Path, tokenizer: Any) -> None:
-    """As its documentation has it."""
+    """Render the prompts with a batched, multi-process `datasets.map`."""
     import datasets
 
     def render(rows: dict[str, list[str]]) -> dict[str, Any]:
@@ -86,6 +87,6 @@ def by_datasets(file: Path, tokenizer: Any) -> None:
 
 
 if __name__ == "__main__":
-    from scripts.benchmarks import prompts  # by this name a side finds its functions
+    from scripts.benchmarks import prompts  # Child processes cannot unpickle functions from __main__.
 
     prompts.main()

@@ -1,4 +1,4 @@
-"""What benches compare is the same work on both sides, and what they make of it."""
+"""Tests that the benchmarks give both implementations the same work and compute their figures correctly."""
 
 from __future__ import annotations
 
@@ -41,16 +41,16 @@ PUBLISHED = {
     "llama-3.1-8b": 8_030_261_248,
     "qwen3-14b": 14_768_307_200,
 }
-"""Parameters, as the index of each model's weights states them."""
+"""The parameter count of each model, from the index of its published weights."""
 
 
 @pytest.mark.parametrize("name", PUBLISHED)
-def test_a_shape_has_as_many_parameters_as_the_published_model(name: str) -> None:
+def test_shape_has_the_parameter_count_of_the_published_model(name: str) -> None:
     pytest.importorskip("transformers")
     assert make_shape(name, SHAPES[name]).num_parameters == PUBLISHED[name]
 
 
-def test_a_shape_is_saved_without_weights_for_an_engine_that_makes_its_own(tmp_path: Path) -> None:
+def test_shape_is_saved_with_a_tokenizer_and_without_weights(tmp_path: Path) -> None:
     pytest.importorskip("transformers")
     save_shape(tmp_path, "llama-3.1-8b")
     config = json.loads((tmp_path / "config.json").read_text())
@@ -58,14 +58,14 @@ def test_a_shape_is_saved_without_weights_for_an_engine_that_makes_its_own(tmp_p
     assert not list(tmp_path.glob("*.safetensors")) and (tmp_path / "tokenizer.json").is_file()
 
 
-def test_the_work_of_learn_has_the_lengths_that_the_page_promises() -> None:
+def test_learn_benchmark_has_the_documented_completion_lengths() -> None:
     lengths = np.asarray(CASES["3m"][1].lengths())
     assert lengths.shape == (32, 16) and lengths.max() == 192 and 70 <= lengths.mean() <= 84
     short = np.asarray(CASES["3m_short"][1].lengths())
     assert (short.min(), short.max()) == (4, 30)
 
 
-def test_trl_is_handed_the_tokens_and_advantages_that_our_learner_has() -> None:
+def test_trl_gets_the_same_tokens_and_advantages_as_quorum() -> None:
     work = Work(2, 4, 3, is_short=True)
     padded, batch = padded_batch(work), work.batch()
     rows = [completion.token_ids for group in batch.groups for completion in group.completions]
@@ -80,8 +80,8 @@ def test_trl_is_handed_the_tokens_and_advantages_that_our_learner_has() -> None:
 
 
 @pytest.mark.parametrize("longest", [4, 80])
-def test_trl_is_paid_the_same_rewards_as_ours(longest: int) -> None:
-    """The preset's vote against the few lines of TRL's side."""
+def test_trl_gets_the_same_rewards_as_quorum(longest: int) -> None:
+    """Compare the `bench` preset's vote with the reward function that TRL is given."""
     section = load_run_config("bench", ["model.path=m", "data.train.0.path=p"]).voting
     for seed in range(20):
         rng = random.Random(seed)
@@ -92,7 +92,7 @@ def test_trl_is_paid_the_same_rewards_as_ours(longest: int) -> None:
 
 
 @pytest.mark.parametrize(("cores", "half"), [(1, 1), (9, 4)])
-def test_our_side_has_the_cores_that_trl_has(monkeypatch: pytest.MonkeyPatch, cores: int, half: int) -> None:
+def test_quorum_and_trl_get_the_same_cores(monkeypatch: pytest.MonkeyPatch, cores: int, half: int) -> None:
     monkeypatch.setattr("quorum.benchmarks.pipeline_trl.usable_cores", lambda: cores)
     words = ["model.path=m", "data.train.0.path=p"]
     for name, work in WORKLOADS.items():
@@ -102,7 +102,7 @@ def test_our_side_has_the_cores_that_trl_has(monkeypatch: pytest.MonkeyPatch, co
         assert all(settings["use_vllm"] for settings in candidates(work, "cuda").values())
 
 
-def test_steps_are_compared_in_pairs_and_only_where_both_drew_as_much() -> None:
+def test_steps_are_compared_in_pairs_and_only_at_equal_lengths() -> None:
     def step(seconds: float, tokens: float) -> dict[str, float]:
         return {"time/step_seconds": seconds, "learn/num_tokens": 512 * tokens, "vote/reward_mean": 0.1}
 
@@ -111,18 +111,18 @@ def test_steps_are_compared_in_pairs_and_only_where_both_drew_as_much() -> None:
 
     found = figures(WORKLOADS["spread"], [(step(2, 77), trl(6)), (step(1, 76), trl(4)), (step(4, 78), trl(8))])
     assert found["over_trl"] == 3.0 and found["trl_step_seconds"] == 6.0
-    with pytest.raises(StageError, match=r"90\.0 tokens in the mean here and 77\.0 with TRL"):
+    with pytest.raises(StageError, match=r"90\.0 tokens with Quorum and 77\.0 with TRL"):
         figures(WORKLOADS["spread"], [(step(2, 90), trl(6))])
 
 
-def test_the_curve_is_the_rate_by_number_of_samplers_and_its_share_of_a_straight_line() -> None:
+def test_rollout_figures_give_throughput_and_fraction_of_linear_scaling() -> None:
     found = rollout_figures({1: [(4.0, 400), (2.0, 400), (5.0, 300)], 2: [(2.0, 400), (2.0, 400), (2.0, 300)]})
     assert (found["tokens_per_second_1"], found["tokens_per_second_2"]) == (100.0, 200.0)
     assert (found["linear_share_1"], found["linear_share_2"], found["tokens_equal"]) == (1.0, 1.0, True)
     assert rollout_figures({2: [(4.0, 400)], 4: [(4.0, 401)]})["tokens_equal"] is False
 
 
-def test_readiness_is_compared_with_ray_and_the_slowest_part_of_the_same_start() -> None:
+def test_startup_is_compared_with_ray_plus_the_slowest_component() -> None:
     start = {"seconds": 20, "ready_seconds": 15, "phases": {"ray": 2, "actors": 10}, "parts": {"samplers": 10}}
     more = start | {"phases": {"nodes": 4, "ray": 4, "actors": 10}, "parts": {"samplers": 16}}
     found = startup_figures([start, more])
@@ -131,13 +131,13 @@ def test_readiness_is_compared_with_ray_and_the_slowest_part_of_the_same_start()
 
 
 @pytest.mark.parametrize(("ended", "lost"), [([2, 0, 1], 0), ([0, 2], 1), ([0, 1, 1], 1), ([3], 3)])
-def test_a_group_is_lost_when_its_id_never_ends_or_ends_twice(ended: list[int], lost: int) -> None:
+def test_missing_and_duplicate_group_ids_count_as_lost(ended: list[int], lost: int) -> None:
     assert lost_groups(ended) == lost
 
 
-def test_samplers_that_share_an_actor_draw_side_by_side_and_each_one_group_after_the_other() -> None:
+def test_hosted_samplers_run_concurrently_with_one_group_each() -> None:
     class Remote:
-        """Calls at once what Ray would call there."""
+        """A stand-in for a Ray actor method whose `remote` calls the method directly."""
 
         def __init__(self, method: object) -> None:
             self.remote = method
@@ -157,8 +157,10 @@ def test_samplers_that_share_an_actor_draw_side_by_side_and_each_one_group_after
 
 
 @pytest.mark.parametrize("code", [PAGE, SPAN])
-def test_what_growth_runs_reads_a_run(code: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Text that names modules, which no type checker sees."""
+def test_snippets_of_the_growth_benchmark_can_read_a_run(
+    code: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The snippets are strings, so no type checker notices when a module that they import moves."""
     row = LedgerRow(
         branch=0,
         group_id=1,

@@ -1,4 +1,4 @@
-"""A side's process: every answer is read, its death is said with its last words, and what it started ends with it."""
+"""Tests of the benchmark helpers: child processes, alternating repeats, progress output and the choice of dtype."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ def side(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Side]:
     del sys.modules["toy_side"]
 
 
-def test_a_side_ends_with_everything_that_came_from_it(side: Side) -> None:
+def test_exit_ends_all_descendant_processes(side: Side) -> None:
     pids = [side.ask("start one"), side.ask("start another")]
     side.__exit__()
     assert left_after(pids, 10) == []
 
 
-def test_what_a_side_and_its_processes_hold_is_told(side: Side, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_of_descendant_processes_is_included(side: Side, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorum.benchmarks.harness.LOOK_SECONDS", 0.05)
     with held_together(side.pid) as held:
         side.ask("hold 200 MB")
@@ -57,18 +57,18 @@ def test_what_a_side_and_its_processes_hold_is_told(side: Side, monkeypatch: pyt
     assert 0.18 < max(held) < 0.4
 
 
-def test_a_side_that_is_late_is_named(side: Side) -> None:
+def test_timeout_error_names_the_implementation(side: Side) -> None:
     side.tell("sleep")
     with pytest.raises(StageError, match=r"the toy did not answer within 0\.1 s"):
         side.answer(0.1)
 
 
-def test_a_dead_side_is_named_with_its_last_words(side: Side) -> None:
-    with pytest.raises(StageError, match="the toy ended: no memory left"):
+def test_exit_error_quotes_the_last_output(side: Side) -> None:
+    with pytest.raises(StageError, match="the toy exited. Its last output was: no memory left"):
         side.ask("die")
 
 
-def test_sides_take_turns_and_what_warms_up_is_left_out() -> None:
+def test_call_order_alternates_and_warm_up_is_discarded() -> None:
     calls: list[str] = []
     steps = in_turns(2, lambda: calls.append("a") or len(calls), lambda: calls.append("b") or len(calls))
     assert calls == ["b", "a", "a", "b", "b", "a"]

@@ -1,4 +1,4 @@
-"""Results with the repeats behind them, stored and compared: each figure in its better direction."""
+"""Tests of storing benchmark results and comparing them with a baseline."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_the_table_shows_median_and_spread_of_every_figure() -> None:
         ("completion_tokens_mean trl_rows_3m", ""),
     ],
 )
-def test_figures_are_judged_in_their_better_direction_and_the_other_sides_not_at_all(names: str, side: str) -> None:
+def test_each_figure_has_a_better_direction_except_those_of_the_baseline(names: str, side: str) -> None:
     assert {name: better(name) for name in names.split()} == dict.fromkeys(names.split(), side)
 
 
@@ -62,40 +62,40 @@ def moved(over: float, rate: float) -> dict[str, Any]:
     return RESULT.document() | {"figures": {"over_bare": over, "tokens_per_second": rate, "tokens_equal": False}}
 
 
-def test_only_what_is_worse_by_more_than_the_tolerance_is_told() -> None:
+def test_only_figures_worse_than_the_tolerance_are_reported() -> None:
     baseline = RESULT.document()
-    assert compare(baseline, moved(1.2, 91.0), 0.10)[1] == [], "9% worse, both of them"
+    assert compare(baseline, moved(1.2, 91.0), 0.10)[1] == [], "both are 9% worse"
     assert compare(baseline, moved(1.25, 89.0), 0.10)[1] == ["over_bare", "tokens_per_second"]
-    assert compare(baseline, moved(0.5, 300.0), 0.0)[1] == [], "better is fine"
+    assert compare(baseline, moved(0.5, 300.0), 0.0)[1] == [], "improvements never fail"
 
 
-def test_on_another_machine_only_ratios_are_judged_and_what_else_differs_is_said() -> None:
+def test_only_ratios_are_judged_on_another_machine() -> None:
     figures = {"over_bare": 1.1, "tokens_per_second": 100.0, "linear_share_4": 1.0, "gone_seconds": 1.0}
     baseline = RESULT.document() | {"machine": "an abacus", "versions": {"python": "2.7"}, "figures": figures}
     now = moved(2.0, 1.0)
     now["figures"]["linear_share_4"] = 0.5
     text, worse = compare(baseline, now, 0.10)
     assert worse == ["over_bare"]
-    for words in ("ANOTHER MACHINE, an abacus", "versions differ: python 2.7 ->", "the baseline alone: gone_seconds"):
+    for words in ("another machine (an abacus)", "Versions differ: python 2.7 ->", "in the baseline: gone_seconds"):
         assert words in text
 
 
 def test_a_baseline_of_another_bench_or_workload_is_refused(tmp_path: Path) -> None:
     path = stored(tmp_path)
-    with pytest.raises(ConfigError, match="bench toy, this is other"):
+    with pytest.raises(ConfigError, match="benchmark toy, not other"):
         read_baseline(path, "other", WORKLOAD)
-    with pytest.raises(ConfigError, match="seed 3 there, 4 here; workload 'short' there, 'spread' here"):
+    with pytest.raises(ConfigError, match="seed was 3 and is now 4; workload was 'short' and is now 'spread'"):
         read_baseline(path, "toy", {"workload": "spread", "seed": 4})
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"bench": "toy"}', None])
-def test_a_file_that_is_no_result_is_refused(tmp_path: Path, text: str | None) -> None:
+def test_file_that_is_not_a_result_is_refused(tmp_path: Path, text: str | None) -> None:
     if text is not None:
         (tmp_path / "base.json").write_text(text)
     with pytest.raises(DataError, match="--json"):
         read_baseline(tmp_path / "base.json", "toy", WORKLOAD)
 
 
-def test_a_result_of_another_layout_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match="store it again"):
+def test_result_with_another_schema_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match="has schema 99, but this version reads 1"):
         read_baseline(stored(tmp_path, schema=99), "toy", WORKLOAD)

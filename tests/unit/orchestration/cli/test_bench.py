@@ -1,4 +1,4 @@
-"""`quorum bench`: options, stored results and comparisons, with a bench that measures nothing."""
+"""Tests of the options, stored results and comparisons of `quorum bench`, mostly with a stub benchmark."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from quorum.orchestration.cli.main import app
 
 RATES = {"now": 100.0}
 RUNS: list[int] = []
-"""Repeats of every run of the toy."""
+"""The number of repeats in each call of the stub benchmark."""
 
 
 @pytest.fixture(autouse=True)
@@ -42,7 +42,7 @@ def bench(*words: str) -> tuple[int, str]:
     return done.exit_code, done.output
 
 
-def test_it_prints_a_table_and_ends_with_the_result_line(tmp_path: Path) -> None:
+def test_output_is_progress_then_a_table_then_the_result_line(tmp_path: Path) -> None:
     code, output = bench("toy", "--repeats", "2", "--keep", str(tmp_path))
     progress, *lines = output.splitlines()
     assert progress == "quorum: preparing the benchmark `toy`"
@@ -51,7 +51,7 @@ def test_it_prints_a_table_and_ends_with_the_result_line(tmp_path: Path) -> None
     assert json.loads(lines[-1].removeprefix("RESULT "))["tokens_per_second"] == 100.0
 
 
-def test_a_stored_result_is_a_baseline_that_fails_past_the_tolerance(tmp_path: Path) -> None:
+def test_comparison_with_a_stored_result_fails_beyond_the_tolerance(tmp_path: Path) -> None:
     base = str(tmp_path / "base.json")
     assert bench("toy", "--json", base)[0] == 0
     RATES["now"] = 92.0
@@ -69,12 +69,12 @@ def test_a_baseline_of_another_workload_is_refused_before_anything_is_measured(t
     bench("toy", "--json", base)
     RUNS.clear()
     code, output = bench("toy", "--workload", "short", "--seed", "1", "--against", base)
-    assert code == 2 and "workload 'spread' there, 'short'" in output and "seed 0 there" in output
+    assert code == 2 and "workload was 'spread' and is now 'short'" in output and "seed was 0" in output
     assert not RUNS
 
 
 @pytest.mark.parametrize("typed", [mode for mode in BENCHES if mode != "run"])
-def test_every_bench_takes_the_options_that_are_listed(typed: str) -> None:
+def test_every_fixed_workload_mode_takes_its_listed_options(typed: str) -> None:
     run = import_module(f"quorum.benchmarks.{BENCHES[typed][0]}").run
     assert list(signature(run).parameters) == ["root", "repeats", "seed", *OPTIONS.get(typed, {})]
 
@@ -89,8 +89,8 @@ def test_every_bench_takes_the_options_that_are_listed(typed: str) -> None:
         (["toy", "--json", "/proc/x/y.json"], "--json /proc/x/y.json cannot be written"),
         (["rollout", "--samplers", "1,two"], "as in 1,2,4"),
         (["rollout", "--samplers", "0"], "must be positive integers"),
-        (["pipeline", "--against", "trl", "--workload", "no"], "there are: spread, short, real"),
-        (["rollout", "--model", "gpt-7"], "there are: tiny"),
+        (["pipeline", "--against", "trl", "--workload", "no"], "one of: spread, short, real"),
+        (["rollout", "--model", "gpt-7"], "one of: tiny"),
         (["nothing"], "one of: run, elastic"),
         (["run"], "needs a preset name or a YAML file"),
         (["run", "demo", "learner.lr=1"], "learner.learning_rate"),
@@ -102,6 +102,6 @@ def test_every_bench_takes_the_options_that_are_listed(typed: str) -> None:
         (["vote", "--chart", "x.html"], "does not take --chart"),
     ],
 )
-def test_options_that_the_bench_has_no_use_for_are_refused(words: list[str], wanted: str) -> None:
+def test_invalid_and_inapplicable_options_are_refused(words: list[str], wanted: str) -> None:
     code, output = bench(*words)
     assert code == 2 and wanted in output

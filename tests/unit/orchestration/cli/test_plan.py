@@ -1,4 +1,4 @@
-"""`quorum plan` from a configuration and a config.json: no weights, no tokenizer, no GPU."""
+"""Tests of `quorum plan`, which needs only a configuration and the model's config.json."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def plan(*words: str, code: int = 0) -> str:
     return done.output
 
 
-def test_it_says_what_a_run_takes_and_which_split_is_fastest(model: str) -> None:
+def test_plan_reports_size_cost_and_the_fastest_gpu_split(model: str) -> None:
     apart = ["rollout.num_samplers=1", "rollout.tensor_parallel_size=2", "learner.num_ranks=1"]
     made = json.loads(plan("srt", model, "learner.zero_stage=2", *apart, "--price", "2", "--json"))
     assert made["num_parameters"] == 1_543_714_304 and made["problems"] == []
@@ -39,7 +39,7 @@ def test_it_says_what_a_run_takes_and_which_split_is_fastest(model: str) -> None
     assert "estimated" in made["rates"]["source"]
 
 
-def test_its_table_names_the_setting_that_makes_it_fit(model: str) -> None:
+def test_table_names_the_setting_that_makes_the_run_fit(model: str) -> None:
     large = ["learner.gradient_checkpointing=false", "learner.max_tokens_per_micro_batch=65536"]
     printed = plan("srt", model, "learner.zero_stage=2", *large)
     assert "DOES NOT FIT" in printed and "set learner.max_tokens_per_micro_batch=" in printed
@@ -48,16 +48,19 @@ def test_its_table_names_the_setting_that_makes_it_fit(model: str) -> None:
 @pytest.mark.parametrize(
     ("words", "wanted"),
     [
-        (["srt", "--fit", "x"], "--fit: only with `quorum plan --scale-study`"),
-        (["srt", "--seed", "0"], "--seed: only with `quorum plan --check`"),
-        (["--check", "--gpus", "8"], "`quorum plan --check` does not take --gpus; it takes --seed"),
-        (["srt", "--scale-study", "--json"], "does not take --json, CONFIG; it takes --fit"),
-        (["srt", "cluster.device=cpu", "--price", "1"], "cluster.device is cpu, and --price plan GPUs"),
+        (["srt", "--fit", "x"], "--fit can only be used with `quorum plan --scale-study`"),
+        (["srt", "--seed", "0"], "--seed can only be used with `quorum plan --check`"),
+        (["--check", "--gpus", "8"], "`quorum plan --check` does not take --gpus. It takes only --seed"),
+        (["srt", "--scale-study", "--json"], "does not take --json, CONFIG. It takes only --fit"),
+        (
+            ["srt", "cluster.device=cpu", "--price", "1"],
+            "cluster.device is cpu, so these GPU options do not apply: --price",
+        ),
         (["srt", "--device-name", "tpu"], "h200"),
         ([], "nothing to plan"),
     ],
 )
-def test_options_that_lead_nowhere_are_refused_by_name(words: list[str], wanted: str) -> None:
+def test_inapplicable_options_are_refused_by_name(words: list[str], wanted: str) -> None:
     assert wanted in plan(*words, code=2)
 
 
@@ -93,7 +96,7 @@ def test_rates_are_read_from_a_stored_benchmark_result(model: str, tmp_path: Pat
         ("tokens: 1", "rates.json: invalid JSON"),
     ],
 )
-def test_rates_that_are_no_rates_are_refused_by_name(tmp_path: Path, text: str, wanted: str) -> None:
+def test_invalid_rates_are_refused_by_field_name(tmp_path: Path, text: str, wanted: str) -> None:
     path = tmp_path / "rates.json"
     path.write_text(text)
     with pytest.raises(ConfigError, match=wanted):

@@ -1,4 +1,4 @@
-"""Figures of a step and of a whole run."""
+"""Tests of the utilization metrics of a step and of the final figures of a run."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ def plan(**fields: Any) -> Any:
 
 
 def load(actors: Any, values: dict[str, float], peak: float | None = None) -> dict[str, float]:
-    """Of a step on a group with a gradient, and on one whose completions earn alike; each has one cut completion."""
+    """Compute the metrics of a step with two groups, one of which has equal rewards and so no gradient.
+
+    Each group has one truncated completion, which is masked.
+    """
     config = run_config(learner={"overlong": {"mask": True}})
     completions = [make_completion(i, [7] * n, finish_reason=end) for i, (n, end) in enumerate(LENGTHS)]
     groups = [make_group(completions, prompt=make_prompt(0, (1, 2, 3, 4, 5))) for _ in range(2)]
@@ -39,13 +42,13 @@ def load(actors: Any, values: dict[str, float], peak: float | None = None) -> di
     return load_metrics(actors, values, None if peak is None else peak * trained_tokens(config, receipts))
 
 
-def test_bubbles_are_the_mean_of_samplers_and_ranks_idle_time() -> None:
+def test_bubble_share_is_the_mean_idle_time_of_samplers_and_ranks() -> None:
     values = TIMES | {"rollout/idle_share": 0.2, "rollout/num_samplers": 6.0, "learn/num_updates": 1.0}
     found = load(plan(), values)
     assert found == pytest.approx({"learn/idle_share": 0.6, "time/bubble_share": (6 * 0.2 + 2 * 0.6) / 8})
 
 
-def test_what_cannot_be_measured_is_left_out() -> None:
+def test_metrics_that_cannot_be_measured_are_omitted() -> None:
     shared = load(plan(colocate=True), TIMES | {"rollout/idle_share": 0.2})
     assert set(shared) == {"learn/idle_share"}
     assert load(plan(num_ranks=0), TIMES) == {}
@@ -55,7 +58,7 @@ def test_mfu_is_six_flop_per_parameter_and_token_over_the_peak() -> None:
     peak = 6 * 1000 / 1e6
     found = load(plan(), TIMES | {"learn/num_updates": 1.0}, peak)
     tokens = (10 + 40) + 2 * 5
-    assert found["learn/mfu_share"] == pytest.approx((6 + 2) * 1000 * tokens / (3.0 * 1e6)), "without a gradient: 2"
+    assert found["learn/mfu_share"] == pytest.approx((6 + 2) * 1000 * tokens / (3.0 * 1e6)), "forward only: 2 FLOP"
     assert "learn/mfu_share" not in load(plan(), TIMES | {"learn/num_updates": 0.0}, peak)
 
 
@@ -102,12 +105,12 @@ def evaluation(step: int, accuracy: float) -> dict[str, float]:
     [
         ([], {}),
         ([evaluation(0, 0.25)], {"before": 0.25}),
-        ([evaluation(8, 0.75)], {"after": 0.75}),  # a resume changed the prompts: there is nothing to compare it with
+        ([evaluation(8, 0.75)], {"after": 0.75}),  # A resume changed the prompts, so no baseline exists.
         ([evaluation(0, 0.25), evaluation(8, 0.75)], {"before": 0.25, "after": 0.75, "gain": 0.5}),
-        ([evaluation(0, 0.25), evaluation(4, 0.5)], {"before": 0.25}),  # the audit did not get to the last one
+        ([evaluation(0, 0.25), evaluation(4, 0.5)], {"before": 0.25}),  # The last evaluation was not scored.
     ],
 )
-def test_a_gain_is_told_between_two_evaluations_alone(scored, said, monkeypatch) -> None:
+def test_gain_is_reported_only_with_two_comparable_evaluations(scored, said, monkeypatch) -> None:
     monkeypatch.setattr(training, "RunView", lambda path: SimpleNamespace(evaluations=scored))
     monkeypatch.setattr(training, "closed_files", lambda path, role: {0: "", 8: ""})
     result = training.RunResult(Path("r"), 8, Path("m"), Path("r.html"), 1.0, 0)
