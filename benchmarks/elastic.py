@@ -33,7 +33,7 @@ SETTINGS = (
     "rollout.dispatch.max_completions_per_sampler=256",
     "learner.importance.mode=truncate",
 )
-POLL_SECONDS, CALL_SECONDS, MOST_SECONDS = 0.01, 10.0, 240.0
+POLL_SECONDS, CALL_SECONDS, SCALING_TIMEOUT_SECONDS = 0.01, 10.0, 240.0
 VOTES, TRAINED, AGREEMENT = 64, 32, 0.8
 
 
@@ -80,7 +80,7 @@ def _watch(pool: SamplerPool, times: dict[str, float]) -> None:
     import ray
 
     known = {sampler.sampler_id for sampler in pool.samplers}
-    end = time.monotonic() + MOST_SECONDS
+    end = time.monotonic() + SCALING_TIMEOUT_SECONDS
     while "first token" not in times and time.monotonic() < end:
         time.sleep(POLL_SECONDS)
         for sampler in [one for one in list(pool.samplers) if one.sampler_id not in known]:
@@ -105,8 +105,10 @@ def _rate(loop: TrainingLoop, steps: int) -> float:
 def _step_until(loop: TrainingLoop, condition: Callable[[], bool]) -> None:
     began = time.monotonic()
     while not condition():
-        if time.monotonic() - began > MOST_SECONDS:
-            raise StageError(f"Scaling the samplers took more than {MOST_SECONDS:g} s. Retry on an idle machine.")
+        if time.monotonic() - began > SCALING_TIMEOUT_SECONDS:
+            raise StageError(
+                f"Scaling the samplers took more than {SCALING_TIMEOUT_SECONDS:g} s. Retry on an idle machine."
+            )
         loop.step()
 
 

@@ -33,8 +33,8 @@ if TYPE_CHECKING:
 ANSWER_SECONDS = 900.0
 """The default timeout for a reply from a child process. It allows for a start or a step on a slow machine."""
 IDLE_SECONDS = 7200.0
-SETTLE_SECONDS = 0.5
-LOOK_SECONDS = 3.0
+PAUSE_SECONDS = 0.5
+MEMORY_SAMPLE_SECONDS = 3.0
 """The interval between memory samples. It is long because each sample slows the measured processes."""
 _SERVE = "from quorum.benchmarks.harness import serve; serve()"
 _OFFLINE = {"HF_HUB_OFFLINE": "1", "TOKENIZERS_PARALLELISM": "false"}
@@ -182,7 +182,7 @@ def serve() -> None:
         pass
 
 
-def in_turns(repeats: int, *sides: Callable[[], Any], warm_up: int = 1) -> list[tuple[Any, ...]]:
+def run_alternating(repeats: int, *sides: Callable[[], Any], warm_up: int = 1) -> list[tuple[Any, ...]]:
     """Call each function once per repeat, and return one tuple of results for each repeat after the warm-up.
 
     The call order is reversed on every other repeat, so that no function benefits from its position.
@@ -227,13 +227,13 @@ def training_loop(config: RunConfig, open_stack: OpenStack | None = None) -> Ite
     run_dir.close()
 
 
-def step_of(loop: TrainingLoop) -> dict[str, float]:
+def take_step(loop: TrainingLoop) -> dict[str, float]:
     """Take one training step and return its metrics.
 
     The function then pauses briefly, so that the background writes of the step do not slow the next measurement.
     """
     values = loop.step()
-    time.sleep(SETTLE_SECONDS)
+    time.sleep(PAUSE_SECONDS)
     return values
 
 
@@ -272,7 +272,7 @@ def learner_config(
 
 
 @contextmanager
-def held_together(pid: int) -> Iterator[list[float]]:
+def sample_memory(pid: int) -> Iterator[list[float]]:
     """Sample the total memory of a process and its descendants while the block runs, and provide the samples in GiB.
 
     The samples are proportional set sizes, so shared memory counts once.
@@ -280,8 +280,8 @@ def held_together(pid: int) -> Iterator[list[float]]:
     looks, is_over = [0.0], threading.Event()
 
     def watch() -> None:
-        while not is_over.wait(LOOK_SECONDS) and root.is_running():
-            looks.append(sum(map(_held, [root, *root.children(recursive=True)])) / 2**30)
+        while not is_over.wait(MEMORY_SAMPLE_SECONDS) and root.is_running():
+            looks.append(sum(map(_proportional_set_size, [root, *root.children(recursive=True)])) / 2**30)
 
     root = psutil.Process(pid)
     thread = threading.Thread(target=watch, daemon=True)
@@ -290,10 +290,10 @@ def held_together(pid: int) -> Iterator[list[float]]:
         yield looks
     finally:
         is_over.set()
-        thread.join(10 * LOOK_SECONDS)
+        thread.join(10 * MEMORY_SAMPLE_SECONDS)
 
 
-def _held(process: psutil.Process) -> int:
+def _proportional_set_size(process: psutil.Process) -> int:
     try:
         return int(process.memory_full_info().pss)
     except psutil.Error:  # The process has exited.

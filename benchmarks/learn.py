@@ -18,7 +18,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from quorum.benchmarks.harness import PeakMemory, Side, in_turns, learner_config, next_order, report_progress
+from quorum.benchmarks.harness import PeakMemory, Side, learner_config, next_order, report_progress, run_alternating
 from quorum.benchmarks.models import Work, save_model, small
 from quorum.benchmarks.results import Figures, Median
 from quorum.benchmarks.trl_side import TrlWork, serve_trl
@@ -68,7 +68,7 @@ def _measure(root: Path, sizes: Sizes, work: Work, repeats: int, rows: tuple[int
     few = replace(trl_work, prompts=4, given=replace(work, prompts=4))
     with (
         Side("TRL", serve_trl, trl_work, candidates, few) as trl,
-        Side("Quorum's learner", serve_ours, model, work) as ours,
+        Side("Quorum's learner", serve_quorum, model, work) as ours,
     ):
         trl_rows, _ = trl.answer()
         norms = ours.ask()["grad_norm"], trl.ask()["grad_norm"]
@@ -77,7 +77,7 @@ def _measure(root: Path, sizes: Sizes, work: Work, repeats: int, rows: tuple[int
                 f"In case {root.name}, the gradient norm is {norms[0]:.6g} with Quorum and {norms[1]:.6g} with TRL, so "
                 "their times cannot be compared. Check the installed versions with `quorum doctor`."
             )
-        steps = in_turns(repeats, lambda: matmul_rate(sizes["hidden_size"]), ours.ask, trl.ask, warm_up=0)
+        steps = run_alternating(repeats, lambda: matmul_rate(sizes["hidden_size"]), ours.ask, trl.ask, warm_up=0)
     tokens = work.num_tokens()
     operations = 6 * make_shape(root.name, sizes).num_active * tokens
     return {
@@ -91,7 +91,7 @@ def _measure(root: Path, sizes: Sizes, work: Work, repeats: int, rows: tuple[int
     }
 
 
-def serve_ours(pipe: Connection, model: Path, work: Work) -> None:
+def serve_quorum(pipe: Connection, model: Path, work: Work) -> None:
     """Run a single rank of Quorum's learner, taking one optimizer step per request."""
 
     class MeasuredRank(Rank):

@@ -34,7 +34,7 @@ FIRST_CHARACTER = 3
 VOCABULARY = FIRST_CHARACTER + len(CHARACTERS)
 END_TOKEN = 1
 """The usual end-of-text token. A random model rarely samples it, so most completions reach the length limit."""
-ENDING = 26
+FREQUENT_END_TOKEN = 26
 """An alternative end-of-text token that gives completions of varying length.
 
 With seed 0, the shape `small(256, 4)` and a limit of 192 tokens, completions average 77 tokens.
@@ -89,7 +89,7 @@ def save_model(
     """Save a model with random weights and its tokenizer, and return the directory.
 
     `dtype` is the name of a torch dtype. The weights are initialized on `device`, which takes minutes on a CPU for 7B
-    parameters. If `ends` is true, `ENDING` is the end-of-text token.
+    parameters. If `ends` is true, `FREQUENT_END_TOKEN` is the end-of-text token.
     """
     import torch
     from transformers.utils.logging import disable_progress_bar
@@ -98,7 +98,7 @@ def save_model(
     torch.manual_seed(seed)
     model = random_model(sizes, "float32" if ends else dtype, device)
     if ends:
-        model.config.eos_token_id = model.generation_config.eos_token_id = ENDING
+        model.config.eos_token_id = model.generation_config.eos_token_id = FREQUENT_END_TOKEN
     model.to(getattr(torch, dtype)).save_pretrained(directory)
     save_tokenizer(directory, model.config.eos_token_id, sizes["vocab_size"])
     return directory

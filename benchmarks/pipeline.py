@@ -13,10 +13,18 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from quorum.benchmarks.harness import Side, in_turns, next_order, report_progress, sampler_dtype, step_of, training_loop
+from quorum.benchmarks.harness import (
+    Side,
+    next_order,
+    report_progress,
+    run_alternating,
+    sampler_dtype,
+    take_step,
+    training_loop,
+)
 from quorum.benchmarks.models import prepare, small
 from quorum.benchmarks.results import Figures, Median
-from quorum.benchmarks.rollout import requests_of
+from quorum.benchmarks.rollout import build_step_requests
 from quorum.orchestration.cluster.machine import usable_cores
 from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.orchestration.planning.registries import load_run_config
@@ -41,7 +49,7 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
         with Side("the plain baseline", serve_bare, config.model.path, config.rollout.dtype, env=BARE_ENGINE) as bare:
             # The requests are built in advance, so both implementations get the same groups in either call order.
             orders = [_order(loop, config.rollout.prompts_per_step * step) for step in range(repeats + 1)]
-            steps = in_turns(repeats, partial(step_of, loop), lambda: bare.ask(orders.pop(0)))
+            steps = run_alternating(repeats, partial(take_step, loop), lambda: bare.ask(orders.pop(0)))
     parts = {
         part: [(ours[f"time/{part}_seconds"], other[part]) for ours, other in steps]
         for part in ("step", "rollout", "learn")
@@ -56,7 +64,7 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 def _order(loop: TrainingLoop, first: int) -> list[tuple[list[int], int]]:
     """Return the prompt tokens and the seed of each group in a step, starting at group ID `first`."""
-    requests = requests_of(loop.config, loop.intake.order, first, loop.config.run.seed)
+    requests = build_step_requests(loop.config, loop.intake.order, first, loop.config.run.seed)
     return [(one.prompt.token_ids.tolist(), one.seed) for one in requests]
 
 

@@ -21,11 +21,11 @@ from typing import Any
 
 from quorum.benchmarks.harness import (
     Side,
-    held_together,
-    in_turns,
     report_progress,
+    run_alternating,
+    sample_memory,
     sampler_dtype,
-    step_of,
+    take_step,
     training_loop,
 )
 from quorum.benchmarks.models import SHAPES, prepare, small
@@ -86,7 +86,7 @@ def measure(work: Workload, root: Path, device: str, repeats: int, seed: int) ->
     dtype = "bfloat16" if device == "cuda" or not work.is_large else "float32"
     num_prompts = work.prompts * (repeats + 2)
     words = prepare(root, work.sizes, num_prompts, seed, dtype=dtype, ends=not work.is_large, device=device)
-    config = load_run_config("bench", [*our_settings(work, device), *words, f"run.dir={root / 'run'}"])
+    config = load_run_config("bench", [*quorum_overrides(work, device), *words, f"run.dir={root / 'run'}"])
     data, rate = str(config.data.train[0].path), config.learner.learning_rate
     trl_work = TrlWork(config.model.path, work.prompts, work.k, rate, data, work.max_tokens, device)
     env = {"ACCELERATE_USE_CPU": "true"} if device == "cpu" else {}
@@ -96,14 +96,14 @@ def measure(work: Workload, root: Path, device: str, repeats: int, seed: int) ->
         best, tried = trl.answer(TRY_SECONDS)
         report_progress(f"TRL will use the settings {best!r}. Seconds per step with each candidate: {tried}")
         if work.is_large:
-            with held_together(trl.pid) as held_by_trl:
-                theirs = in_turns(repeats, trl.ask)
+            with sample_memory(trl.pid) as held_by_trl:
+                theirs = run_alternating(repeats, trl.ask)
         else:
             with training_loop(config) as loop:
-                steps = in_turns(repeats, partial(step_of, loop), trl.ask)
+                steps = run_alternating(repeats, partial(take_step, loop), trl.ask)
     if work.is_large:
-        with held_together(os.getpid()) as held, training_loop(config) as loop:
-            ours = in_turns(repeats, partial(step_of, loop))
+        with sample_memory(os.getpid()) as held, training_loop(config) as loop:
+            ours = run_alternating(repeats, partial(take_step, loop))
         steps = [(*mine, *other) for mine, other in zip(ours, theirs, strict=True)]
         memory = {"peak_gib": max(held), "trl_peak_gib": max(held_by_trl)}
     return {**figures(work, steps), **memory, "trl_tried_seconds": tried[best], "trl_settings": best}
@@ -133,7 +133,7 @@ def figures(work: Workload, steps: Sequence[tuple[Any, ...]]) -> Figures:
     }
 
 
-def our_settings(work: Workload, device: str) -> list[str]:
+def quorum_overrides(work: Workload, device: str) -> list[str]:
     """Return the overrides of the `bench` preset. Rollout and learning each get all the cores that TRL uses."""
     cores = usable_cores() if work.is_large else max(1, usable_cores() // 2)
     return [

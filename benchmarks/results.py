@@ -101,11 +101,11 @@ class BenchResult:
         rows: list[tuple[str, ...]] = [("figure", "median", "lowest", "highest")]
         for name, value in self.figures.items():
             spread = (min(value.values), max(value.values)) if isinstance(value, Median) else ("", "")
-            rows.append((name, _shown(value), *map(_shown, spread)))
+            rows.append((name, _format_value(value), *map(_format_value, spread)))
         return table(rows, of_numbers=True)
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     if not _is_number(value):
         return str(value)
     return f"{value:,.0f}" if abs(value) >= 1000 or value == int(value) else f"{value:.4g}"
@@ -138,7 +138,7 @@ _RATIOS = re.compile(r"^(?!.*(seconds|linear_share)).*(over_|share)")
 """
 
 
-def better(name: str) -> str:
+def better_direction(name: str) -> str:
     """Return "higher" or "lower" for the better direction of a figure, or "" if the figure is not judged."""
     return next((side for pattern, side in _DIRECTIONS if re.search(pattern, name)), "")
 
@@ -186,12 +186,12 @@ def compare(baseline: Mapping[str, Any], now: Mapping[str, Any], tolerance: floa
         if not _is_number(before) or not _is_number(after):
             continue
         change = (after - before) / abs(before) if before else float(after)
-        side = better(name) if not is_elsewhere or _RATIOS.search(name) else ""
+        side = better_direction(name) if not is_elsewhere or _RATIOS.search(name) else ""
         verdict = "ok" if side else ""
         if {"higher": -change, "lower": change}.get(side, 0.0) > tolerance:
             worse.append(name)
             verdict = f"WORSE ({side} is better)"
-        rows.append((name, _shown(before), _shown(after), f"{change:+.1%}", verdict))
+        rows.append((name, _format_value(before), _format_value(after), f"{change:+.1%}", verdict))
     text = table(rows, of_numbers=True)
     if missing := sorted(set(baseline["figures"]) - set(now["figures"])):
         text += f"\nOnly in the baseline: {', '.join(missing)}"

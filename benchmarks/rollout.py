@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from itertools import count
 from pathlib import Path
 
-from quorum.benchmarks.harness import in_turns, report_progress, sampler_dtype
+from quorum.benchmarks.harness import report_progress, run_alternating, sampler_dtype
 from quorum.benchmarks.models import prepare, save_shape, small
 from quorum.benchmarks.results import Figures, Median
 from quorum.configs.schema import RunConfig
@@ -29,16 +29,16 @@ from quorum.rollout.pool import FinishedGroup, SamplerPool
 from quorum.types import GroupRequest, group_seed
 
 STEP_SECONDS = 600.0
-OWN_MODEL = "3m-spread"
+DEFAULT_MODEL = "3m-spread"
 """The name of the default model. It has 3.2M parameters, and its completions average 77 tokens."""
 Step = tuple[float, int]
 """The duration of a step in seconds and its number of completion tokens."""
 
 
 def run(root: Path, repeats: int, seed: int, samplers: Sequence[int], model: str) -> Figures:
-    """Measure each number of samplers. `model` is `OWN_MODEL` or a shape that vLLM fills with random weights."""
+    """Measure each number of samplers. `model` is `DEFAULT_MODEL` or a shape that vLLM fills with random weights."""
     words = ["run.mode=rollout_only", f"rollout.dtype={sampler_dtype()}", f"run.dir={root / 'run'}"]
-    if model != OWN_MODEL:
+    if model != DEFAULT_MODEL:
         words += [f"model.path={save_shape(root / 'shape', model)}", "rollout.engine.options.load_format=dummy"]
     words = [*prepare(root, small(256, 4), 32 * (repeats + 1), seed), *words]
     steps: dict[int, list[Step]] = {}
@@ -51,31 +51,31 @@ def run(root: Path, repeats: int, seed: int, samplers: Sequence[int], model: str
 
 def _steps(config: RunConfig, repeats: int) -> list[Step]:
     # The preflight checks are skipped. They require weight files, which an engine with random weights does not have.
-    plan, order = make_plan(config, with_learner=False), prompts_of(config)
+    plan, order = make_plan(config, with_learner=False), load_prompt_order(config)
     stack = Stack.start(StackRequest(config, plan, f"quorum-bench-{uuid.uuid4().hex[:12]}"))
     firsts = count(0, config.rollout.prompts_per_step)
 
     def step() -> Step:
         assert stack.pool is not None, "the plan has samplers"
-        requests = requests_of(config, order, next(firsts), config.run.seed)
+        requests = build_step_requests(config, order, next(firsts), config.run.seed)
         began = time.monotonic()
-        groups = draw(stack.pool, requests)
+        groups = generate_groups(stack.pool, requests)
         return time.monotonic() - began, sum(group.receipt.num_tokens for group in groups if group.receipt is not None)
 
     try:
-        return [measured for (measured,) in in_turns(repeats, step)]
+        return [measured for (measured,) in run_alternating(repeats, step)]
     finally:
         stack.stop()
 
 
-def prompts_of(config: RunConfig) -> PromptOrder:
+def load_prompt_order(config: RunConfig) -> PromptOrder:
     """Load the training prompts in the order in which a run would use them."""
     section, tokenizer = config.data, load_tokenizer(config.model)
     prompts = load_prompts(section.train, section, tokenizer, max_prompt_tokens=section.max_prompt_tokens)
     return prompts.order(config.run.seed, section.shuffle)
 
 
-def requests_of(config: RunConfig, order: PromptOrder, first: int, seed: int) -> list[GroupRequest]:
+def build_step_requests(config: RunConfig, order: PromptOrder, first: int, seed: int) -> list[GroupRequest]:
     """Build the requests for one step's groups, starting at group ID `first`, for weight version 0."""
     sampling = train_sampling(config)
     keys = [train_key(0, number) for number in range(first, first + config.rollout.prompts_per_step)]
@@ -91,7 +91,7 @@ def requests_of(config: RunConfig, order: PromptOrder, first: int, seed: int) ->
     ]
 
 
-def draw(pool: SamplerPool, requests: Sequence[GroupRequest]) -> list[FinishedGroup]:
+def generate_groups(pool: SamplerPool, requests: Sequence[GroupRequest]) -> list[FinishedGroup]:
     """Generate groups and return them in order of completion. Raise StageError on a dropped group or a timeout."""
     began = time.monotonic()
     pool.submit(*requests)

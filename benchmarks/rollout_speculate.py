@@ -14,10 +14,10 @@ from dataclasses import replace
 from itertools import count
 from pathlib import Path
 
-from quorum.benchmarks.harness import in_turns, report_progress
+from quorum.benchmarks.harness import report_progress, run_alternating
 from quorum.benchmarks.models import prepare, small
 from quorum.benchmarks.results import Figures, Median
-from quorum.benchmarks.rollout import draw, prompts_of, requests_of
+from quorum.benchmarks.rollout import build_step_requests, generate_groups, load_prompt_order
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.orchestration import train
@@ -47,7 +47,7 @@ def _measure(root: Path, words: Sequence[str], seed: int, repeats: int) -> Media
     """Return the rollout time without speculative decoding divided by the time with it."""
     common = [f"run.dir={root / 'unused'}", "run.mode=rollout_only", "rollout.num_samplers=2", f"run.seed={seed}"]
     config = load_run_config(words[0], [*words[1:], *common])
-    order = prompts_of(config)
+    order = load_prompt_order(config)
     cluster = Cluster.start(config, make_plan(config, with_learner=False), f"quorum-bench-{uuid.uuid4().hex[:12]}")
     pools: list[SamplerPool] = []
     sides = []
@@ -57,11 +57,11 @@ def _measure(root: Path, words: Sequence[str], seed: int, repeats: int) -> Media
         seeds, past = count(seed), dict[int, object]()
 
         def visit() -> float:
-            requests = requests_of(config, order, 0, next(seeds))
+            requests = build_step_requests(config, order, 0, next(seeds))
             if past:
                 requests = [replace(one, past=(past[one.key.group_id],)) for one in requests]
             began = time.monotonic()
-            groups = draw(pool, requests)
+            groups = generate_groups(pool, requests)
             seconds = time.monotonic() - began
             if drafts:
                 past.update({one.request.key.group_id: one.group_ref for one in groups})
@@ -73,7 +73,7 @@ def _measure(root: Path, words: Sequence[str], seed: int, repeats: int) -> Media
         for drafts in (False, True):
             pools.append(_start(config, cluster, drafts))
             sides.append(visits(pools[-1], drafts))
-        return Median(plain / drafted for plain, drafted in in_turns(repeats, *sides, warm_up=2))
+        return Median(plain / drafted for plain, drafted in run_alternating(repeats, *sides, warm_up=2))
     finally:
         for pool in pools:
             pool.stop(config.deadlines.stop_seconds)

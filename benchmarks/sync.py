@@ -17,7 +17,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from quorum.benchmarks.harness import in_turns, learner_config, local_ray, report_progress
+from quorum.benchmarks.harness import learner_config, local_ray, report_progress, run_alternating
 from quorum.benchmarks.models import SHAPES, save_model, small
 from quorum.benchmarks.results import Figures, Median
 from quorum.configs.schema import RunConfig
@@ -66,7 +66,7 @@ def measure_publish(ray: Any, model: Path, repeats: int) -> Figures:
         ray.get([rank.plain.remote(sizes) for rank in learner.group.actors] + received, timeout=SECONDS)
         return time.monotonic() - began
 
-    pairs = in_turns(repeats, learner.publish, plain)
+    pairs = run_alternating(repeats, learner.publish, plain)
     return {
         "publish_over_bare": Median(ours / bare for ours, bare in pairs),
         "wire_share_of_broadcast": Median(bare / ours for ours, bare in pairs),
@@ -91,7 +91,7 @@ def measure_handover(ray: Any, model: Path, repeats: int) -> Figures:
         ray.get(sampler.score.remote([5, 6]), timeout=SECONDS)  # A forward pass touches every weight.
         return seconds + time.monotonic() - began
 
-    pairs = in_turns(repeats, hand_over, learner.copy)
+    pairs = run_alternating(repeats, hand_over, learner.copy)
     ray.get(sampler.stop.remote(), timeout=SECONDS)
     return {
         "handover_over_copy": Median(handover / copy for handover, copy in pairs),
@@ -112,7 +112,7 @@ def measure_transfer(model: Path, backend: WeightBackend, repeats: int) -> Figur
         sampler = ray.remote(num_cpus=0, num_gpus=share)(BareSampler).remote("s0", backend)
         learner.add(sampler, ray.get(sampler.pid.remote(), timeout=START_SECONDS))
         learner.publish(verify=True)
-        pairs = in_turns(repeats, learner.publish, learner.copy)
+        pairs = run_alternating(repeats, learner.publish, learner.copy)
     return {
         "over_copy": Median(ours / copy for ours, copy in pairs),
         "transfer_seconds": Median(ours for ours, _ in pairs),

@@ -20,7 +20,7 @@ from quorum.benchmarks.models import Work
 from quorum.orchestration.cluster.machine import usable_cores
 from quorum.voting.extractors.last_number import extract_last_number
 
-HOPELESS = 3.0
+ABANDON_RATIO = 3.0
 """A candidate setting is abandoned if its first step takes this many times as long as the fastest first step."""
 TRIED_STEPS = 3
 
@@ -77,7 +77,7 @@ def _try_all(work: TrlWork, candidates: Mapping[str, Mapping[str, Any]]) -> dict
             tried[name] = f"{type(error).__name__}: {error}"[:200]
         else:
             tried[name] = min(step["seconds"] for step in steps)
-            limit = min(limit, HOPELESS * steps[0]["seconds"])
+            limit = min(limit, ABANDON_RATIO * steps[0]["seconds"])
     return tried
 
 

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-from quorum.benchmarks.harness import in_turns, report_progress
+from quorum.benchmarks.harness import report_progress, run_alternating
 from quorum.benchmarks.models import make_group
 from quorum.benchmarks.results import Figures, Median
 from quorum.configs.schema import Plugin, VotingSection
@@ -59,9 +59,9 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
     texts = make_texts(seed)
     groups = [make_group(number, drawn) for number, drawn in enumerate(texts)]
     report_progress("voting with math-verify, and running a plain loop over it")
-    rates = in_turns(repeats, partial(_rates, groups), partial(_loop_rate, texts[:LOOP_GROUPS]), warm_up=0)
+    rates = run_alternating(repeats, partial(_rates, groups), partial(_loop_rate, texts[:LOOP_GROUPS]), warm_up=0)
     report_progress("voting while some answers hang")
-    hanging = in_turns(repeats, partial(_share_beside_hanging, texts, seed), warm_up=0)
+    hanging = run_alternating(repeats, partial(_rate_share_with_hangs, texts, seed), warm_up=0)
     return {
         "math_verify_over_loop": Median(cold / loop for (cold, _), loop in rates),
         "math_verify_per_second_cold": Median(cold for (cold, _), _ in rates),
@@ -81,13 +81,13 @@ def make_texts(seed: int) -> list[list[str]]:
     generator = random.Random(seed)
     texts = []
     for _ in range(PROMPTS):
-        answers, likely = [_writings(generator) for _ in range(9)], generator.uniform(0.2, 0.95)
+        answers, likely = [_equivalent_spellings(generator) for _ in range(9)], generator.uniform(0.2, 0.95)
         weights = [likely, *((1 - likely) / rank / 2.718 for rank in range(1, 9))]
         texts.append([_text(generator.choice(one)) for one in generator.choices(answers, weights, k=K)])
     return texts
 
 
-def _writings(generator: random.Random) -> Sequence[str]:
+def _equivalent_spellings(generator: random.Random) -> Sequence[str]:
     """Return equivalent spellings of one random competition-style answer. About half of the answers are integers."""
     a, b = generator.randint(1, 60), generator.choice([2, 3, 4, 5, 7, 8, 9, 11])
     kinds = (
@@ -136,7 +136,7 @@ def _loop_rate(texts: Sequence[Sequence[str]]) -> float:
     return sum(map(len, texts)) / (time.perf_counter() - began)
 
 
-def _share_beside_hanging(texts: Sequence[Sequence[str]], seed: int) -> float:
+def _rate_share_with_hangs(texts: Sequence[Sequence[str]], seed: int) -> float:
     """Return the rate of unaffected groups while other groups hang, as a fraction of their normal rate."""
     generator = random.Random(seed)
     chosen = set(generator.sample(range(PROMPTS * K), round(HANGING_SHARE * PROMPTS * K)))
@@ -147,12 +147,12 @@ def _share_beside_hanging(texts: Sequence[Sequence[str]], seed: int) -> float:
     calm = set(range(PROMPTS)) - {at // K for at in chosen}
     EQUIVALENCES["bench_hanging"] = Entry(HangingMathVerify, MathVerifyOptions)
     try:
-        return _seconds_of(texts, calm) / _seconds_of(changed, calm)
+        return _time_tallies(texts, calm) / _time_tallies(changed, calm)
     finally:
         del EQUIVALENCES["bench_hanging"]
 
 
-def _seconds_of(texts: Sequence[Sequence[str]], wanted: set[int]) -> float:
+def _time_tallies(texts: Sequence[Sequence[str]], wanted: set[int]) -> float:
     """Submit all groups together to two worker processes, and return the seconds until the `wanted` ones finish."""
     groups = [make_group(number, drawn) for number, drawn in enumerate(texts)]
     phases = _phases("bench_hanging", 2)

@@ -66,8 +66,8 @@ def plan(
     No weights are loaded and nothing is started, except with --check. Without --rates, speeds are estimated from the
     GPU's data sheet.
     """
-    given = _given(locals())
-    _refuse_strangers(given)
+    given = _given_options(locals())
+    _check_mode_options(given)
     if check:
         from quorum.benchmarks.memory import run_check
 
@@ -146,14 +146,14 @@ def _print_machine(config: str, overrides: Sequence[str]) -> None:
         tell(line)
 
 
-def _given(values: Mapping[str, object]) -> Set[str]:
+def _given_options(values: Mapping[str, object]) -> Set[str]:
     """Return the command-line names of the parameters of `plan` that have a value."""
     spelled = {"config": "CONFIG", "overrides": "overrides", "as_json": "--json"}
     given = (name for name, value in values.items() if value is not None and value is not False and value != [])
     return {spelled.get(name, f"--{name.replace('_', '-')}") for name in given}
 
 
-def _refuse_strangers(given: Set[str]) -> None:
+def _check_mode_options(given: Set[str]) -> None:
     """Raise ConfigError if an option does not apply to the chosen mode."""
     for mode, own in (("--check", "--seed"), ("--scale-study", "--fit")):
         if mode in given and (wrong := given - {mode, own}):

@@ -99,8 +99,8 @@ class StepReporter:
         self._num_lost, self._num_requeued = (0, 0) if pool is None else (pool.roster.num_lost, pool.num_requeued)
         self._completions = self._tokens = 0
         """The completions and completion tokens of all steps reported so far."""
-        self._has_told = False
-        self._token_seconds = token_seconds(run.config, find_rank_accelerators(run.stack))
+        self._has_warned = False
+        self._peak_seconds_per_token = peak_seconds_per_token(run.config, find_rank_accelerators(run.stack))
         self.alarms = Alarms({**alarm_limits(run.config.voting.alarms), GAP: MOST_GAP}, state.alarms)
         self.gaps = GapLimit(state.first_gaps, has_usual=not run.config.rollout.max_off_policy_steps)
 
@@ -148,8 +148,10 @@ class StepReporter:
         )
         values |= rollout_metrics(drawn, generating) | self._sampler_metrics(step, vote, drawn, times)
         values |= learn_metrics(stats, needs_reference(self._config.learner.kl)) | times
-        needed = self._token_seconds and self._token_seconds * trained_tokens(self._config, vote.receipts)
-        values |= load_metrics(self._run.stack.plan, values, needed) | synced
+        needed = self._peak_seconds_per_token and self._peak_seconds_per_token * trained_tokens(
+            self._config, vote.receipts
+        )
+        values |= utilization_metrics(self._run.stack.plan, values, needed) | synced
         self.alarms.move_limit(GAP, self.gaps.see(values.get(GAP)))
         sentences = self.alarms.check(values)
         values["vote/num_alarms"] = float(len(sentences))
@@ -157,10 +159,10 @@ class StepReporter:
         values["vote/num_replicas"] = float(self._run.stack.voting.num_replicas)
         for sentence in sentences:
             _LOG.info(f"alarm: {sentence}")
-        self._tell_of_many_answers(step, vote)
+        self._warn_of_many_answers(step, vote)
         values["guard/score"] = self._guard.see(step, values)
         self.write(step, values)
-        self._show_parts(step, vote, tokens_per_second(drawn, generating), values.get("sync/seconds"), clock)
+        self._write_details(step, vote, tokens_per_second(drawn, generating), values.get("sync/seconds"), clock)
         self._run.display.step(step, values | self.write_audited())
         return values
 
@@ -176,7 +178,7 @@ class StepReporter:
                 _LOG.info(audit.failure)
         values = {**(found or {}), **values}  # Prefer the driver's values, which also cover unlabeled prompts.
         self.write(step, values)
-        _LOG.info(eval_line(step, values, found))
+        _LOG.info(format_evaluation(step, values, found))
         return values
 
     def write_audited(self, seconds: float = 0.0) -> dict[str, float]:
@@ -228,17 +230,17 @@ class StepReporter:
             "rollout/length_bias_ratio": tokens / completions / (self._tokens / self._completions),
         }
 
-    def _tell_of_many_answers(self, step: int, vote: StepVote) -> None:
+    def _warn_of_many_answers(self, step: int, vote: StepVote) -> None:
         """Warn once if a group has more distinct answers than the vote compares with each other."""
         num_answers = max((len(set(tally.answers)) for tally in vote.tallies), default=0)
-        if num_answers > MAX_COMPARED and not self._has_told:
-            self._has_told = True
+        if num_answers > MAX_COMPARED and not self._has_warned:
+            self._has_warned = True
             _LOG.warning(
                 f"A group in step {step} has {num_answers:,} different answers. Only the {MAX_COMPARED:,} most "
                 "frequent are checked for equivalence. Check that voting.extractor extracts only the final answer."
             )
 
-    def _show_parts(
+    def _write_details(
         self, step: int, vote: StepVote, rates: Mapping[str, float], transfer: float | None, clock: StepClock
     ) -> None:
         """Send per-sampler values to the experiment trackers, and write the step's timeline."""
@@ -308,7 +310,7 @@ def learn_metrics(stats: UpdateStats, has_kl: bool) -> dict[str, float]:
     }
 
 
-def eval_line(step: int, values: Mapping[str, float], scores: Mapping[str, float] | None) -> str:
+def format_evaluation(step: int, values: Mapping[str, float], scores: Mapping[str, float] | None) -> str:
     """Format the log line of an evaluation.
 
     `scores` holds the metrics that need ground truth. It is None if the audit has not finished them yet.
@@ -357,7 +359,7 @@ def find_rank_accelerators(stack: Stack) -> list[str]:
     return [kinds.get(node_id, "") for node_id in node_ids]
 
 
-def token_seconds(config: RunConfig, accelerators: Sequence[str]) -> float | None:
+def peak_seconds_per_token(config: RunConfig, accelerators: Sequence[str]) -> float | None:
     """Return the seconds per trained token at an MFU of 1, given the accelerator type of each learner rank.
 
     The result is None if the peak of a rank's GPU or the size of the model is unknown.
@@ -378,7 +380,7 @@ def count_devices(plan: ResourcePlan, num_samplers: int) -> int:
     return replace(plan, samplers=samplers).total_gpus or num_workers + plan.num_ranks
 
 
-def load_metrics(plan: ResourcePlan, values: Mapping[str, float], needed: float | None) -> dict[str, float]:
+def utilization_metrics(plan: ResourcePlan, values: Mapping[str, float], needed: float | None) -> dict[str, float]:
     """Compute the learner's idle fraction, the overall idle fraction and MFU, omitting any that cannot be measured.
 
     `values` holds the step's `time/`, `rollout/` and `learn/` metrics. `needed` is the time in seconds that the update

@@ -58,14 +58,16 @@ def main() -> None:
     figures: dict[str, float] = {}
     for name in options.only:
         with folder() as root:
-            (seconds, size), (more_seconds, more) = (_used(ROWS[name](root, times)) for times in (1, options.times))
+            (seconds, size), (more_seconds, more) = (
+                _measure_command(ROWS[name](root, times)) for times in (1, options.times)
+            )
         used = f"{seconds:6.1f} s {size:6.0f} MB   {more_seconds:6.1f} s {more:6.0f} MB"
         print(f"{name:24} {used}   {more / size:4.1f}", flush=True)
         figures[f"{name.replace(' ', '_')}_memory_ratio"] = more / size
     print(BenchResult("growth", figures, seed=0, repeats=1, workload={"times": options.times}))
 
 
-def _used(words: Sequence[str]) -> tuple[float, float]:
+def _measure_command(words: Sequence[str]) -> tuple[float, float]:
     """Run `python WORDS`, and return its CPU seconds, including child processes, and the peak MB of any one process."""
     command = [sys.executable, "-S", "-c", _MEASURE, sys.executable, *words]
     done = subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=LIMIT_SECONDS)
@@ -117,7 +119,7 @@ def _subset(root: Path, times: int) -> list[str]:
 # ---- Runs
 
 
-def _of_run(words: Sequence[str], root: Path, times: int) -> list[str]:
+def _long_run_command(words: Sequence[str], root: Path, times: int) -> list[str]:
     """Return the arguments of a command that reads a run with `times` copies of all groups."""
     run = _short_run(root)
     if times > 1:
@@ -129,7 +131,7 @@ def _of_run(words: Sequence[str], root: Path, times: int) -> list[str]:
     return [*words, str(run)]
 
 
-def _of_steps(words: Sequence[str], root: Path, times: int) -> list[str]:
+def _many_steps_command(words: Sequence[str], root: Path, times: int) -> list[str]:
     """Return the arguments of a command that reads a run with many steps and few groups per step."""
     return [*words, str(_repeated(_short_run(root), times * LONG_STEPS // STEPS, LONG_GROUPS))]
 
@@ -168,11 +170,11 @@ ROWS: dict[str, Callable[[Path, int], list[str]]] = {
     "data report": partial(_report, _sentences),
     "data report of sums": partial(_report, _sums),
     "data subset": _subset,
-    "vote": partial(_of_run, ("-m", "quorum", "vote")),
-    "report": partial(_of_run, ("-m", "quorum", "report")),
-    "inspect": partial(_of_run, ("-c", PAGE)),
-    "report of steps": partial(_of_steps, ("-m", "quorum", "report")),
-    "ledger of 10 steps": partial(_of_steps, ("-c", SPAN)),
+    "vote": partial(_long_run_command, ("-m", "quorum", "vote")),
+    "report": partial(_long_run_command, ("-m", "quorum", "report")),
+    "inspect": partial(_long_run_command, ("-c", PAGE)),
+    "report of steps": partial(_many_steps_command, ("-m", "quorum", "report")),
+    "ledger of 10 steps": partial(_many_steps_command, ("-c", SPAN)),
 }
 """The measured commands by name. Each function creates an input of a given size and returns Python's arguments."""
 

@@ -42,10 +42,10 @@ def main() -> None:
     with folder() as root:
         many, few = (_write(root / f"{count}.jsonl", count) for count in (options.prompts, FEW))
         figures = {
-            "datasets_seconds": seconds(by_datasets, many),
-            "first_seconds": seconds(by_us, many),
-            "second_seconds": seconds(by_us, many),
-            "few_seconds": seconds(by_us, few),
+            "datasets_seconds": seconds(render_with_datasets, many),
+            "first_seconds": seconds(render_with_quorum, many),
+            "second_seconds": seconds(render_with_quorum, many),
+            "few_seconds": seconds(render_with_quorum, few),
         }
     figures["first_over_datasets"] = figures["first_seconds"] / figures["datasets_seconds"]
     print(BenchResult("prompts", figures, seed=0, repeats=1))
@@ -65,14 +65,14 @@ def serve(pipe: Connection, render: Callable[[Path, Any], None], file: Path, tok
     pipe.send(time.monotonic() - began)
 
 
-def by_us(file: Path, tokenizer: Any) -> None:
+def render_with_quorum(file: Path, tokenizer: Any) -> None:
     """Render the prompts with Quorum, caching them next to the file."""
     source = DataSource(path=str(file))
     section = DataSection(train=(source,))
     load_prompts([source], section, tokenizer, max_prompt_tokens=512, folder=file.parent / ".prompts")
 
 
-def by_datasets(file: Path, tokenizer: Any) -> None:
+def render_with_datasets(file: Path, tokenizer: Any) -> None:
     """Render the prompts with a batched, multi-process `datasets.map`."""
     import datasets
 

@@ -14,7 +14,7 @@ import pytest
 from quorum.benchmarks.elastic import lost_groups
 from quorum.benchmarks.learn import CASES
 from quorum.benchmarks.models import CHARACTERS, PROMPT_TOKENS, SHAPES, Work, make_request, save_shape
-from quorum.benchmarks.pipeline_trl import WORKLOADS, candidates, figures, our_settings
+from quorum.benchmarks.pipeline_trl import WORKLOADS, candidates, figures, quorum_overrides
 from quorum.benchmarks.rollout import figures as rollout_figures
 from quorum.benchmarks.scale import ENGINE, HostedSampler, SamplerHost, sampler_settings
 from quorum.benchmarks.startup import figures as startup_figures
@@ -96,7 +96,7 @@ def test_quorum_and_trl_get_the_same_cores(monkeypatch: pytest.MonkeyPatch, core
     monkeypatch.setattr("quorum.benchmarks.pipeline_trl.usable_cores", lambda: cores)
     words = ["model.path=m", "data.train.0.path=p"]
     for name, work in WORKLOADS.items():
-        config = load_run_config("bench", [*words, *our_settings(work, "cpu")])
+        config = load_run_config("bench", [*words, *quorum_overrides(work, "cpu")])
         each = cores if name == "real" else half
         assert (config.cluster.cpus_per_sampler, config.cluster.cpus_per_rank) == (each, each)
         assert all(settings["use_vllm"] for settings in candidates(work, "cuda").values())

@@ -11,7 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from quorum.benchmarks.harness import Side, held_together, in_turns, report_progress, sampler_dtype, showing_activity
+from quorum.benchmarks.harness import (
+    Side,
+    report_progress,
+    run_alternating,
+    sample_memory,
+    sampler_dtype,
+    showing_activity,
+)
 from quorum.errors import StageError
 from tests.worker_processes import left_after
 
@@ -48,8 +55,8 @@ def test_exit_ends_all_descendant_processes(side: Side) -> None:
 
 
 def test_memory_of_descendant_processes_is_included(side: Side, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorum.benchmarks.harness.LOOK_SECONDS", 0.05)
-    with held_together(side.pid) as held:
+    monkeypatch.setattr("quorum.benchmarks.harness.MEMORY_SAMPLE_SECONDS", 0.05)
+    with sample_memory(side.pid) as held:
         side.ask("hold 200 MB")
         until = time.monotonic() + 30
         while max(held) < 0.18 and time.monotonic() < until:
@@ -70,7 +77,7 @@ def test_exit_error_quotes_the_last_output(side: Side) -> None:
 
 def test_call_order_alternates_and_warm_up_is_discarded() -> None:
     calls: list[str] = []
-    steps = in_turns(2, lambda: calls.append("a") or len(calls), lambda: calls.append("b") or len(calls))
+    steps = run_alternating(2, lambda: calls.append("a") or len(calls), lambda: calls.append("b") or len(calls))
     assert calls == ["b", "a", "a", "b", "b", "a"]
     assert steps == [(3, 4), (6, 5)]
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from quorum.benchmarks.results import BenchResult, Median, better, compare, read_baseline, write_result
+from quorum.benchmarks.results import BenchResult, Median, better_direction, compare, read_baseline, write_result
 from quorum.errors import ConfigError, DataError
 
 RESULT = BenchResult(
@@ -55,7 +55,7 @@ def test_the_table_shows_median_and_spread_of_every_figure() -> None:
     ],
 )
 def test_each_figure_has_a_better_direction_except_those_of_the_baseline(names: str, side: str) -> None:
-    assert {name: better(name) for name in names.split()} == dict.fromkeys(names.split(), side)
+    assert {name: better_direction(name) for name in names.split()} == dict.fromkeys(names.split(), side)
 
 
 def moved(over: float, rate: float) -> dict[str, Any]:

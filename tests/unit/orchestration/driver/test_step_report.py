@@ -12,10 +12,10 @@ from quorum.orchestration.cluster.plan import make_plan
 from quorum.orchestration.driver import training
 from quorum.orchestration.driver.step_report import (
     count_devices,
-    load_metrics,
-    token_seconds,
+    peak_seconds_per_token,
     tokens_per_second,
     trained_tokens,
+    utilization_metrics,
 )
 from quorum.orchestration.planning.shape import count_parameters
 from tests.builders import make_completion, make_group, make_prompt, make_receipt, make_scored, run_config
@@ -39,7 +39,7 @@ def load(actors: Any, values: dict[str, float], peak: float | None = None) -> di
     completions = [make_completion(i, [7] * n, finish_reason=end) for i, (n, end) in enumerate(LENGTHS)]
     groups = [make_group(completions, prompt=make_prompt(0, (1, 2, 3, 4, 5))) for _ in range(2)]
     receipts = [make_receipt(make_scored(group, rewards)) for group, rewards in zip(groups, REWARDS, strict=True)]
-    return load_metrics(actors, values, None if peak is None else peak * trained_tokens(config, receipts))
+    return utilization_metrics(actors, values, None if peak is None else peak * trained_tokens(config, receipts))
 
 
 def test_bubble_share_is_the_mean_idle_time_of_samplers_and_ranks() -> None:
@@ -65,10 +65,10 @@ def test_mfu_is_six_flop_per_parameter_and_token_over_the_peak() -> None:
 def test_peak_is_summed_over_the_ranks_gpus_and_needs_all_of_them_known() -> None:
     parameters = count_parameters(CONFIG.model)
     assert parameters is not None
-    assert token_seconds(CONFIG, ["H100"] * 4) == pytest.approx(6 * parameters / (4 * 989e12), abs=0)
-    assert token_seconds(CONFIG, ["H100", "L4"]) == pytest.approx(6 * parameters / (989e12 + 121e12), abs=0)
-    assert token_seconds(CONFIG, ["H100", "V100"]) is None
-    assert token_seconds(CONFIG, []) is None
+    assert peak_seconds_per_token(CONFIG, ["H100"] * 4) == pytest.approx(6 * parameters / (4 * 989e12), abs=0)
+    assert peak_seconds_per_token(CONFIG, ["H100", "L4"]) == pytest.approx(6 * parameters / (989e12 + 121e12), abs=0)
+    assert peak_seconds_per_token(CONFIG, ["H100", "V100"]) is None
+    assert peak_seconds_per_token(CONFIG, []) is None
 
 
 def test_lora_costs_four_flop_per_parameter_and_two_without_a_gradient() -> None:
@@ -76,7 +76,7 @@ def test_lora_costs_four_flop_per_parameter_and_two_without_a_gradient() -> None
     completions = [make_completion(index, [7] * 10) for index in range(3)]
     groups = [make_group(completions, prompt=make_prompt(0, (1, 2, 3, 4, 5))) for _ in range(2)]
     receipts = [make_receipt(make_scored(group, rewards)) for group, rewards in zip(groups, REWARDS, strict=True)]
-    seconds, parameters = token_seconds(config, ["H100"]), count_parameters(config.model)
+    seconds, parameters = peak_seconds_per_token(config, ["H100"]), count_parameters(config.model)
     assert seconds is not None and parameters is not None
     assert seconds * trained_tokens(config, receipts) * 989e12 == pytest.approx((4 + 2) * parameters * 45)
 
