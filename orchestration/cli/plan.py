@@ -17,6 +17,15 @@ if TYPE_CHECKING:
     from quorum.orchestration.planning.estimate import Estimate, Rates
     from quorum.orchestration.planning.remedies import Hardware
 
+RatesSource = Annotated[
+    str | None,
+    typer.Option(
+        "--rates",
+        metavar="FILE|RUN",
+        help="Use measured rates from a result of `quorum bench run --json`, a JSON file of rates, or a run.",
+    ),
+]
+
 
 def plan(
     config: Annotated[str | None, typer.Argument(help="Preset name or YAML file. Not needed with --check.")] = None,
@@ -34,14 +43,7 @@ def plan(
     device_name: Annotated[
         str | None, typer.Option("--device-name", help="GPU type for the estimates: h100 (default), h200 or a100.")
     ] = None,
-    rates: Annotated[
-        str | None,
-        typer.Option(
-            "--rates",
-            metavar="FILE|RUN",
-            help="Use measured rates from a result of `quorum bench run --json`, a JSON file of rates, or a run.",
-        ),
-    ] = None,
+    rates: RatesSource = None,
     mean_tokens: Annotated[
         float | None, typer.Option("--mean-tokens", min=1, help="Expected mean completion length in tokens.")
     ] = None,
@@ -88,11 +90,7 @@ def plan(
 
     loaded = load_run_config(config, overrides or [])
     if loaded.cluster.device == "cpu":
-        if wrong := sorted(given - {"CONFIG", "overrides"}):
-            raise ConfigError(
-                f"cluster.device is cpu, so these GPU options do not apply: {', '.join(wrong)}. Remove them, or set "
-                "cluster.device=cuda."
-            )
+        _refuse_gpu_options(given)
         _print_machine(config, overrides or [])
         return
     device = find_device(device_name or "h100")
@@ -160,3 +158,11 @@ def _check_mode_options(given: Set[str]) -> None:
             raise ConfigError(f"`quorum plan {mode}` does not take {', '.join(sorted(wrong))}. It takes only {own}.")
         if own in given and mode not in given:
             raise ConfigError(f"{own} can only be used with `quorum plan {mode}`.")
+
+
+def _refuse_gpu_options(given: Set[str]) -> None:
+    if wrong := sorted(given - {"CONFIG", "overrides"}):
+        raise ConfigError(
+            f"cluster.device is cpu, so these GPU options do not apply: {', '.join(wrong)}. Remove them, or set "
+            "cluster.device=cuda."
+        )
