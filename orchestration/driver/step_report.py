@@ -152,6 +152,7 @@ class StepReporter:
             self._config, vote.receipts
         )
         values |= utilization_metrics(self._run.stack.plan, values, needed) | synced
+        values |= device_throughput(self._run.stack.plan, values, generating)
         self.alarms.move_limit(GAP, self.gaps.see(values.get(GAP)))
         sentences = self.alarms.check(values)
         values["vote/num_alarms"] = float(len(sentences))
@@ -378,6 +379,18 @@ def count_devices(plan: ResourcePlan, num_samplers: int) -> int:
     samplers = tuple(plan.sampler(index) for index in range(max(1, num_samplers)))
     num_workers = sum(sampler.tensor_parallel_size for sampler in (*samplers, *plan.teachers))
     return replace(plan, samplers=samplers).total_gpus or num_workers + plan.num_ranks
+
+
+def device_throughput(plan: ResourcePlan, values: Mapping[str, float], generating_seconds: float) -> dict[str, float]:
+    """Compute the completion tokens per second and device over the whole step, or nothing if none were generated.
+
+    `values` holds the step's metrics, whose rollout throughput was measured over `generating_seconds`.
+    """
+    if not plan.samplers or "rollout/tokens_per_second" not in values:
+        return {}
+    num_tokens = values["rollout/tokens_per_second"] * generating_seconds
+    num_devices = count_devices(plan, int(values["rollout/num_samplers"]))
+    return {"time/tokens_per_second_per_device": num_tokens / values["time/step_seconds"] / num_devices}
 
 
 def utilization_metrics(plan: ResourcePlan, values: Mapping[str, float], needed: float | None) -> dict[str, float]:

@@ -122,6 +122,7 @@ time/wait_seconds | seconds | Remaining time of the step, spent on bookkeeping b
 time/evaluation_seconds | seconds | Time spent evaluating since the previous step; not part of the step time
 time/save_seconds | seconds | Time spent waiting for checkpoints since the previous step; not part of the step time
 time/bubble_share | share | Fraction of time that samplers and learner ranks were idle; not logged if they share GPUs
+time/tokens_per_second_per_device | tokens/s | Completion tokens generated per second of the whole step, per device
 audit/label_accuracy | share | Fraction of pseudo-labels that match the ground truth
 audit/reward_accuracy | share | Fraction of completions that the reward favors if correct and disfavors if wrong
 audit/lucky_hit_share | share | Reward accuracy within the groups whose pseudo-label is wrong

@@ -12,6 +12,7 @@ from quorum.orchestration.cluster.plan import make_plan
 from quorum.orchestration.driver import training
 from quorum.orchestration.driver.step_report import (
     count_devices,
+    device_throughput,
     peak_seconds_per_token,
     tokens_per_second,
     trained_tokens,
@@ -89,6 +90,13 @@ def test_devices_follow_the_live_sampler_count(cluster: dict[str, Any], num_samp
     rollout = {"num_samplers": 2, "tensor_parallel_size": 2}
     config = run_config(rollout=rollout, learner={"num_ranks": 4}, cluster=cluster)
     assert count_devices(make_plan(config, cluster={"CPU": 64, "GPU": 16}), num_samplers) == wanted
+
+
+def test_throughput_per_device_uses_the_whole_step_and_all_devices() -> None:
+    actors = make_plan(run_config(learner={"num_ranks": 2}), cluster={"CPU": 64, "GPU": 16})
+    values = TIMES | {"rollout/tokens_per_second": 500.0, "rollout/num_samplers": 3.0}
+    assert device_throughput(actors, values, 4.0) == {"time/tokens_per_second_per_device": 500 * 4 / 10 / 5}
+    assert device_throughput(actors, TIMES, 4.0) == {}
 
 
 def test_tokens_per_second_are_summed_by_sampler() -> None:
