@@ -37,7 +37,7 @@ _LOGIN = re.compile(r"//[^/\s]*@")
 _MODEL_FILES = ("*.py", "config.json", "tokenizer_config.json")
 """Files that contain a model's custom code or specify where it is downloaded from."""
 
-_withheld: dict[str, Path] = {}
+_unapproved: dict[str, Path] = {}
 """Maps unapproved model and data set names, from stored runs read by this process, to their run directory."""
 
 
@@ -99,8 +99,12 @@ def _links_out_of(home: Path) -> Iterator[Need]:
 
 def missing(wanted: Iterable[Need]) -> list[Need]:
     """Return the actions in `wanted` that still need this user's approval."""
-    held = _held()
-    return [] if EVERYTHING in held else [need for need in wanted if need.key not in held and not _is_at_hand(need)]
+    held = _approved_keys()
+    return (
+        []
+        if EVERYTHING in held
+        else [need for need in wanted if need.key not in held and not _is_cached_or_offline(need)]
+    )
 
 
 def agree(wanted: Sequence[Need]) -> bool:
@@ -108,10 +112,10 @@ def agree(wanted: Sequence[Need]) -> bool:
 
     This process and its children keep the approvals even in that case.
     """
-    held = _held()
+    held = _approved_keys()
     new = [need for need in wanted if need.key not in held]
     for need in wanted:
-        _withheld.pop(need.subject, None)
+        _unapproved.pop(need.subject, None)
     if not new or EVERYTHING in held:
         return True
     os.environ[TRUSTED] = " ".join([*os.environ.get(TRUSTED, "").split(), *(need.key for need in new)])
@@ -127,7 +131,7 @@ def agree(wanted: Sequence[Need]) -> bool:
 
 def consents() -> str:
     """Return all of this user's approvals as a value for `TRUSTED`, to pass to processes on other machines."""
-    return " ".join(sorted(_held()))
+    return " ".join(sorted(_approved_keys()))
 
 
 def ask(config: RunConfig, source: str | Path | None, words: Sequence[str], *, is_used: bool) -> None:
@@ -150,7 +154,7 @@ def ask(config: RunConfig, source: str | Path | None, words: Sequence[str], *, i
         agree([need for need in missing(wanted) if any(need.subject in word.partition("=")[2] for word in words)])
         _refuse(home, missing(wanted))
     elif home is not None:
-        _withheld.update({need.subject: home for need in missing(needs(config))})
+        _unapproved.update({need.subject: home for need in missing(needs(config))})
     elif is_used:
         agree(needs(config))
 
@@ -167,7 +171,7 @@ def _refuse(home: Path, refused: Sequence[Need]) -> None:
 
 def check_name(name: str) -> None:
     """Raise DataError if a model or data set comes from a stored run and the user has not approved loading it."""
-    if (home := _withheld.get(name)) is not None:
+    if (home := _unapproved.get(name)) is not None:
         raise DataError(
             f"{name} is named by the untrusted run {home} and will not be downloaded or executed. To allow it, run "
             f"`quorum trust {as_word(home)}`."
@@ -187,7 +191,7 @@ def is_hub_name(path: str) -> bool:
     return not Path(path).exists() and not any(mark in path for mark in "*?[")
 
 
-def _held() -> set[str]:
+def _approved_keys() -> set[str]:
     held = set(os.environ.get(TRUSTED, "").split())
     with suppress(OSError, UnicodeDecodeError):
         held |= {line.split()[0] for line in consent_file().read_text(encoding="utf-8").splitlines() if line.strip()}
@@ -209,7 +213,7 @@ def _in_cache(kind: str, name: str) -> str:
     return f"{kind}--{name.replace('/', '--')}"
 
 
-def _is_at_hand(need: Need) -> bool:
+def _is_cached_or_offline(need: Need) -> bool:
     """Return whether an action is a Hub download that needs no approval, because it is cached or the Hub is offline."""
     if not need.cache:
         return False

@@ -122,7 +122,7 @@ class ExperimentConfig(Section):
             problems += [
                 f"{place}: {word!r} cannot be overridden here, because the experiment sets it for all arms; use {how}"
                 for word in words
-                if (how := _owner(word))
+                if (how := _controlled_by(word))
             ]
         if len(self.evaluation.temperatures) > 1 and any(arm.preset for arm in self.arms.values()):
             problems.append(
@@ -214,13 +214,13 @@ def load_experiment(
     except ValidationError as error:
         raise ConfigError([f"{path}: {line}" for line in describe(error, root=ExperimentConfig)]) from error
     problems = [line for name, one in found.figures.items() for line in check_plugin(one, figures, f"figures.{name}")]
-    problems += [line for word in overrides for line in _hidden(word, found.arms)]
+    problems += [line for word in overrides for line in _check_global_override(word, found.arms)]
     if problems:
         raise ConfigError([f"{path}: {problem}" for problem in problems])
     return path.stem, found
 
 
-def _hidden(word: str, arms: Mapping[str, ArmSection]) -> list[str]:
+def _check_global_override(word: str, arms: Mapping[str, ArmSection]) -> list[str]:
     """Return an error message if an override for all arms targets a setting that some arms set themselves."""
     field = _field(word)
     own = [name for name, arm in arms.items() if any(_field(other) == field for other in arm.overrides)]
@@ -233,6 +233,6 @@ def _field(word: str) -> str:
     return own_name(word.partition("=")[0].strip())
 
 
-def _owner(word: str) -> str:
+def _controlled_by(word: str) -> str:
     field = _field(word)
     return next((how for name, how in _OWNED.items() if field == name.rstrip(".") or field.startswith(name)), "")

@@ -130,10 +130,10 @@ _SHIPPED_ROOT = PRESET_DIR.parent.parent
 """Fallback directory for a preset's relative paths that do not exist under the working directory."""
 _DEMO = "data/demo/"
 """Path prefix of the packaged demo files. It is used to find them again from a path stored by another installation."""
-_OF_USE = ("size", "seed", "share")
+_SAMPLING_FIELDS = ("size", "seed", "share")
 """Data source fields that control how much data is used, as opposed to how it is read."""
 _COMMENT = re.compile(r"\s#")
-_NEEDED: dict[str, Any] = {"run": {"dir": "-"}, "model": {"path": "-"}, "data": {"train": [{"path": "-"}]}}
+_MINIMAL_CONFIG: dict[str, Any] = {"run": {"dir": "-"}, "model": {"path": "-"}, "data": {"train": [{"path": "-"}]}}
 """The smallest valid configuration, with placeholders for the required settings."""
 
 
@@ -194,7 +194,7 @@ def source_like(source: str | Path, path: str, *, is_evaluated: bool = False) ->
     named = [*_sources(tree, "data", "train"), *_sources(tree, "evaluation", "data")]
     named = named[::-1] if is_evaluated else named
     alike = next((one for one in named if isinstance(one, dict) and one.get("path") == path), {})
-    return json.dumps({name: value for name, value in alike.items() if name not in _OF_USE} | {"path": path})
+    return json.dumps({name: value for name, value in alike.items() if name not in _SAMPLING_FIELDS} | {"path": path})
 
 
 def dump_config(config: RunConfig) -> str:
@@ -230,12 +230,14 @@ def import_plugins(modules: Sequence[str]) -> None:
         try:
             importlib.import_module(module)
         except Exception as error:  # noqa: BLE001 - a user's module can raise anything on import
-            problems.append(f"run.plugins: module {module!r} cannot be imported: {_why(module, error)}")
+            problems.append(
+                f"run.plugins: module {module!r} cannot be imported: {_describe_import_error(module, error)}"
+            )
     if problems:
         raise ConfigError(problems)
 
 
-def _why(module: str, error: Exception) -> str:
+def _describe_import_error(module: str, error: Exception) -> str:
     if module.endswith(".py") or "/" in module:
         return f"use the module name instead of a path: {module.removesuffix('.py').strip('./').replace('/', '.')!r}"
     if isinstance(error, ImportError):
@@ -345,10 +347,10 @@ def _read_chain(path: Path, chain: tuple[Path, ...] = ()) -> tuple[dict[str, Any
             f"configuration {path}: extends {parent}: no such file relative to the configuration's directory"
         )
     base, problems = _read_chain(path.parent / parent if is_file else find_file(parent), (*chain, path.resolve()))
-    return _laid_over(base, tree), problems
+    return _merge_trees(base, tree), problems
 
 
-def _laid_over(base: dict[str, Any], tree: dict[str, Any]) -> dict[str, Any]:
+def _merge_trees(base: dict[str, Any], tree: dict[str, Any]) -> dict[str, Any]:
     """Merge `tree` over `base` recursively. Lists are replaced, and so is a plug-in whose name changes."""
     merged = dict(base)
     for key, value in tree.items():
@@ -358,7 +360,7 @@ def _laid_over(base: dict[str, Any], tree: dict[str, Any]) -> dict[str, Any]:
         if isinstance(old, str) and isinstance(value, dict) and value.keys() == {"options"}:
             merged[key] = {"name": old, **value}
         elif isinstance(old, dict) and isinstance(value, dict) and not is_other_plugin:
-            merged[key] = _laid_over(old, value)
+            merged[key] = _merge_trees(old, value)
         else:
             merged[key] = value
     return merged
@@ -398,19 +400,19 @@ def check_overrides(overrides: Sequence[str]) -> None:
         keys = tuple(own_name(override.partition("=")[0].strip()).split("."))
         if any(key.isdigit() for key in keys):
             continue
-        tree = deepcopy(_NEEDED)
+        tree = deepcopy(_MINIMAL_CONFIG)
         if found := apply_override(tree, override):
             problems += found
             continue
         try:
             RunConfig.model_validate(tree)
         except ValidationError as error:
-            problems += describe(error, only=partial(_is_of, keys))
+            problems += describe(error, only=partial(_concerns_setting, keys))
     if problems:
         raise ConfigError(problems)
 
 
-def _is_of(keys: tuple[str, ...], detail: Mapping[str, Any]) -> bool:
+def _concerns_setting(keys: tuple[str, ...], detail: Mapping[str, Any]) -> bool:
     """Return whether a pydantic error concerns the setting at `keys`, or an unknown section that contains it."""
     location: tuple[Any, ...] = detail["loc"]
     is_below = location[: len(keys)] == keys
@@ -492,7 +494,7 @@ def _contradictions(tree: dict[str, Any], error: ValidationError) -> list[str]:
         if detail["type"] not in ("extra_forbidden", "missing"):
             wrong.add(".".join([section, *rest[:1]]))
     try:
-        RunConfig.model_validate(merged(_NEEDED, sections))
+        RunConfig.model_validate(merged(_MINIMAL_CONFIG, sections))
     except ValidationError as second:
         found = [line for detail in second.errors() if not detail["loc"] for line in describe(second)]
         return [line for line in found if not any(name in line for name in wrong)]

@@ -75,13 +75,13 @@ def describe(
             theirs = _translated(name, detail["input"]) if root is RunConfig else []
             lines += theirs or [f"{name}: unknown key{_suggest_key(location, prefix, root)}"]
         elif kind == "missing":
-            lines.append(f"{name}: missing{_meaning(location)}")
+            lines.append(f"{name}: missing{_description_suffix(location)}")
         elif kind == "value_error":
-            said = text.removeprefix("Value error, ").splitlines()
-            lines += [f"{name}: {line}" if name else line for line in said]
+            messages = text.removeprefix("Value error, ").splitlines()
+            lines += [f"{name}: {line}" if name else line for line in messages]
         elif kind in ("tuple_type", "list_type", "model_type", "model_attributes_type"):
             lines.append(f"{name}: expected {_shape(location, detail)}, got {_shown(detail['input'])}")
-        elif not _is_echo(detail, error):
+        elif not _is_side_effect(detail, error):
             lines.append(f"{name}: {text[:1].lower()}{text[1:]}, got {_shown(detail['input'])}")
     return lines
 
@@ -134,11 +134,11 @@ def way_to_write(word: str) -> str:
     name = typed.replace("-", "_")
     if word.startswith("-") and name in _NO_SETTINGS:
         return f"write {_NO_SETTINGS[name]}"
-    ours = name if "." in name and section_at(name.split(".")[:1]) else _meant(name)
+    ours = name if "." in name and section_at(name.split(".")[:1]) else _guess_setting(name)
     return f"write {our_name(ours) or ours}={value if equals else 'VALUE'}" if ours else ""
 
 
-def _meant(name: str) -> str | None:
+def _guess_setting(name: str) -> str | None:
     """Return the Quorum setting meant by another trainer's name, or by a name with a missing or wrong section."""
     leaf = name.rpartition(".")[2]
     own = (field for field in field_names() if field.count(".") == 1 and field.endswith(f".{leaf}"))
@@ -150,7 +150,7 @@ def _translated(name: str, value: object) -> list[str]:
     if not isinstance(value, dict):
         return []
     inside = list(leaves(name, value))
-    known = {one: ours for one in inside if (ours := _meant(one))}
+    known = {one: ours for one in inside if (ours := _guess_setting(one))}
     lines = [f"{one}: unknown key; did you mean {ours}?" for one, ours in known.items()]
     if lines and len(known) < len(inside):
         lines.append(f"{name}: unknown key; {len(inside) - len(known)} more settings in it are not known here")
@@ -164,7 +164,7 @@ def _suggest_key(location: Sequence[str | int], prefix: tuple[str, ...], root: t
     own = list(siblings.model_fields) if siblings else []
     close = None
     if root is RunConfig:
-        close = our_name(dotted(location)) if parent else _meant(key)
+        close = our_name(dotted(location)) if parent else _guess_setting(key)
     if close is None and (guess := nearest(key, own)):
         close = dotted((*parent, guess))
     if close is None and root is RunConfig:
@@ -178,7 +178,7 @@ def _suggest_key(location: Sequence[str | int], prefix: tuple[str, ...], root: t
     return f" (known: {', '.join(sorted(own))})" if own else " (it has no options)"
 
 
-def _meaning(location: Sequence[str | int]) -> str:
+def _description_suffix(location: Sequence[str | int]) -> str:
     section = section_at(location[:-1])
     field = section.model_fields.get(str(location[-1])) if section else None
     return f" ({field.description.rstrip('.')})" if field and field.description else ""
@@ -194,7 +194,7 @@ def _shape(location: Sequence[str | int], detail: Any) -> str:
     return "a section with fields" + (f" ({', '.join(fields)})" if fields else "")
 
 
-def _is_echo(detail: Any, error: ValidationError) -> bool:
+def _is_side_effect(detail: Any, error: ValidationError) -> bool:
     """Return whether a "list too short" error is only a side effect of invalid items, which are reported separately."""
     location = detail["loc"]
     return detail["type"] == "too_short" and any(

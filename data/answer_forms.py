@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from quorum.data.conversation import parsed, with_backslashes
 
-_HOLDERS = ("target", "answer", "answers", "ground_truth", "value", "text", "label")
+_ANSWER_KEYS = ("target", "answer", "answers", "ground_truth", "value", "text", "label")
 """Keys under which a nested record may store its answer, in order of preference."""
 _MARKED = re.compile(r"####[ \t]*([^\n]*\S)\s*\Z")
 """Matches the GSM8K-style final line of a worked solution, such as "#### 72"."""
@@ -23,13 +23,13 @@ _STATED = re.compile(
 """Matches a closing statement such as "The answer is: 72" or "**Answer:** 72", in several languages."""
 _TAGGED = re.compile(r"<answer>\s*(.*?)\s*</answer>", re.DOTALL)
 _BARE_BOX = re.compile(r"\\boxed\s+([^\s$]+)")
-_WORKED = re.compile(
+_WORKED_SOLUTION = re.compile(
     r"(?im)(?:^|[.!?]\s+)(?:so|thus|therefore|hence)\b|[0-9]\s*[-+*/\u00d7\u00f7x]\s*\$?[0-9.,]+\s*=\s*\$?[0-9]"
 )
 """Matches evidence that a text is a worked solution: a concluding word such as "therefore", or a calculation."""
 _NUMBER = re.compile(r"(?<![\w.,/])(-?\$?[0-9][0-9,]*(?:[./][0-9]+)?)(?![0-9]*[\w^/])")
 _PLAIN_WORD = re.compile(r"(?<!\\)\b[^\W\d_]{3}")
-_NOTHING = frozenset(("", "nan", "null", "none", "\\n", "n/a"))
+_MISSING_VALUES = frozenset(("", "nan", "null", "none", "\\n", "n/a"))
 """Lowercase cell values that mean the row has no answer."""
 _WORDS = {True: ("true", "yes"), False: ("false", "no")}
 
@@ -38,7 +38,7 @@ def is_no_answer(value: Any) -> bool:
     """Return whether a cell marks a missing answer: None, NaN, an empty string or a placeholder such as "n/a"."""
     if isinstance(value, float):
         return value != value
-    return value is None or (isinstance(value, str) and value.strip().lower() in _NOTHING)
+    return value is None or (isinstance(value, str) and value.strip().lower() in _MISSING_VALUES)
 
 
 def accepted_answers(value: Any) -> tuple[str, ...]:
@@ -50,16 +50,16 @@ def accepted_answers(value: Any) -> tuple[str, ...]:
     """
     if isinstance(value, str):
         inner = parsed(value)
-        is_told = isinstance(inner, dict) or (bool(inner) and all(isinstance(one, str) for one in inner))
-        if is_told and (found := accepted_answers(inner)) != (_as_json(inner),):
+        is_structured = isinstance(inner, dict) or (bool(inner) and all(isinstance(one, str) for one in inner))
+        if is_structured and (found := accepted_answers(inner)) != (_as_json(inner),):
             return found
         value = with_backslashes(value)
         marked = _STATED.search(value) or _MARKED.search(value) or _TAGGED.search(value) or _BARE_BOX.search(value)
-        return (last_box(value) or (marked.group(1) if marked else _told_by(value) or value),)
+        return (last_box(value) or (marked.group(1) if marked else _final_number(value) or value),)
     if isinstance(value, bool):
         return _WORDS[value]
     if isinstance(value, Mapping):
-        held = next((value[key] for key in _HOLDERS if value.get(key) is not None), None)
+        held = next((value[key] for key in _ANSWER_KEYS if value.get(key) is not None), None)
         if held is None:
             return (_as_json(value),)
         others = [one for name in ("aliases", "normalized_aliases") for one in value.get(name) or ()]
@@ -71,11 +71,11 @@ def accepted_answers(value: Any) -> tuple[str, ...]:
     return (_as_json(value),)
 
 
-def _told_by(text: str) -> str | None:
+def _final_number(text: str) -> str | None:
     """Return the result stated in the last sentence of a worked solution, or None unless there is
     exactly one number.
     """
-    if not (_WORKED.search(text) and _PLAIN_WORD.search(text)):
+    if not (_WORKED_SOLUTION.search(text) and _PLAIN_WORD.search(text)):
         return None
     last = re.split(r"(?<=[.!?])\s+|\n", text.strip())[-1].rpartition("=")[2]
     numbers = _NUMBER.findall(last)
@@ -149,7 +149,7 @@ _FORMS = {
     ),
 }
 """Maps a format name to (keywords for a quick pre-check, regex that detects the request, example completion)."""
-_PATTERNS = {name: (told, re.compile(asked, re.I | re.M)) for name, (told, asked, _) in _FORMS.items()}
+_PATTERNS = {name: (keywords, re.compile(asked, re.I | re.M)) for name, (keywords, asked, _) in _FORMS.items()}
 _FIELD = re.compile(r"[\"'`]((?:\w*_)?(?:answer|choice|result|solution))[\"'`]", re.IGNORECASE)
 _SENTENCE = re.compile(r"(?<=[.!?])(?=\s)")
 
@@ -173,11 +173,11 @@ def asked_forms(prompt: str) -> tuple[AskedForm, ...]:
         >>> asked_forms(r"2 + 2? Put the answer within \boxed{}.")[0].example
         '3 + 4 = 7, so it is \\boxed{7}.'
     """
-    small = prompt.lower()
+    lowered = prompt.lower()
     names = [
         name
-        for name, (told, pattern) in _PATTERNS.items()
-        if any(one in small for one in told) and pattern.search(prompt)
+        for name, (keywords, pattern) in _PATTERNS.items()
+        if any(one in lowered for one in keywords) and pattern.search(prompt)
     ]
     answer, field = "B" if "a letter" in names else "7", _FIELD.search(prompt)
     if len(names) > 1 and "a letter" in names:

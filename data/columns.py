@@ -98,9 +98,9 @@ def kept_columns(columns: Iterable[str], wanted: frozenset[str] | None) -> dict[
     columns = list(columns)
     kept = {name: name for name in columns if name in wanted}
     folded = {fold(name): name for name in wanted - kept.keys()}
-    alike = [name for name in columns if fold(name) in folded and name not in kept]
-    same = [fold(name) for name in alike]
-    return kept | {name: folded[fold(name)] for name in alike if same.count(fold(name)) == 1}
+    matches = [name for name in columns if fold(name) in folded and name not in kept]
+    same = [fold(name) for name in matches]
+    return kept | {name: folded[fold(name)] for name in matches if same.count(fold(name)) == 1}
 
 
 def top_level(names: Iterable[str]) -> frozenset[str]:
@@ -109,10 +109,10 @@ def top_level(names: Iterable[str]) -> frozenset[str]:
 
 
 @lru_cache(maxsize=256)
-def _beside(prompt_column: str) -> tuple[str, ...]:
+def _companion_columns(prompt_column: str) -> tuple[str, ...]:
     """Return the columns that supplement a prompt column: an instruction's input and the row's system prompt."""
-    about = (_INPUT_COLUMN,) if fold(prompt_column) == "instruction" else ()
-    return (*about, *(_SYSTEM_COLUMNS if fold(prompt_column) in RECORDS else _SYSTEM_COLUMNS[:1]))
+    instruction_input = (_INPUT_COLUMN,) if fold(prompt_column) == "instruction" else ()
+    return (*instruction_input, *(_SYSTEM_COLUMNS if fold(prompt_column) in RECORDS else _SYSTEM_COLUMNS[:1]))
 
 
 def prompt_columns(source: DataSource) -> frozenset[str]:
@@ -129,7 +129,9 @@ def prompt_columns(source: DataSource) -> frozenset[str]:
                 f"{source.path}: columns.{role} names the answer column {name!r}; "
                 "answers must stay out of prompts, ids and data set names, so choose another column"
             )
-    return top_level([*roles.values(), DATA_SOURCE_COLUMN, *PICTURE_COLUMNS, *_beside(source.columns.prompt)])
+    return top_level(
+        [*roles.values(), DATA_SOURCE_COLUMN, *PICTURE_COLUMNS, *_companion_columns(source.columns.prompt)]
+    )
 
 
 def read_question(
@@ -140,10 +142,10 @@ def read_question(
     `value` is the content of `prompt_column`, or its paraphrase. The name `prompt_column` decides which other columns
     of `values` belong to the prompt. Raises DataError under the same conditions as `read_prompt`.
     """
-    beside = {name: values.get(name) for name in _beside(prompt_column)}
-    about = beside.pop(_INPUT_COLUMN, None)
-    if isinstance(value, str) and isinstance(about, str) and about.strip():
-        value = f"{value}\n\n{about}"
+    beside = {name: values.get(name) for name in _companion_columns(prompt_column)}
+    instruction_input = beside.pop(_INPUT_COLUMN, None)
+    if isinstance(value, str) and isinstance(instruction_input, str) and instruction_input.strip():
+        value = f"{value}\n\n{instruction_input}"
     asked = read_prompt(value, where, is_record=fold(prompt_column) in RECORDS, is_text=is_text)
     return asked._replace(system=next((str(one) for one in beside.values() if one), ""))
 

@@ -35,12 +35,12 @@ _BROKEN = re.compile(r"""\s*\[?\s*\{(?=.*['"](role|from)['"]\s*:)(?=.*['"](conte
 _QUOTED_TWICE = ('\\"role\\"', '\\"from\\"')
 _QUOTED = ('"role"', "'role'", '"from"', "'from'")
 _PLACEHOLDERS = ("<image>", "<video>", "<audio>")
-_LOST = re.compile(
+_DAMAGED_LATEX = re.compile(
     r"\x08(?=[a-z])|\x0c(?=rac|orall|loor|lat)|\x07(?=lpha|ngle|pprox|st)|\x0b(?=ec|ar|dots)|\t(?=imes|heta|ext\{|frac)"
 )
 """Matches a LaTeX command damaged by an unescaped backslash. For example, JSON and YAML read \\f as a form feed."""
 _LETTERS = {"\x08": "\\b", "\x0c": "\\f", "\x07": "\\a", "\x0b": "\\v", "\t": "\\t"}
-_NEIGHBOURS = re.compile(r"\}\s*\n\s*\{")
+_ADJACENT_RECORDS = re.compile(r"\}\s*\n\s*\{")
 """Matches the gap between two records in a list printed by NumPy, which omits the commas."""
 
 
@@ -87,12 +87,12 @@ def read_prompt(value: Any, where: str, *, is_record: bool = False, is_text: boo
     if isinstance(value, bytes):
         value = value.decode("utf-8", "replace")
     if isinstance(value, str):
-        turns = None if is_text else _stored_as_text(value, where)
+        turns = None if is_text else _parse_serialized_turns(value, where)
         if turns is None and value.strip():
             return Asked(value)
         value = turns or []
     if isinstance(value, Mapping):
-        value = next((value[key] for key in RECORDS if key in value), _turns_by_column(value))
+        value = next((value[key] for key in RECORDS if key in value), _turns_from_mapping(value))
     if not isinstance(value, (list, tuple)):
         raise DataError(
             f"{where}: the prompt must be a string or a list of {{role, content}}, got {type(value).__name__}"
@@ -114,19 +114,19 @@ def read_prompt(value: Any, where: str, *, is_record: bool = False, is_text: boo
     return Asked(None, tuple(kept), len(kept) < len(messages), begun)
 
 
-def _turns_by_column(value: Mapping[str, Any]) -> list[Any]:
+def _turns_from_mapping(value: Mapping[str, Any]) -> list[Any]:
     """Convert a mapping to a list of turns. It holds one turn, or one list per field as `datasets` stores them."""
     if value and all(isinstance(one, list) for one in value.values()):
         return [dict(zip(value, turn, strict=True)) for turn in zip(*value.values(), strict=True)]
     return [value]
 
 
-def _stored_as_text(text: str, where: str) -> list[Any] | None:
+def _parse_serialized_turns(text: str, where: str) -> list[Any] | None:
     """Parse chat turns serialized as JSON or as a Python literal (as pandas writes to CSV). Return None for prose."""
     start = text.lstrip()[:1]
     if start == '"' and any(name in text for name in _QUOTED_TWICE):  # encoded twice
         value = json.loads(text) if text.rstrip().endswith('"') else None
-        return _stored_as_text(value, where) if isinstance(value, str) else None
+        return _parse_serialized_turns(value, where) if isinstance(value, str) else None
     if start not in ("[", "{") or not any(name in text for name in _QUOTED):
         return None
     value = parsed(text)
@@ -173,16 +173,16 @@ def _text_of(content: Any, where: str) -> str | None:
         return None
     text = ""
     for part in content:
-        kind, told = (part.get("type", "text"), part.get("text")) if isinstance(part, Mapping) else ("text", part)
+        kind, part_text = (part.get("type", "text"), part.get("text")) if isinstance(part, Mapping) else ("text", part)
         if kind != "text":
             raise DataError(
                 f"{where}: a chat turn has a part of type {kind!r}, but only text is supported. Remove such rows."
             )
-        if not isinstance(told, str):
+        if not isinstance(part_text, str):
             return None
         # Separate parts with a newline unless there is already whitespace between them.
-        needs_line = text and told and not text[-1].isspace() and not told[0].isspace()
-        text += ("\n" if needs_line else "") + told
+        needs_line = text and part_text and not text[-1].isspace() and not part_text[0].isspace()
+        text += ("\n" if needs_line else "") + part_text
     return text
 
 
@@ -205,7 +205,7 @@ def parsed(text: str) -> Any:
 
 def _with_commas(text: str) -> str:
     """Convert a list printed by NumPy to a valid Python literal."""
-    return _NEIGHBOURS.sub("}, {", re.sub(r"array\((.*?)(?:,\s*dtype=\w+)?\)", r"\1", text, flags=re.DOTALL))
+    return _ADJACENT_RECORDS.sub("}, {", re.sub(r"array\((.*?)(?:,\s*dtype=\w+)?\)", r"\1", text, flags=re.DOTALL))
 
 
 def with_backslashes(text: str) -> str:
@@ -215,7 +215,7 @@ def with_backslashes(text: str) -> str:
         >>> with_backslashes("\\x0crac{1}{2}")
         '\\\\frac{1}{2}'
     """
-    return text if text.isprintable() else _LOST.sub(lambda found: _LETTERS[found.group()], text)
+    return text if text.isprintable() else _DAMAGED_LATEX.sub(lambda found: _LETTERS[found.group()], text)
 
 
 def checked_text(text: str, where: str) -> str:

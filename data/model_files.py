@@ -29,7 +29,7 @@ TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt
 """A model directory has a tokenizer if it contains any of these files."""
 HUB_SECONDS = 5.0
 """Timeout for checking that the Hugging Face Hub is reachable."""
-_PRECISE_COPIES = (
+_BFLOAT16_COPIES = (
     (re.compile(r"(?:.*/)?(gpt-oss-\d+b)"), r"unsloth/\1-BF16"),
     (re.compile(r"((?:Qwen|unsloth|zai-org)/.+?)-(?:FP8|AWQ|GPTQ-Int[48]|(?:unsloth-)?bnb-4bit)"), r"\1"),
 )
@@ -101,10 +101,10 @@ def check_trainable(model: ModelSection) -> None:
         DataError: The model is quantized or does not exist. The message names a bfloat16 copy if one is known.
     """
     config = _config(model)
-    held = config.get("quantization_config") or _text_part(config).get("quantization_config")
-    if not held:
+    quantization = config.get("quantization_config") or _text_part(config).get("quantization_config")
+    if not quantization:
         return
-    kind = held.get("quant_method") if isinstance(held, dict) else None
+    kind = quantization.get("quant_method") if isinstance(quantization, dict) else None
     raise DataError(
         f"{model.path}: its weights are quantized ({kind or 'quantization_config in its config.json'}) and cannot be "
         f"trained. Use a bfloat16 copy, {precise_copy(model.path) or 'if its authors publish one'}"
@@ -113,7 +113,7 @@ def check_trainable(model: ModelSection) -> None:
 
 def precise_copy(path: str) -> str | None:
     """Return the Hub name of a quantized model's bfloat16 copy, or None if no naming convention applies."""
-    found = (match.expand(copy) for pattern, copy in _PRECISE_COPIES if (match := pattern.fullmatch(path)))
+    found = (match.expand(copy) for pattern, copy in _BFLOAT16_COPIES if (match := pattern.fullmatch(path)))
     return next(found, None)
 
 
@@ -146,7 +146,7 @@ def _read_json(file: Path) -> dict[str, Any]:
     try:
         value = json.loads(file.read_bytes())
     except FileNotFoundError as exc:
-        raise DataError(f"{file.parent}: no {file.name}; {_what_instead(file.parent)}") from exc
+        raise DataError(f"{file.parent}: no {file.name}; {_missing_config_hint(file.parent)}") from exc
     except (OSError, ValueError) as exc:
         raise DataError(f"{file}: cannot be read: {one_line(exc)}") from exc
     if not isinstance(value, dict):
@@ -154,7 +154,7 @@ def _read_json(file: Path) -> dict[str, Any]:
     return value
 
 
-def _what_instead(directory: Path) -> str:
+def _missing_config_hint(directory: Path) -> str:
     """Return an error hint for a directory without config.json, such as a LoRA adapter or a parent directory."""
     if (directory / "adapter_config.json").is_file():
         base = _read_json(directory / "adapter_config.json").get("base_model_name_or_path") or "its model"
@@ -277,10 +277,10 @@ def ask_hub() -> None:
 
     if constants.HF_HUB_OFFLINE:
         raise OSError("offline mode")
-    run_within(HUB_SECONDS, lambda: _ask_head(constants.ENDPOINT), "a response from the Hub")
+    run_within(HUB_SECONDS, lambda: _send_head_request(constants.ENDPOINT), "a response from the Hub")
 
 
-def _ask_head(url: str) -> None:
+def _send_head_request(url: str) -> None:
     """Send a HEAD request. Any HTTP response counts as success; raises OSError if there is none."""
     try:
         urlopen(Request(url, method="HEAD"), timeout=HUB_SECONDS).close()
@@ -290,7 +290,7 @@ def _ask_head(url: str) -> None:
 
 # ---- Saving the training prompt format with an exported model: chat template, stop tokens and model card
 
-ASKED = "{#- Asks as the model was trained to be asked. -#}\n"
+EXPORT_MARKER = "{#- Asks as the model was trained to be asked. -#}\n"
 """First line of an exported chat template that includes the run's suffix, system prompt or template arguments.
 
 Existing exports are recognized by this exact text, so it must not change.
@@ -345,7 +345,7 @@ def asks_as_trained(model: str) -> bool:
     prompt format.
     """
     template = Path(model) / "chat_template.jinja"
-    return template.is_file() and template.read_text(encoding="utf-8").startswith(ASKED)
+    return template.is_file() and template.read_text(encoding="utf-8").startswith(EXPORT_MARKER)
 
 
 def keep_manners(directory: Path, config: RunConfig, path: Path | None = None, extractor: str | None = None) -> None:
@@ -358,7 +358,7 @@ def keep_manners(directory: Path, config: RunConfig, path: Path | None = None, e
         OSError: The files cannot be written.
     """
     tokenizer = load_tokenizer(config.model.model_copy(update={"path": str(directory), "revision": None}))
-    if (template := _asking_template(tokenizer, config.data, extractor)) is not None:
+    if (template := _build_export_template(tokenizer, config.data, extractor)) is not None:
         (directory / "chat_template.jinja").write_text(template, encoding="utf-8")
     sampled = {"temperature": f"{config.rollout.temperature:g}", "tokens": config.rollout.max_completion_tokens}
     card = _CARD.format(base=config.model.path, path=path or directory, **sampled)
@@ -374,7 +374,7 @@ def keep_manners(directory: Path, config: RunConfig, path: Path | None = None, e
     file.write_text(json.dumps(values, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
-def _asking_template(tokenizer: Any, section: DataSection, extractor: str | None) -> str | None:
+def _build_export_template(tokenizer: Any, section: DataSection, extractor: str | None) -> str | None:
     """Build a chat template that reproduces the run's prompt format. Return None if the tokenizer's already does."""
     suffix, system = with_backslashes(section.prompt_suffix), with_backslashes(section.system_prompt)
     is_plain = not uses_chat_template(tokenizer, section)
@@ -387,10 +387,10 @@ def _asking_template(tokenizer: Any, section: DataSection, extractor: str | None
         template = "{{- bos_token -}}" * has_beginning + _PLAIN
     else:
         template = ChatTemplate(tokenizer, section).text
-    told = {name: json.dumps(value) for name, value in switches.items()}
-    head = [f"{{%- set {name} = {name} if {name} is defined else {value} -%}}\n" for name, value in told.items()]
+    encoded = {name: json.dumps(value) for name, value in switches.items()}
+    head = [f"{{%- set {name} = {name} if {name} is defined else {value} -%}}\n" for name, value in encoded.items()]
     if suffix or system:
         fitting = suffix if extractor is None else fitting_suffix(suffix, MARKS[0] + "7", extractor)
         asked = {"suffix": suffix, "system": system, "fitting": fitting, "marks": MARKS}
         head.append(_TURNS.format(**{name: json.dumps(value, ensure_ascii=False) for name, value in asked.items()}))
-    return ASKED + "".join(head) + template.removeprefix(ASKED)
+    return EXPORT_MARKER + "".join(head) + template.removeprefix(EXPORT_MARKER)

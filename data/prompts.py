@@ -69,17 +69,17 @@ class PromptOrder:
         self._prompts, self._seed, self._shuffle, self._unit = prompts, seed, shuffle, unit
         is_mixed = any(part.share is not None for part in parts)
         self._parts = [part for part in parts if part.stop > part.start] if is_mixed else [Part(0, len(prompts))]
-        self._turns = _turns(self._parts) if is_mixed else [0]
+        self._mixing_schedule = _mixing_schedule(self._parts) if is_mixed else [0]
 
     def prompt_at(self, i: int) -> Prompt:
         """Return the prompt at position `i` (from 0). With shuffling, each epoch uses a new permutation."""
         if i < 0:
             raise ValueError(f"prompt position must be >= 0, got {i}")
         number, inside = divmod(i, self._unit)
-        around, turn = divmod(number, len(self._turns))
-        index = self._turns[turn]
+        around, turn = divmod(number, len(self._mixing_schedule))
+        index = self._mixing_schedule[turn]
         part = self._parts[index]
-        turns_before = around * self._turns.count(index) + self._turns[:turn].count(index)
+        turns_before = around * self._mixing_schedule.count(index) + self._mixing_schedule[:turn].count(index)
         size = (part.stop - part.start) // self._unit
         epoch, place = divmod(turns_before, size)
         if self._shuffle:
@@ -89,11 +89,11 @@ class PromptOrder:
 
 @lru_cache(maxsize=64)  # keeps the current epoch of each source
 def _permutation(seed: int, epoch: int, index: int, size: int) -> np.ndarray:
-    drawn_by = [seed, epoch, index] if index else [seed, epoch]
-    return np.random.Generator(np.random.PCG64(drawn_by)).permutation(size)
+    entropy = [seed, epoch, index] if index else [seed, epoch]
+    return np.random.Generator(np.random.PCG64(entropy)).permutation(size)
 
 
-def _turns(parts: Sequence[Part]) -> list[int]:
+def _mixing_schedule(parts: Sequence[Part]) -> list[int]:
     """Return the mixing schedule: about `TURNS` part indices, with each part spread evenly according to its share.
 
     Parts without a share divide the remainder in proportion to their sizes.
@@ -123,9 +123,9 @@ FOLDER = ".prompts"
 """Name of the cache folder, which is created next to the run directory."""
 FORMAT = 2
 """Version of the cache format and the rendering logic. Increase it to invalidate existing cache files."""
-KEPT_FROM_BYTES = 1 << 18
+MIN_CACHED_BYTES = 1 << 18
 """Minimum data size for caching. Smaller data sets render in a second or two."""
-MOST_FILES = 8
+MAX_CACHE_FILES = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -184,27 +184,27 @@ class PromptTable(Sequence[Prompt]):
                 yield from chunk.to_pylist()
 
 
-def _open(path: Path) -> PromptTable:
+def _read_cache(path: Path) -> PromptTable:
     reader = pa.ipc.open_file(pa.memory_map(str(path)))
     last = reader.num_record_batches - 1
-    told = bytes(reader.get_batch_with_custom_metadata(last).custom_metadata[_FACTS])
-    return PromptTable(map(reader.get_batch, range(last)), lambda: TypeAdapter(PromptFacts).validate_json(told))
+    stored = bytes(reader.get_batch_with_custom_metadata(last).custom_metadata[_FACTS])
+    return PromptTable(map(reader.get_batch, range(last)), lambda: TypeAdapter(PromptFacts).validate_json(stored))
 
 
-def _keep(path: Path, batches: Iterable[pa.RecordBatch], facts: Callable[[], PromptFacts]) -> PromptTable:
+def _write_cache(path: Path, batches: Iterable[pa.RecordBatch], facts: Callable[[], PromptFacts]) -> PromptTable:
     """Write a table to the cache atomically and evict the least recently used files. Raises StorageError on failure."""
     with replacing(path) as beside, pa.ipc.new_file(str(beside), SCHEMA) as file:
         for batch in batches:
             file.write_batch(batch)
-        told = TypeAdapter(PromptFacts).dump_json(facts())
-        file.write_batch(pa.RecordBatch.from_pylist([], SCHEMA), custom_metadata={_FACTS: told})
+        stored = TypeAdapter(PromptFacts).dump_json(facts())
+        file.write_batch(pa.RecordBatch.from_pylist([], SCHEMA), custom_metadata={_FACTS: stored})
     with suppress(OSError):  # another process may be evicting files too
-        for file in sorted(path.parent.glob("*.arrow"), key=lambda file: -file.stat().st_mtime)[MOST_FILES:]:
+        for file in sorted(path.parent.glob("*.arrow"), key=lambda file: -file.stat().st_mtime)[MAX_CACHE_FILES:]:
             file.unlink(missing_ok=True)
-    return _open(path)
+    return _read_cache(path)
 
 
-def _path_of(
+def _cache_path(
     folder: Path, sources: Sequence[DataSource], section: DataSection, tokenizer: Any, *others: Any
 ) -> Path | None:
     """Return the cache file for these prompts. `others` are further JSON values that affect rendering.
@@ -214,7 +214,7 @@ def _path_of(
     if (backend := getattr(tokenizer, "backend_tokenizer", None)) is None:
         return None
     contents = [content_of(source) for source in sources]
-    if sum(size for size, _ in contents) < KEPT_FROM_BYTES:
+    if sum(size for size, _ in contents) < MIN_CACHED_BYTES:
         return None
     with suppress(OSError):
         folder.mkdir(parents=True, exist_ok=True)
@@ -229,7 +229,7 @@ def _path_of(
 
 # ---- The prompts of a run
 
-ROWS_AT_ONCE = 1024
+ROWS_PER_BATCH = 1024
 """Number of rows tokenized in one batch, which the tokenizer spreads over all cores."""
 
 
@@ -332,15 +332,15 @@ def load_prompts(
     path = table = None
     if folder is not None:
         asked = extractor if section.prompt_suffix else None
-        path = _path_of(folder, sources, section, tokenizer, identities, max_prompt_tokens, stop, asked)
+        path = _cache_path(folder, sources, section, tokenizer, identities, max_prompt_tokens, stop, asked)
     if path is not None:
         with suppress(OSError, pa.ArrowException, ValueError, KeyError, TypeError):  # missing or incomplete cache file
-            table = _open(path)
+            table = _read_cache(path)
             os.utime(path)  # eviction goes by modification time
     if table is None:
         loader = _Loader(sources, section, Renderer(tokenizer, section, stop), max_prompt_tokens, extractor)
         batches = loader.batches(identities)
-        table = PromptTable(batches, loader.facts) if path is None else _keep(path, batches, loader.facts)
+        table = PromptTable(batches, loader.facts) if path is None else _write_cache(path, batches, loader.facts)
     return PromptSet(table, table.facts.num_dropped_too_long)
 
 
@@ -369,7 +369,7 @@ class _Loader:
             may_repeat = source.columns.id is not None or identities.count(identity) > 1
             rows = read_rows(source, prompt_columns(source))
             start = stop = self._parts[-1].stop if self._parts else 0
-            while some := list(islice(rows, ROWS_AT_ONCE)):
+            while some := list(islice(rows, ROWS_PER_BATCH)):
                 if may_repeat:
                     self._check_unique(some, source, identity)
                 batch = pa.RecordBatch.from_pylist(list(self._prompts(some, source, identity)), SCHEMA)
@@ -383,7 +383,7 @@ class _Loader:
         reader, is_text = self._extractor and (source.extractor or self._extractor), self._section.renders_as_first
         rendered = []
         for row in rows:
-            _check_text_alone(row)
+            _check_text_only(row)
             for setting in settings:
                 value = require(row, getattr(source.columns, setting), setting)
                 asked = read_question(row.values, value, source.columns.prompt, row.where, is_text=is_text)
@@ -453,7 +453,7 @@ class _Loader:
         )
 
 
-def _check_text_alone(row: Row) -> None:
+def _check_text_only(row: Row) -> None:
     for name in PICTURE_COLUMNS & row.values.keys():
         value = row.values[name]
         if value not in (None, "", []) and value == value:  # NaN also counts as empty
@@ -498,7 +498,7 @@ def sample_of(
     """Build a preview of the first prompt and its stop conditions. `prompts` must have been loaded from `sources`."""
     first = prompts.prompts[0]
     ids = first.token_ids.tolist()
-    ends = dict.fromkeys([*_own_ends(model, tokenizer), *first.end_token_ids])
+    ends = dict.fromkeys([*_model_eos_ids(model, tokenizer), *first.end_token_ids])
     parts = prompts.facts.parts if prompts.facts is not None else ()
     counts = [part.stop - part.start for part in parts] or [len(prompts.prompts)]
     return PromptSample(
@@ -511,19 +511,19 @@ def sample_of(
     )
 
 
-def _own_ends(model: ModelSection, tokenizer: Any) -> list[int]:
+def _model_eos_ids(model: ModelSection, tokenizer: Any) -> list[int]:
     """Return the EOS token IDs from the model's tokenizer and configuration files, as vLLM determines them."""
     from transformers import AutoConfig, GenerationConfig
 
-    told: Any = None  # if the files name no EOS token, only the tokenizer's is used
+    eos_ids: Any = None  # if the files name no EOS token, only the tokenizer's is used
     try:
-        told = GenerationConfig.from_pretrained(model.path, revision=model.revision).eos_token_id
+        eos_ids = GenerationConfig.from_pretrained(model.path, revision=model.revision).eos_token_id
     except (OSError, ValueError):
         with suppress(OSError, ValueError, AttributeError):
-            told = AutoConfig.from_pretrained(
+            eos_ids = AutoConfig.from_pretrained(
                 model.path, revision=model.revision, trust_remote_code=model.trust_remote_code
             ).eos_token_id
-    named = [told] if isinstance(told, int) else list(told or ())
+    named = [eos_ids] if isinstance(eos_ids, int) else list(eos_ids or ())
     return [token for token in dict.fromkeys([tokenizer.eos_token_id, *named]) if token is not None]
 
 

@@ -99,9 +99,9 @@ def is_drawn(prompt_id: str, share: float, seed: int, purpose: str) -> bool:
 
 def _with_noise(answers: dict[str, str], noise: float, seed: int) -> dict[str, str]:
     """Replace a fraction `noise` of the answers with the next different answer in a seeded random order."""
-    drawn = sorted(answers, key=lambda prompt_id: hashlib.blake2b(f"{seed}/{prompt_id}".encode()).digest())
-    ring, noisy = [answers[prompt_id] for prompt_id in drawn], dict(answers)
-    for place, prompt_id in enumerate(drawn):
+    shuffled = sorted(answers, key=lambda prompt_id: hashlib.blake2b(f"{seed}/{prompt_id}".encode()).digest())
+    ring, noisy = [answers[prompt_id] for prompt_id in shuffled], dict(answers)
+    for place, prompt_id in enumerate(shuffled):
         if is_drawn(prompt_id, noise, seed, "noise"):
             noisy[prompt_id] = next_other(ring, place) or answers[prompt_id]
     return noisy
@@ -128,7 +128,7 @@ def load_references(sources: Sequence[DataSource]) -> References:
     """
     answers: dict[str, tuple[str, ...]] = {}
     for given, identity in zip(sources, source_identities(sources), strict=True):
-        source = _answers_of(resolved(given))
+        source = _answer_source(resolved(given))
         configured = source.columns.answer
         names = (configured,) if configured else ANSWER_COLUMNS
         rows = read_rows(source, top_level([*names, *([source.columns.id] if source.columns.id else [])]))
@@ -141,7 +141,7 @@ def load_references(sources: Sequence[DataSource]) -> References:
     return References(answers)
 
 
-def _answers_of(source: DataSource) -> DataSource:
+def _answer_source(source: DataSource) -> DataSource:
     """Return the source that holds the answers: the separate `references` file if set, otherwise `source` itself."""
     if source.references is None:
         return source
@@ -163,8 +163,8 @@ def first_answer(values: Mapping[str, Any], names: Sequence[str]) -> Any:
 def load_label_table(path: str, min_agreement: float = 0.0) -> References:
     """Load the labels written by `quorum label`, skipping those below `min_agreement`. Raises DataError on failure."""
     rows = read_label_rows(path)
-    elected = (row for row in rows if row["label"] is not None and (row["agreement"] or 0.0) >= min_agreement)
-    return References({row["prompt_id"]: row["label"] for row in elected})
+    accepted_rows = (row for row in rows if row["label"] is not None and (row["agreement"] or 0.0) >= min_agreement)
+    return References({row["prompt_id"]: row["label"] for row in accepted_rows})
 
 
 def load_agreements(path: str) -> dict[str, float]:

@@ -30,7 +30,7 @@ The value is Llama 3.1's default.
 _ASKED, _ANSWERED, _ASKED_AGAIN = "quorumasks", "quorumanswers", "quorumasksagain"
 """Placeholder turn contents. Their positions in the rendered text reveal the template's delimiters."""
 _SIGN = re.compile(r"[<\[｜|#]")
-_FOREIGN = re.compile(
+_KNOWN_USER_TURN = re.compile(
     r"<\|im_start\|>|<\|start_header_id\|>|<\|header_start\|>|<start_of_turn>|\[INST\]|<\|user\|>|<｜User｜>|<\|start\|>|"
     r"<\|START_OF_TURN_TOKEN\|>|<\|start_of_role\|>|### ?(?:Human|Instruction|User):|\n\nHuman: |(?:USER|User): .*"
     r"(?:ASSISTANT|Assistant):",
@@ -77,7 +77,7 @@ class ChatTemplate:
             for name in known
             if not re.search(rf"\b{re.escape(name)}\b", self.text)
         ]
-        asked = self._tried([Message(role="user", content=_ASKED)])
+        asked = self._try_render([Message(role="user", content=_ASKED)])
         if asked and _ASKED not in asked:
             notes.append("the chat template omits the question; it must render messages[-1].content")
         end = self.signs.after_answer.strip()
@@ -102,10 +102,10 @@ class ChatTemplate:
         """The template's delimiters, found by rendering test chats of one to three turns."""
         ask, answer = Message(role="user", content=_ASKED), Message(role="assistant", content=_ANSWERED)
         again = Message(role="user", content=_ASKED_AGAIN)
-        question, with_header = self._tried([ask]), self._tried([ask], with_header=True)
+        question, with_header = self._try_render([ask]), self._try_render([ask], with_header=True)
         header = with_header.removeprefix(question) if with_header.startswith(question) else ""
-        before_answer, _, after_answer = self._tried([ask, answer]).partition(_ANSWERED)
-        between = self._tried([ask, answer, again]).partition(_ANSWERED)[2].partition(_ASKED_AGAIN)[0]
+        before_answer, _, after_answer = self._try_render([ask, answer]).partition(_ANSWERED)
+        between = self._try_render([ask, answer, again]).partition(_ANSWERED)[2].partition(_ASKED_AGAIN)[0]
         return Signs(
             before_user=between[len(os.path.commonprefix([between, after_answer])) :],
             after_user=question.partition(_ASKED)[2] or header,
@@ -115,7 +115,7 @@ class ChatTemplate:
             and bool(before_answer.removeprefix(with_header).strip()),
         )
 
-    def _tried(self, messages: Sequence[Message], *, with_header: bool = False) -> str:
+    def _try_render(self, messages: Sequence[Message], *, with_header: bool = False) -> str:
         try:
             return self.render(messages, with_header=with_header)
         except Exception:  # noqa: BLE001 - templates raise arbitrary errors for chats that they do not support
@@ -208,11 +208,11 @@ class Renderer:
         self._tokenizer = tokenizer
         self.template = ChatTemplate(tokenizer, section) if uses_chat_template(tokenizer, section) else None
         self.remarks: Counter[Remark] = Counter()
-        self._is_first = section.renders_as_first
-        clean = str if self._is_first else with_backslashes
+        self._is_legacy = section.renders_as_first
+        clean = str if self._is_legacy else with_backslashes
         self._suffix, self._system = clean(section.prompt_suffix), clean(section.system_prompt)
-        self.end_token_ids = () if self._is_first else self._ends(stop)
-        self._finals = frozenset((*self.end_token_ids, getattr(tokenizer, "eos_token_id", None)))
+        self.end_token_ids = () if self._is_legacy else self._ends(stop)
+        self._end_ids = frozenset((*self.end_token_ids, getattr(tokenizer, "eos_token_id", None)))
 
     def _ends(self, stop: Sequence[str]) -> tuple[int, ...]:
         found = [self.template.end_token] if self.template else []
@@ -235,18 +235,18 @@ class Renderer:
             DataError: The prompt is not valid text, or the chat template rejects it.
         """
         self.remarks[Remark.ANSWER_LEFT_OUT] += asked.is_answer_left_out
-        if not self._is_first:
+        if not self._is_legacy:
             turns = (Message(role=one.role, content=checked_text(one.content, where)) for one in asked.messages)
             asked = asked._replace(text=asked.text and checked_text(asked.text, where), messages=tuple(turns))
-            if (carried := self._carried(asked, extractor)) is not None:
+            if (carried := self._render_pretemplated(asked, extractor)) is not None:
                 return carried
         messages = asked.turns(self._system)
-        told = "\n".join(message.content for message in messages if message.role != "assistant")
-        messages = append_suffix(messages, self._suffix_for(told, extractor), where)
+        prompt_text = "\n".join(message.content for message in messages if message.role != "assistant")
+        messages = append_suffix(messages, self._suffix_for(prompt_text, extractor), where)
         if self.template is None:
             text = with_end("\n\n".join(message.content for message in messages), asked.begun)
             beginning = getattr(self._tokenizer, "bos_token", None)
-            is_whole = not self._is_first and bool(beginning) and text.startswith(str(beginning))
+            is_whole = not self._is_legacy and bool(beginning) and text.startswith(str(beginning))
             return RenderedText(text, messages if asked.messages else (), is_whole)
         self.remarks[Remark.NO_HEADER] += self.template.signs.lacks_header
         try:
@@ -260,14 +260,14 @@ class Renderer:
         self.remarks[Remark.ASKED_ALREADY] += fitting != self._suffix
         return fitting
 
-    def _carried(self, asked: Asked, extractor: str | None) -> RenderedText | None:
+    def _render_pretemplated(self, asked: Asked, extractor: str | None) -> RenderedText | None:
         """Render an already templated prompt by adding the suffix to its last user turn. Return None for others."""
         if len(asked.messages) > 1:
             return None
         text = asked.messages[0].content if asked.messages else asked.text or ""
         parts = self.template.parted(text) if self.template is not None else None
         if self.template is None or parts is None:
-            sign = found.group() if (found := _FOREIGN.search(text)) else ""
+            sign = found.group() if (found := _KNOWN_USER_TURN.search(text)) else ""
             is_own = self.template is None and special_token(self._tokenizer, sign, at_start=True) is not None
             self.remarks[Remark.CARRIES_ANOTHER] += bool(sign) and not is_own
             return None
@@ -292,7 +292,7 @@ class Renderer:
                 found = self._tokenizer(some, add_special_tokens=not is_whole, **left_out)["input_ids"]
                 for place, ids in zip(places, found, strict=True):
                     tokens[place] = np.asarray(ids, dtype=np.int32)
-                    self.remarks[Remark.ENDED] += len(ids) > 0 and int(ids[-1]) in self._finals
+                    self.remarks[Remark.ENDED] += len(ids) > 0 and int(ids[-1]) in self._end_ids
         return tokens
 
 

@@ -42,7 +42,7 @@ def _open_zstd(path: Path, mode: str) -> BinaryIO:
     return io.BufferedReader(pyarrow.input_stream(str(path), compression="zstd"))
 
 
-_PACKED: dict[bytes, Callable[..., Any]] = {
+_DECOMPRESSORS: dict[bytes, Callable[..., Any]] = {
     b"\x1f\x8b": gzip.open,
     b"BZh": bz2.open,
     b"\xfd7zXZ\x00": lzma.open,
@@ -68,7 +68,7 @@ def table_format(path: Path) -> str | None:
 
     Raises OSError if the file cannot be read, and DataError if it is a known unsupported type.
     """
-    with _whole(path), unpacked(path) as file:
+    with _decompression_errors(path), unpacked(path) as file:
         head = file.read(_HEAD_BYTES)
     if head[257:262] == b"ustar":
         raise DataError(f"{path}: this is an archive of files; unpack it and pass the data file inside")
@@ -82,7 +82,7 @@ def unpacked(path: Path) -> BinaryIO:
     """Open a file for binary reading, decompressing gzip, bzip2, xz or zstd. Raises OSError on failure."""
     with path.open("rb") as file:
         head = file.read(_HEAD_BYTES)
-    opener = next((opener for start, opener in _PACKED.items() if head.startswith(start)), open)
+    opener = next((opener for start, opener in _DECOMPRESSORS.items() if head.startswith(start)), open)
     return opener(path, "rb")
 
 
@@ -93,7 +93,7 @@ def text_of(path: Path) -> Iterator[TextIO]:
     Raises OSError if the file cannot be opened. Raises DataError, possibly while the caller is reading, if the file is
     damaged or truncated or its encoding is ambiguous.
     """
-    with _whole(path):
+    with _decompression_errors(path):
         try:
             encoding = find_encoding(lambda: unpacked(path))
         except ValueError as error:
@@ -103,7 +103,7 @@ def text_of(path: Path) -> Iterator[TextIO]:
 
 
 @contextmanager
-def _whole(path: Path) -> Iterator[None]:
+def _decompression_errors(path: Path) -> Iterator[None]:
     """Convert decompression errors into a DataError."""
     try:
         yield
@@ -114,7 +114,7 @@ def _whole(path: Path) -> Iterator[None]:
 # ---- CSV with any common separator and optional lines above the header
 
 _SEPARATORS = ",;\t|"
-_NONE = "\x1f"
+_NO_SEPARATOR = "\x1f"
 """Separator used for single-column files. This control character does not occur in normal text."""
 _SAMPLE_LINES = 200
 _BLANK = " \t\r\n\ufeff"
@@ -134,19 +134,19 @@ def csv_rows(text: TextIO, path: Path, wanted: frozenset[str]) -> Iterator[tuple
     """
     csv.field_size_limit(_LONGEST_CELL)
     sample: list[str] = []
-    num_told = 0
-    while num_told < _SAMPLE_LINES and (line := next(text, None)) is not None:
+    num_content_lines = 0
+    while num_content_lines < _SAMPLE_LINES and (line := next(text, None)) is not None:
         sample.append(line)
-        num_told += _NOTE.match(line) is None
+        num_content_lines += _NOTE.match(line) is None
     if (layout := _layout(sample, _KNOWN | set(map(fold, wanted)))) is None:
         return
     separator, num_above = layout
     records = _records(chain(sample[num_above:], text), separator, num_above, path)
     names = [name.strip(_BLANK) for name in next(records)[1]]
     for number, cells in records:
-        told = [cell.strip(_BLANK) for cell in cells if cell.strip(_BLANK)]
+        filled = [cell.strip(_BLANK) for cell in cells if cell.strip(_BLANK)]
         # Skip empty lines, Markdown table rules, closing code fences and headers repeated by concatenating files.
-        if all(map(_RULER, told)) or told in (["```"], [name for name in names if name]):
+        if all(map(_RULER, filled)) or filled in (["```"], [name for name in names if name]):
             continue
         if any(cell.strip() for cell in cells[len(names) :]):
             raise DataError(
@@ -165,14 +165,14 @@ def _layout(sample: Sequence[str], known: frozenset[str]) -> tuple[str, int] | N
 
     The header is the first record that contains a known column name, or else the first record of full width.
     """
-    told = next((line.strip()[4:5] for line in sample[:1] if line.lower().startswith("sep=")), "")
+    declared = next((line.strip()[4:5] for line in sample[:1] if line.lower().startswith("sep=")), "")
     first = next((place for place, line in enumerate(sample) if not _NOTE.match(line)), len(sample))
     found: list[tuple[bool, int, str, int]] = []
-    for separator in (told or _SEPARATORS) + _NONE:
+    for separator in (declared or _SEPARATORS) + _NO_SEPARATOR:
         read = _records(sample[first:], separator, first)
         records = [(number - 1, [cell.strip(_BLANK) for cell in cells]) for number, cells in read]
         widest = max((sum(map(bool, cells)) for _, cells in records), default=0)
-        fewest = 1 if separator == _NONE else 2
+        fewest = 1 if separator == _NO_SEPARATOR else 2
         named = (one for one in records if known.intersection(map(fold, one[1])))
         full = (one for one in records if sum(map(bool, one[1])) == widest >= fewest)
         num_above, cells = next(chain(named, full), (0, []))
@@ -201,7 +201,7 @@ def _records(
 
 # ---- JSON in the common layouts: one row per line, a list, concatenated objects, or an object of columns
 
-_BETWEEN = re.compile(r"(?:[\s,\ufeff]+|//[^\n]*|#[^\n]*|```\w*)*")
+_FILLER = re.compile(r"(?:[\s,\ufeff]+|//[^\n]*|#[^\n]*|```\w*)*")
 """Matches filler between JSON values: whitespace, commas, comment lines and Markdown code fences."""
 _DECODER = json.JSONDecoder()
 
@@ -215,7 +215,7 @@ def json_rows(text: TextIO, path: Path, split: str) -> Iterator[tuple[int, dict[
     head = list(islice(values, 2))
     if len(head) == 1 and isinstance(head[0][1], dict):
         [(line, holder)] = head
-        head = [(line, row) for row in _held(holder, path, split)]
+        head = [(line, row) for row in _rows_in_object(holder, path, split)]
     for line, value in chain(head, values):
         if isinstance(value, str) or is_conversation(value):
             yield line, {"prompt": value}
@@ -235,7 +235,7 @@ def _values(text: TextIO, path: Path) -> Iterator[tuple[int, Any]]:
     """
     is_first = True
     for number, line in enumerate(text, start=1):
-        if not line.startswith("{") and _BETWEEN.fullmatch(line):
+        if not line.startswith("{") and _FILLER.fullmatch(line):
             continue
         try:
             value = json.loads(line.strip(_BLANK).removesuffix(","))
@@ -252,9 +252,9 @@ def _values(text: TextIO, path: Path) -> Iterator[tuple[int, Any]]:
 
 
 def _values_over_lines(text: str, line: int, path: Path) -> Iterator[tuple[int, Any]]:
-    place = counted = _after(text, 0)
+    place = counted = _skip_filler(text, 0)
     is_list = text[place] == "[" and not _begins_with_a_turn(text, place)
-    place = _after(text, place + 1) if is_list else place
+    place = _skip_filler(text, place + 1) if is_list else place
     while place < len(text) and not (is_list and text[place] == "]"):
         line += text.count("\n", counted, place)
         counted = place
@@ -263,14 +263,14 @@ def _values_over_lines(text: str, line: int, path: Path) -> Iterator[tuple[int, 
         except json.JSONDecodeError as error:
             raise _no_json(path, line + text.count("\n", place, error.pos), error) from error
         yield line, value
-        place = _after(text, end)
+        place = _skip_filler(text, end)
     if is_list and place >= len(text):
         raise DataError(f"{path}: the JSON list of rows is not closed. Check whether the file is truncated.")
 
 
-def _after(text: str, place: int) -> int:
+def _skip_filler(text: str, place: int) -> int:
     """Return the index of the next character that is not whitespace, a comma or a comment."""
-    found = _BETWEEN.match(text, place)
+    found = _FILLER.match(text, place)
     assert found is not None  # the pattern also matches the empty string
     return found.end()
 
@@ -278,7 +278,7 @@ def _after(text: str, place: int) -> int:
 def _begins_with_a_turn(text: str, place: int) -> bool:
     """Return whether the list at index `place` is a conversation, which makes it a single row."""
     try:
-        return is_conversation([_DECODER.raw_decode(text, _after(text, place + 1))[0]])
+        return is_conversation([_DECODER.raw_decode(text, _skip_filler(text, place + 1))[0]])
     except json.JSONDecodeError:
         return False
 
@@ -289,7 +289,7 @@ def _no_json(path: Path, line: int, error: json.JSONDecodeError) -> DataError:
     )
 
 
-def _held(holder: dict[str, Any], path: Path, split: str) -> Sequence[Any]:
+def _rows_in_object(holder: dict[str, Any], path: Path, split: str) -> Sequence[Any]:
     """Return the rows of a file that contains a single JSON object.
 
     The supported layouts are {"data": [...]}, {"train": [...], "test": [...]}, {"id": {...}}, an object of columns, and
@@ -392,8 +392,8 @@ def content_of(source: DataSource) -> tuple[float, list[str]]:
     kind = source_format(source)
     if kind in ("hub", "reasoning_gym"):
         is_hub = kind == "hub"
-        told = _load_hub(source.path, source.split)._fingerprint if is_hub else metadata.version("reasoning-gym")
-        return (source.size or float("inf")) * ROW_BYTES, [str(told)]
+        version = _load_hub(source.path, source.split)._fingerprint if is_hub else metadata.version("reasoning-gym")
+        return (source.size or float("inf")) * ROW_BYTES, [str(version)]
     saved = Path(source.path).rglob("*") if kind == "datasets" else _matching_files(source)
     files, hashes = sorted(path for path in saved if path.is_file()), []
     for path in files:

@@ -38,7 +38,7 @@ _USER = re.compile(r"^\d+\t([\d.]+)\t(?:ray::)?(\S+)", re.MULTILINE)
 _NUM_USERS = 4
 
 
-def _memory_death(error: BaseException | None) -> str | None:
+def _summarize_oom_kill(error: BaseException | None) -> str | None:
     """Condense Ray's long report of an out-of-memory kill into one line. Return None for any other error."""
     text = str(error)
     if (used := _USED.search(text)) is None:
@@ -47,15 +47,15 @@ def _memory_death(error: BaseException | None) -> str | None:
     return f"{KILLED_FOR_MEMORY}: {used[1]} of {used[2]} GiB were in use, most by {users or 'unknown processes'}"
 
 
-_BORN_DEAD = "error raised in its creation task"
+_CREATION_FAILED = "error raised in its creation task"
 """Text in Ray's error message for an actor whose constructor failed."""
 
 
 def first_line(error: BaseException) -> str:
     """Return the first non-empty line of an exception's message, or the exception's type name if it has no message."""
-    if (death := _memory_death(error)) is not None:
+    if (death := _summarize_oom_kill(error)) is not None:
         return death
-    if _BORN_DEAD in str(error):  # the constructor's traceback follows, with the cause on its last line
+    if _CREATION_FAILED in str(error):  # the constructor's traceback follows, with the cause on its last line
         return last_line(error)
     return next((line.strip() for line in str(error).splitlines() if line.strip()), type(error).__name__)
 
@@ -65,7 +65,7 @@ def last_line(error: BaseException | None) -> str:
 
     For Ray's errors, this is the cause that follows the traceback.
     """
-    if (death := _memory_death(error)) is not None:
+    if (death := _summarize_oom_kill(error)) is not None:
         return death
     lines = [line.strip() for line in str(error).splitlines() if line.strip()]
     return lines[-1][:300] if lines else type(error).__name__

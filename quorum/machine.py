@@ -94,7 +94,7 @@ SPINS = "3000000"
 With GNU's default of one tenth of this, threads sleep between the layers of a forward pass. A virtual machine then
 yields its CPU and must wait to get it back, which doubles generation time on a busy host.
 """
-_LOOKS, _PAUSE_SECONDS = 5, 0.01
+_NUM_SAMPLES, _PAUSE_SECONDS = 5, 0.01
 
 
 def stay_awake(environ: MutableMapping[str, str]) -> None:
@@ -116,10 +116,10 @@ def sleep_where_busy(environ: MutableMapping[str, str]) -> None:
 @cache
 def _is_busy() -> bool:
     """Return whether other runnable threads occupied all CPUs in each of several samples."""
-    return min(_look() for _ in range(_LOOKS)) >= (os.cpu_count() or 1)
+    return min(_count_runnable_threads() for _ in range(_NUM_SAMPLES)) >= (os.cpu_count() or 1)
 
 
-def _look() -> int:
+def _count_runnable_threads() -> int:
     time.sleep(_PAUSE_SECONDS)
     try:
         with open("/proc/loadavg", encoding="ascii") as file:

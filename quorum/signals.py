@@ -15,16 +15,18 @@ from typing import Any
 from quorum.errors import Interrupted
 
 HANDLED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-_FAREWELL = "quorum: error: stopped by {}\n"
-_HEARD = b"\nquorum: stopping at the next safe point to save a checkpoint; a second signal stops now without saving\n"
+_STOPPED_MESSAGE = "quorum: error: stopped by {}\n"
+_STOPPING_MESSAGE = (
+    b"\nquorum: stopping at the next safe point to save a checkpoint; a second signal stops now without saving\n"
+)
 
 
 @contextmanager
 def _handled_by(handler: Any) -> Iterator[None]:
     """Install a handler for the stop signals within the context. SIGHUP stays ignored if `nohup` ignored it."""
-    is_deaf = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
-    heard = [number for number in HANDLED if number != signal.SIGHUP or not is_deaf]
-    before = {number: signal.signal(number, handler) for number in heard}
+    ignores_sighup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+    handled = [number for number in HANDLED if number != signal.SIGHUP or not ignores_sighup]
+    before = {number: signal.signal(number, handler) for number in handled}
     try:
         yield
     finally:
@@ -44,7 +46,7 @@ def nothing_begun() -> Iterator[None]:
     def end(signum: int, frame: FrameType | None) -> None:
         if os.getpid() == owner:
             with contextlib.suppress(OSError):
-                os.write(2, _FAREWELL.format(signal.Signals(signum).name).encode())
+                os.write(2, _STOPPED_MESSAGE.format(signal.Signals(signum).name).encode())
         os._exit(128 + signum)
 
     with _handled_by(end):
@@ -84,7 +86,7 @@ def deaf_children() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-ECHO_SECONDS = 5.0
+DUPLICATE_SECONDS = 5.0
 """A second SIGTERM within this interval is ignored as a duplicate.
 
 Duplicates occur when every process of a run is signalled and the supervisor also forwards the signal.
@@ -104,7 +106,7 @@ class StopSignals:
         self._was_raised = False
         """Whether the last signal raised `Interrupted` immediately, in whichever code was running."""
         self._installed = _handled_by(self._handle)
-        self._heard_at = -math.inf
+        self._last_sigterm_at = -math.inf
         """Monotonic time of the last SIGTERM that was handled."""
 
     def __enter__(self) -> StopSignals:
@@ -113,7 +115,7 @@ class StopSignals:
 
     def __exit__(self, kind: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None) -> None:
         self._installed.__exit__(None, None, None)
-        self._tell(exc)
+        self._raise_if_interrupted(exc)
 
     @contextmanager
     def told(self) -> Iterator[None]:
@@ -124,26 +126,28 @@ class StopSignals:
         try:
             yield
         except Exception as exc:
-            self._tell(exc)
+            self._raise_if_interrupted(exc)
             raise
 
-    def _tell(self, exc: BaseException | None) -> None:
+    def _raise_if_interrupted(self, exc: BaseException | None) -> None:
         is_other = isinstance(exc, Exception) and not isinstance(exc, Interrupted)
         if is_other and self.signum is not None and self._was_raised:
             raise Interrupted(self.signum) from None
 
     def _handle(self, signum: int, frame: FrameType | None) -> None:
         if signum == signal.SIGTERM:
-            if time.monotonic() - self._heard_at < ECHO_SECONDS:
+            if time.monotonic() - self._last_sigterm_at < DUPLICATE_SECONDS:
                 return
-            self._heard_at = time.monotonic()
+            self._last_sigterm_at = time.monotonic()
         repeated = self.signum is not None
         self.signum = signum
         self._was_raised = not self._deferring or repeated
         if self._was_raised:
             raise Interrupted(signum)
         with contextlib.suppress(OSError):
-            os.write(2, _HEARD)  # sys.stderr is not reentrant, and the signal may have interrupted a write to it
+            os.write(
+                2, _STOPPING_MESSAGE
+            )  # sys.stderr is not reentrant, and the signal may have interrupted a write to it
 
     def check(self) -> None:
         """Raise `Interrupted` if a stop signal has arrived. The training loop calls this at safe points."""

@@ -7,7 +7,7 @@ import sys
 import unicodedata
 from typing import TextIO
 
-_ACTING = frozenset(("Cc", "Cf", "Zl", "Zp", "Cs"))
+_CONTROL_CATEGORIES = frozenset(("Cc", "Cf", "Zl", "Zp", "Cs"))
 """Unicode categories of characters that can move the cursor, reverse the text direction or hide text."""
 _HARMLESS = frozenset("\n\t\u200c\u200d")
 """Characters that are not escaped. Zero-width joiners and non-joiners are needed in some words and emoji."""
@@ -22,7 +22,9 @@ def inert(text: str) -> str:
     """
     if text.isascii() and text.isprintable():
         return text
-    return "".join(_shown(letter) if unicodedata.category(letter) in _ACTING else letter for letter in text)
+    return "".join(
+        _escape(letter) if unicodedata.category(letter) in _CONTROL_CATEGORIES else letter for letter in text
+    )
 
 
 def as_word(path: object) -> str:
@@ -43,5 +45,5 @@ def tell(text: object = "", *, file: TextIO | None = None, flush: bool = False) 
         stream.flush()
 
 
-def _shown(letter: str) -> str:
+def _escape(letter: str) -> str:
     return letter if letter in _HARMLESS else letter.encode("unicode_escape").decode("ascii")

@@ -33,11 +33,11 @@ Text in another code page that is misread as Windows-1252 usually mixes letters 
 """
 _CENTRAL = ("ąćęłńóśźż", "áčďéěíňóřšťúůýž", "áäčďéíĺľňóôŕšťúýž", "áéíóöőúüű", "ăâîșțşţ", "čćđšž", "äöüß")
 _TURKISH = ("çğıöşüâîû",)
-_RIVALS = (("cp1250", _CENTRAL), ("cp1254", _TURKISH), ("cp850", _WESTERN))
+_SIMILAR_CODE_PAGES = (("cp1250", _CENTRAL), ("cp1254", _TURKISH), ("cp850", _WESTERN))
 """Other code pages whose text can be mistaken for Windows-1252, each with the alphabets of its languages."""
 _INSIDE_A_WORD = re.compile(r"(?<=[^\W\d_])(?:[^\w\s\x00-\x7f’‘·]|[ªº¹²³¼½¾])(?=[^\W\d_])")
 """Matches a symbol between two letters, which indicates a wrong code page. For example, "z³oty" is misread Polish."""
-_HEIGHT_INSIDE = re.compile(r"[a-zß-ÿ][À-ÖØ-Þ]")
+_CAPITAL_INSIDE_WORD = re.compile(r"[a-zß-ÿ][À-ÖØ-Þ]")
 """Matches an accented capital after a lowercase letter, which indicates a wrong code page ("ÚtÚ" for "été")."""
 _NO_TEXT = re.compile(r"[¨¯¸\u02c0-\u02dd\u2500-\u259f]")
 """Matches standalone accents and box-drawing characters, which indicate a wrong code page."""
@@ -103,7 +103,7 @@ def _is_western(data: bytes) -> bool:
     """Return whether the bytes are plausible Windows-1252 text, with no different plausible reading in another page."""
     if (text := _plausible(data, "cp1252", _WESTERN)) is None:
         return False
-    others = (_plausible(data, page, alphabets) for page, alphabets in _RIVALS)
+    others = (_plausible(data, page, alphabets) for page, alphabets in _SIMILAR_CODE_PAGES)
     return all(other is None or other == text for other in others)
 
 
@@ -115,5 +115,5 @@ def _plausible(data: bytes, page: str, alphabets: Sequence[str]) -> str | None:
         return None
     letters = {letter for letter in set(text.lower()) if letter.isalpha() and not letter.isascii()} - set("ªºµ")
     is_one_language = any(letters <= set(alphabet) for alphabet in alphabets)
-    is_odd = any(odd.search(text) for odd in (_INSIDE_A_WORD, _HEIGHT_INSIDE, _NO_TEXT, _LONG_RUN))
+    is_odd = any(odd.search(text) for odd in (_INSIDE_A_WORD, _CAPITAL_INSIDE_WORD, _NO_TEXT, _LONG_RUN))
     return text if is_one_language and not is_odd else None

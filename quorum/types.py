@@ -642,8 +642,8 @@ def _unpacked_group(
     return RolloutGroup(completions=tuple(completions), **head)
 
 
-_APART = ("key", "prompt", "sampling", "past")
-_REQUEST = tuple(name for name in GroupRequest.__dataclass_fields__ if name not in _APART)
+_PACKED_SEPARATELY = ("key", "prompt", "sampling", "past")
+_REQUEST = tuple(name for name in GroupRequest.__dataclass_fields__ if name not in _PACKED_SEPARATELY)
 _PROMPT = tuple(name for name in Prompt.__dataclass_fields__ if name != "token_ids")
 _SAMPLING = tuple(SamplingSettings.__dataclass_fields__)
 _REQUEST_VALUES, _PROMPT_VALUES, _SAMPLING_VALUES = (attrgetter(*names) for names in (_REQUEST, _PROMPT, _SAMPLING))

@@ -33,9 +33,9 @@ from quorum.types import Message
 
 Rows = list[dict[str, Any]]
 COLUMN_ROLES = ("prompt", "answer", "data_source")
-ENTRIES_AT_ONCE = 50
+ENTRIES_PER_CHUNK = 50
 MAX_LISTED_VALUES = 6
-SAY_SECONDS = 30.0
+PROGRESS_SECONDS = 30.0
 """Interval between progress messages."""
 SPLIT_WORDS = ("train", "training", "validation", "valid", "val", "dev", "test", "testing", "eval", "evaluation")
 """Words that identify a split in a file or folder name, as in `data/test-00000-of-00001.parquet` on the Hub."""
@@ -99,7 +99,7 @@ def prepare(
             named = dict.fromkeys(one.split for one in recipe.origins)
             splits = [split] if split else sorted(named, key=lambda name: name != recipe.role)
             origin, (rows, read_from) = None, _read_local(local, splits)
-        examples, provenance = _take(recipe, origin or _origin_of(recipe, rows, columns), rows, columns)
+        examples, provenance = _make_examples(recipe, origin or _origin_of(recipe, rows, columns), rows, columns)
         provenance = {"origin": read_from, **provenance}
     if suffix:
         examples = [replace(one, prompt=suffixed(one.prompt, suffix)) for one in examples]
@@ -160,11 +160,11 @@ def _read_local(path: Path, splits: Sequence[str]) -> tuple[Rows, dict[str, Any]
     else:
         files = _files_in(path, splits)
     read = [[dict(row.values) for row in read_rows(DataSource(path=str(file), split=split), None)] for file in files]
-    told = [
+    file_hashes = [
         {"name": file.relative_to(root).as_posix(), "rows_hash": rows_hash(rows)}
         for file, rows in zip(files, read, strict=True)
     ]
-    return list(chain(*read)), {"kind": "local", "files": told}
+    return list(chain(*read)), {"kind": "local", "files": file_hashes}
 
 
 def _files_in(path: Path, splits: Sequence[str]) -> list[Path]:
@@ -207,11 +207,11 @@ def _choose_split(path: Path, there: Collection[str], splits: Sequence[str]) -> 
 # ---- Selecting rows and columns
 
 
-def _take(
+def _make_examples(
     recipe: Recipe, origin: Origin, rows: Sequence[Mapping[str, Any]], columns: Mapping[str, str]
 ) -> tuple[list[Example], dict[str, Any]]:
     """Filter the rows and convert them to examples. Also return the columns and filters used, for the manifest."""
-    kept = [row for row in rows if _is_meant(row, origin)]
+    kept = [row for row in rows if _passes_filters(row, origin)]
     if not kept:
         wanted = {**origin.where, **{name: list(bounds) for name, bounds in origin.between.items()}}
         got = {name: _values(rows, name) for name in wanted}
@@ -287,7 +287,7 @@ def _values(rows: Sequence[Mapping[str, Any]], name: str) -> list[str]:
     return sorted({"no such column" if value is MISSING else str(value) for value in values})[:MAX_LISTED_VALUES]
 
 
-def _is_meant(row: Mapping[str, Any], origin: Origin) -> bool:
+def _passes_filters(row: Mapping[str, Any], origin: Origin) -> bool:
     if any(str(lookup(row, name)) != value for name, value in origin.where.items()):
         return False
     try:
@@ -393,16 +393,16 @@ def _generate(recipe: Recipe, generated: Generated, say: Callable[[str], None]) 
 def _entries(name: str, generated: Generated, say: Callable[[str], None]) -> list[dict[str, Any]]:
     """Generate all entries in chunks, reporting progress. Chunking is safe because entry i depends only on seed + i."""
     entries: list[dict[str, Any]] = []
-    said = time.monotonic()
+    last_report = time.monotonic()
     while len(entries) < generated.size:
         source = DataSource(
             path=f"{PREFIX}{generated.task}",
             task_options=dict(generated.options),
-            size=min(ENTRIES_AT_ONCE, generated.size - len(entries)),
+            size=min(ENTRIES_PER_CHUNK, generated.size - len(entries)),
             seed=generated.seed + len(entries),
         )
         entries += generate_rows(source)
-        if time.monotonic() - said >= SAY_SECONDS:
+        if time.monotonic() - last_report >= PROGRESS_SECONDS:
             say(f"{name}: {len(entries):,} of {generated.size:,} entries from seed {generated.seed:,}")
-            said = time.monotonic()
+            last_report = time.monotonic()
     return entries

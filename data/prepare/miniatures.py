@@ -35,7 +35,7 @@ NUM_STEPS = 600
 CLEAN_SHARE = 0.6
 LEARNING_RATE = 2e-3
 WARMUP_STEPS = 50
-MAX_FRUITLESS_DRAWS = 1000
+MAX_REPEATED_SAMPLES = 1000
 """Number of consecutive duplicate samples after which a task is considered to have no new prompts."""
 TRAIN_SEED_OFFSET, TEST_SEED_OFFSET = 1_000_000, 2_000_000
 """Offsets added to the seed, so that prompts and supervised traces use different random streams."""
@@ -147,7 +147,7 @@ class Task:
         return self.steps(digits, random.Random(0), 0.0)[-1]
 
 
-def _written(
+def _single_step_task(
     word: str,
     summary: str,
     answer: Callable[[Digits], Sequence[int]],
@@ -192,18 +192,18 @@ TASKS = {
         walk_steps,
         walk_problem,
     ),
-    "reverse": _written(
+    "reverse": _single_step_task(
         "Reverse", "write a row of digits backwards; neighbours are swapped", lambda row: row[::-1], lengths=(5, 7, 9)
     ),
-    "sort": _written("Sort", "write a row of digits in order; neighbours are swapped", sorted, noise=0.15),
-    "nines": _written(
+    "sort": _single_step_task("Sort", "write a row of digits in order; neighbours are swapped", sorted, noise=0.15),
+    "nines": _single_step_task(
         "Nines",
         "nines' complement of each digit; some are off by one",
         lambda row: [9 - digit for digit in row],
         off_by_one,
         noise=0.1,
     ),
-    "gaps": _written(
+    "gaps": _single_step_task(
         "Gaps",
         "absolute differences of neighbouring digits; some are off by one",
         lambda row: [abs(one - other) for one, other in pairwise(row)],
@@ -211,21 +211,21 @@ TASKS = {
         lengths=(6, 8),
         noise=0.1,
     ),
-    "turn": _written(
+    "turn": _single_step_task(
         "Turn", "rotate a row of digits left by two; neighbours are swapped", lambda row: (*row[2:], *row[:2])
     ),
-    "pairs": _written(
+    "pairs": _single_step_task(
         "Pairs", "swap the digits of each pair; neighbours are swapped once more", _pairs_swapped, lengths=(6, 8)
     ),
-    "part": _written(
+    "part": _single_step_task(
         "Part",
         "even digits first, then the odd ones; neighbours are swapped",
         lambda row: sorted(row, key=lambda digit: digit % 2),
     ),
-    "sums": _written(
+    "sums": _single_step_task(
         "Sums", "running sums modulo 10; neighbours are swapped", lambda row: [one % 10 for one in accumulate(row)]
     ),
-    "twice": _written(
+    "twice": _single_step_task(
         "Twice",
         "double each digit, modulo 10; some are written as the one before",
         lambda row: [digit * 2 % 10 for digit in row],
@@ -266,11 +266,11 @@ def distinct_problems(task: Task, level: int, size: int, seed: int, *, held_out:
     """Sample `size` distinct (prompt, answer) pairs. Raises DataError if the task has too few prompts."""
     rng = random.Random(seed)
     answers: dict[str, str] = {}
-    num_fruitless = 0
+    num_repeated = 0
     while len(answers) < size:
         digits, prompt = draw_problem(task, level, rng, held_out=held_out)
-        num_fruitless = num_fruitless + 1 if prompt in answers else 0
-        if num_fruitless > MAX_FRUITLESS_DRAWS:
+        num_repeated = num_repeated + 1 if prompt in answers else 0
+        if num_repeated > MAX_REPEATED_SAMPLES:
             kind = "held-out" if held_out else "training"
             raise DataError(
                 f"{size} {kind} prompts requested, but this level has only about {len(answers)}; request fewer or use "

@@ -152,7 +152,7 @@ def choose(examples: Sequence[Example], figures: Mapping[str, float], options: S
     Examples without a score are dropped. Ties are broken by seed and key, so row order has no effect.
     """
     have = [one for one in examples if one.key in figures]
-    ranked = sorted(have, key=lambda one: (figures[one.key], _lot(options.seed, one.key)))
+    ranked = sorted(have, key=lambda one: (figures[one.key], _random_rank(options.seed, one.key)))
     if options.easiest is not None:
         ranked = ranked[len(have) - math.floor(len(have) * options.easiest) :]
     elif options.quantiles is not None:
@@ -176,7 +176,7 @@ def make_labels(ours: PreparedSet, examples: Sequence[Example], options: SubsetO
     truth = _truth(examples)
     if not truth:
         raise DataError("--noise and --labelled need reference answers, but no prompt has one")
-    ring = sorted(truth, key=lambda key: _lot(options.seed, key))
+    ring = sorted(truth, key=lambda key: _random_rank(options.seed, key))
     answers = [truth[key] for key in ring]
     labels: dict[str, str] = {}
     for place, key in enumerate(ring):
@@ -224,5 +224,5 @@ def _plus_one(answer: str, key: str) -> str:
         ) from error
 
 
-def _lot(seed: int, key: str) -> bytes:
+def _random_rank(seed: int, key: str) -> bytes:
     return hashlib.blake2b(f"{seed}/{key}".encode(), digest_size=16).digest()

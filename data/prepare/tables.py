@@ -33,9 +33,9 @@ def write_tables(directory: Path) -> None:
 
 
 def _write_equations(directory: Path, numbers: range, sign: str, result: Callable[[int, int], int]) -> None:
-    pairs, lots = list(combinations(numbers, 2)), random.Random(0)
-    lots.shuffle(pairs)
-    pairs = [(a, b) if lots.random() < 0.5 else (b, a) for a, b in pairs]
+    pairs, rng = list(combinations(numbers, 2)), random.Random(0)
+    rng.shuffle(pairs)
+    pairs = [(a, b) if rng.random() < 0.5 else (b, a) for a, b in pairs]
     for name, some in (("test", pairs[:NUM_TEST]), ("train", pairs[NUM_TEST : NUM_TEST + NUM_TRAIN])):
         _write(directory, name, ((f"{a} {sign} {b} =", f"{b} {sign} {a} =", result(a, b)) for a, b in some))
 

@@ -29,7 +29,7 @@ def home(tmp_path, monkeypatch):
     monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "hub"))
     monkeypatch.delenv(consent.TRUSTED, raising=False)
     monkeypatch.setenv(consent.TRUSTED, "")
-    monkeypatch.setattr(consent, "_withheld", {})
+    monkeypatch.setattr(consent, "_unapproved", {})
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
     for name in [name for name in sys.modules if name.partition(".")[0] == "runs"]:

@@ -27,8 +27,8 @@ def tokenizer():
 
 @pytest.fixture
 def small_pieces(monkeypatch):
-    monkeypatch.setattr(prompts, "KEPT_FROM_BYTES", 100)
-    monkeypatch.setattr(prompts, "ROWS_AT_ONCE", 10)
+    monkeypatch.setattr(prompts, "MIN_CACHED_BYTES", 100)
+    monkeypatch.setattr(prompts, "ROWS_PER_BATCH", 10)
 
 
 def load(sources, tokenizer, folder=None, extractor=None, **section):
@@ -96,10 +96,10 @@ def test_damaged_or_unwritable_cache_falls_back_to_rendering(tmp_path, tokenizer
 
 def test_least_recently_used_cache_files_are_evicted(tmp_path, tokenizer, small_pieces):
     folder = tmp_path / ".prompts"
-    for number in range(prompts.MOST_FILES + 3):
+    for number in range(prompts.MAX_CACHE_FILES + 3):
         path = write_jsonl(tmp_path / "a.jsonl", rows(20 + number))
         load([source(path)], tokenizer, folder)
-    assert len(list(folder.iterdir())) == prompts.MOST_FILES
+    assert len(list(folder.iterdir())) == prompts.MAX_CACHE_FILES
 
 
 def test_failed_rendering_leaves_no_cache_file(tmp_path, tokenizer, small_pieces):

@@ -54,7 +54,7 @@ def wanted(monkeypatch):
     """Return a function that sets the number of other runnable threads seen in each sample."""
     machine._is_busy.cache_clear()
     monkeypatch.setattr(machine.os, "cpu_count", lambda: 2)
-    yield lambda *looks: monkeypatch.setattr(machine, "_look", iter(looks).__next__)
+    yield lambda *looks: monkeypatch.setattr(machine, "_count_runnable_threads", iter(looks).__next__)
     machine._is_busy.cache_clear()
 
 

@@ -27,7 +27,7 @@ def handlers() -> Iterator[None]:
 
 @pytest.mark.parametrize("number", HANDLED)
 def test_first_signal_is_deferred_and_second_is_immediate(number: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorum.signals.ECHO_SECONDS", 0.0)
+    monkeypatch.setattr("quorum.signals.DUPLICATE_SECONDS", 0.0)
     with StopSignals() as signals:
         with pytest.raises(Interrupted), signals.deferred():
             signal.raise_signal(number)
@@ -61,7 +61,7 @@ def swallow() -> None:
 
 
 def test_signal_converted_by_a_library_still_raises_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorum.signals.ECHO_SECONDS", 0.0)
+    monkeypatch.setattr("quorum.signals.DUPLICATE_SECONDS", 0.0)
     with pytest.raises(Interrupted, match="SIGTERM"), StopSignals() as signals, signals.told():
         swallow()
     with pytest.raises(Interrupted, match="SIGTERM"), StopSignals():

@@ -237,7 +237,7 @@ def test_every_generated_training_set_avoids_the_evaluation_set_of_its_level(tmp
 
 def test_chunked_generation_reports_progress_and_matches_unchunked_output(tmp_path, monkeypatch):
     pytest.importorskip("cellpylib", reason="reasoning-gym is part of the full stack")
-    monkeypatch.setattr(build, "SAY_SECONDS", 0.0)
+    monkeypatch.setattr(build, "PROGRESS_SECONDS", 0.0)
     generated = Generated(task="bitwise_arithmetic", options={"difficulty": 2}, size=120, seed=7)
     said: list[str] = []
     prepare(Recipe(name="bits", role="test", what="", generated=generated), tmp_path / "a.parquet", say=said.append)
