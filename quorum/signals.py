@@ -15,7 +15,7 @@ from typing import Any
 from quorum.errors import Interrupted
 
 HANDLED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-_STOPPED_MESSAGE = "quorum: error: stopped by {}\n"
+_STOPPED_MESSAGE = "quorum: stopped by {}\n"
 _STOPPING_MESSAGE = (
     b"\nquorum: stopping at the next safe point to save a checkpoint; a second signal stops now without saving\n"
 )

@@ -19,7 +19,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from quorum import __version__
-from quorum.errors import ConfigError, QuorumError
+from quorum.errors import ConfigError, Interrupted, QuorumError
 from quorum.orchestration.cli.common import say
 from quorum.signals import HANDLED, nothing_begun
 
@@ -171,7 +171,8 @@ def _end(error: BaseException) -> NoReturn:
         code = 130
     elif isinstance(error, QuorumError):
         notes = "".join(f"; {note}" for note in getattr(error, "__notes__", ()))
-        say(f"error: {'configuration: ' if isinstance(error, ConfigError) else ''}{error}{notes}")
+        prefix = "" if isinstance(error, Interrupted) else "error: "  # a requested stop is not a failure
+        say(f"{prefix}{'configuration: ' if isinstance(error, ConfigError) else ''}{error}{notes}")
         if "`quorum " in f"{error}{notes}" and sys.stderr.isatty() and shutil.which("quorum") is None:
             here = Path(sys.executable).parent
             say(f"`quorum` is {here / 'quorum'}; `source {here / 'activate'}` puts it on the path")

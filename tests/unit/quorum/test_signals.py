@@ -79,7 +79,7 @@ def test_signal_during_imports_exits_immediately_with_one_line(number: int) -> N
         f"    try: signal.raise_signal({number:d})\n    except BaseException: pass\n    print('goes on')"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
-    said = f"quorum: error: stopped by {signal.Signals(number).name}\n"
+    said = f"quorum: stopped by {signal.Signals(number).name}\n"
     assert (done.returncode, done.stdout, done.stderr) == (128 + number, "", said)
 
 

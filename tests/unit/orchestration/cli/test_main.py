@@ -51,7 +51,7 @@ def test_help_lists_every_command_with_examples(capsys: pytest.CaptureFixture[st
         (DataError("no prompts in a.jsonl"), 3, "quorum: error: no prompts in a.jsonl\n"),
         (StageError("sampler s0 died"), 5, "quorum: error: sampler s0 died\n"),
         (QuorumError("odd"), 1, "quorum: error: odd\n"),
-        (Interrupted(15), 143, "quorum: error: stopped by SIGTERM\n"),
+        (Interrupted(15), 143, "quorum: stopped by SIGTERM\n"),
         (KeyboardInterrupt(), 130, "quorum: interrupted\n"),
         (KeyError("x"), 1, "quorum: error: unforeseen KeyError: 'x' (--traceback shows where)\n"),
     ],
