@@ -1,4 +1,4 @@
-"""docs/formats.md names every column, docs/metrics.md every metric with its unit, its meaning and its definition."""
+"""Tests that docs/formats.md lists every group file column and that docs/metrics.md defines every metric."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ FORMATS, DEFINITIONS = ((DOCS / name).read_text() for name in ("formats.md", "me
 
 
 def rows_of(text: str) -> list[list[str]]:
-    """Table rows whose first cell is a name in backticks; the name without them."""
+    """Return the cells of each table row that starts with a name in backticks, with the backticks removed."""
     lines = (line for line in text.splitlines() if line.startswith("| `"))
     rows = ([cell.strip() for cell in line.strip().strip("|").split("|")] for line in lines)
     return [[cells[0].strip("`"), *cells[1:]] for cells in rows]
