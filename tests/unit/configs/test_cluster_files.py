@@ -9,6 +9,8 @@ which an API server would drop or refuse, fail.
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import shutil
 import subprocess
 from pathlib import Path
@@ -20,6 +22,7 @@ import yaml
 
 from quorum.configs.consent import EVERYTHING, TRUSTED
 from quorum.configs.load import load_config
+from quorum.errors import ResourceError
 from quorum.orchestration.cluster.plan import make_plan
 from quorum.orchestration.jobs.client import NAME, RUN, STOP_DEADLINES, STOP_SPARE_SECONDS
 
@@ -194,6 +197,48 @@ def test_the_job_resumes_a_run_on_shared_storage_and_its_entry_point_parses():
     assert (
         run.startswith("/shared/") and "RAY_JOB_STOP_WAIT_TIME_S" in yaml.safe_load(spec["runtimeEnvYAML"])["env_vars"]
     )
+
+
+def documented_command(heading, program):
+    """Return the words of the first command in a section of docs/cluster.md that starts with `program`."""
+    page = (FOLDER.parents[1] / "docs" / "cluster.md").read_text().replace("\\\n", " ")
+    lines = page.partition(f"\n## {heading}\n")[2].splitlines()
+    return shlex.split(next(line for line in lines if line.startswith(program)))
+
+
+def overrides_in(words):
+    return [word for word in words if re.match(r"\w+\.[\w.-]+=", word)]
+
+
+@pytest.mark.parametrize("index", [0, 1], ids=["cluster", "job"])
+def test_documented_kubernetes_run_is_accepted_by_the_idle_cluster(index):
+    commands = (
+        documented_command("Kubernetes", "quorum submit"),
+        manifest("kuberay-job.yaml")["spec"]["entrypoint"].split(),
+    )
+    overrides = [*overrides_in(commands[index]), "cluster.address=auto"]
+    groups = {group["groupName"]: group for group in clusters()[index]["workerGroupSpecs"]}
+    idle = {"CPU": 0.0, "GPU": 0.0}
+    for group in groups.values():
+        limits = group["template"]["spec"]["containers"][0]["resources"]["limits"]
+        idle["CPU"] += group["minReplicas"] * int(limits["cpu"])
+        idle["GPU"] += group["minReplicas"] * limits.get("nvidia.com/gpu", 0)
+    config = load_config("srt", overrides)
+    plan = make_plan(config, cluster=idle)
+    assert plan.total_gpus == 8 and not plan.colocate
+    selectors = config.cluster.learner_labels, config.cluster.sampler_labels, config.cluster.voter_labels
+    assert [group["labels"] for group in groups.values()] == list(selectors)
+    with pytest.raises(ResourceError):
+        make_plan(load_config("srt", [*overrides, "cluster.can_grow=false"]), cluster=idle)
+
+
+def test_documented_slurm_run_uses_every_reserved_gpu():
+    words = documented_command("Slurm", "sbatch")
+    per_node = dict(re.findall(r"#SBATCH --([\w-]+)=(\d+)", SLURM.read_text()))
+    num_nodes = int(words[1].removeprefix("--nodes="))
+    reserved = {"CPU": num_nodes * int(per_node["cpus-per-task"]), "GPU": num_nodes * int(per_node["gpus-per-node"])}
+    plan = make_plan(load_config("srt", [*overrides_in(words), "cluster.address=auto"]), cluster=reserved)
+    assert plan.total_gpus == reserved["GPU"]
 
 
 @pytest.fixture
