@@ -1,4 +1,4 @@
-"""One sampler as the driver sees it: its state, what it runs, and when it last gave a sign of life."""
+"""The driver's record of one sampler: its state, its running groups and its last sign of progress."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from quorum.types import GroupRequest, Receipt, packed_request
 
 
 class SamplerState(StrEnum):
-    """STARTING -> STALE -> READY -> SUSPECT -> DEAD, or DRAINING -> RETIRED.
+    """The life cycle of a sampler: STARTING -> STALE -> READY -> SUSPECT -> DEAD, or DRAINING -> RETIRED.
 
-    STALE becomes READY through weight sync alone; SUSPECT becomes READY again with the next sign of life.
+    A STALE sampler lacks the current weights, and only a weight sync makes it READY. A SUSPECT sampler has been silent
+    for a while, and becomes READY again when it responds. A DRAINING sampler finishes its groups and gets no new ones.
     """
 
     STARTING = "starting"
@@ -28,40 +29,40 @@ class SamplerState(StrEnum):
 
 
 MEAN_WEIGHT = 0.1
-"""Of the newest group in running means."""
+"""Weight of the newest group in exponential moving averages."""
 ALIVE = (SamplerState.STALE, SamplerState.READY, SamplerState.SUSPECT)
-"""Started, and part of the run's strength."""
+"""The states of samplers that have started and are not leaving."""
 
 
 def mean_length(receipt: Receipt) -> float:
-    """Of a group's completions, in tokens."""
+    """Return the mean length of a group's completions, in tokens."""
     return receipt.num_tokens / max(1, sum(receipt.finish_counts.values()))
 
 
 @dataclass(slots=True, eq=False)
 class Work:
-    """A group, or a part of one, on its way through the pool."""
+    """A group, or a part of a group, that is waiting or running in the sampler pool."""
 
     request: GroupRequest
     order: tuple[float, ...]
-    """Lower goes first; no two have the same."""
+    """The dispatch priority. Lower values go first, and each value is unique."""
     expected_tokens: float = 0.0
     group_ref: Any = None
-    """What its sampler answers; None until it is sent."""
+    """The Ray reference to the generated group. None until the request is sent to a sampler."""
     losses: int = 0
-    """Samplers lost while it ran on them."""
+    """Number of samplers that failed while they were running this work."""
     losses_alone: int = 0
-    """Of these, those that it had to itself."""
+    """Number of those failures in which the sampler was running nothing else."""
     refused_by: list[SamplerHandle] = field(default_factory=list)
-    """Samplers that could not draw it and went on; twice the same one where there is no other."""
+    """Samplers that rejected the request and kept running. A sampler appears twice if no other was available."""
     whole: Work | None = None
-    """The group that it is a part of."""
+    """The group that this work is a part of. None for a complete group."""
     num_parts_left: int = 0
-    """Of a group that is drawn in parts, those that are not there yet."""
+    """The number of unfinished parts, if the group was split."""
     parts: list[tuple[Receipt, Any]] = field(default_factory=list)
-    """Receipts of those that are, and references to them."""
+    """The metadata and Ray reference of each finished part, if the group was split."""
     is_given_up: bool = False
-    """Whether a part of it was."""
+    """Whether a part of this split group was dropped. The whole group is then dropped."""
 
     @property
     def group_id(self) -> int:
@@ -74,54 +75,54 @@ class Work:
 
 @dataclass(slots=True, eq=False)
 class SamplerHandle:
-    """A sampler of one slot; its replacement is another handle."""
+    """The driver's record of one sampler actor. A replacement in the same slot gets a new handle."""
 
     slot: int
     settings: SamplerSettings
     actor: Any
     state: SamplerState = SamplerState.STARTING
     since: float = field(default_factory=time.monotonic)
-    """When the state began."""
+    """The monotonic time at which the state began. While STARTING, the start timeout counts from here."""
     info: SamplerInfo | None = None
-    """None until it has started."""
+    """The sampler's node and process. None until its engine has started."""
     version: int = NO_VERSION
-    """Policy version it holds."""
+    """The policy version that the sampler holds."""
     calls: dict[int, Work] = field(default_factory=dict)
-    """What it runs, by call number."""
+    """The running work, by call number."""
     load: float = 0.0
-    """Expected tokens of what it runs."""
+    """Expected number of tokens in the running work."""
     num_completions: int = 0
-    """Running."""
+    """Number of completions in the running work."""
     is_in_transfer: bool = False
-    """Weights are on their way: the transfer has its own deadline."""
+    """Whether it is receiving weights. Health checks pause meanwhile, because the transfer has its own timeout."""
     failed_transfers: int = 0
-    """In a row."""
+    """Number of consecutive failed weight transfers."""
     num_finished: int = 0
     seconds_per_token: float = 0.0
-    """Of its groups, running mean: wall time over the mean length of their completions."""
+    """Moving average of a group's wall time divided by its mean completion length."""
     is_slow: bool = False
-    """Whether the operator has been told that it is a straggler."""
+    """Whether it is currently a straggler and has been logged as one."""
     placed_ref: Any = None
-    """Answered once its process runs, on a node that had room; None when that has been seen."""
+    """A Ray reference that resolves when the actor's process is running. None once the driver has seen that."""
     is_stranded: bool = False
-    """Whether it has found no room for deadlines.start_seconds; it may yet."""
+    """Whether no node has had room for it for `deadlines.start_seconds`. It keeps waiting for one."""
     is_preparing: bool = False
     """Whether its engine's start is waiting for the node check or the model download."""
     is_evicted: bool = False
     """Whether its node is draining. A replacement has started in another slot."""
     last_sign: float = 0.0
-    """Of progress while it runs groups, of an answer while it idles."""
+    """The monotonic time of its last progress while busy, or of its last response while idle."""
     tokens_seen: int = -1
     probed_at: float = 0.0
     is_probed: bool = False
-    """Whether that probe has no answer yet."""
+    """Whether the health probe sent at `probed_at` is still unanswered."""
     asked_since: float | None = None
-    """When the first probe after the last sign went out."""
+    """The monotonic time of the first health probe after `last_sign`. None if there has been none."""
     busy_seconds: float = 0.0
-    """With work, up to `counted_at`."""
+    """Time spent with running work, counted up to `counted_at`."""
     counted_at: float = 0.0
     _draw: Any = None
-    """`Sampler.draw`, with its options of a call."""
+    """The actor's generation method with its Ray call options, cached after the first call."""
 
     @property
     def sampler_id(self) -> str:
@@ -129,7 +130,7 @@ class SamplerHandle:
 
     @property
     def num_workers(self) -> int:
-        """Receivers of a weight transfer."""
+        """Number of tensor-parallel workers. Each one receives weight transfers."""
         return self.settings.tensor_parallel_size
 
     @property
@@ -140,21 +141,21 @@ class SamplerHandle:
         self.state, self.since = state, time.monotonic()
 
     def note_sign(self) -> None:
-        """It works: a token, a finished group, an answer. Whether it still does is asked anew."""
+        """Record that the sampler made progress or responded. This resets probing and clears the SUSPECT state."""
         self.last_sign, self.asked_since, self.is_probed = time.monotonic(), None, False
         if self.state is SamplerState.SUSPECT:
             self.enter(SamplerState.READY)
 
     def draw(self, request: GroupRequest) -> tuple[Any, Any]:
-        """Have the sampler draw a group; returns references to its packed receipt and to the group."""
-        if self._draw is None:  # Ray takes as long to put options together as to send a call
+        """Ask the sampler to generate a group. Return Ray references to its pickled metadata and to the group."""
+        if self._draw is None:  # Building the options takes as long as sending a call.
             self._draw = self.actor.draw.options(num_returns=2, enable_task_events=False)
-        # Ray looks up references that are arguments themselves; inside of one they cost three times as much.
+        # Pass the references as top-level arguments. Nested inside the request, they cost three times as much.
         receipt_ref, group_ref = self._draw.remote(packed_request(request), *request.past)
         return receipt_ref, group_ref
 
     def add(self, number: int, work: Work) -> None:
-        """A group starts here."""
+        """Record that `work` has started on this sampler as call `number`."""
         self.count_busy()
         if not self.calls:
             self.note_sign()
@@ -163,7 +164,7 @@ class SamplerHandle:
         self.num_completions += work.num_completions
 
     def take(self, number: int) -> Work:
-        """A group is finished, or taken away."""
+        """Remove and return the work of call `number`, because it has finished or is being reassigned."""
         self.count_busy()
         work = self.calls.pop(number)
         self.load = self.load - work.expected_tokens if self.calls else 0.0
@@ -171,18 +172,18 @@ class SamplerHandle:
         return work
 
     def take_all(self) -> list[Work]:
-        """Everything that it runs is taken away."""
+        """Remove and return all running work."""
         return [self.take(number) for number in list(self.calls)]
 
     def count_busy(self) -> None:
-        """Add up the time with work, before that changes and before it is read."""
+        """Bring `busy_seconds` up to date. Call this before reading it and before changing `calls`."""
         now = time.monotonic()
         if self.calls:
             self.busy_seconds += now - self.counted_at
         self.counted_at = now
 
     def note_finished(self, receipt: Receipt) -> None:
-        """A group came back whole."""
+        """Update the sampler's speed estimate with a finished group."""
         self.num_finished += 1
         speed = receipt.seconds / max(1.0, mean_length(receipt))
         share = 1 / min(self.num_finished, 1 / MEAN_WEIGHT)
@@ -190,11 +191,11 @@ class SamplerHandle:
         self.note_sign()
 
     def group_ids(self) -> str:
-        """Of what it runs, for a line of the log: the first few and how many more."""
+        """Format the IDs of the running groups for the log. A long list is shortened."""
         return listed([str(work.group_id) for work in self.calls.values()]) or "none"
 
     def describe(self) -> str:
-        """A line for the operator."""
+        """Return a one-line status for the user."""
         pid = f" (pid {self.info.pid})" if self.info is not None else ""
         doing = f"{self.sampler_id}{pid}: {self.state}, groups {self.group_ids()}"
         return doing + (f", last progress {time.monotonic() - self.last_sign:.0f} s ago" if self.calls else "")

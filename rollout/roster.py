@@ -1,8 +1,8 @@
-"""The samplers of a pool: started, replaced when they are lost, added and sent away while the run goes on.
+"""Supervises the samplers of a pool: it starts them, checks their health, replaces them and scales their number.
 
-A sampler with work is well while its tokens grow; one without, while its engine process answers. A lost one is replaced
-at once the first time, later with back-off, and within a budget per hour. Where samplers run and what each is made of
-is supplied by whoever knows the cluster.
+A busy sampler is healthy while it produces tokens, and an idle one while its engine responds. A failed sampler is
+replaced immediately the first time and with backoff afterwards, within an hourly budget. A `Placements` object decides
+where samplers run and how they are configured.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ _LOG = logging.getLogger(__name__)
 
 HOUR_SECONDS = 3600.0
 POLL_SECONDS = 0.25
-"""Longest wait between two looks at health, starts and restarts."""
+"""Interval between two checks of health, pending starts and restarts."""
 KEPT_EVENTS = 20
 _MAX_CONCURRENCY = 10_000
-"""Calls one actor runs at a time: all its groups, and probes besides."""
+"""Maximum number of concurrent calls to one sampler actor, including groups and health probes."""
 _LEAVING_ORDER = (SamplerState.STARTING, SamplerState.STALE, SamplerState.SUSPECT, SamplerState.READY)
-"""Who is sent away first."""
+"""When the pool shrinks, samplers in earlier states of this list are removed first."""
 
 
 def end(actor: Any, info: SamplerInfo | None) -> None:
-    """Kill a sampler's actor, by force where it runs: one that stands still does not hear Ray. Waits for nothing."""
+    """Kill a sampler's actor without waiting. Also kill its process directly, because a frozen one ignores Ray."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -54,22 +54,22 @@ def end(actor: Any, info: SamplerInfo | None) -> None:
 
 
 def num_lately(times: deque[float], now: float) -> int:
-    """How many of these times lie within the hour; the others are forgotten."""
+    """Drop the timestamps that are more than an hour old from `times`, and return how many remain."""
     while times and now - times[0] > HOUR_SECONDS:
         times.popleft()
     return len(times)
 
 
 PROBES_PER_DEADLINE = 4
-"""Probes of a busy sampler while deadlines.rollout_seconds pass."""
+"""Minimum number of health probes of a busy sampler within `deadlines.rollout_seconds`."""
 KNOWN_GROUPS = 3
-"""Finished by a sampler before its speed is judged."""
+"""Number of groups that a sampler must finish before its speed is compared with the others."""
 SLOW_RATIO = 3.0
-"""Times the median from which on a sampler is a straggler."""
+"""A sampler is a straggler if its time per token exceeds the median by this factor."""
 
 
 def stragglers(samplers: Iterable[SamplerHandle]) -> list[tuple[SamplerHandle, float]]:
-    """Samplers newly found to be slow, and how many times as long as the median they take per token."""
+    """Update each sampler's `is_slow`. Return the new stragglers with their time per token relative to the median."""
     known = [sampler for sampler in samplers if sampler.num_finished >= KNOWN_GROUPS]
     if len(known) < 2:
         return []
@@ -84,32 +84,36 @@ def stragglers(samplers: Iterable[SamplerHandle]) -> list[tuple[SamplerHandle, f
 
 
 MAX_FAILED_STARTS = 3
-"""In a row for one slot; then it is given up."""
+"""A slot is abandoned after this many consecutive failed starts."""
 MAX_FRUITLESS = 20
-"""Samplers of one slot in a row that were lost before they finished a group; then it is given up."""
+"""A slot is abandoned after this many consecutive samplers failed before finishing a group."""
 
 
 class Restarts:
-    """The restart budget of a pool. Time is passed in, in seconds of a monotonic clock."""
+    """The restart budget and backoff of a pool. Callers pass in the monotonic time in seconds."""
 
     def __init__(self, section: RestartSection) -> None:
         self._section = section
         self._times: deque[float] = deque()
         self._fruitless: Counter[int] = Counter()
-        """By slot: samplers lost in a row that had finished no group."""
+        """The number of consecutive samplers that failed before finishing a group, by slot."""
         self.failed_starts: Counter[int] = Counter()
-        """By slot, in a row."""
+        """The number of consecutive failed starts, by slot."""
 
     def due(self, slot: int, now: float, *, did_work: bool) -> float | str:
-        """When the sampler of a slot that was lost just now is to be replaced, or why it never is. `did_work`: whether
-        it had finished a group."""
+        """Record a sampler's failure. Return the time to start its replacement, or the reason why there will be none.
+
+        `did_work` says whether the failed sampler had finished a group, which resets the backoff.
+        """
         if self.failed_starts[slot] >= MAX_FAILED_STARTS:
-            return f"{MAX_FAILED_STARTS} replacements in a row did not start"
+            return f"{MAX_FAILED_STARTS} consecutive replacements failed to start"
         if num_lately(self._times, now) >= self._section.max_restarts:
-            return f"{self._section.max_restarts} samplers were replaced within the hour (rollout.restart.max_restarts)"
+            return (
+                f"{self._section.max_restarts} samplers were replaced in the last hour (rollout.restart.max_restarts)"
+            )
         self._fruitless[slot] = fruitless = 0 if did_work else self._fruitless[slot] + 1
         if fruitless >= MAX_FRUITLESS:
-            return f"{MAX_FRUITLESS} in a row were lost before they finished a group"
+            return f"{MAX_FRUITLESS} consecutive samplers failed before finishing a group"
         self._times.append(now)
         if fruitless <= 1:
             return now
@@ -147,26 +151,26 @@ def choose_to_remove(
 
 
 class Placements(Protocol):
-    """One placement per slot; a sampler's replacement takes the placement of the one that was lost."""
+    """Tells a pool where its samplers run. Each numbered slot has one reservation, which replacements reuse."""
 
     needs_preparation: bool
     """Whether samplers that start during the run must wait for `prepare`."""
 
     def settings(self, slot: int, /) -> SamplerSettings:
-        """What the sampler of a slot is made of; its id is unique among slots."""
+        """Return the settings of a slot's sampler. Each slot has a unique sampler ID."""
 
     def options(self, slot: int) -> Mapping[str, Any]:
-        """Ray options of its actor. Reserves the place at the first call and does not wait for it.
+        """Return the Ray actor options for a slot. The first call reserves resources without waiting for them.
 
         Raises:
-            ResourceError: there can be no sampler in this slot.
+            ResourceError: this slot cannot have a sampler.
         """
 
     def release(self, slot: int) -> None:
-        """Give the place back: no sampler of this slot will come again."""
+        """Release the slot's reservation."""
 
     def why_unplaced(self, slot: int) -> str:
-        """What the place needs and what is free, for the error of an actor that was not placed in time."""
+        """Describe the resources that the slot needs and those that are free, for an error message."""
 
     def prepare(self, slot: int) -> bool:
         """Advance the check of the slot's node and the model download to it. Return whether both are done.
@@ -189,10 +193,11 @@ class Placements(Protocol):
 
 
 class Roster:
-    """Which samplers there are, and which there are to be.
+    """Keeps a pool at its target number of healthy samplers.
 
-    Consumes deaths, hangs and orders to grow or shrink; waits for nothing; is unblocked by answers in the inbox;
-    produces samplers that are STALE (or READY, where weights never change).
+    It reacts to failures, hangs, draining nodes and scaling requests. Results of actor calls arrive through the inbox,
+    and only `await_started` blocks. A new sampler becomes STALE and waits for weights, or READY if its weights never
+    change.
     """
 
     def __init__(
@@ -204,34 +209,37 @@ class Roster:
         inbox: Inbox,
         give_back: Callable[[SamplerHandle, bool], str],
     ) -> None:
-        """Bind the parts. `give_back` takes everything away from a sampler that was lost (True) or leaves (False), and
-        returns what it was, in words."""
+        """Create an empty roster.
+
+        `give_back(sampler, has_failed)` requeues all work of a sampler that failed or is leaving. It returns a
+        description of that work for the log.
+        """
         self._placements, self._section, self._deadlines, self._namespace = placements, section, deadlines, namespace
         self._inbox, self._give_back = inbox, give_back
         self.samplers: list[SamplerHandle] = []
-        """Those that are not dead or retired."""
+        """The samplers that are neither dead nor retired."""
         self.history: deque[str] = deque(maxlen=KEPT_EVENTS)
-        """What was told last."""
+        """The most recent log messages, which `quorum scale` and `quorum top` show."""
         self.failure: QuorumError | None = None
-        """Why the pool cannot go on."""
+        """The error that prevents the pool from continuing, if there is one."""
         self.num_lost = 0
         self._lost_at: deque[float] = deque()
         self._starved_at: dict[int, float] = {}
-        """By slot, when its last sampler was killed for memory."""
+        """The time at which a sampler was last killed for lack of memory, by slot."""
         self._restarts = Restarts(section.restart)
         self._due: dict[int, float] = {}
-        """Slot -> when its next sampler starts."""
+        """The time at which each scheduled replacement starts, by slot."""
         self._ending: dict[SamplerHandle, float] = {}
-        """Retired samplers whose engines end, and when they are killed if they have not."""
+        """Retired samplers that are shutting down, with the time at which each is killed if it has not finished."""
         self._lives: Counter[int] = Counter()
-        """Slot -> samplers it has had."""
+        """The number of samplers started so far, by slot."""
         self._looked_at = 0.0
         self._is_up = False
-        """Whether the first samplers have started: until then one that fails ends it all."""
+        """Whether the initial samplers have all started. Until then, any failed start is fatal."""
 
     @property
     def num_wanted(self) -> int:
-        """Samplers there are to be: alive, starting, or about to be replaced."""
+        """The target number of samplers: those that are running, starting or scheduled as replacements."""
         return len(self._staying()) + len(self._due)
 
     def _staying(self) -> list[SamplerHandle]:
@@ -240,39 +248,39 @@ class Roster:
 
     @property
     def num_lost_lately(self) -> int:
-        """Samplers lost within the hour."""
+        """Number of samplers that failed in the last hour."""
         return num_lately(self._lost_at, time.monotonic())
 
     @property
     def num_starting(self) -> int:
-        """Without those that are stranded."""
+        """Number of samplers that are starting, excluding those that no node has room for."""
         return len(self.in_state(SamplerState.STARTING)) - self.num_stranded
 
     @property
     def num_stranded(self) -> int:
-        """Samplers that find no room on any node."""
+        """Number of samplers that no node has had room for during `deadlines.start_seconds`."""
         return sum(sampler.is_stranded for sampler in self.in_state(SamplerState.STARTING))
 
     def in_state(self, *states: SamplerState) -> list[SamplerHandle]:
         return [sampler for sampler in self.samplers if sampler.state in states]
 
     def add(self) -> None:
-        """Start one sampler more. Raises ResourceError where there can be none."""
+        """Start a sampler in a new slot. Raise ResourceError if the pool cannot grow."""
         self._start(len(self._lives))
 
     def await_started(self) -> None:
-        """Wait for the first samplers. Raises ResourceError of the first that fails, or of all that are late."""
+        """Wait for the initial samplers. Raise ResourceError if one fails or the start timeout expires."""
         deadline = time.monotonic() + self._deadlines.start_seconds
         while starting := self.in_state(SamplerState.STARTING):
             if time.monotonic() >= deadline:
-                raise ResourceError("; ".join(map(self._why_late, starting)))
+                raise ResourceError(" ".join(map(self._why_late, starting)))
             self._inbox.take_in(max(0.0, min(POLL_SECONDS, deadline - time.monotonic())))
             if self.failure is not None:
                 raise ResourceError(str(self.failure))
         self._is_up = True
 
     def look_around(self) -> None:
-        """Health, late starts, drains and replacements that are due, every POLL_SECONDS."""
+        """Check health, pending starts, draining nodes and due replacements, at most once every `POLL_SECONDS`."""
         now = time.monotonic()
         if now - self._looked_at < POLL_SECONDS:
             return
@@ -292,8 +300,8 @@ class Roster:
                 self._look_at(sampler, now)
         for sampler, ratio in stragglers(self.samplers):
             self.tell(
-                f"sampler {sampler.sampler_id} is slow: {ratio:.1f} times the median's seconds per token; it gets less "
-                "of the work"
+                f"sampler {sampler.sampler_id} is slow: it takes {ratio:.1f} times the median time per token, so it "
+                "gets less work"
             )
 
     def _evict_from_draining_nodes(self) -> None:
@@ -328,9 +336,9 @@ class Roster:
             self._start_failed(sampler, f"sampler {sampler.sampler_id} did not start, because {error}")
 
     def _look_at_starts(self, now: float) -> None:
-        """Each has its time from when it has found room."""
+        """Advance the samplers that are starting. The start timeout restarts when a sampler is placed on a node."""
         for sampler in self.in_state(SamplerState.STARTING):
-            if sampler.placed_ref is not None and _is_there(sampler.placed_ref):  # now its engine has its time
+            if sampler.placed_ref is not None and _is_there(sampler.placed_ref):  # The engine gets a full timeout.
                 sampler.placed_ref, sampler.is_stranded, sampler.since = None, False, now
             if sampler.placed_ref is None and sampler.is_preparing:
                 self._prepare(sampler, now)
@@ -339,21 +347,22 @@ class Roster:
                 continue
             if sampler.placed_ref is None or not self.in_state(*ALIVE):
                 self._start_failed(sampler, self._why_late(sampler))
-            else:  # a node that was taken away may come back; the others work meanwhile
-                self.tell(f"{self._why_late(sampler)}; it goes on waiting")
+            else:  # A node may still join, and the other samplers work meanwhile.
+                self.tell(f"{self._why_late(sampler)} It keeps waiting for a node.")
                 sampler.is_stranded, sampler.since = True, now
 
     def _look_at(self, sampler: SamplerHandle, now: float) -> None:
-        """Probe a sampler if that is due, and judge its silence.
+        """Send a health probe if one is due, and mark a silent sampler as suspect or failed.
 
-        A death is noticed by the next call that fails, for an idle one within deadlines.probe_seconds; a hang within
-        deadlines.rollout_seconds with work, within twice deadlines.probe_seconds without.
+        A dead sampler is detected by the next failed call, which for an idle one comes within
+        `deadlines.probe_seconds`. A hang is detected after `deadlines.rollout_seconds` if the sampler is busy, and
+        after twice `deadlines.probe_seconds` if it is idle.
         """
         is_busy, patience, limit = not sampler.is_idle, self._deadlines.probe_seconds, self._deadlines.rollout_seconds
         every = min(patience, limit / PROBES_PER_DEADLINE) if is_busy else patience
         if not sampler.is_probed and now - max(sampler.probed_at, sampler.last_sign) > every:
             self._probe(sampler, now)
-        # A driver that was held up itself has to ask, and give time to answer, before it judges.
+        # The driver itself may have been stalled, so give a probe time to return before judging the silence.
         if sampler.asked_since is None or now - sampler.asked_since <= every:
             return
         silent = now - sampler.last_sign
@@ -361,11 +370,11 @@ class Roster:
             self.lose(sampler, f"it has not answered for {silent:.0f} s (deadlines.probe_seconds {patience:g})")
         elif is_busy and silent > limit:
             is_deaf = sampler.is_probed and now - sampler.probed_at > every
-            why = "is unanswered: the actor hangs" if is_deaf else "answers: the engine hangs"
+            why = "the actor does not respond" if is_deaf else "the actor responds, so the engine hangs"
             self.lose(
                 sampler,
-                f"it has made no token for {silent:.0f} s (deadlines.rollout_seconds {limit:g}) with groups "
-                f"{sampler.group_ids()} running; its probe {why}",
+                f"it has produced no token for {silent:.0f} s (deadlines.rollout_seconds {limit:g}) with groups "
+                f"{sampler.group_ids()} running, and {why}",
             )
         elif silent > (limit / 2 if is_busy else patience) and sampler.state is SamplerState.READY:
             sampler.enter(SamplerState.SUSPECT)
@@ -377,7 +386,7 @@ class Roster:
 
         def answered(value: Any, error: BaseException | None) -> None:
             if sampler.probed_at != now:
-                return  # excused meanwhile
+                return  # The health timers were reset after this probe was sent.
             sampler.is_probed = False
             if error is not None:
                 self.lose(sampler, reason(error))
@@ -388,18 +397,18 @@ class Roster:
         self._inbox.expect(ref, answered)
 
     def tell(self, event: str) -> None:
-        """Have the operator told."""
+        """Log an event and keep it in `history`."""
         _LOG.info(event)
         self.history.append(event)
 
     def excuse(self) -> None:
-        """Engines were held up by something that has its own deadline: no silence so far counts."""
+        """Reset all health timers after an operation that paused the engines, such as a weight sync."""
         for sampler in self.samplers:
             sampler.is_probed, sampler.asked_since = False, None
             sampler.probed_at = sampler.last_sign = time.monotonic()
 
     def lose(self, sampler: SamplerHandle, reason: str) -> None:
-        """Give a sampler up: it is killed, its groups wait again, and another takes its place."""
+        """Handle a failed sampler: kill it, requeue its groups and schedule a replacement unless it was leaving."""
         if sampler.state in (SamplerState.DEAD, SamplerState.RETIRED):
             return
         was_leaving, did_work = sampler.state is SamplerState.DRAINING or sampler.is_evicted, sampler.num_finished > 0
@@ -407,7 +416,7 @@ class Roster:
         self._count_loss()
         told = f"sampler {sampler.sampler_id} is lost: {reason.rstrip('.')}"
         if groups := self._give_back(sampler, True):
-            told += f"; {groups} wait again"
+            told += f"; {groups} were requeued"
         if was_leaving:
             self._placements.release(sampler.slot)
         else:
@@ -433,7 +442,7 @@ class Roster:
         return leaving
 
     def retire(self, sampler: SamplerHandle) -> None:
-        """A sampler leaves; what it still runs waits again."""
+        """Remove a sampler in an orderly way. Requeue its unfinished groups and ask its engine to stop."""
         self._give_back(sampler, False)
         sampler.enter(SamplerState.RETIRED)
         self.samplers.remove(sampler)
@@ -445,13 +454,16 @@ class Roster:
             self._inbox.expect(sampler.actor.stop.remote(), lambda _, error: self._end(sampler))
 
     def _end(self, sampler: SamplerHandle) -> None:
-        """A sampler that left has ended, or is late: only now its place goes, and whatever is there with it."""
+        """Kill a retired sampler that has stopped or timed out, and then release its reservation.
+
+        An earlier release would kill the actor before its engine had cleaned up.
+        """
         if self._ending.pop(sampler, None) is not None:
             end(sampler.actor, sampler.info)
             self._placements.release(sampler.slot)
 
     def kill(self) -> None:
-        """End all samplers at once."""
+        """Kill all samplers immediately."""
         for sampler in [*self.samplers, *self._ending]:
             end(sampler.actor, sampler.info)
         self.samplers.clear()
@@ -468,7 +480,7 @@ class Roster:
         self._lost_at.append(time.monotonic())
 
     def _start(self, slot: int) -> None:
-        """Create an actor and have it start its engine; waits for nothing."""
+        """Create a slot's actor without waiting. Start its engine too, unless its node must be prepared first."""
         import ray
 
         options, settings = self._placements.options(slot), self._placements.settings(slot)
@@ -493,7 +505,7 @@ class Roster:
 
     def _started(self, sampler: SamplerHandle, info: SamplerInfo | None, error: BaseException | None) -> None:
         if sampler.state is not SamplerState.STARTING:
-            return  # given up meanwhile
+            return  # The sampler was removed while it was starting.
         if error is not None:
             why = str(translate(error, f"sampler {sampler.sampler_id}, while starting,", ResourceError))
             self._start_failed(sampler, why, was_killed=is_death(error))
@@ -509,27 +521,27 @@ class Roster:
             self.failure = ResourceError(why)
             return
         if was_killed:
-            self._count_loss()  # says nothing against the slot: whoever killed it may be gone
+            self._count_loss()  # An external kill does not count against the slot.
         else:
             self._restarts.failed_starts[sampler.slot] += 1
-        self.tell(f"{why}; {self._plan_next(sampler.slot, did_work=False)}")
+        self.tell(f"{why.rstrip('.')}; {self._plan_next(sampler.slot, did_work=False)}")
         self._check_strength(sampler.slot, why)
 
     def _why_late(self, sampler: SamplerHandle) -> str:
-        """Why a sampler was not ready in time."""
+        """Explain why a sampler did not start within the timeout."""
         seconds, name = self._deadlines.start_seconds, sampler.sampler_id
         if sampler.placed_ref is None or _is_there(sampler.placed_ref):
             return (
-                f"sampler {name}: its engine was not ready within {seconds:g} s (deadlines.start_seconds); raise it if "
-                "the model is that slow to load"
+                f"sampler {name}: its engine was not ready within {seconds:g} s (deadlines.start_seconds). Raise that "
+                "timeout if the model needs longer to load."
             )
         return (
-            f"sampler {name} could not be placed within {seconds:g} s: {self._placements.why_unplaced(sampler.slot)}; "
-            "free resources or lower rollout.num_samplers"
+            f"sampler {name} could not be placed within {seconds:g} s: {self._placements.why_unplaced(sampler.slot)}. "
+            "Free resources or lower rollout.num_samplers."
         )
 
     def _plan_next(self, slot: int, did_work: bool) -> str:
-        """Plan a replacement; returns what is going to happen."""
+        """Schedule a replacement if the restart budget allows it, and describe the outcome for the log."""
         now = time.monotonic()
         when = self._restarts.due(slot, now, did_work=did_work)
         if isinstance(when, str):
@@ -539,20 +551,20 @@ class Roster:
         return "another takes its place" + (f" in {when - now:.0f} s" if when - now >= 1 else "")
 
     def _check_strength(self, slot: int, reason: str) -> None:
-        """Whether the pool can go on after the loss of the sampler of a slot."""
+        """Set `failure` if too few samplers remain, or if a slot ran out of memory twice within an hour."""
         if KILLED_FOR_MEMORY in reason:
             now = time.monotonic()
             before, self._starved_at[slot] = self._starved_at.get(slot), now
             if before is not None and now - before < HOUR_SECONDS:
                 self.failure = RolloutError(
-                    f"a sampler and its replacement died of the same cause, {reason}; lower "
-                    "rollout.num_samplers, cluster.kv_cache_gib or learner.num_ranks, or take more memory"
+                    f"A sampler and its replacement died of the same cause: {reason}. Lower "
+                    "rollout.num_samplers, cluster.kv_cache_gib or learner.num_ranks, or add memory."
                 )
                 return
         if self.num_wanted < self._section.min_samplers:
             self.failure = RolloutError(
-                f"{self.num_wanted} samplers are left, rollout.min_samplers is {self._section.min_samplers}, and none "
-                f"will come: {reason}"
+                f"{self.num_wanted} samplers are left, but rollout.min_samplers is {self._section.min_samplers}, and "
+                f"no replacement will start. Fix the cause and resume the run. The last failure was: {reason}"
             )
 
 

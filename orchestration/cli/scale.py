@@ -1,4 +1,4 @@
-"""`quorum scale`: more or fewer samplers for a live run."""
+"""The `quorum scale` command, which changes the number of samplers in a running run."""
 
 from __future__ import annotations
 
@@ -20,29 +20,30 @@ if TYPE_CHECKING:
 LOOK_SECONDS = 0.5
 READY = "ready"
 GONE = ("dead", "retired")
-"""States of samplers that do not come back."""
+"""The states of samplers that have left the run for good."""
 
 
 def scale(
-    run: Annotated[str, typer.Argument(help="A live run: path, name under runs/, or name of a submitted run.")],
-    samplers: Annotated[int, typer.Option("--samplers", "-n", min=1, help="How many it shall have from now on.")],
+    run: Annotated[str, typer.Argument(help="The run's directory, its name under runs/, or its job name.")],
+    samplers: Annotated[int, typer.Option("--samplers", "-n", min=1, help="Target number of samplers.")],
     wait: Annotated[
         float | None,
         typer.Option(
             "--wait",
             min=0,
             metavar="SECONDS",
-            help="How long to wait until they are ready; by default the run's deadlines.start_seconds.",
+            help="How long to wait for the samplers. The default is the run's deadlines.start_seconds.",
         ),
     ] = None,
-    no_wait: Annotated[bool, typer.Option("--no-wait", help="Return once the order is given.")] = False,
+    no_wait: Annotated[bool, typer.Option("--no-wait", help="Return as soon as the request is sent.")] = False,
     address: Address = None,
 ) -> None:
-    """Give a live run more or fewer samplers. It goes on meanwhile; no group is lost.
+    """Change the number of samplers in a running run, without pausing it or losing groups.
 
-    Samplers that join get the current weights without stopping the others; those that leave finish their groups or
-    hand them back. Exit code 4 when the run is not reached, or they are not ready in time: the order stands. The order
-    for a submitted run goes through a short job on its cluster, so that it can be given from anywhere.
+    New samplers receive the current weights while the others keep working. Removed samplers finish or requeue their
+    groups, and whole nodes are emptied first. The exit code is 4 if the run cannot be reached or the samplers are not
+    ready in time. In the second case the request stays in effect. A submitted run is scaled by a short job on its
+    cluster, so the command works from any machine that reaches the job server.
     """
     from quorum.orchestration.elastic.control import connected
     from quorum.orchestration.jobs.client import submitted_run
@@ -61,22 +62,22 @@ def scale(
 
 
 def _by_job(jobs: Jobs, job: Job, num_samplers: int, wait: float | None, no_wait: bool) -> int:
-    """Have a submitted run scaled from inside its cluster. Returns the exit code."""
+    """Scale a submitted run through a job on its cluster, and return that job's exit code."""
     if not job.is_live:
         raise ConfigError(
-            f"run {job.name} {job.end} (exit code {job.exit_code}) and has no samplers: `quorum resume {job.name} "
-            f"rollout.num_samplers={num_samplers}` goes on with so many"
+            f"Run {job.name} {job.end} (exit code {job.exit_code}), so it has no samplers. Continue it with "
+            f"`quorum resume {job.name} rollout.num_samplers={num_samplers}`."
         )
     from quorum.orchestration.cli.submit import followed
 
     words = ["scale", job.run, "--samplers", str(num_samplers), *([] if wait is None else ["--wait", f"{wait:g}"])]
     command = ["python", "-m", "quorum", *words, *(["--no-wait"] if no_wait else [])]
     order = jobs.run_command(job, shlex.join(command), "scale")
-    return followed(jobs, order, order=f"the order for {num_samplers} samplers")
+    return followed(jobs, order, order=f"the request for {num_samplers} samplers")
 
 
 def _await(control: RunControl, path: Path, num_samplers: int, seconds: float, seen: list[str]) -> None:
-    """Print every change and event until the run has exactly so many samplers, all READY."""
+    """Print status changes and events until exactly `num_samplers` samplers are ready, for at most `seconds`."""
     from quorum.orchestration.elastic.control import sampler_count
 
     began, shown = time.monotonic(), ""
@@ -95,30 +96,30 @@ def _await(control: RunControl, path: Path, num_samplers: int, seconds: float, s
             return
         if time.monotonic() - began > seconds:
             raise ResourceError(
-                f"run {path} has {line} {seconds:g} s after {num_samplers} were ordered; the order stands: "
-                "wait longer with --wait, or see the run's output for what keeps them"
+                f"Run {path} did not reach {num_samplers} ready samplers within {seconds:g} s ({line}). The request "
+                "stays in effect. Wait longer with --wait, or check the run's output for the cause."
             )
         time.sleep(LOOK_SECONDS)
 
 
 def is_reached(status: dict[str, Any], num_samplers: int) -> bool:
-    """Whether the run wants so many samplers and has exactly these, all READY."""
+    """Return whether the run's target is `num_samplers` and it has exactly that many samplers, all ready."""
     here = [state for state in status.get("samplers", {}).values() if state not in GONE]
     wanted, ready = status.get("num_wanted"), status.get("num_ready")
     return wanted == num_samplers and ready == num_samplers and len(here) == num_samplers
 
 
 def standing(status: dict[str, Any]) -> str:
-    """How the samplers stand, in words: "2 of 3 READY (sampler-2 STARTING), step 12"."""
+    """Summarize the samplers' states, for example "2 of 3 READY (sampler-2 STARTING), step 12"."""
     if not status:
-        return "no word from the driver yet"
+        return "no status from the driver yet"
     others = [f"{name} {state.upper()}" for name, state in status["samplers"].items() if state not in (READY, *GONE)]
     named = f" ({', '.join(others)})" if others else ""
     return f"{status['num_ready']} of {status['num_wanted']} READY{named}, step {status['step']}"
 
 
 def new_events(before: list[str], after: list[str]) -> list[str]:
-    """What was added between two looks at the last events, of which the oldest drop out."""
+    """Return the events in `after` that are not in `before`. Both are snapshots of a log that drops old entries."""
     for dropped in range(len(before) + 1):
         kept = before[dropped:]
         if after[: len(kept)] == kept:

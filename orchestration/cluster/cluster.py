@@ -1,4 +1,4 @@
-"""Ray: the local machine or an existing cluster, and where each actor is placed. One placement group per sampler."""
+"""Starts a local Ray instance or connects to a Ray cluster, and manages the run's placement groups."""
 
 from __future__ import annotations
 
@@ -28,30 +28,32 @@ from quorum.signals import HANDLED, deaf_children, held_back
 _LOG = logging.getLogger(__name__)
 
 OBJECT_STORE_BYTES = 2 << 30
-"""Object store of a Ray started here: a step's groups are token ids and texts, not activations."""
+"""Object store size of a local Ray instance. It can be small, because groups hold only token IDs and text."""
 END_SECONDS = 5.0
-"""For the processes of a Ray started here to end by themselves after it was shut down."""
+"""Time that the processes of a local Ray instance get to exit after shutdown, before they are killed."""
 LOCAL_SPARE_CPUS = 256
-"""Logical CPUs of a Ray started here beyond the plan's, for samplers that join later: they share the cores anyhow."""
+"""Extra logical CPUs of a local Ray instance, so that samplers can be added later. All share the real cores."""
 ENVIRONMENT = {
-    "RAY_ENABLE_AUTO_CONNECT": "0",  # a call after Ray was left is an error, and starts no other Ray
+    "RAY_ENABLE_AUTO_CONNECT": "0",  # A call after disconnecting must fail instead of starting a new Ray instance.
     "RAY_USAGE_STATS_ENABLED": "0",
-    # A call that a leaving sampler gives up ends with an error that nobody asks for; Ray would print its traceback.
+    # Calls to a retired sampler fail and their results are never read. Ray would print a traceback for each.
     "RAY_IGNORE_UNHANDLED_ERRORS": "1",
-    # Times of Ray's own handlers, for its logs: a fifteenth of what a thousand samplers cost the driver.
+    # Ray's timing statistics for its own handlers take about 7% of the driver's time with 1,000 samplers.
     "RAY_event_stats": "0",
 }
-"""Of this process and the Ray that it starts, unless its user says otherwise."""
+"""Default environment variables for the driver and a local Ray instance. Values set by the user take precedence."""
 OF_A_LOCAL_RAY = KEPT_MEMORY | {"RAY_worker_niceness": "0"}
-"""Besides, of a Ray started here. Ray's own niceness for workers is 15: beside
-programs that keep all cores busy they would get a twentieth of the machine."""
+"""Further default environment variables for a local Ray instance.
+
+Ray runs workers at niceness 15 by default. Beside busy programs, they would get about 5% of the CPU time.
+"""
 START_ATTEMPTS = 3
-"""Of a Ray on this machine."""
+"""Number of attempts to start a local Ray instance."""
 _TOO_SLOW = "timed out during startup"
 REQUEST_SECONDS = 5.0
-"""For Ray to note a request for nodes."""
+"""Timeout for a resource request to the autoscaler and for a query for draining nodes."""
 HINT = "_soft_target_node_id"
-"""Ray's own name, private, for a node that a placement group would best be on."""
+"""The private argument of `ray.util.placement_group` that names a preferred node."""
 DRAIN_POLL_SECONDS = 1.0
 """Minimum interval between two queries for draining nodes."""
 _NODE_ID_LABEL = "ray.io/node-id"
@@ -60,26 +62,26 @@ _NODE_ID_LABEL = "ray.io/node-id"
 
 @dataclass(frozen=True, slots=True)
 class _Reserved:
-    """A placement group of this run."""
+    """A placement group that this run has requested, with its name."""
 
     name: str
     group: Any
     target: str | None
-    """Id of the node it was hinted to."""
+    """ID of the preferred node, if there is one."""
 
 
 @dataclass
 class Cluster:
-    """A connected Ray cluster and the placement groups of one run."""
+    """A connection to Ray, together with one run's placement groups and what the run knows about the nodes."""
 
     plan: ResourcePlan
     namespace: str
     is_local: bool
     start_seconds: float
     address: str = ""
-    """HOST:PORT at which further clients reach this Ray, a local one too."""
+    """The HOST:PORT address at which other clients can connect. A local Ray instance has one too."""
     mark: str = ""
-    """Carried by every process of a Ray started here, and by no other."""
+    """The environment entry that identifies the processes of a local Ray instance, so that they can be cleaned up."""
     checked_nodes: set[str] = field(default_factory=set)
     """IDs of the nodes that passed the node check."""
     rejected_nodes: dict[str, str] = field(default_factory=dict)
@@ -91,29 +93,30 @@ class Cluster:
     _announced: frozenset[str] = frozenset()
     _watchdog: int | None = None
     _groups: dict[Any, _Reserved] = field(default_factory=dict)
-    """By the placement group's id."""
+    """The run's placement groups by ID."""
     _has_requested: bool = False
 
     @classmethod
     def start(cls, config: RunConfig, plan: ResourcePlan, namespace: str) -> Cluster:
-        """Start Ray on this machine, or connect to `cluster.address`.
+        """Start a local Ray instance, or connect to the cluster at `cluster.address`.
 
         Raises:
-            ResourceError: it cannot be had, or this process uses a Ray of its own, which is left as it is.
+            ResourceError: Ray did not start or could not be reached, or this process is already connected to Ray. An
+                existing connection is left untouched.
         """
         set_environment()
         import ray
 
         if ray.is_initialized():
             raise ResourceError(
-                "this process is connected to Ray already, and keeps it: call ray.shutdown() first, or start the run "
-                "in a process of its own, e.g. with `quorum train`"
+                "This process is already connected to Ray. Call ray.shutdown() first, or start the run in a separate "
+                "process, for example with `quorum train`."
             )
         is_local = config.cluster.address == "local"
         common = {"namespace": namespace, "log_to_driver": False, "logging_level": "ERROR"}
         cluster = cls(plan, namespace, is_local, config.deadlines.start_seconds)
         try:
-            with deaf_children(), _own_signal_handlers():  # a signal waits until its handler is there again
+            with deaf_children(), _own_signal_handlers():  # Defer signals until our handlers are restored.
                 if is_local:
                     cluster._start_here(common)
                 else:
@@ -124,19 +127,19 @@ class Cluster:
             cluster.stop()
             if isinstance(exc, Interrupted) or not isinstance(exc, Exception):
                 raise
-            # Ray raises bare Exception when a node does not come up.
-            where = "on this machine" if is_local else f"at {config.cluster.address}"
-            raise ResourceError(f"no Ray cluster {where}: {first_line(exc)}; see `quorum doctor`") from exc
+            # Ray raises a bare Exception when a node fails to start.
+            where = "start Ray on this machine" if is_local else f"reach the Ray cluster at {config.cluster.address}"
+            raise ResourceError(f"Could not {where}: {first_line(exc)}. Run `quorum doctor` for details.") from exc
         return cluster
 
     @property
     def logs(self) -> Path | None:
-        """Folder of what actors and their engines print; None on a cluster of others', where each node has its own."""
+        """The folder with the logs of actors and engines. None on an existing cluster, where each node has its own."""
         node = _own_node() if self.is_local else None
         return None if node is None else Path(node.get_logs_dir_path())
 
     def _start_here(self, common: dict[str, Any]) -> None:
-        """Start Ray on this machine, all its processes marked, and a watchdog that outlives the driver."""
+        """Start a local Ray instance, and a watchdog that kills its processes if the driver dies."""
         self.mark = watchdog.new_mark("run")
         self._watchdog = watchdog.start(self.mark)
         start_ray(
@@ -148,9 +151,14 @@ class Cluster:
         )
 
     def reserve(self, name: str, bundle: Mapping[str, float]) -> Any:
-        """Ask for one placement group of one bundle, if possible on a node with few of its kind ("sampler-3" is of the
-        kind "sampler"). Does not wait: the group may stay pending, and is placed once a node has room, one that joins
-        later too; when its node leaves, Ray places it anew."""
+        """Request a placement group of one bundle, choose a preferred node for it, and return without waiting.
+
+        The group stays pending until a node has room. If its node dies, Ray places it again.
+
+        Args:
+            name: the kind of actor and a number, such as "sampler-3". The kind selects the node labels.
+            bundle: the resources to reserve.
+        """
         if self.is_local:
             return self.reserve_on(name, None, bundle)
         # An autoscaler releases only empty nodes, so pack samplers there. On a fixed cluster, spread them.
@@ -159,8 +167,10 @@ class Cluster:
         return self.reserve_on(name, None if target is None else target.node_id, bundle)
 
     def reserve_on(self, name: str, node_id: str | None, bundle: Mapping[str, float], count: int = 1) -> Any:
-        """Ask for one placement group of `count` equal bundles, whole on one node: this one if it has room. Does not
-        wait either."""
+        """Request a placement group of `count` equal bundles on a single node, and return without waiting.
+
+        Ray prefers `node_id` if that node has room. `name` has the same form as in `reserve`.
+        """
         import ray
 
         # Only this hint is soft. A selector for the node's ID would tie the group to that node even after it left.
@@ -244,7 +254,7 @@ class Cluster:
         return nodes | {actor["Address"]["NodeID"] for actor in alive if actor["Name"].startswith("voter-")}
 
     def used_by(self, kind: str) -> Counter[str]:
-        """Placement groups of a kind by node id; those without a place count where they were hinted to."""
+        """Count this run's placement groups of one kind by node ID. A pending group counts for its preferred node."""
         import ray
 
         table = ray.util.placement_group_table()
@@ -257,7 +267,7 @@ class Cluster:
         return used
 
     def taken(self) -> defaultdict[str, Counter[str]]:
-        """By node id: what placement groups hold, of any run."""
+        """Return the resources that the placement groups of all runs hold, by node ID."""
         import ray
 
         held: defaultdict[str, Counter[str]] = defaultdict(Counter)
@@ -268,11 +278,10 @@ class Cluster:
         return held
 
     def await_placed(self, groups: Sequence[Any]) -> None:
-        """Wait until reserved groups have their places, all within the start deadline.
+        """Wait until all the given placement groups are placed, for at most `deadlines.start_seconds` in total.
 
         Raises:
-            ResourceError: one has none in time, and is released; says what it needs and what the largest free bundle
-                is.
+            ResourceError: a group was not placed in time. That group is released.
         """
         deadline = time.monotonic() + self.start_seconds
         for group in groups:
@@ -283,26 +292,26 @@ class Cluster:
             why = shortfall(bundle, nodes_of_cluster(), self._selector(_kind(name)))
             self.release(group)
             raise ResourceError(
-                f"{name} could not be placed within {self.start_seconds:.0f} s: {why}; free resources or add a node, "
+                f"{name} could not be placed within {self.start_seconds:.0f} s: {why}. Free resources, add a node, "
                 "or lower rollout.num_samplers, rollout.tensor_parallel_size, learner.num_ranks or "
-                "cluster.cpus_per_sampler"
+                "cluster.cpus_per_sampler."
             )
 
     def release(self, group: Any) -> None:
-        """Give a group's resources back; what still runs in it is killed. Idempotent."""
+        """Remove a placement group, which kills the actors in it. A second call has no effect."""
         import ray
 
         if self._groups.pop(group.id, None) is not None:
             ray.util.remove_placement_group(group)
 
     def request_nodes(self, demands: Sequence[Demand]) -> str:
-        """Have Ray's autoscaler keep enough nodes for all these bundles, those in use among them.
+        """Ask Ray's autoscaler to keep enough nodes for `demands`, which include the resources already in use.
 
-        A hint: without an autoscaler, or on a Ray started here, nothing happens. It holds until the next one, of
-        whichever run on the cluster, and is withdrawn at `stop`.
+        The request has no effect without an autoscaler. It stands until `stop` withdraws it or any run on the cluster
+        makes another one.
 
         Returns:
-            Why it could not be given, for the operator; empty when it was, or where it has no use.
+            A message for the log if the request failed, otherwise an empty string.
         """
         if self.is_local:
             return ""
@@ -313,12 +322,12 @@ class Cluster:
         request = partial(request_resources, bundles=bundles, bundle_label_selectors=selectors)
         try:
             run_within(REQUEST_SECONDS, request, "asking Ray for nodes")
-        except Exception as exc:  # noqa: BLE001 - whatever Ray raises here ends no run
-            return f"Ray's autoscaler was not asked for nodes: {first_line(exc)}"
+        except Exception as exc:  # noqa: BLE001 - a failed request must not end the run
+            return f"Could not request nodes from Ray's autoscaler: {first_line(exc)}"
         return ""
 
     def in_order(self, groups: Sequence[Any]) -> list[Any]:
-        """Reserved groups that have their places, those of one node after another."""
+        """Sort placed placement groups so that the groups of each node are consecutive."""
         import ray
 
         table = ray.util.placement_group_table()
@@ -326,18 +335,18 @@ class Cluster:
         return [group for _, group in sorted(zip(nodes, groups, strict=True), key=lambda one: nodes.index(one[0]))]
 
     def options(self, group: Any, cpus: float, gpus: float, index: int = 0) -> dict[str, Any]:
-        """Ray options of an actor inside a reserved group's bundle `index`."""
+        """Return the Ray options that run an actor in bundle `index` of a placement group."""
         from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
         strategy = PlacementGroupSchedulingStrategy(placement_group=group, placement_group_bundle_index=index)
         return {"num_cpus": cpus, "num_gpus": gpus, "scheduling_strategy": strategy}
 
     def inherit_request(self) -> None:
-        """An earlier driver of the run may have asked for nodes and been killed: withdraw it at `stop`."""
+        """Make `stop` withdraw the autoscaler request that a killed driver of this run may have left behind."""
         self._has_requested = True
 
     def stop(self) -> None:
-        """Give the placement groups back and disconnect; a Ray started here ends with all its processes. Idempotent."""
+        """Release the placement groups and disconnect. End a local Ray instance. A second call has no effect."""
         import ray
 
         if ray.is_initialized():
@@ -354,24 +363,24 @@ class Cluster:
 
 
 def set_environment() -> None:
-    """See ENVIRONMENT."""
+    """Set the defaults of `ENVIRONMENT` and the thread wait policy in this process."""
     for name, value in ENVIRONMENT.items():
         os.environ.setdefault(name, value)
     sleep_where_busy(os.environ)
 
 
 def start_ray(mark: str, **options: Any) -> None:
-    """Start a Ray of this process alone; again where the machine was too busy for it.
+    """Start a private Ray instance, and try again if its startup times out on a busy machine.
 
-    Ray gives its own processes half a minute to come up, which no setting changes. It listens on every interface, also
-    where it is told to use loopback, and lets in who has the user's token.
+    Ray gives its processes a fixed 30 seconds to start. It listens on every interface even when told to use loopback,
+    and it admits clients that have the user's token.
 
     Args:
-        mark: that its processes get, and nobody else has.
-        options: of `ray.init`.
+        mark: a unique environment entry that all of the instance's processes inherit.
+        options: arguments for `ray.init`.
 
     Raises:
-        Exception: Ray's own.
+        Exception: whatever `ray.init` raised.
     """
     import ray
 
@@ -391,7 +400,7 @@ def start_ray(mark: str, **options: Any) -> None:
 
 @contextmanager
 def _private_token() -> Iterator[None]:
-    """If Ray makes the user's token inside, nobody else can read it; a token that was there is left as it is."""
+    """Make Ray's token file readable only by its owner, if Ray creates it inside this block."""
     token = Path.home() / ".ray" / "auth_token"
     was_there = token.exists()
     try:
@@ -402,26 +411,26 @@ def _private_token() -> Iterator[None]:
 
 
 def _own_node() -> Any:
-    """The node that this process started; None where there is none."""
+    """Return the Ray node that this process started, or None."""
     import ray._private.worker
 
-    return ray._private.worker._global_node  # Ray has no public name for it
+    return ray._private.worker._global_node  # Ray has no public API for this.
 
 
 def _end_by_force(mark: str) -> None:
-    """Have Ray's processes end with `ray.shutdown`: it asks them to, one after another, and these do not hear it."""
+    """Make `ray.shutdown` kill Ray's processes. It normally sends SIGTERM, which our child processes block."""
     if (node := _own_node()) is not None:
         kill = node.kill_all_processes
 
         def end(**_: object) -> None:
             kill(check_alive=False, allow_graceful=False)
-            watchdog.end_marked(mark)  # agents of the node, which only look for it now and then
+            watchdog.end_marked(mark)  # The node's agents would notice its death only after a delay.
 
         node.kill_all_processes = end
 
 
 def hush() -> None:
-    """Keep Ray from printing its ten lines on every death: the run tells what died, and what became of it."""
+    """Suppress Ray's long message for each dead worker. The run logs such failures and their recovery itself."""
     import ray._private.worker
 
     if hasattr(ray._private.worker, "print_to_stdstream"):
@@ -430,10 +439,10 @@ def hush() -> None:
 
 @contextmanager
 def _own_signal_handlers() -> Iterator[None]:
-    """Ray replaces the handler of SIGTERM, in Python and below it, when it starts: ours come back afterwards.
+    """Restore our signal handlers after Ray's startup, which replaces the SIGTERM handler.
 
-    A signal that comes meanwhile waits until then: parts of Ray's start would log and drop what our handlers raise.
-    Ray's own handler exits with the signal's number; that one is ours all the same.
+    Signals are deferred until then, because parts of the startup would swallow an exception raised by a handler. If
+    Ray's handler exits on a signal anyway, the exit is converted to `Interrupted`.
     """
     try:
         with held_back():
@@ -449,9 +458,9 @@ def _kind(name: str) -> str:
 
 
 def nodes_of_cluster() -> list[NodeRoom]:
-    """Living nodes of the connected cluster with what is free on each."""
+    """Return the live nodes of the connected cluster, with their total and free resources and their labels."""
     import ray
-    from ray._private.state import available_resources_per_node  # Ray has no public name for it
+    from ray._private.state import available_resources_per_node  # Ray has no public API for this.
 
     free = available_resources_per_node()
     return [

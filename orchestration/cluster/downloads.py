@@ -1,6 +1,6 @@
-"""Weights of models on the hub: every node that will load them gets them first, once, however many actors it holds.
+"""Downloads Hugging Face Hub models once to each node that needs them, before its actors load them.
 
-It takes as long as it takes while bytes come in; the deadline in which actors must start begins afterwards.
+A download may take any time as long as data keeps arriving. The actors' start timeout begins afterwards.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ from quorum.storage import nearest_folder
 _LOG = logging.getLogger(__name__)
 
 STALLED_SECONDS = 300.0
-"""Without a byte on any node. The hub's client tries again by itself meanwhile."""
+"""Downloads fail after this long without data on any node. The Hub client retries on its own until then."""
 POLL_SECONDS = 1.0
 TOLD_SECONDS = 20.0
-"""Between two words on how far it is."""
+"""Minimum interval between two progress messages."""
 GB = 1e9
 Model = tuple[str, str | None]
-"""Name on the hub, and revision."""
+"""A model's name on the Hub and its revision."""
 
 
 def hub_models(config: RunConfig, teacher: Teacher | None) -> dict[str, list[Model]]:
-    """What actors will load that is no directory here, by the kind of their place in the cluster."""
+    """Return the Hub models that each kind of placement group loads. Models in local directories are left out."""
     section, own = config.learner, (config.model.path, config.model.revision)
     others = [section.kl.reference] if needs_reference(section.kl) else []
     others += [section.critic.model or ""] if ALGORITHMS[section.algorithm.name].target.needs_critic else []
@@ -49,11 +49,11 @@ def hub_models(config: RunConfig, teacher: Teacher | None) -> dict[str, list[Mod
 
 
 def fetch_models(wanted: Mapping[str, Sequence[Model]], cluster: Cluster) -> None:
-    """Have the weights of `hub_models` downloaded to every node that has places for who loads them.
+    """Download the models from `hub_models` to every node with a placement group of their kind, and wait for them.
 
     Raises:
-        ResourceError: a node has no room on its disk.
-        DataError: the hub gives them out no more, or nothing came for `STALLED_SECONDS`.
+        ResourceError: a node's disk is too small.
+        DataError: a download failed, or no data arrived for `STALLED_SECONDS`.
     """
     jobs = {(node, model) for kind, models in wanted.items() for node in cluster.used_by(kind) for model in models}
     Downloads.start(jobs - cluster.downloaded).finish()
@@ -142,16 +142,16 @@ class Downloads:
 
 
 def fetch(name: str, revision: str | None) -> Iterator[tuple[int, int]]:
-    """Get what is missing of a model's weights into this machine's cache.
+    """Download a model's missing weight files to this machine's Hub cache.
 
-    A hub that is not reached is no error: what is in the cache may be all.
+    An unreachable Hub is not an error here, because the cache may already be complete.
 
     Yields:
-        (bytes that came, of how many), whenever there are more.
+        (bytes downloaded, total bytes), whenever more data has arrived.
 
     Raises:
-        ResourceError: the cache's disk has no room for them.
-        OSError: the hub's own.
+        ResourceError: the cache's disk is too small.
+        OSError: the Hub client failed.
     """
     from huggingface_hub import constants, snapshot_download
     from huggingface_hub.file_download import repo_folder_name
@@ -169,8 +169,8 @@ def fetch(name: str, revision: str | None) -> Iterator[tuple[int, int]]:
     free = shutil.disk_usage(nearest_folder(folder)).free
     if free < size:
         raise ResourceError(
-            f"{name} takes {size / GB:.1f} GB, and {constants.HF_HUB_CACHE} has {free / GB:.1f} free: make room, or "
-            "set HF_HOME to a folder on a larger disk"
+            f"{name} needs {size / GB:.1f} GB, but {constants.HF_HUB_CACHE} has only {free / GB:.1f} GB free. Free "
+            "some space, or set HF_HOME to a folder on a larger disk."
         )
     before = told = _size_of(folder)
     names = [file.filename for file in files]
@@ -187,9 +187,9 @@ def fetch(name: str, revision: str | None) -> Iterator[tuple[int, int]]:
 
 
 def _size_of(folder: Path) -> int:
-    """Bytes on the disk: a file may be as long as it will be from the beginning."""
+    """Return the disk space that a folder's files occupy. File lengths would overcount preallocated downloads."""
     size = 0
     for file in folder.glob("*"):
-        with suppress(OSError):  # one that just got its name
+        with suppress(OSError):  # A finished download may just have been renamed.
             size += file.stat().st_blocks * 512
     return size

@@ -1,4 +1,4 @@
-"""The policy's samplers and a teacher's: what each is made of, and where it runs."""
+"""Reserves cluster resources for ranks and samplers, and builds the settings of policy and teacher samplers."""
 
 from __future__ import annotations
 
@@ -29,17 +29,17 @@ from quorum.rollout.engine import NO_VERSION, SamplerSettings
 from quorum.rollout.engines.vllm_options import can_draft
 from quorum.types import Device, WeightBackend
 
-# ---- Places of a run's actors on a cluster: samplers of several GPUs whole, ranks on few nodes and numbered by node.
+# ---- Reservations: each sampler stays on one node, and ranks use as few nodes as possible.
 
 SETTLE_SECONDS = 3.0
-"""Nodes tell Ray ten times a second what is free, busy ones less often."""
+"""Longest wait for Ray's view of free resources to catch up. Nodes report every 0.1 s, or less often when busy."""
 LEAST = 1e-3
-"""Of a processor; below it is rounding."""
+"""The smallest amount of a CPU or GPU that is not a rounding error."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A bundle of a placement group. A sampler that shares several GPUs with ranks has those after it too."""
+    """One bundle of a placement group. A colocated tensor-parallel sampler also uses the bundles that follow it."""
 
     group: Any
     index: int = 0
@@ -47,22 +47,22 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Places:
-    """Reserved before any actor starts."""
+    """The resources that are reserved before any actor starts."""
 
     ranks: list[dict[str, Any]]
-    """Ray options of every learner rank."""
+    """The Ray actor options of each learner rank."""
     samplers: dict[str, Place] = field(default_factory=dict)
-    """By id, a teacher's among them. Those that are not here reserve their own as they start."""
+    """The reservations of policy and teacher samplers, by sampler ID. Other samplers reserve theirs when they start."""
 
 
 def reserve_places(cluster: Cluster, plan: ResourcePlan) -> Places:
-    """Reserve what cannot be put just anywhere, and wait until the ranks have their places.
+    """Reserve resources for multi-GPU samplers and for the ranks, and wait until the ranks are placed.
 
-    All is asked for at once, the widest samplers first, so that ranks leave room for them and a cluster that grows adds
-    all nodes that it needs.
+    The largest samplers go first, so that ranks leave room for them. All requests are made before any wait, so that an
+    autoscaler can add the nodes together.
 
     Raises:
-        ResourceError: ranks have no place within the start deadline.
+        ResourceError: the ranks were not placed within `deadlines.start_seconds`.
     """
     wide = {name: bundle for name, bundle in _own_bundles(plan).items() if bundle.get("GPU", 0) > 1}
     live = {node.node_id: node for node in _settled_nodes(cluster, plan)}
@@ -91,10 +91,10 @@ def reserve_places(cluster: Cluster, plan: ResourcePlan) -> Places:
 
 
 def reserve_samplers(cluster: Cluster, plan: ResourcePlan, places: Places) -> None:
-    """Reserve places for all samplers that have none yet, as each would when it starts, and wait until they have them.
+    """Reserve resources for the remaining samplers, add them to `places`, and wait until all samplers are placed.
 
     Raises:
-        ResourceError: one has no place within the start deadline.
+        ResourceError: a sampler was not placed within `deadlines.start_seconds`.
     """
     for name, bundle in _own_bundles(plan).items():
         if name not in places.samplers:
@@ -103,16 +103,16 @@ def reserve_samplers(cluster: Cluster, plan: ResourcePlan, places: Places) -> No
 
 
 def _own_bundles(plan: ResourcePlan) -> dict[str, dict[str, float]]:
-    """What samplers take that share nothing with ranks, by id."""
+    """Return the resources of each sampler that is not colocated with ranks, by sampler ID."""
     own = {} if plan.colocate else {f"sampler-{slot}": one.bundle for slot, one in enumerate(plan.samplers)}
     return own | {f"teacher-{slot}": one.bundle for slot, one in enumerate(plan.teachers)}
 
 
 def _settled_nodes(cluster: Cluster, plan: ResourcePlan) -> list[NodeRoom]:
-    """Living nodes once Ray knows what earlier runs gave back.
+    """Return the live nodes, once Ray has registered the resources that earlier runs released.
 
-    It learns that from each node, up to seconds after the run ended. Ranks that were placed before would be spread over
-    more nodes than they need, for good. What is in use outside placement groups looks the same, and is waited for once.
+    Nodes report this up to a few seconds after a run ends. Ranks placed before then would stay spread over more nodes
+    than necessary. Resources used outside placement groups look the same, so the wait ends after `SETTLE_SECONDS`.
     """
     kind, began = "GPU" if plan.total_gpus else "CPU", time.monotonic()
     while True:
@@ -170,8 +170,7 @@ class Fleet:
         if name not in self._places:
             if self._is_shared:
                 raise ResourceError(
-                    "samplers share their GPUs with learner ranks (cluster.colocate): their number cannot change in a "
-                    "live run"
+                    "the number of samplers is fixed while they share GPUs with learner ranks (cluster.colocate)"
                 )
             self._places[name] = Place(self._cluster.reserve(name, size.bundle))
         place, width = self._places[name], size.tensor_parallel_size if self._is_shared else 1
@@ -231,7 +230,7 @@ class Fleet:
 
 
 def drafts(config: RunConfig, plan: ResourcePlan) -> bool:
-    """Whether the policy's samplers draft tokens from earlier answers."""
+    """Return whether the policy's samplers use speculative decoding, with earlier answers as drafts."""
     is_wanted = config.rollout.speculate is True and config.rollout.engine.name == "vllm"
     return is_wanted and plan.device == "cpu" and can_draft()
 
@@ -239,7 +238,7 @@ def drafts(config: RunConfig, plan: ResourcePlan) -> bool:
 def sampler_fleet(
     config: RunConfig, plan: ResourcePlan, cluster: Cluster, initial_version: int, places: Places
 ) -> Fleet:
-    """Placements of the policy's samplers."""
+    """Create the fleet of the policy's samplers. `initial_version` is the policy version that they start with."""
     is_drafting = drafts(config, plan)
 
     def settings(slot: int, size: SamplerPlan) -> SamplerSettings:
@@ -254,7 +253,7 @@ def sampler_fleet(
 
 
 def teacher_fleet(config: RunConfig, plan: ResourcePlan, cluster: Cluster, teacher: Teacher, places: Places) -> Fleet:
-    """Placements of a teacher's samplers: weights stay those of its model, or follow the policy's average."""
+    """Create the fleet of a teacher's samplers. Their weights are fixed or follow the policy's moving average."""
     model, is_own = teacher.model, teacher.model == config.model.path
     version = NO_VERSION if teacher.is_average else 0
 
@@ -298,8 +297,10 @@ def _sampler_settings(config: RunConfig, size: SamplerPlan, slot: int, initial_v
 
 
 def _cpu_binding(config: RunConfig, slot: int, workers: int) -> str:
-    """Cores of a sampler's workers, of those that this process may use: "0,1|2,3". Samplers wrap around when there are
-    fewer cores."""
+    """Return the CPU cores of each worker of a sampler, such as "0,1|2,3" for two workers.
+
+    Only cores that this process may use are assigned. If there are too few, the assignment wraps around.
+    """
     cores = sorted(os.sched_getaffinity(0))
     threads = min(config.cluster.cpus_per_sampler, len(cores))
     numbers = range(slot * workers * threads, (slot + 1) * workers * threads)
@@ -308,8 +309,11 @@ def _cpu_binding(config: RunConfig, slot: int, workers: int) -> str:
 
 
 def resolve_backend(config: RunConfig, device: Device, of: WeightsOf = "policy") -> WeightBackend:
-    """gloo to CPUs; to GPUs ipc where they are shared with learner ranks, else nccl, unless the configuration names
-    one. A teacher never shares a GPU."""
+    """Choose the weight transfer backend for samplers on `device`.
+
+    CPU samplers always use gloo. GPU samplers use `sync.backend`, where auto means ipc if they are colocated and nccl
+    otherwise. A teacher that receives the moving average (`of="average"`) is never colocated, so it never uses ipc.
+    """
     if device == "cpu":
         return "gloo"
     named = config.sync.backend

@@ -1,4 +1,4 @@
-"""Does every node have what its actors will need? Asked of all nodes of an existing cluster before an actor starts."""
+"""Checks that the nodes of an existing cluster have what their actors need, and prepares nodes that join later."""
 
 from __future__ import annotations
 
@@ -23,53 +23,53 @@ from quorum.orchestration.cluster.plan import NodeRoom, ResourcePlan
 from quorum.types import Device
 
 CHECK_SECONDS = 90.0
-"""For all nodes together: a node starts a worker process for its task, and may unpack a working directory for it."""
+"""Timeout for the node check. It includes starting a worker process and unpacking the job's working directory."""
 
 
 @dataclass(frozen=True, slots=True)
 class Needs:
-    """What a node must see, and be."""
+    """The requirements that one node must meet."""
 
     model: str | None
-    """Directory with config.json; None: a hub name, or nobody on the node loads it."""
+    """The model directory, which must contain config.json. None if the model is given by its Hub name."""
     run: str | None
-    """Run directory; None: no rank writes a checkpoint from that node."""
+    """The run directory. None if the node cannot host a rank, since only ranks write checkpoints."""
     run_id: str = ""
-    """That run.json must hold: another directory may be mounted at the same path."""
+    """The ID that run.json must contain. It detects a different directory mounted at the same path."""
     device: Device = "cpu"
-    """That actors use there."""
+    """The device that actors use on this node."""
     without: frozenset[str] = frozenset()
-    """Packages that they do without."""
+    """Names of packages that the actors do not need."""
 
 
 def look(needs: Needs) -> list[str]:
-    """What this machine lacks of `needs`, in clauses; empty when all is there."""
+    """Check this machine against `needs`, and return one clause for each problem found."""
     problems = [str(check) for check in what_stops(needs.device, needs.without)]
     if needs.model is not None and not (Path(needs.model) / "config.json").is_file():
-        problems.append(f"model.path {needs.model} is not there")
+        problems.append(f"model.path {needs.model} is missing")
     if needs.run is not None:
         info = Path(needs.run) / "run.json"
         try:
             found = json.loads(info.read_text(encoding="utf-8")).get("run_id")
         except (OSError, ValueError):
-            problems.append(f"run.dir {needs.run} is not there")
+            problems.append(f"run.dir {needs.run} is missing")
         else:
             if found != needs.run_id:
-                problems.append(f"run.dir {needs.run} is another directory there, of run {found}")
+                problems.append(f"run.dir {needs.run} belongs to a different run ({found})")
             elif not os.access(needs.run, os.W_OK):
                 problems.append(f"run.dir {needs.run} cannot be written by uid {os.getuid()}")
     return problems
 
 
 def needless(config: RunConfig, *, draws: bool, learns: bool) -> frozenset[str]:
-    """Packages that a run does without which draws no groups, or learns nothing."""
+    """Return the packages that a run does not need, given whether it generates (`draws`) and trains (`learns`)."""
     draws = draws and config.rollout.engine.name == "vllm"
     needed = {"vLLM": draws, "deepspeed": learns, "torch": draws or learns}
     return frozenset(name for name, is_needed in needed.items() if not is_needed)
 
 
 def needs_by_node(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeRoom]) -> dict[str, Needs]:
-    """By node id, what those that could hold a sampler or a rank, when empty, must see."""
+    """Return the requirements of each node whose size and labels allow it to host a sampler or a rank, by node ID."""
     model, info = Path(config.model.path), config.run_path.absolute() / "run.json"
     run_id = json.loads(info.read_text(encoding="utf-8"))["run_id"] if info.is_file() else ""
     without = needless(config, draws=bool(plan.samplers), learns=bool(plan.num_ranks))
@@ -134,10 +134,10 @@ def prepare_learner_nodes(config: RunConfig, cluster: Cluster) -> None:
 
 
 def check_nodes(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeRoom]) -> None:
-    """Have every node that may hold an actor look for the run directory and the model.
+    """Check the Quorum version, packages, model and run directory on each node that could host a sampler or a rank.
 
     Raises:
-        ResourceError: names the nodes that lack something, or gave no answer within `CHECK_SECONDS`.
+        ResourceError: a node has a problem or did not answer within `CHECK_SECONDS`. The message lists all such nodes.
     """
     answers = _ask(needs_by_node(config, plan, nodes))
     names = {node.node_id: node.name for node in nodes}
@@ -147,8 +147,8 @@ def check_nodes(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeRoom]
     lines = [f"  - node {names[node_id]}: {'; '.join(found)}" for node_id, found in sorted(blind.items())]
     if any(clause.startswith(("run.dir", "model.path")) for found in blind.values() for clause in found):
         lines.append(
-            "put run.dir and model.path on storage that is mounted at the same path on all nodes, for one user that "
-            "may write there (NFS, Lustre, a ReadWriteMany volume), or give the model by its hub name"
+            "Put run.dir and model.path on storage that is mounted at the same path on all nodes, such as NFS, Lustre "
+            "or a ReadWriteMany volume. The user that runs Ray needs write access. The model can also be a Hub name."
         )
     raise ResourceError(
         f"{len(blind)} of {len(answers)} nodes do not have what their actors need:\n" + "\n".join(lines)

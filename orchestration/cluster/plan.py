@@ -1,4 +1,4 @@
-"""What a run needs, worked out and checked before anything starts: devices, resources, model arithmetic."""
+"""Computes the resources that a run needs, checks them before anything starts, and chooses nodes for actors."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from quorum.types import Device, Prompt, SamplingSettings
 from quorum.voting.sources import AverageTeacherOptions, TeacherOptions, make_source
 
 FEWER = (
-    "lower rollout.num_samplers and rollout.tensor_parallel_size (of a fleet: those in rollout.fleet) or "
+    "Lower rollout.num_samplers, rollout.tensor_parallel_size (both per entry if you use rollout.fleet) or "
     "learner.num_ranks"
 )
-TAKE_TURNS = ", or let samplers and learner take turns on each GPU (cluster.colocate=true)"
+TAKE_TURNS = ", or set cluster.colocate=true to share each GPU between a sampler and a rank"
 _CAN_GROW = "If the cluster has an autoscaler, set cluster.can_grow=true and cluster.device to wait for more nodes."
 _LABEL_SETTINGS = {
     "sampler": "cluster.sampler_labels",
@@ -34,7 +34,7 @@ _LABEL_SETTINGS = {
 
 
 def bundle_of(cpus: float, gpus: float) -> dict[str, float]:
-    """Resources of one bundle by Ray's names."""
+    """Return a Ray resource bundle with these amounts. It has no GPU entry if `gpus` is zero."""
     return {"CPU": cpus} | ({"GPU": gpus} if gpus else {})
 
 
@@ -47,12 +47,12 @@ class Demand(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SamplerPlan:
-    """What one sampler is and takes."""
+    """The device and resources of one sampler."""
 
     device: Device
     tensor_parallel_size: int
     cpus: int
-    """Of all its workers together."""
+    """Logical CPUs of all its tensor-parallel workers together."""
     gpus: float
     gpu_share: float | None = None
     """Largest fraction of each GPU that the engine may use. None if the size of the GPU or the model is unknown."""
@@ -70,26 +70,26 @@ class SamplerPlan:
 
 @dataclass(frozen=True, slots=True)
 class ResourcePlan:
-    """Actors of a run and what each of them takes."""
+    """The actors of a run and the resources of each."""
 
     device: Device
     samplers: tuple[SamplerPlan, ...]
-    """That the run starts with, by index."""
+    """The policy samplers that the run starts with."""
     teachers: tuple[SamplerPlan, ...]
-    """Samplers of a teacher, all alike."""
+    """The teacher's samplers, which all have the same size."""
     num_ranks: int
     cpus_per_rank: int
     gpus_per_rank: float
     num_replicas: int
-    """Voters, each with a CPU."""
+    """Number of voting workers. Each takes one CPU."""
     colocate: bool
-    """Whether samplers and ranks take turns on the same GPUs."""
+    """Whether samplers and ranks share the same GPUs and use them alternately."""
     local_gpus: int
-    """GPUs a locally started Ray is given."""
+    """Number of GPUs to give a local Ray instance."""
     offloads_learner: bool = True
     """Whether colocated ranks move their optimizer state to host memory while the samplers generate."""
     ranks_together: int = 1
-    """So many ranks, one after the other, share sequences (learner.sequence_parallel_size) and stay on one node."""
+    """Number of consecutive ranks in a sequence-parallel group, which must stay on one node."""
     selectors: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     """Node label selectors by the name of their setting. Empty for a local Ray instance."""
     can_grow: bool = False
@@ -111,7 +111,7 @@ class ResourcePlan:
         return len(self.samplers)
 
     def sampler(self, index: int) -> SamplerPlan:
-        """Of a sampler by its index. Those that a live run adds are of the first one's kind."""
+        """Return the plan of sampler `index`. Samplers added during the run are like the first one."""
         return self.samplers[index if index < len(self.samplers) else 0]
 
     @property
@@ -120,17 +120,20 @@ class ResourcePlan:
 
     @property
     def together(self) -> int:
-        """Ranks, one after the other, that stay on one node: with those that they share sequences with, and with all
-        that a sampler shares its GPUs with."""
+        """Number of consecutive ranks that must be on one node.
+
+        Such a block holds whole sequence-parallel groups. When colocated, it also holds all GPUs of each of its
+        samplers.
+        """
         return math.lcm(self.ranks_together, self.samplers[0].tensor_parallel_size if self.colocate else 1)
 
     @property
     def cpus_per_shared_gpu(self) -> int:
-        """Of a sampler's worker and a rank."""
+        """Logical CPUs for each colocated GPU: those of one sampler worker plus those of one rank."""
         return self.samplers[0].cpus // self.samplers[0].tensor_parallel_size + self.cpus_per_rank
 
     def num_shared_gpus(self, num_samplers: int) -> int:
-        """GPUs on which so many samplers and the ranks take turns."""
+        """Return the number of GPUs that `num_samplers` colocated samplers and the ranks use together."""
         return max(num_samplers * self.samplers[0].tensor_parallel_size, self.num_ranks)
 
     def demands(self, num_samplers: int | None = None) -> list[Demand]:
@@ -156,7 +159,7 @@ class ResourcePlan:
 
     @property
     def total_cpus(self) -> int:
-        """Logical CPUs; a local Ray is started with as many, whatever the machine has."""
+        """Logical CPUs of all actors. A local Ray instance offers at least this many, whatever the machine has."""
         samplers = sum(sampler.cpus for sampler in (*self.samplers, *self.teachers))
         return samplers + self.num_ranks * self.cpus_per_rank + self.num_replicas
 
@@ -168,26 +171,32 @@ class ResourcePlan:
         return round(sum(sampler.gpus for sampler in self.samplers) + self.num_ranks * self.gpus_per_rank + teachers)
 
     def check_total(self, there: Mapping[str, float], where: str, advice: str = "") -> None:
-        """Raise ResourceError when a cluster or machine is too small in sum; gives the arithmetic."""
+        """Raise ResourceError if the run needs more CPUs or GPUs than are available in total.
+
+        Args:
+            there: the available amounts of "CPU" and "GPU".
+            where: how the message refers to the machine or cluster.
+            advice: a sentence to append to the message.
+        """
         actors = [("samplers", one.bundle) for one in self.samplers] + [("ranks", self.rank_bundle)] * self.num_ranks
         actors += [("teachers", one.bundle) for one in self.teachers]
         actors += [("voting replicas", bundle_of(1, 0))] * self.num_replicas
         may_share = bool(self.num_ranks) and not self.colocate and len(set(self.samplers)) == 1
         for kind, total, fix in (
             ("GPU", self.total_gpus, FEWER + (TAKE_TURNS if may_share else "")),
-            ("CPU", self.total_cpus, "lower the counts, or run locally with cluster.address=local"),
+            ("CPU", self.total_cpus, "Lower these numbers, or run locally with cluster.address=local"),
         ):
             if (have := there.get(kind, 0)) < total:
                 counts = Counter((name, bundle.get(kind, 0)) for name, bundle in actors)
                 terms = [f"{n} {name} of {size:g} {kind}s" for (name, size), n in counts.items() if size]
-                problem = f"{' + '.join(terms)} need {total} {kind}s, {where} has {have:g}"
-                raise ResourceError(f"{problem}; {fix}. {advice}".rstrip())
+                problem = f"{' + '.join(terms)} need {total} {kind}s, but {where} has {have:g}"
+                raise ResourceError(f"{problem}. {fix}. {advice}".rstrip())
 
     def check_nodes(self, nodes: Sequence[Mapping[str, float]]) -> None:
-        """Raise ResourceError when a cluster large enough in sum has nodes too small for what must be whole on one.
+        """Raise ResourceError if the actors cannot be distributed over the nodes without splitting one of them.
 
         Args:
-            nodes: what each has in all.
+            nodes: the total resources of each node.
         """
         kind = "GPU" if self.total_gpus else "CPU"
         pieces = [bundle[kind] for bundle in self.bundles() if kind in bundle]
@@ -198,8 +207,8 @@ class ResourcePlan:
                 for amounts in (pieces, sizes)
             )
             raise ResourceError(
-                f"the run needs {wanted} {kind}s, each of them whole on one node, and the nodes of the cluster have "
-                f"{have}: lower rollout.tensor_parallel_size, rollout.num_samplers or learner.num_ranks. {_CAN_GROW}"
+                f"The run needs blocks of {wanted} {kind}s, and each block must fit on one node. The nodes have "
+                f"{have}. Lower rollout.tensor_parallel_size, rollout.num_samplers or learner.num_ranks. {_CAN_GROW}"
             )
 
     def check_labels(self, nodes: Sequence[NodeRoom]) -> None:
@@ -218,7 +227,7 @@ class ResourcePlan:
                     )
 
     def describe(self) -> list[str]:
-        """Lines for --dry-run and the log."""
+        """Return the plan as lines of text for `--dry-run`."""
         cores, is_mixed = os.cpu_count() or 1, len({sampler.device for sampler in self.samplers}) > 1
         lines = [f"device           {self.device}"]
         for kind, count in Counter(self.samplers).items():
@@ -228,15 +237,15 @@ class ResourcePlan:
             lines.append(f"teachers         {len(self.teachers)} x {self.teachers[0].describe()}")
         lines.append(f"voting replicas  {self.num_replicas} x (1 CPU)")
         lines.append(f"placement        {self._placement()}")
-        lines.append(f"in all           {self.total_cpus} logical CPUs, {self.total_gpus} GPUs")
+        lines.append(f"total            {self.total_cpus} logical CPUs, {self.total_gpus} GPUs")
         for setting, selector in self.selectors.items():
             lines.append(f"node labels      {describe_selector(selector)} ({setting})")
         if note := self.unused_gpus_note():
             lines.append(f"note             {note}")
         if self.total_cpus > cores:
             lines.append(
-                f"note             {self.total_cpus} logical CPUs share {cores} cores: in the strict schedule "
-                "samplers and learner take turns"
+                f"note             {self.total_cpus} logical CPUs share {cores} cores. In synchronous training, "
+                "samplers and learner run alternately."
             )
         return lines
 
@@ -252,15 +261,15 @@ class ResourcePlan:
     def _placement(self) -> str:
         if self.colocate:
             gpus = self.num_shared_gpus(self.num_samplers)
-            return f"{gpus} GPUs, a rank and a sampler's worker taking turns on each; ranks numbered by node"
-        together = f", {self.ranks_together} that share sequences on one" if self.ranks_together > 1 else ""
-        return f"each sampler whole on one node; ranks on as few nodes as hold them{together}"
+            return f"{gpus} GPUs, each shared by a rank and a sampler worker; ranks are numbered by node"
+        together = f", in sequence-parallel groups of {self.ranks_together}" if self.ranks_together > 1 else ""
+        return f"each sampler on a single node; ranks on as few nodes as possible{together}"
 
 
 def resolve_device(config: RunConfig, cluster: Mapping[str, float] | None = None) -> tuple[Device, int]:
-    """The one place where the device is decided: (cpu|cuda, GPUs of this machine).
+    """Choose the run's device, and return it with the number of GPUs to give a local Ray instance.
 
-    `cluster` holds the resources of an existing cluster; None means this machine.
+    `cluster` holds the total resources of an existing cluster. None means that the run uses this machine.
     """
     wanted = config.cluster.device
     if cluster is not None:
@@ -270,14 +279,14 @@ def resolve_device(config: RunConfig, cluster: Mapping[str, float] | None = None
         return ("cuda" if num_gpus else "cpu"), num_gpus
     if wanted == "cuda" and not num_gpus:
         raise ResourceError(
-            "cluster.device is cuda, but torch sees no GPU on this machine; set cluster.device=cpu, "
-            "or cluster.address to a cluster that has GPUs (`quorum doctor` shows what is there)"
+            "cluster.device is cuda, but torch sees no GPU on this machine. Set cluster.device=cpu, "
+            "or set cluster.address to a cluster with GPUs. `quorum doctor` shows the available devices."
         )
     return wanted, num_gpus if wanted == "cuda" else 0
 
 
 def _num_local_gpus() -> int:
-    """GPUs torch sees here; 0 without torch."""
+    """Return the number of GPUs that torch sees on this machine, or 0 if torch is not installed."""
     try:
         import torch
     except ModuleNotFoundError:
@@ -294,18 +303,18 @@ def make_plan(
     cluster: Mapping[str, float] | None = None,
     num_teachers: int = 0,
 ) -> ResourcePlan:
-    """Work out what the run needs.
+    """Compute the actors and resources that a run needs.
 
     Args:
         config: the run's configuration.
-        with_learner: False where nothing is learned, as in an evaluation.
-        with_samplers: False where nothing is generated.
-        with_voters: False where nothing is voted on.
-        cluster: resources of the existing cluster that is to be used ("CPU", "GPU" in all); None for this machine.
-        num_teachers: samplers of a teacher.
+        with_learner: whether to include learner ranks. An evaluation has none, for example.
+        with_samplers: whether to include the policy's samplers.
+        with_voters: whether to include voting workers.
+        cluster: the total "CPU" and "GPU" of an existing cluster, or None to use this machine.
+        num_teachers: the number of teacher samplers.
 
     Raises:
-        ResourceError: the machine or cluster cannot hold it; gives the arithmetic.
+        ResourceError: the run does not fit the machine or cluster.
     """
     device, local_gpus = resolve_device(config, cluster)
     rollout, service, is_cuda = config.rollout, config.voting.service, device == "cuda"
@@ -354,48 +363,48 @@ def _selectors(config: RunConfig) -> dict[str, Mapping[str, str]]:
 def _sampler(
     config: RunConfig, kind: FleetSection, device: Device, index: int = 0, colocate: bool = False
 ) -> SamplerPlan:
-    """One of a kind. Raises ResourceError where the run does not have its device."""
+    """Plan one sampler of the fleet entry `kind`. Raise ResourceError if it needs a GPU in a CPU run."""
     wanted, workers = device if kind.device == "auto" else kind.device, kind.tensor_parallel_size
     if wanted == "cuda" and device == "cpu":
         where = "there is no GPU" if config.cluster.device == "auto" else "cluster.device is cpu"
         raise ResourceError(
-            f"rollout.fleet.{index} ({kind.num_samplers} samplers) is for device cuda, and {where}; set its device "
-            "to auto or cpu, or let the run have GPUs (cluster.device, cluster.address)"
+            f"rollout.fleet.{index} ({kind.num_samplers} samplers) needs device cuda, but {where}. Set its device "
+            "to auto or cpu, or give the run GPUs with cluster.device and cluster.address."
         )
     gpus = (workers / 2 if colocate else workers) if wanted == "cuda" else 0
     return SamplerPlan(wanted, workers, config.cluster.cpus_per_sampler * workers, gpus)
 
 
 def _check_shared(config: RunConfig, plan: ResourcePlan) -> None:
-    """Each rank shares its GPU with one worker of a sampler. Raises ResourceError where the numbers do not say so."""
+    """Raise ResourceError unless every colocated rank is paired with exactly one sampler worker for the whole run."""
     if config.rollout.fleet:
         raise ResourceError(
-            "cluster.colocate has samplers that are all alike on the ranks' GPUs; leave rollout.fleet empty, or set "
-            "cluster.colocate=false"
+            "cluster.colocate needs identical samplers, but rollout.fleet is set. Leave rollout.fleet empty, or set "
+            "cluster.colocate=false."
         )
     width = config.rollout.tensor_parallel_size
     if plan.num_ranks and plan.num_samplers * width != plan.num_ranks:
         raise ResourceError(
             f"cluster.colocate shares each rank's GPU with one worker of a sampler, but {plan.num_samplers} samplers "
-            f"of {width} GPUs have {plan.num_samplers * width} workers, and there are {plan.num_ranks} ranks; set "
-            "learner.num_ranks to rollout.num_samplers times rollout.tensor_parallel_size, or give them GPUs of their "
-            "own with cluster.colocate=false"
+            f"of {width} GPUs have {plan.num_samplers * width} workers, and there are {plan.num_ranks} ranks. Set "
+            "learner.num_ranks to rollout.num_samplers times rollout.tensor_parallel_size, or set "
+            "cluster.colocate=false to use separate GPUs."
         )
     if config.rollout.autoscale is not None:
         raise ResourceError(
-            "cluster.colocate has a sampler on the GPUs of every rank, and rollout.autoscale would change their "
-            "number; leave one of the two out"
+            "cluster.colocate needs a fixed number of samplers, but rollout.autoscale would change their "
+            "number. Remove one of the two settings."
         )
 
 
-# ---- Where on the nodes of a cluster there is room
+# ---- Choosing nodes
 
 KINDS = ("CPU", "GPU")
 
 
 @dataclass(frozen=True, slots=True)
 class NodeRoom:
-    """A living node of the cluster; amounts by Ray's names of resources."""
+    """A live node of the cluster, with its total and free resources under Ray's names."""
 
     node_id: str
     address: str
@@ -405,19 +414,19 @@ class NodeRoom:
 
     @property
     def name(self) -> str:
-        """For people."""
+        """The node's short ID and address, for messages."""
         return f"{self.node_id[:8]} ({self.address})"
 
     def fits(self, bundle: Mapping[str, float]) -> bool:
-        """Whether the bundle has room now."""
+        """Return whether the bundle fits into the node's free resources."""
         return _holds(self.free, bundle)
 
     def could_hold(self, bundle: Mapping[str, float]) -> bool:
-        """Whether the bundle had room if the node were empty."""
+        """Return whether the bundle would fit if the node were empty."""
         return _holds(self.total, bundle)
 
     def without(self, bundle: Mapping[str, float]) -> NodeRoom:
-        """The node once the bundle is on it."""
+        """Return a copy of the node with the bundle subtracted from its free resources."""
         return replace(self, free={kind: have - bundle.get(kind, 0) for kind, have in self.free.items()})
 
 
@@ -426,7 +435,7 @@ def _holds(have: Mapping[str, float], bundle: Mapping[str, float]) -> bool:
 
 
 def _times(have: Mapping[str, float], bundle: Mapping[str, float]) -> float:
-    """How often the bundle has room there."""
+    """Return how many times `bundle` fits into `have`. The result may be fractional."""
     return min((have.get(kind, 0) / need for kind, need in bundle.items() if need), default=0)
 
 
@@ -435,8 +444,10 @@ def _size(resources: Mapping[str, float]) -> tuple[float, ...]:
 
 
 def least_used(bundle: Mapping[str, float], nodes: Sequence[NodeRoom], used: Mapping[str, int]) -> NodeRoom | None:
-    """Of the nodes with room for the bundle, one with the fewest uses, by node id; of these the one with most room.
-    None when none has room."""
+    """Return the node with room for `bundle` that holds the fewest such bundles, or None if no node has room.
+
+    `used` counts bundles by node ID. Ties go to the node with the most free resources.
+    """
 
     def rank(node: NodeRoom) -> tuple[Any, ...]:
         return -used.get(node.node_id, 0), _times(node.free, bundle), _size(node.free)
@@ -456,10 +467,11 @@ def most_used(bundle: Mapping[str, float], nodes: Sequence[NodeRoom], used: Mapp
 
 
 def whole(wide: Mapping[str, Mapping[str, float]], nodes: Sequence[NodeRoom]) -> tuple[dict[str, str], list[NodeRoom]]:
-    """Nodes for bundles of several GPUs, each where it leaves least behind: the largest first.
+    """Assign multi-GPU bundles to nodes by best fit, starting with the largest bundle.
 
     Returns:
-        Node ids by the bundles' names, without those that find no room now, and the nodes with what is left.
+        The node ID for each bundle name, and the nodes with their remaining resources. Bundles that do not fit are left
+            out.
     """
     found, rooms = {}, {node.node_id: node for node in nodes}
     for name, bundle in sorted(wide.items(), key=lambda one: _size(one[1]), reverse=True):
@@ -470,7 +482,10 @@ def whole(wide: Mapping[str, Mapping[str, float]], nodes: Sequence[NodeRoom]) ->
 
 
 def together(bundle: Mapping[str, float], count: int, nodes: Sequence[NodeRoom]) -> list[str]:
-    """Nodes for equal bundles, as few as hold them, one after the other; fewer than `count` where there is no room."""
+    """Assign `count` equal bundles to as few nodes as possible, and return one node ID for each bundle.
+
+    Bundles on the same node are consecutive. The list is shorter than `count` if the nodes are too small.
+    """
     room = {node.node_id: int(_times(node.free, bundle)) for node in nodes}
     found: list[str] = []
     while (left := count - len(found)) and any(room.values()):
@@ -481,10 +496,10 @@ def together(bundle: Mapping[str, float], count: int, nodes: Sequence[NodeRoom])
 
 
 def never_fits(pieces: Sequence[float], nodes: Sequence[float]) -> bool:
-    """Whether GPUs of so many pieces, each whole on one node, cannot lie on nodes of these sizes however they are put.
+    """Return whether it is certain that items of the sizes `pieces` cannot be packed into bins of the sizes `nodes`.
 
-    Certain where each size divides the next larger one, as 1, 2, 4, 8 do: there the largest first, each into any gap,
-    finds a way if there is one. Elsewhere only a piece larger than every node, or too many in all, is certain.
+    The answer is exact if each item size divides the next larger one, as with 1, 2, 4 and 8, because first-fit
+    decreasing is then optimal. Otherwise it is True only if one item exceeds every bin or the total is too large.
     """
     sizes, gaps = sorted(set(pieces)), sorted(nodes)
     if sum(pieces) > sum(gaps) or (pieces and max(pieces) > max(gaps, default=0)):
@@ -500,8 +515,11 @@ def never_fits(pieces: Sequence[float], nodes: Sequence[float]) -> bool:
 
 
 def shortfall(bundle: Mapping[str, float], nodes: Sequence[NodeRoom], labels: Mapping[str, str] | None = None) -> str:
-    """What the bundle needs, the largest free bundle, by what it lacks most, and whether any node could hold it at all;
-    a clause."""
+    """Explain why a bundle cannot be placed, as a clause for an error message.
+
+    The clause gives the bundle's size and the best node's free resources, and says if no node is large enough. Only
+    nodes that match `labels` are considered.
+    """
 
     def amounts(resources: Mapping[str, float]) -> str:
         return ", ".join(f"{resources.get(kind, 0):g} {kind}" for kind in KINDS)
@@ -513,37 +531,37 @@ def shortfall(bundle: Mapping[str, float], nodes: Sequence[NodeRoom], labels: Ma
         if not nodes:
             return f"{needs}, and no live node has these labels"
     if not nodes:
-        return f"{needs}, and the cluster has no living node"
+        return f"{needs}, and the cluster has no live node"
     best = max(nodes, key=lambda node: (_times(node.free, bundle), _size(node.free)))
-    text = f"{needs}; the largest free bundle is {amounts(best.free)}, on node {best.name} of {len(nodes)}"
+    text = f"{needs}, but the best of {len(nodes)} nodes, node {best.name}, has {amounts(best.free)} free"
     if any(node.could_hold(bundle) for node in nodes):
         return text
     largest = max((node.total for node in nodes), key=lambda total: (_times(total, bundle), _size(total)))
-    return f"{text}; no node could hold it even when empty: the largest has {amounts(largest)}"
+    return f"{text}. Even when empty, the largest node has only {amounts(largest)}"
 
 
-# ---- A model that answers the training prompts too: whom `voting.labels` asks.
+# ---- Teachers
 
 
 @dataclass(frozen=True, slots=True)
 class Teacher:
-    """A model that answers the training prompts too."""
+    """A second model that answers the training prompts, so that its answers can provide the labels."""
 
     model: str
     num_samplers: int
     sampling: SamplingSettings
     prompts: Mapping[str, Prompt] | None = None
-    """By prompt id, as its own tokenizer reads them; None: the policy's."""
+    """The prompts in the teacher's own tokenization, by prompt ID. None means that it uses the policy's."""
     is_average: bool = False
-    """Whether it follows the policy as its moving average; otherwise its weights stay those of `model`."""
+    """Whether its weights are the moving average of the policy. Otherwise they stay those of `model`."""
 
     def prompt_for(self, prompt: Prompt) -> Prompt | None:
-        """What it is asked; None where its rendering of the prompt is too long for it."""
+        """Return the teacher's version of a prompt, or None if that version is too long for the teacher."""
         return prompt if self.prompts is None else self.prompts.get(prompt.prompt_id)
 
 
 def teacher_of(config: RunConfig, labels: Plugin | None = None) -> Teacher | None:
-    """The teacher that a source of labels asks, if any; None: the configuration's `voting.labels`."""
+    """Return the teacher that a label source uses, or None. `labels` defaults to `voting.labels`."""
     _, options = make_source(labels or config.voting.labels)
     if not isinstance(options, TeacherOptions | AverageTeacherOptions):
         return None
@@ -560,5 +578,8 @@ def teacher_of(config: RunConfig, labels: Plugin | None = None) -> Teacher | Non
 
 
 def started_teacher(config: RunConfig) -> Teacher | None:
-    """The teacher whose samplers start with the run: of its labels, or of those that the guard may switch to."""
+    """Return the teacher whose samplers start with the run, or None.
+
+    If the guard may switch the label source, this is the teacher of `guard.safe_labels`.
+    """
     return teacher_of(config, config.guard.safe_labels if "switch_vote" in config.guard.actions else None)

@@ -1,4 +1,4 @@
-"""What a running Ray cluster says of itself, asked in a process of its own: connecting can hang."""
+"""Queries a running Ray cluster from a subprocess, because connecting to Ray can hang."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from quorum.errors import ResourceError
 
 
 def ask_cluster(address: str, expression: str, seconds: float = 60) -> Any:
-    """The value of a Python expression in a process that is connected to a cluster, and may take `seconds`.
+    """Evaluate a Python expression in a subprocess that is connected to the cluster, and return its JSON value.
 
     Raises:
-        ResourceError: nobody answers there, or not in time.
+        ResourceError: the cluster is unreachable or did not answer within `seconds`.
     """
     if "://" in (named := os.environ.get("RAY_ADDRESS", "") if address == "auto" else address):
         where = "RAY_ADDRESS" if address == "auto" else "cluster.address"
         if not named.startswith("ray://"):
             raise ResourceError(
-                f"{where} is {named}, the address of Ray's job server, which `quorum submit` and `status` ask; a "
-                "driver needs HOST:PORT of the cluster itself (port 6379 unless `ray start --port` said another), or "
-                "cluster.address=local for a Ray of its own: set cluster.address, or unset RAY_ADDRESS"
+                f"{where} is {named}, which is the address of Ray's job server. That suits `quorum submit` and "
+                "`quorum status`, but a driver needs the cluster's own HOST:PORT (port 6379 by default). Set "
+                "cluster.address to that or to local, or unset RAY_ADDRESS."
             )
     code = (
         "import sys, json, ray, ray.util.scheduling_strategies;"
@@ -36,14 +36,16 @@ def ask_cluster(address: str, expression: str, seconds: float = 60) -> Any:
         command = [sys.executable, "-P", "-c", code, address]
         done = subprocess.run(command, capture_output=True, text=True, timeout=seconds)
     except subprocess.TimeoutExpired as error:
-        raise ResourceError(f"the Ray cluster at {address} did not answer in {seconds:g} s") from error
+        raise ResourceError(
+            f"The Ray cluster at {address} did not answer in {seconds:g} s. Check the address and the head node."
+        ) from error
     if done.returncode:
-        raise ResourceError(f"no Ray cluster at {address}: {_error_line(done.stderr)[:200]}")
+        raise ResourceError(f"Could not reach the Ray cluster at {address}: {_error_line(done.stderr)[:200]}")
     return json.loads(done.stdout.strip().splitlines()[-1])
 
 
 def nodes_at(address: str) -> list[dict[str, float]] | None:
-    """What each node of a run's cluster has in all; None for "local", which is made as large as the run needs."""
+    """Return the total resources of each live node. Return None for "local", which is sized to fit the run."""
     if address == "local":
         return None
     found: list[dict[str, float]] = ask_cluster(address, "[one['Resources'] for one in ray.nodes() if one['Alive']]")
@@ -51,16 +53,16 @@ def nodes_at(address: str) -> list[dict[str, float]] | None:
 
 
 def in_all(nodes: Sequence[Mapping[str, float]] | None) -> dict[str, float] | None:
-    """CPUs and GPUs of all nodes of `nodes_at` together."""
+    """Sum the CPUs and GPUs of the nodes from `nodes_at`. Return None if `nodes` is None."""
     return None if nodes is None else {kind: sum(node.get(kind, 0) for node in nodes) for kind in ("CPU", "GPU")}
 
 
 def processors_of(address: str, *, beside_gpus: bool) -> list[str]:
-    """Text of /proc/cpuinfo on every node of a running cluster that has CPUs to give.
+    """Return the text of /proc/cpuinfo from every node that offers CPUs to Ray.
 
     Args:
-        address: of the cluster.
-        beside_gpus: also where there are GPUs; otherwise such a cluster has none to tell of.
+        address: the cluster's address.
+        beside_gpus: whether to read it on a cluster with GPUs too. If False, such a cluster gives an empty list.
     """
     read = "ray.remote(num_cpus=0)(lambda: open('/proc/cpuinfo').read())"
     place = "ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(node['NodeID'], soft=False)"
@@ -72,6 +74,6 @@ def processors_of(address: str, *, beside_gpus: bool) -> list[str]:
 
 
 def _error_line(stderr: str) -> str:
-    """The line of a traceback that says what happened: a message may have more lines after it."""
+    """Return the line of a traceback that names the exception. With a multi-line message, it is not the last line."""
     lines = stderr.strip().splitlines() or ["no message"]
     return next((line for line in reversed(lines) if re.match(r"[A-Za-z_][\w.]*(Error|Exception)\b", line)), lines[-1])

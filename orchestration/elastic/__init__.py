@@ -1,1 +1,1 @@
-"""Changing the samplers of a live run."""
+"""Scaling the number of samplers during a run."""

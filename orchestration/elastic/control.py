@@ -1,5 +1,7 @@
-"""How many samplers a live run has: by order of `quorum scale`, through a small actor beside the driver that also tells
-how the run stands, and by the autoscaling policy."""
+"""Scales the number of samplers during a run, on request of `quorum scale` or by the autoscaling policy.
+
+A small control actor on the driver's node passes requests to the driver and the run's status to clients.
+"""
 
 from __future__ import annotations
 
@@ -24,48 +26,48 @@ from quorum.rollout.pool import SamplerPool
 from quorum.terminal import as_word
 
 REACH_SECONDS, CONNECT_SECONDS = 5.0, 30.0
-"""For the port to be open, and for Ray to let the client in."""
+"""Timeouts for opening a connection to Ray's port and for joining the cluster as a client."""
 RETRY_SECONDS = 0.5
 ACTOR_NAME = "control"
-"""Of the actor, in the namespace of the run's driver."""
+"""The name of the control actor in the run's Ray namespace."""
 CALL_SECONDS = 60.0
-"""For the actor to answer, which may just be starting again on a busy machine."""
+"""Timeout for a call to the control actor. It allows for a restart of the actor on a busy machine."""
 
 
 def sampler_count(number: int) -> str:
-    """ "1 sampler", "2 samplers"."""
+    """Format a number of samplers, such as "1 sampler" or "2 samplers"."""
     return f"{number} sampler{'' if number == 1 else 's'}"
 
 
 def fewest(section: RolloutSection) -> int:
-    """Samplers that a live run keeps at least, by rollout.min_samplers and the autoscaling policy if there is one."""
+    """Return the minimum number of samplers that `rollout.min_samplers` and `rollout.autoscale` allow."""
     return max(section.min_samplers, section.autoscale.min_samplers if section.autoscale else 0)
 
 
 def refusal(section: RolloutSection, num_samplers: int, *, is_colocated: bool = False) -> str | None:
-    """Why a live run may not be told to have so many samplers, and what it may have; None where it may."""
+    """Return why a run cannot be scaled to `num_samplers`, or None if it can."""
     if is_colocated:
         return (
-            "the number of samplers cannot change in a live run: every sampler shares its GPU with a learner rank "
-            "(cluster.colocate); resume it with another"
+            "This run cannot be scaled, because its samplers share GPUs with the learner ranks (cluster.colocate). "
+            "Stop it and resume it with a different layout."
         )
     least, scale = fewest(section), section.autoscale
     setting = "rollout.min_samplers" if scale is None else "rollout.min_samplers, rollout.autoscale"
     if num_samplers < least:
         return (
-            f"{sampler_count(num_samplers)} would be fewer than the run may have, {least} ({setting}); ask for {least} "
-            "or more, or resume the run with lower limits"
+            f"Cannot scale to {sampler_count(num_samplers)}: the minimum is {least} ({setting}). Ask for {least} "
+            "or more, or resume the run with a lower minimum."
         )
     if scale is not None and num_samplers > scale.max_samplers:
         return (
-            f"{num_samplers} samplers are more than the run's policy allows, {scale.max_samplers} ({setting}); ask for "
-            f"{scale.max_samplers} or fewer, or resume the run with rollout.autoscale.max_samplers raised"
+            f"Cannot scale to {num_samplers} samplers: the maximum is {scale.max_samplers} ({setting}). Ask for "
+            f"{scale.max_samplers} or fewer, or resume the run with a higher rollout.autoscale.max_samplers."
         )
     return None
 
 
 class Control:
-    """The actor between a run's driver and whoever asks. It decides nothing but whether a number is allowed."""
+    """The actor between the driver and its clients. It validates and stores scaling requests, and stores the status."""
 
     def __init__(self, section: RolloutSection, *, is_colocated: bool = False) -> None:
         self._section, self._is_colocated = section, is_colocated
@@ -74,41 +76,41 @@ class Control:
         self._posted_at: float | None = None
 
     def scale(self, num_samplers: int) -> tuple[bool, str]:
-        """Order so many samplers; whether they may be had, and what became of the order in words.
+        """Request `num_samplers` samplers. Return whether the request is accepted, and a message for the user.
 
-        The driver takes it within moments, between two looks at its samplers; an autoscaling policy goes on from there.
+        The driver applies the request at its next poll. An autoscaling policy then continues from the new number.
         """
         if why := refusal(self._section, num_samplers, is_colocated=self._is_colocated):
             return False, why
         self._order, wanted = num_samplers, self._status.get("num_wanted")
-        were = f", were {wanted}" if wanted is not None else ""
-        return True, f"{sampler_count(num_samplers)} ordered{were}"
+        were = f" (previously {wanted})" if wanted is not None else ""
+        return True, f"{sampler_count(num_samplers)} requested{were}"
 
     def status(self) -> dict[str, Any]:
-        """What the driver posted last, and `age_seconds` since then; empty before the first time."""
+        """Return the driver's latest status with its age as `age_seconds`, or an empty dict before the first one."""
         if self._posted_at is None:
             return {}
         return self._status | {"age_seconds": time.monotonic() - self._posted_at}
 
     def exchange(self, status: dict[str, Any]) -> int | None:
-        """The driver's call: how the run stands, for the last order since the call before."""
+        """Store the driver's status, and return the latest request since the previous call, if any."""
         self._status, self._posted_at = status, time.monotonic()
         order, self._order = self._order, None
         return order
 
 
 class RunControl:
-    """A client's side of a live run. Every call is bounded."""
+    """A client of a running run's control actor. Every call has a timeout."""
 
     def __init__(self, run: Path, actor: Any) -> None:
         self._run, self._actor = run, actor
 
     def scale(self, num_samplers: int) -> str:
-        """Order so many samplers; see `Control.scale`.
+        """Request `num_samplers` samplers, and return the confirmation message.
 
         Raises:
-            ConfigError: the run may not have so many.
-            ResourceError: it does not answer.
+            ConfigError: the run does not allow this number.
+            ResourceError: the run does not answer.
         """
         is_accepted, text = self._ask("scale", num_samplers)
         if not is_accepted:
@@ -116,11 +118,11 @@ class RunControl:
         return str(text)
 
     def status(self) -> dict[str, Any]:
-        """See `Control.status`. Raises ResourceError when the run does not answer."""
+        """Return the status described in `Control.status`. Raise ResourceError if the run does not answer."""
         return dict(self._ask("status"))
 
     def _ask(self, method: str, *words: Any) -> Any:
-        """The actor's answer; it is asked again when it is just being restarted."""
+        """Call a method of the control actor, and retry while the actor is restarting."""
         import ray
 
         call, deadline = getattr(self._actor, method), time.monotonic() + CALL_SECONDS
@@ -136,21 +138,21 @@ class RunControl:
 
     def _silent(self, exc: Exception) -> ResourceError:
         return ResourceError(
-            f"run {self._run} did not answer in {CALL_SECONDS:g} s ({type(exc).__name__}): {_how_it_stands(self._run)}"
+            f"Run {self._run} did not answer in {CALL_SECONDS:g} s ({type(exc).__name__}): {_how_it_stands(self._run)}"
         )
 
 
 @contextmanager
 def connected(run: Path) -> Iterator[RunControl]:
-    """Connect to the live run in a directory, with Ray's token where there is one.
+    """Connect to the run in directory `run`, using Ray's authentication token if there is one.
 
     Raises:
-        ConfigError: the run is not running; says how it stands.
-        ResourceError: its Ray or its control actor is not reached; says what to do.
+        ConfigError: the run is not running.
+        ResourceError: its Ray cluster or its control actor cannot be reached.
     """
     info = read_info(run)
     if info.state != "running" or not is_driven(run):
-        raise ConfigError(f"run {run} cannot be changed: {_how_it_stands(run)}")
+        raise ConfigError(f"Run {run} cannot be scaled: {_how_it_stands(run)}")
     _reach(run, info)
     use_token()
     import ray
@@ -159,13 +161,13 @@ def connected(run: Path) -> Iterator[RunControl]:
         try:
             run_within(CONNECT_SECONDS, lambda: _join(info), "connecting")
         except TimeoutError as exc:
-            raise ResourceError(f"Ray of run {run} at {info.address} did not answer: {exc}") from exc
+            raise ResourceError(f"The Ray cluster of run {run} at {info.address} did not answer: {exc}") from exc
         try:
             actor = ray.get_actor(ACTOR_NAME, namespace=info.namespace)
         except ValueError as exc:
             raise ResourceError(
-                f"run {run} takes no orders now: it is still starting, or about to end (step and state: `quorum top "
-                f"{as_word(run)} --once`); if it goes on, try again in a minute"
+                f"Run {run} cannot be scaled now, because it is still starting or about to end. Check its state with "
+                f"`quorum top {as_word(run)} --once`, and try again in a minute."
             ) from exc
         yield RunControl(run, actor)
     finally:
@@ -173,33 +175,33 @@ def connected(run: Path) -> Iterator[RunControl]:
 
 
 def _how_it_stands(run: Path) -> str:
+    """Describe a run's state and what the user can do, as a clause for an error message."""
     info = read_info(run)
     if info.state == "running" and is_driven(run):
-        return "its driver is alive but slow to answer: try again, or look at its output"
+        return "its driver is alive but slow to answer. Try again, or check its output."
     ended = f"it is {info.state}" if info.state != "running" else "its driver is gone (killed)"
-    more = "" if info.state == "done" else f"; `{info.way_on(run)}` goes on, with rollout.num_samplers=N if wanted"
+    more = "" if info.state == "done" else f". Resume it with `{info.way_on(run)} rollout.num_samplers=N`."
     return ended + more
 
 
 def _reach(run: Path, info: RunInfo) -> None:
-    """Whether anybody listens: Ray itself would try for a long time."""
+    """Raise ResourceError unless the run's Ray port accepts connections. Ray itself would retry for a long time."""
     host, _, port = info.address.rpartition(":")
     if not port.isdigit():
         raise ResourceError(
-            f"run {run} is still starting: the address of its Ray is not known yet ({info.address}); try again in a "
-            "minute"
+            f"Run {run} is still starting and has no Ray address yet ({info.address}). Try again in a minute."
         )
     try:
         socket.create_connection((host, int(port)), timeout=REACH_SECONDS).close()
     except OSError as exc:
         raise ResourceError(
-            f"Ray of run {run} is not reached at {info.address} ({exc}); call from a machine that reaches that port, "
-            "or from the driver's own"
+            f"Cannot reach the Ray cluster of run {run} at {info.address} ({exc}). Run this command on the driver's "
+            "machine, or on one that can reach that port."
         ) from exc
 
 
 def use_token() -> None:
-    """Ray asks for its token by default, but a client sends it only when told to."""
+    """Turn on token authentication if a token exists. Ray servers require it by default, but clients must opt in."""
     paths = [os.environ.get("RAY_AUTH_TOKEN_PATH"), Path.home() / ".ray" / "auth_token"]
     if os.environ.get("RAY_AUTH_TOKEN") or any(path and Path(path).is_file() for path in paths):
         os.environ.setdefault("RAY_AUTH_MODE", "token")
@@ -212,8 +214,8 @@ def _join(info: RunInfo) -> None:
         ray.init(address=info.address, namespace=info.namespace, log_to_driver=False, logging_level="ERROR")
     except (ConnectionError, RuntimeError, ray.exceptions.RayError) as exc:
         raise ResourceError(
-            f"Ray at {info.address} does not let this process in: {first_line(exc)}; with token authentication set "
-            "RAY_AUTH_TOKEN_PATH or RAY_AUTH_TOKEN to the driver's (by default ~/.ray/auth_token of its user)"
+            f"Ray at {info.address} refused the connection: {first_line(exc)}. If it uses token authentication, set "
+            "RAY_AUTH_TOKEN_PATH or RAY_AUTH_TOKEN to the driver's token, by default in its user's ~/.ray/auth_token."
         ) from exc
 
 
@@ -222,16 +224,15 @@ def _join(info: RunInfo) -> None:
 _LOG = logging.getLogger(__name__)
 
 LOOK_SECONDS = 0.5
-"""At most so often the driver looks for orders and hands over how it stands."""
+"""Minimum interval between two exchanges of status and requests with the control actor."""
 FULL_SECONDS = 3600.0
-"""For which the policy asks for no more samplers than found room."""
+"""After samplers could not be placed, the policy does not exceed the number that fit for this long."""
 
 
 class Scaling:
-    """Changes the number of samplers while the run goes on.
+    """The driver's side of scaling. It applies requests and the autoscaling policy, and posts the run's status.
 
-    consumes: orders, and the waits of finished steps.  waits for: nothing.  unblocked by: nothing.
-    produces: samplers that start or leave, and the status that `quorum scale` reads.
+    No method blocks on the control actor or on samplers.
     """
 
     def __init__(
@@ -242,31 +243,35 @@ class Scaling:
         phase: Callable[[], str] = lambda: "",
         policy: Autoscaler | None = None,
     ) -> None:
-        """`pool` has the policy's samplers, `control` is the actor that takes orders, `phase` says what the driver
-        does."""
+        """Create the scaler for the policy's sampler `pool`.
+
+        `control` is the control actor, and `phase` returns a description of what the driver is doing.
+        """
         self._stack, self._pool, self.control, self._phase, self._policy = stack, pool, control, phase, policy
         self.step = 0
         self._inbox, self._next_look, self._is_asking = Inbox(), 0.0, False
         self._room = 0, 0.0
-        """Samplers that found room when others did not, and when the policy may ask for more again."""
+        """The number of samplers that fit when the cluster was last full, and the time at which that limit expires."""
 
     @classmethod
     def open(cls, config: RunConfig, stack: Stack, namespace: str, phase: Callable[[], str]) -> Scaling | None:
-        """Have a run take orders; None for one without samplers."""
+        """Start the control actor and return the run's scaler. Return None if the run has no samplers."""
         if stack.pool is None:
             return None
         import ray
 
         section, policy = config.rollout.autoscale, None
-        if section is not None:  # with fewer samplers than the limit the next death would end the run
+        if section is not None:  # Below rollout.min_samplers, the next sampler failure would end the run.
             policy = Autoscaler(section.model_copy(update={"min_samplers": fewest(config.rollout)}))
         beside = {"num_cpus": 0, "max_restarts": -1, "scheduling_strategy": on_this_node()}
         control = ray.remote(Control).options(name=ACTOR_NAME, namespace=namespace, **beside)
         return cls(stack, stack.pool, control.remote(config.rollout, is_colocated=stack.plan.colocate), phase, policy)
 
     def attend(self) -> None:
-        """Take orders and say how the run stands; called again and again, and mostly too early. While the actor is gone
-        or being restarted there are no orders: `quorum scale` says so."""
+        """Apply a pending request and post the status, at most once every `LOOK_SECONDS`.
+
+        The driver calls this whenever it waits. No requests arrive while the control actor is down.
+        """
         if (now := time.monotonic()) < self._next_look:
             return
         self._next_look = now + LOOK_SECONDS
@@ -278,10 +283,10 @@ class Scaling:
     def _take_order(self, num_samplers: int | None, error: BaseException | None) -> None:
         self._is_asking = False
         if num_samplers is not None:
-            self._resize(num_samplers, "ordered")
+            self._resize(num_samplers, "requested")
 
     def _status(self) -> dict[str, Any]:
-        """For `quorum scale` and `quorum top`."""
+        """Return the status that `quorum scale` and `quorum top` show."""
         pool, roster = self._pool, self._pool.roster
         return {
             "phase": self._phase(),
@@ -303,7 +308,7 @@ class Scaling:
         }
 
     def after_step(self, step: int, wait: StepWait) -> None:
-        """Let the policy decide after `step` steps, by what the last one waited."""
+        """Record that `step` steps are done, and apply the autoscaling policy to the last step's waiting times."""
         self.step = step
         if self._policy is None:
             return
@@ -315,11 +320,11 @@ class Scaling:
         num = self._policy.observe(wait, num_wanted=wanted, num_ready=self._pool.num_ready)
         if now < self._room[1]:
             num = min(num, max(wanted, self._room[0]))
-        waits = f"the learner waited {wait.learner_wait_share:.0%}, samplers idled {wait.sampler_idle_share:.0%}"
+        waits = f"the learner waited {wait.learner_wait_share:.0%} and samplers idled {wait.sampler_idle_share:.0%}"
         self._resize(num, f"{waits} of the last step")
 
     def close(self) -> None:
-        """Take no more orders."""
+        """Stop the control actor."""
         import ray
 
         ray.kill(self.control)
@@ -333,43 +338,43 @@ class Scaling:
         try:
             self._pool.resize(num_samplers)
         except ResourceError as exc:
-            _LOG.info(f"{num_samplers} samplers {why}, but {exc}")
+            _LOG.info(f"Cannot scale to {num_samplers} samplers ({why}): {exc}.")
         else:
-            _LOG.info(f"{num_samplers} samplers from now on, were {before} ({why})")
+            _LOG.info(f"Scaling from {before} to {num_samplers} samplers ({why}).")
 
 
 class StepWait(NamedTuple):
-    """What one step spent waiting, as shares of its wall time in [0, 1]."""
+    """The waiting times of one step, as fractions of its wall time."""
 
     learner_wait_share: float
-    """The learner waited for groups."""
+    """The fraction in which the learner waited for groups."""
     sampler_idle_share: float
-    """Samplers had nothing to draw; mean over the samplers."""
+    """The fraction in which a sampler had no work, averaged over the samplers."""
 
 
 class Autoscaler:
-    """The policy of `rollout.autoscale`: it averages the waits of the steps since the number last changed."""
+    """The `rollout.autoscale` policy. It averages the waiting times of recent steps at the current sampler count."""
 
     def __init__(self, section: AutoscaleSection) -> None:
         self._section = section
         self._waits: list[StepWait] = []
         self._measured = 0
-        """Samplers during those steps."""
+        """The number of samplers during the steps in `_waits`."""
 
     def observe(self, wait: StepWait, *, num_wanted: int, num_ready: int) -> int:
-        """Take in one finished step.
+        """Record a finished step, and return the number of samplers to use from now on.
 
-        A step during which samplers were missing (still starting, lost, draining) says nothing about how many are
-        needed and is left out; a number that somebody else changed starts a new average.
+        A step is ignored if some samplers were not ready, because it does not show how many are needed. Any change of
+        the number starts a new average.
 
         Args:
-            wait: of the step.
-            num_wanted: samplers that the run should have.
-            num_ready: of these, at work at the end of the step.
+            wait: the step's waiting times.
+            num_wanted: the current target number of samplers.
+            num_ready: the number of samplers that were ready at the end of the step.
 
         Returns:
-            The number to have from now on, within [min_samplers, max_samplers] and at most `step_samplers` away unless
-            that range demands more; `num_wanted` to leave it.
+            The new target. It differs from `num_wanted` by at most `step_samplers`, unless a larger change is needed to
+                get between `min_samplers` and `max_samplers`.
         """
         if num_wanted != self._measured:
             self._waits.clear()
@@ -394,10 +399,10 @@ class Autoscaler:
 
 
 def wait_with(num_fewer: int, num_samplers: int, idle: float) -> float:
-    """Share of a step that the learner would wait if `num_fewer` of `num_samplers` did the same work.
+    """Estimate the fraction of a step that the learner would wait with `num_fewer` instead of `num_samplers` samplers.
 
-    The work that kept each of n samplers busy for (1 - idle) of a step keeps each of m busy for (1 - idle) * n / m of
-    it; what exceeds the step is waited for.
+    Work that keeps n samplers busy for (1 - idle) of a step keeps m samplers busy for (1 - idle) * n / m of it. The
+    learner waits for the part that exceeds the step.
     """
     busy = (1 - idle) * num_samplers / num_fewer
     return max(0.0, 1 - 1 / busy) if busy > 0 else 0.0

@@ -1,6 +1,6 @@
-"""A Ray cluster of several nodes on this machine, in a process of its own: nodes come and go while a test runs.
+"""A multi-node Ray cluster on this machine, hosted in a separate process. Tests can add and remove nodes.
 
-Token authentication is on, as for a Ray that a run starts, and with the same token: Ray listens on all interfaces.
+Ray listens on all interfaces, so token authentication is on, with the user's token.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ from quorum.rollout import watchdog
 
 START_SECONDS, CHANGE_SECONDS, STOP_SECONDS = 60.0, 30.0, 40.0
 OBJECT_STORE_BYTES = 80 << 20
-"""The least that Ray accepts is 75 MiB."""
+"""Object store size of each node. Ray's minimum is 75 MiB."""
 CLIENT_ENV = {"RAY_AUTH_MODE": "token", "RAY_ENABLE_AUTO_CONNECT": "0"}
 _hosted: dict[str, Any] = {}
-"""In the hosting process: the cluster, and its nodes by id."""
+"""The cluster and its nodes by ID. Used only in the hosting process."""
 
 
 @dataclass
 class RayNodes:
-    """The running cluster. Every call is bounded."""
+    """A running cluster. Every call has a timeout."""
 
     address: str
     _host: ProcessPoolExecutor
     node_ids: list[str] = field(default_factory=list)
-    """Living nodes; the head is the first."""
+    """IDs of the live nodes, starting with the head."""
 
     def add_node(
         self, num_cpus: int, num_gpus: int = 0, labels: dict[str, str] | None = None, env: dict[str, str] | None = None
     ) -> str:
-        """Start another node and wait until the head knows it. Returns its id."""
+        """Start a node with these labels and extra environment variables. Return its ID once it has registered."""
         node_id: str = self._host.submit(_add_node, num_cpus, num_gpus, labels, env or {}).result(
             timeout=CHANGE_SECONDS
         )
@@ -44,18 +44,18 @@ class RayNodes:
         return node_id
 
     def remove_node(self, node_id: str, *, graceful: bool = False) -> None:
-        """End all processes of a node; not graceful is SIGKILL, as when its machine is taken away."""
+        """End all processes of a node. Unless `graceful`, they are killed as if the machine had failed."""
         self._host.submit(_remove_node, node_id, graceful).result(timeout=CHANGE_SECONDS)
         self.node_ids.remove(node_id)
 
 
 @contextmanager
 def ray_nodes(*cpus: int, gpus: int = 0) -> Iterator[RayNodes]:
-    """A cluster with one node per entry of `cpus`, the head first. All its processes are gone on leaving.
+    """Yield a cluster, and end all its processes afterwards.
 
     Args:
-        cpus: that nodes claim to have.
-        gpus: likewise, each but the head.
+        cpus: the logical CPUs of each node, starting with the head.
+        gpus: the logical GPUs of each node except the head.
     """
     mark = watchdog.new_mark("nodes")
     host = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), initializer=_prepare)
@@ -76,12 +76,12 @@ def ray_nodes(*cpus: int, gpus: int = 0) -> Iterator[RayNodes]:
 
 @contextmanager
 def let_in() -> Iterator[dict[str, str]]:
-    """This process as a client that sends Ray's token. Gives the environment that other clients need."""
+    """Make this process send Ray's token, and yield the environment that other clients need."""
     before = {name: os.environ.get(name) for name in CLIENT_ENV}
     os.environ.update(CLIENT_ENV)
     from ray._private.authentication_test_utils import reset_auth_token_state
 
-    reset_auth_token_state()  # an earlier test may have had Ray read its settings already
+    reset_auth_token_state()  # Ray may have cached these settings in an earlier test.
     try:
         yield os.environ | CLIENT_ENV
     finally:
@@ -93,8 +93,8 @@ def let_in() -> Iterator[dict[str, str]]:
 
 
 def _prepare() -> None:
-    """In the hosting process: settings first, then Ray's token, made if this user has none yet."""
-    os.environ.update(CLIENT_ENV | {"RAY_health_check_period_ms": "1000"})  # five failures; by default one in 3 s
+    """Set the hosting process's environment, and create Ray's token if the user has none."""
+    os.environ.update(CLIENT_ENV | {"RAY_health_check_period_ms": "1000"})  # Detect dead nodes sooner.
     from ray._private.authentication.authentication_token_setup import ensure_token_if_auth_enabled
 
     ensure_token_if_auth_enabled(create_token_if_missing=True)

@@ -155,7 +155,7 @@ def test_the_first_run_that_doctor_names_fits_a_machine_with_one_gpu(
     assert FIRST_RUN["cuda"] in capsys.readouterr().out and FIRST_RUN["cuda"] in Path("docs/gpu.md").read_text()
     with pytest.raises(SystemExit) as ended:
         run([*FIRST_RUN["cuda"].split()[1:], f"run.dir={tmp_path / 'run'}", "--dry-run"])
-    assert not ended.value.code and "1 GPUs, a rank and a sampler's worker taking turns" in capsys.readouterr().out
+    assert not ended.value.code and "1 GPUs, each shared by a rank and a sampler worker" in capsys.readouterr().out
 
 
 def test_a_port_in_use_is_named(tmp_path: Path, prompts: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -96,7 +96,7 @@ def test_too_few_samplers_save_a_checkpoint_and_say_so_and_a_resume_goes_on(undi
     engine.kill()
     done = finish(process, began)
     assert done.code == 5, done.output[-3000:]
-    assert "0 samplers are left, rollout.min_samplers is 1, and none will come" in done.output
+    assert "0 samplers are left, but rollout.min_samplers is 1, and no replacement will start" in done.output
     saved = json.loads(
         (run / "checkpoints" / (run / "checkpoints" / "latest").read_text().strip() / "state.json").read_text()
     )

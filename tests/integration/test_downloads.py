@@ -1,4 +1,4 @@
-"""The download of a model lasts for as long as bytes come in."""
+"""A model download has no time limit as long as data keeps arriving."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ pytestmark = [pytest.mark.stack, pytest.mark.timeout(300), pytest.mark.xdist_gro
 
 
 def follow(task: Any) -> None:
-    """As `fetch_models` does on a cluster of one node."""
+    """Download the model as `fetch_models` does on a cluster of one node."""
     downloads.Downloads({task(downloads.fetch).remote(NAME, None): NAME}).finish()
 
 
 def import_hub() -> None:
-    """In a process of Ray, which the download then finds ready."""
+    """Import the Hub client in a Ray worker, so that the import does not count as a stalled download."""
     import huggingface_hub  # noqa: F401
 
 
-def test_a_download_may_take_long_but_not_stand_still(
+def test_slow_download_succeeds_and_stalled_download_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "model").mkdir()
-    (tmp_path / "model/model.safetensors").write_bytes(os.urandom(100 << 20))  # the hub's client writes 10 MiB at once
+    (tmp_path / "model/model.safetensors").write_bytes(os.urandom(100 << 20))  # The Hub client writes 10 MiB chunks.
     monkeypatch.setattr(downloads, "STALLED_SECONDS", 8.0)
     caplog.set_level("INFO", logger="quorum")
     with own_hub(tmp_path / "model", seconds=10) as hub:
@@ -43,7 +43,7 @@ def test_a_download_may_take_long_but_not_stand_still(
         assert time.monotonic() - began > 10
         assert f"downloading {NAME}: 0.0" in caplog.text and "of 0.10 GB" in caplog.text
         follow(task)
-        assert hub.fetched == ["model.safetensors"]  # it was there
+        assert hub.fetched == ["model.safetensors"]  # The second call found it in the cache.
         (tmp_path / "model/more.safetensors").write_bytes(os.urandom(30 << 20))
         hub.stalls, hub.seconds = True, 0.0
         with pytest.raises(DataError, match=f"{NAME} received no data"):

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(400)]
 STEPS = 2
 
 
-def test_samplers_of_one_and_of_two_workers_draw_one_run_together(tmp_path: Path) -> None:
+def test_samplers_with_one_and_two_workers_serve_one_run(tmp_path: Path) -> None:
     done = quorum(
         *plain_arguments(tmp_path / "run"),
         f"run.num_steps={STEPS}",
@@ -28,5 +28,5 @@ def test_samplers_of_one_and_of_two_workers_draw_one_run_together(tmp_path: Path
     assert len(read_ledger(tmp_path / "run")) == STEPS * PROMPTS
     rows = read_metrics(tmp_path / "run").to_pylist()[:STEPS]
     assert [row["rollout/num_samplers"] for row in rows] == [2] * STEPS
-    assert all(row["sync/num_checked_tensors"] > 0 for row in rows), "both hold what the learner published"
-    assert max(row["sync/logprob_gap_mean"] for row in rows) < 0.02, "each worker cut its part out of it"
+    assert all(row["sync/num_checked_tensors"] > 0 for row in rows), "the samplers' weights were verified"
+    assert max(row["sync/logprob_gap_mean"] for row in rows) < 0.02, "each worker loaded its own shard"

@@ -1,4 +1,4 @@
-"""Where ranks and samplers lie on nodes that claim eight GPUs each: the cluster and the placement are real."""
+"""Placement of ranks and samplers on a real Ray cluster whose nodes have eight logical GPUs each."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def nodes() -> Iterator[RayNodes]:
 
 @contextmanager
 def placed(nodes: RayNodes, **sections: dict[str, Any]) -> Iterator[tuple[Cluster, Places, RunConfig]]:
-    """A run's places. Voters stay away: they take no GPU."""
+    """Reserve a run's resources. Voters are left out, because they need no GPU."""
     sections["cluster"] = {"address": nodes.address, "device": "cuda", **sections.get("cluster", {})}
     given = {
         "run": {"dir": "x"},
@@ -49,7 +49,7 @@ def placed(nodes: RayNodes, **sections: dict[str, Any]) -> Iterator[tuple[Cluste
 
 
 def nodes_of(options: list[dict[str, Any]]) -> list[str]:
-    """The node of each actor that has these options."""
+    """Return the node that each set of actor options points to."""
     import ray
 
     table = ray.util.placement_group_table()
@@ -61,7 +61,7 @@ def nodes_of(options: list[dict[str, Any]]) -> list[str]:
 
 
 def sampler_nodes(cluster: Cluster, places: Places, config: RunConfig) -> list[str]:
-    """The node of every sampler, once all have one."""
+    """Wait until all samplers are placed, and return the node of each."""
     fleet = sampler_fleet(config, cluster.plan, cluster, 0, places)
     options = [dict(fleet.options(slot)) for slot in range(cluster.plan.num_samplers)]
     cluster.await_placed([one["scheduling_strategy"].placement_group for one in options])
@@ -69,7 +69,7 @@ def sampler_nodes(cluster: Cluster, places: Places, config: RunConfig) -> list[s
 
 
 @pytest.mark.parametrize(("num_samplers", "width"), [(1, 8), (2, 4), (8, 1)])
-def test_ranks_share_a_node_and_samplers_have_the_other(nodes: RayNodes, num_samplers: int, width: int) -> None:
+def test_ranks_share_one_node_and_samplers_use_the_other(nodes: RayNodes, num_samplers: int, width: int) -> None:
     rollout = {"num_samplers": num_samplers, "tensor_parallel_size": width}
     with placed(nodes, rollout=rollout, learner={"num_ranks": 8}) as (cluster, places, config):
         of_ranks = set(nodes_of(places.ranks))
@@ -77,7 +77,7 @@ def test_ranks_share_a_node_and_samplers_have_the_other(nodes: RayNodes, num_sam
         assert set(sampler_nodes(cluster, places, config)) == set(nodes.node_ids[1:]) - of_ranks
 
 
-def test_ranks_that_share_sequences_are_on_one_node_and_all_are_numbered_by_node(nodes: RayNodes) -> None:
+def test_sequence_parallel_groups_stay_on_one_node_and_ranks_are_numbered_by_node(nodes: RayNodes) -> None:
     sections = {
         "rollout": {"num_samplers": 1, "tensor_parallel_size": 4},
         "learner": {"num_ranks": 12, "sequence_parallel_size": 4},
@@ -90,7 +90,7 @@ def test_ranks_that_share_sequences_are_on_one_node_and_all_are_numbered_by_node
         assert Counter(where)[sampler_nodes(cluster, places, config)[0]] == 4
 
 
-def test_sixteen_pairs_share_gpus_and_are_numbered_by_node(nodes: RayNodes) -> None:
+def test_sixteen_colocated_pairs_are_numbered_by_node(nodes: RayNodes) -> None:
     sections = {"rollout": {"num_samplers": 16}, "learner": {"num_ranks": 16}, "cluster": {"colocate": True}}
     with placed(nodes, **sections) as (cluster, places, config):
         where = nodes_of(places.ranks)
@@ -99,13 +99,13 @@ def test_sixteen_pairs_share_gpus_and_are_numbered_by_node(nodes: RayNodes) -> N
 
 
 class Seer:
-    """Looks for its GPUs as a sampler does."""
+    """An actor that looks up its GPUs as a sampler does."""
 
     async def see(self, bundles: tuple[int, ...]) -> list[str]:
         return await gpus_of(bundles)
 
 
-def test_workers_of_a_wide_sampler_see_the_gpus_of_the_ranks_that_they_share_them_with(nodes: RayNodes) -> None:
+def test_colocated_tensor_parallel_sampler_sees_the_gpus_of_its_ranks(nodes: RayNodes) -> None:
     import ray
 
     sections = {
@@ -125,13 +125,13 @@ def test_workers_of_a_wide_sampler_see_the_gpus_of_the_ranks_that_they_share_the
         assert gpus == [str(gpu) for [gpu] in ray.get(ranks, timeout=100)] and len(set(gpus)) == 4
 
 
-def test_samplers_are_told_of_the_drivers_batch_invariant_mode(nodes: RayNodes, monkeypatch: Any) -> None:
+def test_samplers_inherit_the_drivers_batch_invariant_mode(nodes: RayNodes, monkeypatch: Any) -> None:
     monkeypatch.setenv("VLLM_BATCH_INVARIANT", "1")
     with placed(nodes, learner={"num_ranks": 1}) as (cluster, places, config):
         assert sampler_fleet(config, cluster.plan, cluster, 0, places).settings(0).is_batch_invariant
 
 
-def test_a_wide_sampler_finds_another_node_when_its_own_left(nodes: RayNodes) -> None:
+def test_tensor_parallel_sampler_moves_when_its_node_is_lost(nodes: RayNodes) -> None:
     sections = {"rollout": {"num_samplers": 1, "tensor_parallel_size": 8}, "learner": {"num_ranks": 8}}
     with placed(nodes, **sections) as (cluster, places, config):
         leaving = sampler_nodes(cluster, places, config)[0]

@@ -1,7 +1,4 @@
-"""Placement on a cluster of several nodes: samplers spread, nodes leave and join, what finds no place is explained.
-
-The cluster and the placement code are real; the actors do nothing but say where they are.
-"""
+"""Placement on a real multi-node Ray cluster while nodes leave and join. The actors only report their node."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ CALL_SECONDS = 60.0
 
 
 class Here:
-    """Says which node it runs on."""
+    """An actor that reports its node."""
 
     def node_id(self) -> str:
         import ray
@@ -60,14 +57,14 @@ def cluster(nodes: RayNodes) -> Iterator[Cluster]:
 
 
 def is_placed(group: Any) -> bool:
-    """Whether a placement group has its place now. Does not wait."""
+    """Return whether a placement group is placed, without waiting."""
     import ray
 
     return bool(ray.util.placement_group_table(group)["state"] == "CREATED")
 
 
 def actor_in(options: dict[str, Any]) -> tuple[Any, str]:
-    """An actor with these options, and the id of its node."""
+    """Start an actor with these options, and return it with the ID of its node."""
     import ray
 
     actor = ray.remote(Here).options(**options).remote()
@@ -75,7 +72,7 @@ def actor_in(options: dict[str, Any]) -> tuple[Any, str]:
 
 
 def error_of(actor: Any, name: str, limit: float) -> Exception:
-    """What a call to the actor ends with, as a pool sees it; a process outlives its node's raylet by moments."""
+    """Call the actor until a call fails, and return the translated error. An actor briefly outlives its raylet."""
     import ray
 
     began = time.monotonic()
@@ -89,7 +86,7 @@ def error_of(actor: Any, name: str, limit: float) -> Exception:
 
 
 def replaced_in(cluster: Cluster, group: Any, limit: float) -> str:
-    """Node of an actor started in the place of one whose node left, again and again until Ray knows that it left."""
+    """Start a new actor in a group whose node was lost, and return its node. Retry until Ray notices the loss."""
     import ray
 
     began = time.monotonic()
@@ -101,7 +98,7 @@ def replaced_in(cluster: Cluster, group: Any, limit: float) -> str:
     raise AssertionError(f"no replacement within {limit:g} s")
 
 
-def test_nodes_wanted_of_an_autoscaler_are_noted_and_withdrawn_where_none_runs(cluster: Cluster) -> None:
+def test_autoscaler_request_is_stored_and_withdrawn(cluster: Cluster) -> None:
     from ray.autoscaler._private.constants import AUTOSCALER_RESOURCE_REQUEST_CHANNEL
     from ray.experimental.internal_kv import _internal_kv_get
 
@@ -111,7 +108,7 @@ def test_nodes_wanted_of_an_autoscaler_are_noted_and_withdrawn_where_none_runs(c
     assert _internal_kv_get(AUTOSCALER_RESOURCE_REQUEST_CHANNEL) == b"[]"
 
 
-def test_a_node_that_leaves_takes_its_samplers_with_it_by_name(cluster: Cluster, nodes: RayNodes) -> None:
+def test_samplers_of_a_lost_node_are_reported_and_placed_again(cluster: Cluster, nodes: RayNodes) -> None:
     import ray
 
     groups = [cluster.reserve(f"sampler-{index}", {"CPU": 1}) for index in range(3)]
@@ -127,7 +124,7 @@ def test_a_node_that_leaves_takes_its_samplers_with_it_by_name(cluster: Cluster,
     assert replaced_in(cluster, groups[lost[0]], limit=45) in nodes.node_ids, "its place moves to another node"
 
 
-def test_a_node_that_joins_takes_what_was_waiting_for_a_place(cluster: Cluster, nodes: RayNodes) -> None:
+def test_new_node_receives_a_pending_placement_group(cluster: Cluster, nodes: RayNodes) -> None:
     waiting = cluster.reserve("sampler-9", {"CPU": 4})
     assert not is_placed(waiting), "no node is that large"
     joined = nodes.add_node(4)
@@ -135,9 +132,7 @@ def test_a_node_that_joins_takes_what_was_waiting_for_a_place(cluster: Cluster, 
     assert actor_in(cluster.options(waiting, 4, 0))[1] == joined
 
 
-def test_a_group_whose_earlier_answers_left_with_a_node_is_drawn_without_them(
-    cluster: Cluster, nodes: RayNodes
-) -> None:
+def test_group_is_generated_without_drafts_that_were_lost_with_a_node(cluster: Cluster, nodes: RayNodes) -> None:
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 

@@ -1,4 +1,4 @@
-"""Whole runs on a cluster of three nodes: real samplers, voters and ranks; one node leaves, another joins."""
+"""A complete run with real samplers, voters and ranks on three Ray nodes. One node is lost and another joins."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def local(root: Path) -> Finished:
-    """The same history on this machine alone, with one sampler."""
+    """The same run on this machine with one sampler, for comparison."""
     done = quorum(*three_samplers(root, "local", "rollout.num_samplers=1"))
     assert done.code == 0, done.output[-3000:]
     return done
@@ -40,13 +40,13 @@ def local(root: Path) -> Finished:
 
 @pytest.fixture
 def nodes() -> Iterator[RayNodes]:
-    """Room for three samplers, a rank and a voter, and one CPU more."""
+    """A cluster with CPUs for three samplers, a rank and a voter, plus one spare."""
     with ray_nodes(2, 2, 2) as running:
         yield running
 
 
 def three_samplers(root: Path, name: str, *overrides: str) -> list[str]:
-    """Arguments of a short run with three samplers and one rank."""
+    """Return the arguments of a short run with three samplers and one rank."""
     return plain_arguments(
         root / name,
         f"run.num_steps={STEPS}",
@@ -58,7 +58,7 @@ def three_samplers(root: Path, name: str, *overrides: str) -> list[str]:
 
 
 def run_on(nodes: RayNodes, root: Path, name: str, meanwhile: Callable[[dict[str, str]], None]) -> Finished:
-    """A run on the cluster; `meanwhile` is called with its placements once its first step has ended."""
+    """Run on the cluster. After the first step, call `meanwhile` with the result of `places`."""
     began = time.monotonic()
     with let_in() as env:
         process = start(*three_samplers(root, name, f"cluster.address={nodes.address}"), env=env)
@@ -72,7 +72,7 @@ def run_on(nodes: RayNodes, root: Path, name: str, meanwhile: Callable[[dict[str
 
 
 def places(nodes: RayNodes, run: Path) -> dict[str, str]:
-    """Node of every placement group of a live run, by the name of who is in it."""
+    """Return the node of each placement group of a running run, by names such as "rank-0"."""
     import ray
 
     prefix = f"{read_info(run).namespace}-"
@@ -88,8 +88,8 @@ def places(nodes: RayNodes, run: Path) -> dict[str, str]:
     }
 
 
-def test_a_run_outlives_a_node_and_takes_one_that_joins(nodes: RayNodes, root: Path, local: Finished) -> None:
-    """The node that is taken away holds a sampler and not the rank; the driver is on the head."""
+def test_run_survives_a_lost_node_and_uses_a_new_one(nodes: RayNodes, root: Path, local: Finished) -> None:
+    """The lost node holds a sampler, but neither the rank nor the driver."""
 
     def change(where: dict[str, str]) -> None:
         leaving = next(node_id for node_id in nodes.node_ids[1:] if node_id != where["rank-0"])

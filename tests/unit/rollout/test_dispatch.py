@@ -171,7 +171,7 @@ def test_a_sampler_that_stands_still_since_before_its_work_came_is_lost(monkeypa
         if clock[0] == 20:
             assert sampler.is_probed
             pool.submit(make_request(1))
-    assert "made no token for 301 s" in told[0] and "its probe is unanswered: the actor hangs" in told[0]
+    assert "produced no token for 301 s" in told[0] and "the actor does not respond" in told[0]
 
 
 def test_where_samplers_die_without_it_too_two_losses_alone_convict_nobody() -> None:

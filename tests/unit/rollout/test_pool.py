@@ -111,7 +111,7 @@ def test_a_sampler_that_makes_no_token_is_named_with_its_groups_which_go_elsewhe
         done, told = drain(pool, 30), TOLD.take()
         assert {one.request.key.group_id for one in done if one.receipt} == {5, 6}
         assert time.monotonic() - began < 50, "and not the 60 s of the others"
-        assert any("made no token for 2 s" in line and "its probe answers: the engine hangs" in line for line in told)
+        assert any("produced no token for 2 s" in line and "responds, so the engine hangs" in line for line in told)
         assert pool.roster.num_lost == 1 and pool.samplers == [free]
 
 
@@ -199,7 +199,7 @@ def test_a_replacement_without_a_place_waits_while_others_work(ray_cluster: Any)
         told, deadline = [], time.monotonic() + 60
         while len(told) < 4 and time.monotonic() < deadline:
             pool.pump(0.2)
-            told += [line for line in TOLD.take() if "it goes on waiting" in line]
+            told += [line for line in TOLD.take() if "It keeps waiting for a node" in line]
         assert len(told) == 4 and "s0.1 could not be placed" in told[0]
         assert pool.roster.num_wanted == 2, "three such waits are no three failed starts"
         assert (pool.roster.num_starting, pool.roster.num_stranded) == (0, 1)

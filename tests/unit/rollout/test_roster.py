@@ -1,4 +1,4 @@
-"""Samplers that are lost: why, and when another takes their place."""
+"""Replacing failed samplers, and choosing which samplers to remove when a pool shrinks."""
 
 from __future__ import annotations
 
@@ -16,45 +16,45 @@ from quorum.rollout.roster import HOUR_SECONDS, MAX_FAILED_STARTS, MAX_FRUITLESS
 from tests.rollouts import fake_sampler
 
 
-def test_one_that_worked_is_replaced_at_once_whenever_it_is_lost() -> None:
+def test_sampler_that_did_work_is_replaced_immediately() -> None:
     restarts = Restarts(RestartSection())
     assert [restarts.due(0, now, did_work=True) for now in (1.0, 2.0, 3.0)] == [1.0, 2.0, 3.0]
 
 
-def test_one_that_does_no_work_is_replaced_later_each_time_up_to_a_limit() -> None:
+def test_backoff_grows_to_its_limit_while_samplers_finish_nothing() -> None:
     restarts = Restarts(RestartSection(backoff_seconds=2, max_backoff_seconds=5))
     waits = [restarts.due(0, 10.0, did_work=False) for _ in range(5)]
     assert waits == [10.0, 12.0, 14.0, 15.0, 15.0]
-    assert restarts.due(1, 10.0, did_work=False) == 10.0, "another slot has a back-off of its own"
+    assert restarts.due(1, 10.0, did_work=False) == 10.0, "each slot has its own backoff"
     assert restarts.due(0, 10.0, did_work=True) == 10.0
-    assert restarts.due(0, 10.0, did_work=False) == 10.0, "work done starts the count anew"
+    assert restarts.due(0, 10.0, did_work=False) == 10.0, "finished work resets the backoff"
 
 
-def test_a_slot_whose_samplers_never_finish_a_group_is_given_up() -> None:
+def test_slot_is_abandoned_if_its_samplers_never_finish_a_group() -> None:
     restarts = Restarts(RestartSection())
     assert all(restarts.due(0, 0.0, did_work=False) >= 0.0 for _ in range(MAX_FRUITLESS - 1))
-    assert restarts.due(0, 0.0, did_work=False) == "20 in a row were lost before they finished a group"
+    assert restarts.due(0, 0.0, did_work=False) == "20 consecutive samplers failed before finishing a group"
     assert restarts.due(1, 0.0, did_work=False) == 0.0
 
 
-def test_the_budget_is_one_hours() -> None:
+def test_restart_budget_covers_one_hour() -> None:
     restarts = Restarts(RestartSection(max_restarts=2))
     assert [restarts.due(slot, now, did_work=True) for slot, now in ((0, 0.0), (1, 60.0))] == [0.0, 60.0]
     assert "rollout.restart.max_restarts" in restarts.due(2, 70.0, did_work=True)
     assert restarts.due(2, HOUR_SECONDS + 1, did_work=True) == HOUR_SECONDS + 1
 
 
-def test_a_slot_whose_samplers_do_not_start_is_given_up() -> None:
+def test_slot_is_abandoned_after_repeated_failed_starts() -> None:
     restarts = Restarts(RestartSection())
     for _ in range(MAX_FAILED_STARTS):
         assert restarts.due(0, 0.0, did_work=False) >= 0.0
         restarts.failed_starts[0] += 1
-    assert restarts.due(0, 0.0, did_work=False) == "3 replacements in a row did not start"
+    assert restarts.due(0, 0.0, did_work=False) == "3 consecutive replacements failed to start"
     restarts.failed_starts[0] = 0
     assert restarts.due(0, 0.0, did_work=False) >= 0.0
 
 
-def test_a_sampler_whose_replacement_is_killed_for_memory_too_ends_the_run() -> None:
+def test_second_out_of_memory_kill_in_a_slot_ends_the_run() -> None:
     nobody: Any = None
     roster = Roster(nobody, RolloutSection(), DeadlineSection(), None, Inbox(), nobody)
     roster._due = {0: 0.0}
@@ -113,11 +113,11 @@ exceptions = pytest.importorskip("ray.exceptions")
         exceptions.LocalRayletDiedError(),
     ],
 )
-def test_a_sampler_that_was_killed_is_gone_whoever_killed_it(error: Exception) -> None:
+def test_every_kind_of_actor_death_becomes_engine_died(error: Exception) -> None:
     assert type(translate(error, "sampler s0", RolloutError)) is EngineDied
 
 
-def test_an_error_that_the_actor_raised_is_told_in_its_own_words() -> None:
+def test_actor_error_is_reported_without_rays_traceback() -> None:
     error = exceptions.RayTaskError("check", "ray::Sampler.check() (pid=7)\nthe traceback", ValueError("it is cold"))
     assert reason(error.as_instanceof_cause()) == reason(error) == "it is cold"
     assert str(translate(error, "sampler s0", RolloutError)) == "sampler s0 failed: it is cold"

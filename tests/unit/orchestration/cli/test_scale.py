@@ -1,4 +1,4 @@
-"""What `quorum scale` shows of a run, and when it is content."""
+"""The progress output and the errors of `quorum scale`."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ def status(wanted: int, **states: str) -> dict[str, object]:
     return {"num_wanted": wanted, "num_ready": ready, "step": 3, "samplers": states}
 
 
-def test_it_is_reached_when_the_run_wants_that_many_and_all_are_ready() -> None:
+def test_target_is_reached_when_exactly_that_many_samplers_are_ready() -> None:
     assert is_reached(status(2, a="ready", b="ready"), 2)
     assert is_reached(status(2, a="ready", b="ready", c="retired", d="dead"), 2)
-    assert not is_reached(status(3, a="ready", b="ready"), 2), "the order is not taken yet"
+    assert not is_reached(status(3, a="ready", b="ready"), 2), "the request is not applied yet"
     assert not is_reached(status(2, a="ready", b="stale"), 2)
     assert not is_reached(status(1, a="ready", b="draining"), 1), "one is still leaving"
     assert not is_reached({}, 1)
 
 
-def test_those_that_are_not_ready_are_named() -> None:
+def test_summary_names_samplers_that_are_not_ready() -> None:
     assert standing(status(3, a="ready", b="starting", c="dead")) == "1 of 3 READY (b STARTING), step 3"
-    assert standing({}) == "no word from the driver yet"
+    assert standing({}) == "no status from the driver yet"
 
 
-def test_events_are_shown_once_also_when_the_oldest_drop_out() -> None:
+def test_events_are_shown_once_even_when_old_ones_drop_out() -> None:
     assert new_events([], ["a", "b"]) == ["a", "b"]
     assert new_events(["a", "b"], ["a", "b"]) == []
     assert new_events(["a", "b", "c"], ["b", "c", "d", "e"]) == ["d", "e"]
@@ -41,7 +41,7 @@ def test_events_are_shown_once_also_when_the_oldest_drop_out() -> None:
 
 
 def run_of(path: Path, state: str = "running", address: str = "local") -> RunDir:
-    """A run with its driver, until it is closed."""
+    """Create a run directory that counts as having a live driver until it is closed."""
     made = RunDir.create(run_config(path))
     made.set_address(address)
     made.set_state(state)
@@ -57,29 +57,29 @@ def scaled(run: str | Path) -> tuple[int, str]:
     ("state", "words"),
     [
         ("done", "it is done"),
-        ("failed", "it is failed; `quorum train --resume"),
-        ("running", "its driver is gone (killed); `quorum train --resume"),
+        ("failed", "it is failed. Resume it with `quorum train --resume"),
+        ("running", "its driver is gone (killed). Resume it with `quorum train --resume"),
     ],
 )
-def test_a_run_that_is_not_running_is_refused_with_how_it_stands(tmp_path: Path, state: str, words: str) -> None:
+def test_run_that_is_not_running_is_refused_with_its_state(tmp_path: Path, state: str, words: str) -> None:
     run = run_of(tmp_path / "run", state)
     run.close()
     code, output = scaled(run.path)
     assert code == 2 and words in output, output
 
 
-def test_an_unknown_run_is_a_data_error() -> None:
+def test_unknown_run_is_a_data_error() -> None:
     code, output = scaled("no-such-run")
     assert code == 3 and "No run found at no-such-run" in output
 
 
-def test_a_ray_that_is_not_reached_is_a_resource_error(tmp_path: Path) -> None:
-    with socket.socket() as silent:  # a port of the test's own, at which nobody listens
+def test_unreachable_ray_is_a_resource_error(tmp_path: Path) -> None:
+    with socket.socket() as silent:  # The test owns this port and does not listen on it.
         silent.bind(("127.0.0.1", 0))
         closed = f"127.0.0.1:{silent.getsockname()[1]}"
         for name, address, words in (
             ("new", "local", "is still starting"),
-            ("old", closed, f"not reached at {closed}"),
+            ("old", closed, f"Cannot reach the Ray cluster of run {tmp_path / 'old'} at {closed}"),
         ):
             run = run_of(tmp_path / name, address=address)
             code, output = scaled(run.path)

@@ -72,7 +72,7 @@ def test_too_few_matching_nodes_are_refused_with_the_setting() -> None:
 
 def test_shortfall_considers_only_matching_nodes() -> None:
     nodes = [node("large", "learner", 8), node("small", "sampler", 1)]
-    assert "on node small" in shortfall({"GPU": 2}, nodes, {"quorum-role": "sampler"})
+    assert "node small" in shortfall({"GPU": 2}, nodes, {"quorum-role": "sampler"})
     assert "no live node has these labels" in shortfall({"GPU": 2}, nodes, {"quorum-role": "other"})
 
 

@@ -1,4 +1,4 @@
-"""Whether nodes see what their actors need: what is looked for where, and what is said of those that do not."""
+"""The node check: what each node must have, and how failures are reported."""
 
 from __future__ import annotations
 
@@ -36,14 +36,16 @@ def node(name: str, cpus: float) -> NodeRoom:
     return NodeRoom(name, "10.0.0.1", {"CPU": cpus}, {"CPU": 0.0})
 
 
-def test_what_is_missing_or_another_is_said(config: RunConfig, plan: ResourcePlan, tmp_path: Path) -> None:
+def test_missing_model_and_missing_or_different_run_are_reported(
+    config: RunConfig, plan: ResourcePlan, tmp_path: Path
+) -> None:
     [needs] = node_check.needs_by_node(config, plan, [node("any", 8)]).values()
-    assert look(replace(needs, model=str(tmp_path / "none"))) == [f"model.path {tmp_path / 'none'} is not there"]
-    assert look(replace(needs, run=str(tmp_path / "gone"))) == [f"run.dir {tmp_path / 'gone'} is not there"]
-    assert "of run abc" in look(replace(needs, run_id="def"))[0]
+    assert look(replace(needs, model=str(tmp_path / "none"))) == [f"model.path {tmp_path / 'none'} is missing"]
+    assert look(replace(needs, run=str(tmp_path / "gone"))) == [f"run.dir {tmp_path / 'gone'} is missing"]
+    assert "a different run (abc)" in look(replace(needs, run_id="def"))[0]
 
 
-def test_a_node_that_could_start_no_actor_says_why(
+def test_gpu_node_with_an_old_driver_is_reported(
     config: RunConfig, plan: ResourcePlan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     own_gpu(tmp_path / "bin", monkeypatch, driver="550.54.15")
@@ -51,12 +53,14 @@ def test_a_node_that_could_start_no_actor_says_why(
     with_gpu = NodeRoom("large", "10.0.0.1", {"CPU": 8, "GPU": 1}, {})
     needs = node_check.needs_by_node(config, on_gpus, [with_gpu, node("small", 8)])
     assert list(needs) == ["large"]
-    assert "CUDA 13 needs 580" in look(needs["large"])[0]  # what else is missing, a compiler say, stands behind it
+    assert "CUDA 13 needs 580" in look(needs["large"])[0]  # Other problems, such as no compiler, come later.
 
 
-def test_blind_nodes_are_named(config: RunConfig, plan: ResourcePlan, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_check, "_ask", lambda wanted: {"large": ["run.dir /x is not there"], "other": []})
+def test_error_names_the_nodes_that_failed_the_check(
+    config: RunConfig, plan: ResourcePlan, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(node_check, "_ask", lambda wanted: {"large": ["run.dir /x is missing"], "other": []})
     with pytest.raises(ResourceError, match="1 of 2 nodes do not have") as caught:
         node_check.check_nodes(config, plan, [node("large", 8), node("other", 8)])
-    assert "node large (10.0.0.1): run.dir /x is not there" in str(caught.value)
+    assert "node large (10.0.0.1): run.dir /x is missing" in str(caught.value)
     assert "mounted at the same path on all nodes" in str(caught.value)

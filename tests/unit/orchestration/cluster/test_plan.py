@@ -1,4 +1,4 @@
-"""What a run takes of a cluster, where it goes, and what a node lacks."""
+"""Resource plans, the choice of nodes, and the errors for clusters that are too small."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from quorum.orchestration.cluster.plan import (
 from tests.builders import run_config
 
 
-def test_on_a_cpu_actors_may_outnumber_cores_and_the_plan_says_so() -> None:
+def test_cpu_plan_notes_that_actors_outnumber_cores() -> None:
     made = make_plan(run_config(cluster={"device": "cpu", "cpus_per_sampler": 64}))
     assert made.total_gpus == 0
-    assert any("take turns" in line for line in made.describe())
+    assert any("run alternately" in line for line in made.describe())
 
 
 def test_cuda_without_a_gpu_names_the_fix() -> None:
@@ -38,12 +38,14 @@ def test_cuda_without_a_gpu_names_the_fix() -> None:
 @pytest.mark.parametrize(
     ("rollout", "bundles", "line"),
     [
-        ({"num_samplers": 8}, [{"CPU": 2, "GPU": 1}] * 8, "8 GPUs, a rank and a sampler's worker"),
+        ({"num_samplers": 8}, [{"CPU": 2, "GPU": 1}] * 8, "8 GPUs, each shared by a rank and a sampler"),
         ({"num_samplers": 2, "tensor_parallel_size": 4}, [{"CPU": 8, "GPU": 4}] * 2, "2 x (4 CPU, 2 GPU, 4 workers)"),
     ],
 )
-def test_samplers_share_their_gpus_with_as_many_ranks(rollout: Any, bundles: list[dict[str, int]], line: str) -> None:
-    """All GPUs of a sampler are on one node."""
+def test_colocated_plan_pairs_each_sampler_worker_with_a_rank(
+    rollout: Any, bundles: list[dict[str, int]], line: str
+) -> None:
+    """All GPUs of a sampler form one bundle, so that they are on one node."""
     shared = run_config(cluster={"address": "h:1", "colocate": True}, rollout=rollout, learner={"num_ranks": 8})
     made = make_plan(shared, cluster={"CPU": 64.0, "GPU": 8.0})
     assert (made.total_gpus, made.total_cpus) == (8, 16 + made.num_replicas)
@@ -54,13 +56,13 @@ def test_samplers_share_their_gpus_with_as_many_ranks(rollout: Any, bundles: lis
 @pytest.mark.parametrize(
     ("rollout", "words"),
     [
-        ({"num_samplers": 2}, "2 workers, and there are 1 ranks; set learner.num_ranks"),
+        ({"num_samplers": 2}, "2 workers, and there are 1 ranks. Set learner.num_ranks"),
         ({"tensor_parallel_size": 2}, "1 samplers of 2 GPUs have 2 workers"),
-        ({"fleet": [{"num_samplers": 1}]}, "leave rollout.fleet empty"),
+        ({"fleet": [{"num_samplers": 1}]}, "Leave rollout.fleet empty"),
         ({"autoscale": {"max_samplers": 4}}, "rollout.autoscale would change their number"),
     ],
 )
-def test_what_cannot_be_paired_is_refused_with_the_fix(rollout: dict[str, object], words: str) -> None:
+def test_invalid_colocated_layout_is_refused_with_the_fix(rollout: dict[str, object], words: str) -> None:
     shared = run_config(cluster={"address": "host:6379", "colocate": True}, rollout=rollout)
     with pytest.raises(ResourceError, match=words):
         make_plan(shared, cluster={"CPU": 8.0, "GPU": 4.0})
@@ -73,7 +75,7 @@ FLEET = [
 ]
 
 
-def test_a_fleet_is_planned_sampler_by_sampler() -> None:
+def test_mixed_fleet_is_planned_per_sampler() -> None:
     config = run_config(cluster={"address": "h:1", "cpus_per_sampler": 2}, rollout={"fleet": FLEET})
     made = make_plan(config, cluster={"CPU": 32.0, "GPU": 8.0})
     assert made.num_samplers == 6
@@ -89,14 +91,14 @@ def test_a_fleet_is_planned_sampler_by_sampler() -> None:
     ]
 
 
-def test_a_sampler_added_to_a_fleet_is_of_its_first_kind() -> None:
+def test_added_sampler_is_like_the_first_fleet_entry() -> None:
     made = make_plan(run_config(cluster={"address": "h:1"}, rollout={"fleet": FLEET}), cluster={"CPU": 32, "GPU": 8})
     assert made.sampler(6) == made.sampler(0)
     assert made.bundles(7)[:7] == [s.bundle for s in made.samplers] + [made.sampler(0).bundle]
     assert len(made.bundles()) == 6 + made.num_ranks + made.num_replicas
 
 
-def test_a_cuda_kind_where_the_run_has_no_gpu_is_refused_by_name() -> None:
+def test_cuda_fleet_entry_in_a_cpu_run_is_refused() -> None:
     mixed = {"fleet": [{"num_samplers": 1}, {"num_samplers": 2, "device": "cuda"}]}
     with pytest.raises(ResourceError, match="rollout.fleet.1"):
         make_plan(run_config(cluster={"address": "h:1"}, rollout=mixed), cluster={"CPU": 8.0})
@@ -110,12 +112,12 @@ def test_a_cuda_kind_where_the_run_has_no_gpu_is_refused_by_name() -> None:
     [
         (
             (32, 4),
-            "2 samplers of 2 GPUs + 1 samplers of 1 GPUs + 1 ranks of 1 GPUs need 6 GPUs, the cluster has 4; lower",
+            "2 samplers of 2 GPUs + 1 samplers of 1 GPUs + 1 ranks of 1 GPUs need 6 GPUs, but the cluster has 4. Lower",
         ),
         ((2, 8), "2 samplers of 2 CPUs + 4 samplers of 1 CPUs + 1 ranks of 1 CPUs + "),
     ],
 )
-def test_a_cluster_that_is_too_small_is_refused_with_the_arithmetic(there: tuple[int, int], words: str) -> None:
+def test_small_cluster_is_refused_with_the_required_amounts(there: tuple[int, int], words: str) -> None:
     config = run_config(cluster={"address": "h:1"}, rollout={"fleet": FLEET})
     with pytest.raises(ResourceError, match=re.escape(words)):
         make_plan(config, cluster=dict(zip(("CPU", "GPU"), there, strict=True)))
@@ -126,27 +128,27 @@ def node(name: str, free: tuple[float, float], total: tuple[float, float] | None
     return NodeRoom(name, "10.0.0.1", {"CPU": cpus, "GPU": gpus}, {"CPU": free[0], "GPU": free[1]})
 
 
-def test_the_largest_free_bundle_is_the_one_that_lacks_least_of_what_is_needed() -> None:
+def test_shortfall_names_the_node_that_comes_closest() -> None:
     nodes = [node("many-cpus", (64, 0)), node("a-gpu", (2, 1)), node("small", (1, 0))]
-    assert "on node a-gpu" in shortfall({"CPU": 4, "GPU": 2}, nodes), "GPUs are what is missing"
-    assert "on node many-cpu" in shortfall({"CPU": 4}, nodes)
-    assert "no living node" in shortfall({"CPU": 1}, [])
+    assert "node a-gpu" in shortfall({"CPU": 4, "GPU": 2}, nodes), "GPUs are what is missing"
+    assert "node many-cpu" in shortfall({"CPU": 4}, nodes)
+    assert "no live node" in shortfall({"CPU": 1}, [])
 
 
-def test_a_busy_cluster_is_told_from_one_that_is_too_small() -> None:
+def test_shortfall_distinguishes_busy_nodes_from_small_nodes() -> None:
     busy = [node("a", (2, 0), (8, 0)), node("b", (3, 0), (8, 0))]
     assert shortfall({"CPU": 4}, busy) == (
-        "it needs 4 CPU, 0 GPU on one node; the largest free bundle is 3 CPU, 0 GPU, on node b (10.0.0.1) of 2"
+        "it needs 4 CPU, 0 GPU on one node, but the best of 2 nodes, node b (10.0.0.1), has 3 CPU, 0 GPU free"
     )
-    assert shortfall({"CPU": 9}, busy).endswith("no node could hold it even when empty: the largest has 8 CPU, 0 GPU")
+    assert shortfall({"CPU": 9}, busy).endswith("Even when empty, the largest node has only 8 CPU, 0 GPU")
 
 
-def test_resources_that_are_used_up_are_not_listed_by_ray_and_count_as_none() -> None:
+def test_resource_missing_from_the_free_list_counts_as_zero() -> None:
     used_up = [NodeRoom("a", "10.0.0.1", {"CPU": 2.0, "GPU": 1.0}, {"CPU": 1.0})]
-    assert "the largest free bundle is 1 CPU, 0 GPU" in shortfall({"CPU": 1, "GPU": 1}, used_up)
+    assert "has 1 CPU, 0 GPU free" in shortfall({"CPU": 1, "GPU": 1}, used_up)
 
 
-def test_a_bundle_goes_where_fewest_of_its_kind_are_and_there_is_room() -> None:
+def test_spreading_chooses_the_least_used_node_with_room() -> None:
     nodes = [node("a", (8, 0)), node("b", (2, 0)), node("c", (1, 0))]
     assert least_used({"CPU": 2}, nodes, {}) == nodes[0], "most room"
     assert least_used({"CPU": 2}, nodes, {"a": 1}) == nodes[1], "fewest of its kind"
@@ -154,7 +156,7 @@ def test_a_bundle_goes_where_fewest_of_its_kind_are_and_there_is_room() -> None:
     assert least_used({"CPU": 9}, nodes, {}) is None
 
 
-def test_a_wide_bundle_goes_where_it_leaves_least_behind_the_widest_first() -> None:
+def test_multi_gpu_bundles_are_placed_by_best_fit() -> None:
     nodes = [node("a", (64, 8)), node("b", (64, 4)), node("c", (64, 2))]
     wide = {"two": {"CPU": 2, "GPU": 2}, "four": {"CPU": 4, "GPU": 4}, "eight": {"CPU": 8, "GPU": 8}}
     found, left = whole(wide, nodes)
@@ -163,7 +165,7 @@ def test_a_wide_bundle_goes_where_it_leaves_least_behind_the_widest_first() -> N
     assert whole({"nine": {"GPU": 9}}, nodes)[0] == {}
 
 
-def test_equal_bundles_lie_on_as_few_nodes_as_hold_them() -> None:
+def test_equal_bundles_use_as_few_nodes_as_possible() -> None:
     nodes = [node("a", (64, 4)), node("b", (64, 8)), node("c", (64, 6))]
     one = {"CPU": 1, "GPU": 1}
     assert together(one, 6, nodes) == ["c"] * 6, "the smallest that holds all"
@@ -174,7 +176,7 @@ def test_equal_bundles_lie_on_as_few_nodes_as_hold_them() -> None:
 
 
 def packs(pieces: tuple[int, ...], gaps: tuple[int, ...]) -> bool:
-    """By trying every way."""
+    """Return whether the pieces fit into the gaps, by trying every assignment."""
     ways = product(range(len(gaps)), repeat=len(pieces))
     return any(
         all(sum(piece for piece, at in zip(pieces, way, strict=True) if at == i) <= gap for i, gap in enumerate(gaps))
@@ -183,7 +185,7 @@ def packs(pieces: tuple[int, ...], gaps: tuple[int, ...]) -> bool:
 
 
 @pytest.mark.parametrize("gaps", [(8, 8), (4, 6, 6), (3, 5, 8), (7, 7, 1)])
-def test_a_cluster_is_refused_exactly_when_no_way_of_putting_the_pieces_works(gaps: tuple[int, ...]) -> None:
+def test_never_fits_agrees_with_exhaustive_search(gaps: tuple[int, ...]) -> None:
     for pieces in product((1, 2, 4, 8), repeat=4):
         assert never_fits(pieces, gaps) is not packs(pieces, gaps), pieces
     for pieces in product((1, 3, 4, 5), repeat=4):

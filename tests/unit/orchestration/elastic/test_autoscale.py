@@ -1,4 +1,4 @@
-"""The number of samplers of a live run: orders, the policy, and who gives them."""
+"""Scaling requests, the control actor and the autoscaling policy."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.told import Told
 
 
 class Pool:
-    """Remembers what it was told; has room for four."""
+    """A stand-in for a sampler pool with room for four samplers."""
 
     def __init__(self, num_samplers: int) -> None:
         self.roster = SimpleNamespace(num_wanted=num_samplers, num_lost=0, num_stranded=0, history=[])
@@ -34,7 +34,7 @@ class Pool:
 
 
 class Played:
-    """Answers like the control actor, at once."""
+    """A stand-in for the control actor that answers immediately."""
 
     def __init__(self) -> None:
         self.exchange = self
@@ -61,48 +61,48 @@ def make(num_samplers: int, autoscale: AutoscaleSection | None = None) -> tuple[
 
 
 def order(scaling: Scaling, control: Played, num_samplers: int) -> None:
-    """Until it was taken."""
+    """Send a request and poll until the driver has applied it."""
     control.order = num_samplers
     for _ in range(2):
         scaling._next_look = 0.0
         scaling.attend()
 
 
-def test_an_order_changes_the_number_and_the_status_says_so() -> None:
+def test_request_changes_the_sampler_count_and_the_status() -> None:
     scaling, pool, control, said = make(2)
     order(scaling, control, 3)
     assert pool.roster.num_wanted == 3
-    assert said == ["3 samplers from now on, were 2 (ordered)"]
+    assert said == ["Scaling from 2 to 3 samplers (requested)."]
     assert [status["num_wanted"] for status in control.posted] == [2, 3]
     scaling.attend()
-    assert len(control.posted) == 2, "it looks now and then"
+    assert len(control.posted) == 2, "polls are rate-limited"
 
 
-def test_an_order_that_cannot_be_met_is_told_and_changes_nothing() -> None:
+def test_impossible_request_is_logged_and_changes_nothing() -> None:
     scaling, pool, control, said = make(2)
     order(scaling, control, 9)
     assert pool.roster.num_wanted == 2
-    assert said == ["9 samplers ordered, but there are places for 4 samplers"]
+    assert said == ["Cannot scale to 9 samplers (requested): there are places for 4 samplers."]
 
 
-def test_the_policy_adds_a_sampler_where_the_learner_waits() -> None:
+def test_policy_adds_a_sampler_when_the_learner_waits() -> None:
     section = AutoscaleSection(min_samplers=1, max_samplers=4, interval_steps=2)
     scaling, pool, _, said = make(2, section)
     scaling.after_step(1, StepWait(0.5, 0.0))
     assert pool.roster.num_wanted == 2
     scaling.after_step(2, StepWait(0.5, 0.0))
     assert pool.roster.num_wanted == 3
-    assert said == ["3 samplers from now on, were 2 (the learner waited 50%, samplers idled 0% of the last step)"]
+    assert said == ["Scaling from 2 to 3 samplers (the learner waited 50% and samplers idled 0% of the last step)."]
 
 
-def test_without_a_policy_the_number_stays() -> None:
+def test_sampler_count_is_constant_without_a_policy() -> None:
     scaling, pool, _, said = make(2)
     for step in range(5):
         scaling.after_step(step, StepWait(0.9, 0.0))
     assert pool.roster.num_wanted == 2 and said == []
 
 
-def test_the_policy_sends_away_what_finds_no_room_and_asks_for_no_more_for_a_while() -> None:
+def test_policy_removes_unplaceable_samplers_and_stops_growing() -> None:
     section = AutoscaleSection(min_samplers=1, max_samplers=4, interval_steps=1, target_wait_ratio=0.1)
     scaling, pool, _, said = make(2, section)
     waits = StepWait(learner_wait_share=0.5, sampler_idle_share=0.0)
@@ -131,11 +131,11 @@ def section(**changes: object) -> AutoscaleSection:
         (0.0, 0.99, 1, 2, {}, 1),
         (0.9, 0.0, 15, 2, {"step_samplers": 4}, 16),
         (0.0, 0.99, 3, 2, {"step_samplers": 4, "min_samplers": 2}, 2),
-        (0.0, 0.0, 20, 1, {}, 16),  # a number outside the limits is brought back at once
+        (0.0, 0.0, 20, 1, {}, 16),  # a count outside the limits is corrected immediately
         (0.0, 0.0, 1, 1, {"min_samplers": 3}, 3),
     ],
 )
-def test_the_policy_moves_towards_the_slower_side_within_its_limits(
+def test_policy_follows_the_bottleneck_within_its_limits(
     wait: float, idle: float, num_samplers: int, steps: int, changes: dict[str, int], wanted: int
 ) -> None:
     policy, here = Autoscaler(section(**changes)), {"num_wanted": num_samplers, "num_ready": num_samplers}
@@ -143,7 +143,7 @@ def test_the_policy_moves_towards_the_slower_side_within_its_limits(
 
 
 class Pipeline:
-    """A step takes max(learn, work / n) seconds, each part with some noise; whoever is faster waits."""
+    """A model of asynchronous training with n samplers. A step takes max(learn, work / n) seconds, plus noise."""
 
     def __init__(self, learn: float, work: float, noise: float = 0.0) -> None:
         self.learn, self.work, self.noise, self.draws = learn, work, noise, random.Random(0)
@@ -156,7 +156,7 @@ class Pipeline:
 
 
 def numbers(pipeline: Pipeline, start: int, num_steps: int, **changes: object) -> list[int]:
-    """Samplers of each step of a closed loop."""
+    """Run the policy against `pipeline`, and return the number of samplers in each step."""
     scaling, num_samplers, found = Autoscaler(section(**changes)), start, []
     for _ in range(num_steps):
         found.append(num_samplers)
@@ -168,20 +168,22 @@ def numbers(pipeline: Pipeline, start: int, num_steps: int, **changes: object) -
 @pytest.mark.parametrize("start", [1, 3, 16])
 @pytest.mark.parametrize("work", [0.4, 1.0, 1.5, 2.3, 7.9, 30.0])
 @pytest.mark.parametrize("step_samplers", [1, 3])
-def test_a_loop_comes_to_rest_where_the_learner_hardly_waits(work: float, start: int, step_samplers: int) -> None:
+def test_policy_converges_to_a_count_at_which_the_learner_rarely_waits(
+    work: float, start: int, step_samplers: int
+) -> None:
     pipeline = Pipeline(learn=1.0, work=work)
     found = numbers(pipeline, start, 80, step_samplers=step_samplers)
     rest = found[-1]
     assert set(found[-30:]) == {rest}, found
     assert pipeline.step(rest).learner_wait_share <= 0.1 or rest == 16
     fewer = max(1, rest - step_samplers)
-    assert fewer == rest or pipeline.step(fewer).learner_wait_share >= 0.05, "no sampler too many"
+    assert fewer == rest or pipeline.step(fewer).learner_wait_share >= 0.05, "fewer samplers would have been enough"
     rises = sum(b > a for a, b in zip(found, found[1:], strict=False))
     falls = sum(b < a for a, b in zip(found, found[1:], strict=False))
-    assert not (rises and falls), f"it went one way only: {found}"
+    assert not (rises and falls), f"the count changed direction: {found}"
 
 
-def test_steps_with_samplers_missing_say_nothing() -> None:
+def test_policy_ignores_steps_with_missing_samplers() -> None:
     scaling = Autoscaler(section())
     for _ in range(10):
         assert scaling.observe(StepWait(0.9, 0.0), num_wanted=4, num_ready=3) == 4
@@ -199,33 +201,33 @@ NARROW = rollout(autoscale={"min_samplers": 3, "max_samplers": 8})
 @pytest.mark.parametrize(
     ("section", "num_samplers", "said"),
     [
-        (rollout(), 1, "1 sampler would be fewer than the run may have, 2 (rollout.min_samplers); ask for 2 or more"),
+        (rollout(), 1, "Cannot scale to 1 sampler: the minimum is 2 (rollout.min_samplers). Ask for 2 or more"),
         (rollout(), 2, None),
         (rollout(), 1000, None),
-        (NARROW, 2, "fewer than the run may have, 3"),
+        (NARROW, 2, "the minimum is 3"),
         (NARROW, 3, None),
         (NARROW, 8, None),
-        (NARROW, 9, "more than the run's policy allows, 8"),
+        (NARROW, 9, "the maximum is 8"),
     ],
 )
-def test_a_number_out_of_range_is_refused_with_what_may_be_had(section, num_samplers: int, said: str | None) -> None:
+def test_count_out_of_range_is_refused_with_the_limit(section, num_samplers: int, said: str | None) -> None:
     found = refusal(section, num_samplers)
     assert found is None if said is None else said in (found or "")
     assert "cluster.colocate" in (refusal(section, num_samplers, is_colocated=True) or "")
 
 
-def test_the_last_order_is_taken_once_and_the_status_is_what_the_driver_posted() -> None:
+def test_control_actor_delivers_the_latest_request_once_and_stores_the_status() -> None:
     control = Control(rollout())
     assert control.status() == {} and control.exchange({"num_wanted": 4}) is None
-    assert control.scale(6) == (True, "6 samplers ordered, were 4")
+    assert control.scale(6) == (True, "6 samplers requested (previously 4)")
     assert control.scale(5)[0] and not control.scale(1)[0]
     assert [control.exchange({"num_wanted": 5}) for _ in range(2)] == [5, None]
     assert control.status()["num_wanted"] == 5 and control.status()["age_seconds"] >= 0
 
 
 @pytest.mark.parametrize(("work", "most"), [(1.5, 0), (2.6, 0), (9.4, 2), (5.5, 6)])
-def test_noise_does_not_make_it_oscillate(work: float, most: int) -> None:
-    """With 5 samplers for 5.5 the learner waits 9% of a step, next to the target: the number may change, seldom."""
+def test_noise_does_not_make_the_policy_oscillate(work: float, most: int) -> None:
+    """Five samplers for work 5.5 make the learner wait 9% of a step, near the target. Rare changes are fine there."""
     found = numbers(Pipeline(learn=1.0, work=work, noise=0.05), 1, 300, interval_steps=4)
     assert sum(a != b for a, b in zip(found[60:], found[61:], strict=False)) <= most, found
     assert max(found[60:]) - min(found[60:]) <= 1
