@@ -13,7 +13,7 @@ import numpy as np
 
 from quorum.configs.schema import RunConfig
 from quorum.learner.plan import StepTable, needs_reference
-from quorum.orchestration.cluster.machine import gpus_of
+from quorum.orchestration.cluster.machine import ACCELERATOR
 from quorum.orchestration.cluster.plan import ResourcePlan
 from quorum.orchestration.cluster.stack import Stack
 from quorum.orchestration.driver.generation import RolloutPhase
@@ -356,7 +356,12 @@ def find_rank_accelerators(stack: Stack) -> list[str]:
         node_ids = ray.get(calls, timeout=NODE_QUERY_SECONDS)
     except ray.exceptions.RayError:  # The next update reports a failed rank and restarts it.
         return []
-    kinds = {node["NodeID"]: gpu.name for node in ray.nodes() for gpu in gpus_of([node["Resources"]])}
+    kinds = {
+        node["NodeID"]: name.removeprefix(ACCELERATOR)
+        for node in ray.nodes()
+        for name in node["Resources"]
+        if name.startswith(ACCELERATOR)
+    }
     return [kinds.get(node_id, "") for node_id in node_ids]
 
 
