@@ -53,7 +53,7 @@ def end(actor: Any, info: SamplerInfo | None) -> None:
     task.remote(info.pid, info.started_at)
 
 
-def num_lately(times: deque[float], now: float) -> int:
+def count_last_hour(times: deque[float], now: float) -> int:
     """Drop the timestamps that are more than an hour old from `times`, and return how many remain."""
     while times and now - times[0] > HOUR_SECONDS:
         times.popleft()
@@ -62,7 +62,7 @@ def num_lately(times: deque[float], now: float) -> int:
 
 PROBES_PER_DEADLINE = 4
 """Minimum number of health probes of a busy sampler within `deadlines.rollout_seconds`."""
-KNOWN_GROUPS = 3
+MIN_GROUPS_FOR_SPEED = 3
 """Number of groups that a sampler must finish before its speed is compared with the others."""
 SLOW_RATIO = 3.0
 """A sampler is a straggler if its time per token exceeds the median by this factor."""
@@ -70,7 +70,7 @@ SLOW_RATIO = 3.0
 
 def stragglers(samplers: Iterable[SamplerHandle]) -> list[tuple[SamplerHandle, float]]:
     """Update each sampler's `is_slow`. Return the new stragglers with their time per token relative to the median."""
-    known = [sampler for sampler in samplers if sampler.num_finished >= KNOWN_GROUPS]
+    known = [sampler for sampler in samplers if sampler.num_finished >= MIN_GROUPS_FOR_SPEED]
     if len(known) < 2:
         return []
     median = statistics.median_low(sampler.seconds_per_token for sampler in known)
@@ -95,7 +95,7 @@ class Restarts:
     def __init__(self, section: RestartSection) -> None:
         self._section = section
         self._times: deque[float] = deque()
-        self._fruitless: Counter[int] = Counter()
+        self._num_unproductive: Counter[int] = Counter()
         """The number of consecutive samplers that failed before finishing a group, by slot."""
         self.failed_starts: Counter[int] = Counter()
         """The number of consecutive failed starts, by slot."""
@@ -107,17 +107,17 @@ class Restarts:
         """
         if self.failed_starts[slot] >= MAX_FAILED_STARTS:
             return f"{MAX_FAILED_STARTS} consecutive replacements failed to start"
-        if num_lately(self._times, now) >= self._section.max_restarts:
+        if count_last_hour(self._times, now) >= self._section.max_restarts:
             return (
                 f"{self._section.max_restarts} samplers were replaced in the last hour (rollout.restart.max_restarts)"
             )
-        self._fruitless[slot] = fruitless = 0 if did_work else self._fruitless[slot] + 1
-        if fruitless >= MAX_FRUITLESS:
+        self._num_unproductive[slot] = unproductive = 0 if did_work else self._num_unproductive[slot] + 1
+        if unproductive >= MAX_FRUITLESS:
             return f"{MAX_FRUITLESS} consecutive samplers failed before finishing a group"
         self._times.append(now)
-        if fruitless <= 1:
+        if unproductive <= 1:
             return now
-        wait = self._section.backoff_seconds * 2.0 ** (fruitless - 2)
+        wait = self._section.backoff_seconds * 2.0 ** (unproductive - 2)
         return now + min(wait, self._section.max_backoff_seconds)
 
 
@@ -224,16 +224,16 @@ class Roster:
         """The error that prevents the pool from continuing, if there is one."""
         self.num_lost = 0
         self._lost_at: deque[float] = deque()
-        self._starved_at: dict[int, float] = {}
+        self._oom_killed_at: dict[int, float] = {}
         """The time at which a sampler was last killed for lack of memory, by slot."""
         self._restarts = Restarts(section.restart)
         self._due: dict[int, float] = {}
         """The time at which each scheduled replacement starts, by slot."""
         self._ending: dict[SamplerHandle, float] = {}
         """Retired samplers that are shutting down, with the time at which each is killed if it has not finished."""
-        self._lives: Counter[int] = Counter()
+        self._num_starts: Counter[int] = Counter()
         """The number of samplers started so far, by slot."""
-        self._looked_at = 0.0
+        self._checked_at = 0.0
         self._is_up = False
         """Whether the initial samplers have all started. Until then, any failed start is fatal."""
 
@@ -249,7 +249,7 @@ class Roster:
     @property
     def num_lost_lately(self) -> int:
         """Number of samplers that failed in the last hour."""
-        return num_lately(self._lost_at, time.monotonic())
+        return count_last_hour(self._lost_at, time.monotonic())
 
     @property
     def num_starting(self) -> int:
@@ -266,7 +266,7 @@ class Roster:
 
     def add(self) -> None:
         """Start a sampler in a new slot. Raise ResourceError if the pool cannot grow."""
-        self._start(len(self._lives))
+        self._start(len(self._num_starts))
 
     def await_started(self) -> None:
         """Wait for the initial samplers. Raise ResourceError if one fails or the start timeout expires."""
@@ -282,11 +282,11 @@ class Roster:
     def look_around(self) -> None:
         """Check health, pending starts, draining nodes and due replacements, at most once every `POLL_SECONDS`."""
         now = time.monotonic()
-        if now - self._looked_at < POLL_SECONDS:
+        if now - self._checked_at < POLL_SECONDS:
             return
-        self._looked_at = now
+        self._checked_at = now
         self._evict_from_draining_nodes()
-        self._look_at_starts(now)
+        self._check_starts(now)
         for slot in [slot for slot, when in self._due.items() if when <= now]:
             del self._due[slot]
             self._start(slot)
@@ -297,7 +297,7 @@ class Roster:
             self._end(sampler)
         for sampler in self.in_state(*ALIVE, SamplerState.DRAINING):
             if not sampler.is_in_transfer:
-                self._look_at(sampler, now)
+                self._check_sampler(sampler, now)
         for sampler, ratio in stragglers(self.samplers):
             self.tell(
                 f"sampler {sampler.sampler_id} is slow: it takes {ratio:.1f} times the median time per token, so it "
@@ -312,7 +312,7 @@ class Roster:
         if draining := self._placements.draining_nodes():
             for sampler in self._staying():
                 if (node_id := self._placements.node_of(sampler.slot)) in draining:
-                    sampler.is_evicted, slot = True, len(self._lives)
+                    sampler.is_evicted, slot = True, len(self._num_starts)
                     self._placements.inherit(slot, sampler.slot)
                     self._start(slot)
                     self.tell(
@@ -335,10 +335,10 @@ class Roster:
         except ResourceError as error:
             self._start_failed(sampler, f"sampler {sampler.sampler_id} did not start, because {error}")
 
-    def _look_at_starts(self, now: float) -> None:
+    def _check_starts(self, now: float) -> None:
         """Advance the samplers that are starting. The start timeout restarts when a sampler is placed on a node."""
         for sampler in self.in_state(SamplerState.STARTING):
-            if sampler.placed_ref is not None and _is_there(sampler.placed_ref):  # The engine gets a full timeout.
+            if sampler.placed_ref is not None and _is_resolved(sampler.placed_ref):  # The engine gets a full timeout.
                 sampler.placed_ref, sampler.is_stranded, sampler.since = None, False, now
             if sampler.placed_ref is None and sampler.is_preparing:
                 self._prepare(sampler, now)
@@ -351,7 +351,7 @@ class Roster:
                 self.tell(f"{self._why_late(sampler)} It keeps waiting for a node.")
                 sampler.is_stranded, sampler.since = True, now
 
-    def _look_at(self, sampler: SamplerHandle, now: float) -> None:
+    def _check_sampler(self, sampler: SamplerHandle, now: float) -> None:
         """Send a health probe if one is due, and mark a silent sampler as suspect or failed.
 
         A dead sampler is detected by the next failed call, which for an idle one comes within
@@ -369,8 +369,8 @@ class Roster:
         if not is_busy and silent > 2 * patience:
             self.lose(sampler, f"it has not answered for {silent:.0f} s (deadlines.probe_seconds {patience:g})")
         elif is_busy and silent > limit:
-            is_deaf = sampler.is_probed and now - sampler.probed_at > every
-            why = "the actor does not respond" if is_deaf else "the actor responds, so the engine hangs"
+            is_unresponsive = sampler.is_probed and now - sampler.probed_at > every
+            why = "the actor does not respond" if is_unresponsive else "the actor responds, so the engine hangs"
             self.lose(
                 sampler,
                 f"it has produced no token for {silent:.0f} s (deadlines.rollout_seconds {limit:g}) with groups "
@@ -412,16 +412,16 @@ class Roster:
         if sampler.state in (SamplerState.DEAD, SamplerState.RETIRED):
             return
         was_leaving, did_work = sampler.state is SamplerState.DRAINING or sampler.is_evicted, sampler.num_finished > 0
-        self._bury(sampler)
+        self._kill_failed(sampler)
         self._count_loss()
-        told = f"sampler {sampler.sampler_id} is lost: {reason.rstrip('.')}"
+        message = f"sampler {sampler.sampler_id} is lost: {reason.rstrip('.')}"
         if groups := self._give_back(sampler, True):
-            told += f"; {groups} were requeued"
+            message += f"; {groups} were requeued"
         if was_leaving:
             self._placements.release(sampler.slot)
         else:
-            told += f"; {self._plan_next(sampler.slot, did_work)}"
-        self.tell(told)
+            message += f"; {self._schedule_replacement(sampler.slot, did_work)}"
+        self.tell(message)
         self._check_strength(sampler.slot, reason)
 
     def remove(self, count: int) -> list[SamplerHandle]:
@@ -470,7 +470,7 @@ class Roster:
         self._ending.clear()
         self._due.clear()
 
-    def _bury(self, sampler: SamplerHandle) -> None:
+    def _kill_failed(self, sampler: SamplerHandle) -> None:
         sampler.enter(SamplerState.DEAD)
         self.samplers.remove(sampler)
         end(sampler.actor, sampler.info)
@@ -484,8 +484,8 @@ class Roster:
         import ray
 
         options, settings = self._placements.options(slot), self._placements.settings(slot)
-        name = settings.sampler_id + (f".{self._lives[slot]}" if self._lives[slot] else "")
-        self._lives[slot] += 1
+        name = settings.sampler_id + (f".{self._num_starts[slot]}" if self._num_starts[slot] else "")
+        self._num_starts[slot] += 1
         driver = ray.get_runtime_context().get_node_id(), os.getpid()
         settings = replace(settings, sampler_id=name, driver=driver)
         named = {} if self._namespace is None else {"name": name, "namespace": self._namespace}
@@ -516,7 +516,7 @@ class Roster:
         self._restarts.failed_starts[sampler.slot] = 0
 
     def _start_failed(self, sampler: SamplerHandle, why: str, *, was_killed: bool = False) -> None:
-        self._bury(sampler)
+        self._kill_failed(sampler)
         if not self._is_up:
             self.failure = ResourceError(why)
             return
@@ -524,13 +524,13 @@ class Roster:
             self._count_loss()  # An external kill does not count against the slot.
         else:
             self._restarts.failed_starts[sampler.slot] += 1
-        self.tell(f"{why.rstrip('.')}; {self._plan_next(sampler.slot, did_work=False)}")
+        self.tell(f"{why.rstrip('.')}; {self._schedule_replacement(sampler.slot, did_work=False)}")
         self._check_strength(sampler.slot, why)
 
     def _why_late(self, sampler: SamplerHandle) -> str:
         """Explain why a sampler did not start within the timeout."""
         seconds, name = self._deadlines.start_seconds, sampler.sampler_id
-        if sampler.placed_ref is None or _is_there(sampler.placed_ref):
+        if sampler.placed_ref is None or _is_resolved(sampler.placed_ref):
             return (
                 f"sampler {name}: its engine was not ready within {seconds:g} s (deadlines.start_seconds). Raise that "
                 "timeout if the model needs longer to load."
@@ -540,7 +540,7 @@ class Roster:
             "Free resources or lower rollout.num_samplers."
         )
 
-    def _plan_next(self, slot: int, did_work: bool) -> str:
+    def _schedule_replacement(self, slot: int, did_work: bool) -> str:
         """Schedule a replacement if the restart budget allows it, and describe the outcome for the log."""
         now = time.monotonic()
         when = self._restarts.due(slot, now, did_work=did_work)
@@ -554,7 +554,7 @@ class Roster:
         """Set `failure` if too few samplers remain, or if a slot ran out of memory twice within an hour."""
         if KILLED_FOR_MEMORY in reason:
             now = time.monotonic()
-            before, self._starved_at[slot] = self._starved_at.get(slot), now
+            before, self._oom_killed_at[slot] = self._oom_killed_at.get(slot), now
             if before is not None and now - before < HOUR_SECONDS:
                 self.failure = RolloutError(
                     f"A sampler and its replacement died of the same cause: {reason}. Lower "
@@ -568,7 +568,7 @@ class Roster:
             )
 
 
-def _is_there(ref: Any) -> bool:
+def _is_resolved(ref: Any) -> bool:
     import ray
 
     return bool(ray.wait([ref], timeout=0)[0])

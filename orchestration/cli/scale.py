@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from quorum.orchestration.elastic.control import RunControl
     from quorum.orchestration.jobs.client import Job, Jobs
 
-LOOK_SECONDS = 0.5
+POLL_SECONDS = 0.5
 READY = "ready"
 GONE = ("dead", "retired")
 """The states of samplers that have left the run for good."""
@@ -50,7 +50,7 @@ def scale(
     from quorum.orchestration.records.run_dir import read_config, resolve_run
 
     if (found := submitted_run(run, address)) is not None:
-        raise typer.Exit(_by_job(*found, samplers, wait, no_wait))
+        raise typer.Exit(_scale_through_job(*found, samplers, wait, no_wait))
     path = resolve_run(run)
     with connected(path) as control:
         if wait is None and not no_wait:
@@ -58,10 +58,10 @@ def scale(
         seen: list[str] = control.status().get("events", [])
         tell(f"run {path.name}: {control.scale(samplers)}", flush=True)
         if wait is not None and not no_wait:
-            _await(control, path, samplers, wait, seen)
+            _wait_until_scaled(control, path, samplers, wait, seen)
 
 
-def _by_job(jobs: Jobs, job: Job, num_samplers: int, wait: float | None, no_wait: bool) -> int:
+def _scale_through_job(jobs: Jobs, job: Job, num_samplers: int, wait: float | None, no_wait: bool) -> int:
     """Scale a submitted run through a job on its cluster, and return that job's exit code."""
     if not job.is_live:
         raise ConfigError(
@@ -76,7 +76,7 @@ def _by_job(jobs: Jobs, job: Job, num_samplers: int, wait: float | None, no_wait
     return followed(jobs, order, order=f"the request for {num_samplers} samplers")
 
 
-def _await(control: RunControl, path: Path, num_samplers: int, seconds: float, seen: list[str]) -> None:
+def _wait_until_scaled(control: RunControl, path: Path, num_samplers: int, seconds: float, seen: list[str]) -> None:
     """Print status changes and events until exactly `num_samplers` samplers are ready, for at most `seconds`."""
     from quorum.orchestration.elastic.control import sampler_count
 
@@ -99,7 +99,7 @@ def _await(control: RunControl, path: Path, num_samplers: int, seconds: float, s
                 f"Run {path} did not reach {num_samplers} ready samplers within {seconds:g} s ({line}). The request "
                 "stays in effect. Wait longer with --wait, or check the run's output for the cause."
             )
-        time.sleep(LOOK_SECONDS)
+        time.sleep(POLL_SECONDS)
 
 
 def is_reached(status: dict[str, Any], num_samplers: int) -> bool:

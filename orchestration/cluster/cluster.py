@@ -42,17 +42,17 @@ ENVIRONMENT = {
     "RAY_event_stats": "0",
 }
 """Default environment variables for the driver and a local Ray instance. Values set by the user take precedence."""
-OF_A_LOCAL_RAY = KEPT_MEMORY | {"RAY_worker_niceness": "0"}
+LOCAL_RAY_ENVIRONMENT = KEPT_MEMORY | {"RAY_worker_niceness": "0"}
 """Further default environment variables for a local Ray instance.
 
 Ray runs workers at niceness 15 by default. Beside busy programs, they would get about 5% of the CPU time.
 """
 START_ATTEMPTS = 3
 """Number of attempts to start a local Ray instance."""
-_TOO_SLOW = "timed out during startup"
+_STARTUP_TIMEOUT_TEXT = "timed out during startup"
 REQUEST_SECONDS = 5.0
 """Timeout for a resource request to the autoscaler and for a query for draining nodes."""
-HINT = "_soft_target_node_id"
+PREFERRED_NODE_ARGUMENT = "_soft_target_node_id"
 """The private argument of `ray.util.placement_group` that names a preferred node."""
 DRAIN_POLL_SECONDS = 1.0
 """Minimum interval between two queries for draining nodes."""
@@ -116,9 +116,9 @@ class Cluster:
         common = {"namespace": namespace, "log_to_driver": False, "logging_level": "ERROR"}
         cluster = cls(plan, namespace, is_local, config.deadlines.start_seconds)
         try:
-            with deaf_children(), _own_signal_handlers():  # Defer signals until our handlers are restored.
+            with deaf_children(), _preserve_signal_handlers():  # Defer signals until our handlers are restored.
                 if is_local:
-                    cluster._start_here(common)
+                    cluster._start_local(common)
                 else:
                     ray.init(address=config.cluster.address, **common)
                 cluster.address = ray.get_runtime_context().gcs_address
@@ -138,7 +138,7 @@ class Cluster:
         node = _own_node() if self.is_local else None
         return None if node is None else Path(node.get_logs_dir_path())
 
-    def _start_here(self, common: dict[str, Any]) -> None:
+    def _start_local(self, common: dict[str, Any]) -> None:
         """Start a local Ray instance, and a watchdog that kills its processes if the driver dies."""
         self.mark = watchdog.new_mark("run")
         self._watchdog = watchdog.start(self.mark)
@@ -174,13 +174,17 @@ class Cluster:
         import ray
 
         # Only this hint is soft. A selector for the node's ID would tie the group to that node even after it left.
-        can_hint = node_id and not self.is_local and HINT in inspect.signature(ray.util.placement_group).parameters
+        can_hint = (
+            node_id
+            and not self.is_local
+            and PREFERRED_NODE_ARGUMENT in inspect.signature(ray.util.placement_group).parameters
+        )
         group = ray.util.placement_group(
             [dict(bundle)] * count,
             strategy="STRICT_PACK",
             name=f"{self.namespace}-{name}",
             bundle_label_selector=[selector] * count if (selector := self._selector(_kind(name))) else None,
-            **({HINT: node_id} if can_hint else {}),
+            **({PREFERRED_NODE_ARGUMENT: node_id} if can_hint else {}),
         )
         self._groups[group.id] = _Reserved(name, group, node_id)
         return group
@@ -386,13 +390,13 @@ def start_ray(mark: str, **options: Any) -> None:
 
     for attempt in range(1, START_ATTEMPTS + 1):
         try:
-            environment = watchdog.marking(mark, defaults=OF_A_LOCAL_RAY)
+            environment = watchdog.marking(mark, defaults=LOCAL_RAY_ENVIRONMENT)
             with environment, deaf_children(), _private_token(), without_job_config():
                 ray.init(address="local", _node_ip_address="127.0.0.1", include_dashboard=False, **options)
-            _end_by_force(mark)
+            _kill_on_shutdown(mark)
             return
         except Exception as error:
-            if _TOO_SLOW not in str(error) or attempt == START_ATTEMPTS:
+            if _STARTUP_TIMEOUT_TEXT not in str(error) or attempt == START_ATTEMPTS:
                 raise
         ray.shutdown()
         watchdog.end_marked(mark)
@@ -417,7 +421,7 @@ def _own_node() -> Any:
     return ray._private.worker._global_node  # Ray has no public API for this.
 
 
-def _end_by_force(mark: str) -> None:
+def _kill_on_shutdown(mark: str) -> None:
     """Make `ray.shutdown` kill Ray's processes. It normally sends SIGTERM, which our child processes block."""
     if (node := _own_node()) is not None:
         kill = node.kill_all_processes
@@ -438,7 +442,7 @@ def hush() -> None:
 
 
 @contextmanager
-def _own_signal_handlers() -> Iterator[None]:
+def _preserve_signal_handlers() -> Iterator[None]:
     """Restore our signal handlers after Ray's startup, which replaces the SIGTERM handler.
 
     Signals are deferred until then, because parts of the startup would swallow an exception raised by a handler. If

@@ -29,7 +29,7 @@ _LOG = logging.getLogger(__name__)
 STALLED_SECONDS = 300.0
 """Downloads fail after this long without data on any node. The Hub client retries on its own until then."""
 POLL_SECONDS = 1.0
-TOLD_SECONDS = 20.0
+PROGRESS_LOG_SECONDS = 20.0
 """Minimum interval between two progress messages."""
 GB = 1e9
 Model = tuple[str, str | None]
@@ -131,7 +131,7 @@ class Downloads:
 
     def _log_progress(self) -> None:
         now, progress = time.monotonic(), self._progress
-        if progress and now - self._logged_at > TOLD_SECONDS:
+        if progress and now - self._logged_at > PROGRESS_LOG_SECONDS:
             self._logged_at = now
             slowest = min(progress, key=lambda stream: progress[stream][0] / progress[stream][1])
             done, size = progress[slowest]
@@ -172,14 +172,14 @@ def fetch(name: str, revision: str | None) -> Iterator[tuple[int, int]]:
             f"{name} needs {size / GB:.1f} GB, but {constants.HF_HUB_CACHE} has only {free / GB:.1f} GB free. Free "
             "some space, or set HF_HOME to a folder on a larger disk."
         )
-    before = told = _size_of(folder)
+    before = reported = _size_of(folder)
     names = [file.filename for file in files]
     executor = ThreadPoolExecutor(1)
     try:
         download = executor.submit(snapshot_download, name, revision=revision, allow_patterns=names)
         while not wait([download], timeout=POLL_SECONDS).done:
-            if (now := _size_of(folder)) != told:
-                told = now
+            if (now := _size_of(folder)) != reported:
+                reported = now
                 yield now - before, size
         download.result(timeout=0)
     finally:

@@ -31,9 +31,9 @@ from quorum.types import Device, WeightBackend
 
 # ---- Reservations: each sampler stays on one node, and ranks use as few nodes as possible.
 
-SETTLE_SECONDS = 3.0
+RESOURCE_UPDATE_SECONDS = 3.0
 """Longest wait for Ray's view of free resources to catch up. Nodes report every 0.1 s, or less often when busy."""
-LEAST = 1e-3
+MIN_RESOURCE_AMOUNT = 1e-3
 """The smallest amount of a CPU or GPU that is not a rounding error."""
 
 
@@ -64,8 +64,8 @@ def reserve_places(cluster: Cluster, plan: ResourcePlan) -> Places:
     Raises:
         ResourceError: the ranks were not placed within `deadlines.start_seconds`.
     """
-    wide = {name: bundle for name, bundle in _own_bundles(plan).items() if bundle.get("GPU", 0) > 1}
-    live = {node.node_id: node for node in _settled_nodes(cluster, plan)}
+    wide = {name: bundle for name, bundle in _dedicated_bundles(plan).items() if bundle.get("GPU", 0) > 1}
+    live = {node.node_id: node for node in _wait_for_resource_updates(cluster, plan)}
     targets, left = whole(wide, cluster.eligible("sampler", list(live.values())))
     live |= {node.node_id: node for node in left}
     rooms = cluster.eligible(plan.rank_kind, list(live.values()))
@@ -96,29 +96,30 @@ def reserve_samplers(cluster: Cluster, plan: ResourcePlan, places: Places) -> No
     Raises:
         ResourceError: a sampler was not placed within `deadlines.start_seconds`.
     """
-    for name, bundle in _own_bundles(plan).items():
+    for name, bundle in _dedicated_bundles(plan).items():
         if name not in places.samplers:
             places.samplers[name] = Place(cluster.reserve(name, bundle))
     cluster.await_placed([place.group for place in places.samplers.values()])
 
 
-def _own_bundles(plan: ResourcePlan) -> dict[str, dict[str, float]]:
+def _dedicated_bundles(plan: ResourcePlan) -> dict[str, dict[str, float]]:
     """Return the resources of each sampler that is not colocated with ranks, by sampler ID."""
     own = {} if plan.colocate else {f"sampler-{slot}": one.bundle for slot, one in enumerate(plan.samplers)}
     return own | {f"teacher-{slot}": one.bundle for slot, one in enumerate(plan.teachers)}
 
 
-def _settled_nodes(cluster: Cluster, plan: ResourcePlan) -> list[NodeRoom]:
+def _wait_for_resource_updates(cluster: Cluster, plan: ResourcePlan) -> list[NodeRoom]:
     """Return the live nodes, once Ray has registered the resources that earlier runs released.
 
     Nodes report this up to a few seconds after a run ends. Ranks placed before then would stay spread over more nodes
-    than necessary. Resources used outside placement groups look the same, so the wait ends after `SETTLE_SECONDS`.
+    than necessary. Resources used outside placement groups look the same, so the wait ends after
+    `RESOURCE_UPDATE_SECONDS`.
     """
     kind, began = "GPU" if plan.total_gpus else "CPU", time.monotonic()
     while True:
         rooms, taken = nodes_of_cluster(), cluster.taken()
         missing = (node.total.get(kind, 0) - node.free.get(kind, 0) - taken[node.node_id][kind] for node in rooms)
-        if max(missing, default=0) < LEAST or time.monotonic() - began > SETTLE_SECONDS:
+        if max(missing, default=0) < MIN_RESOURCE_AMOUNT or time.monotonic() - began > RESOURCE_UPDATE_SECONDS:
             return rooms
         time.sleep(0.05)
 

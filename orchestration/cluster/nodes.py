@@ -141,17 +141,17 @@ def check_nodes(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeRoom]
     """
     answers = _ask(needs_by_node(config, plan, nodes))
     names = {node.node_id: node.name for node in nodes}
-    blind = {node_id: found for node_id, found in answers.items() if found}
-    if not blind:
+    failed = {node_id: found for node_id, found in answers.items() if found}
+    if not failed:
         return
-    lines = [f"  - node {names[node_id]}: {'; '.join(found)}" for node_id, found in sorted(blind.items())]
-    if any(clause.startswith(("run.dir", "model.path")) for found in blind.values() for clause in found):
+    lines = [f"  - node {names[node_id]}: {'; '.join(found)}" for node_id, found in sorted(failed.items())]
+    if any(clause.startswith(("run.dir", "model.path")) for found in failed.values() for clause in found):
         lines.append(
             "Put run.dir and model.path on storage that is mounted at the same path on all nodes, such as NFS, Lustre "
             "or a ReadWriteMany volume. The user that runs Ray needs write access. The model can also be a Hub name."
         )
     raise ResourceError(
-        f"{len(blind)} of {len(answers)} nodes do not have what their actors need:\n" + "\n".join(lines)
+        f"{len(failed)} of {len(answers)} nodes do not have what their actors need:\n" + "\n".join(lines)
     )
 
 

@@ -17,11 +17,11 @@ from quorum.errors import ResourceError
 from quorum.types import Device, Prompt, SamplingSettings
 from quorum.voting.sources import AverageTeacherOptions, TeacherOptions, make_source
 
-FEWER = (
+_FEWER_ACTORS_ADVICE = (
     "Lower rollout.num_samplers, rollout.tensor_parallel_size (both per entry if you use rollout.fleet) or "
     "learner.num_ranks"
 )
-TAKE_TURNS = ", or set cluster.colocate=true to share each GPU between a sampler and a rank"
+_COLOCATE_ADVICE = ", or set cluster.colocate=true to share each GPU between a sampler and a rank"
 _CAN_GROW = "If the cluster has an autoscaler, set cluster.can_grow=true and cluster.device to wait for more nodes."
 _LABEL_SETTINGS = {
     "sampler": "cluster.sampler_labels",
@@ -183,7 +183,7 @@ class ResourcePlan:
         actors += [("voting replicas", bundle_of(1, 0))] * self.num_replicas
         may_share = bool(self.num_ranks) and not self.colocate and len(set(self.samplers)) == 1
         for kind, total, fix in (
-            ("GPU", self.total_gpus, FEWER + (TAKE_TURNS if may_share else "")),
+            ("GPU", self.total_gpus, _FEWER_ACTORS_ADVICE + (_COLOCATE_ADVICE if may_share else "")),
             ("CPU", self.total_cpus, "Lower these numbers, or run locally with cluster.address=local"),
         ):
             if (have := there.get(kind, 0)) < total:
@@ -321,14 +321,14 @@ def make_plan(
     colocate = config.cluster.colocate and is_cuda and with_samplers
     alike = FleetSection(num_samplers=rollout.num_samplers, tensor_parallel_size=rollout.tensor_parallel_size)
     samplers = [
-        _sampler(config, kind, device, where, colocate)
+        _plan_sampler(config, kind, device, where, colocate)
         for where, kind in enumerate(rollout.fleet or [alike])
         for _ in range(kind.num_samplers if with_samplers else 0)
     ]
     plan = ResourcePlan(
         device=device,
         samplers=tuple(samplers),
-        teachers=(_sampler(config, alike, device),) * num_teachers,
+        teachers=(_plan_sampler(config, alike, device),) * num_teachers,
         num_ranks=config.learner.num_ranks if with_learner else 0,
         cpus_per_rank=config.cluster.cpus_per_rank,
         gpus_per_rank=(0.5 if colocate else 1) if is_cuda else 0,
@@ -341,7 +341,7 @@ def make_plan(
         available_gpus=local_gpus if cluster is None else int(cluster.get("GPU", 0)),
     )
     if colocate:
-        _check_shared(config, plan)
+        _check_colocation(config, plan)
     if cluster is None:
         plan.check_total({"GPU": local_gpus, "CPU": math.inf}, "this machine")
     elif not config.cluster.can_grow:
@@ -360,7 +360,7 @@ def _selectors(config: RunConfig) -> dict[str, Mapping[str, str]]:
     return {setting: selector for setting, selector in selectors.items() if selector and cluster.address != "local"}
 
 
-def _sampler(
+def _plan_sampler(
     config: RunConfig, kind: FleetSection, device: Device, index: int = 0, colocate: bool = False
 ) -> SamplerPlan:
     """Plan one sampler of the fleet entry `kind`. Raise ResourceError if it needs a GPU in a CPU run."""
@@ -375,7 +375,7 @@ def _sampler(
     return SamplerPlan(wanted, workers, config.cluster.cpus_per_sampler * workers, gpus)
 
 
-def _check_shared(config: RunConfig, plan: ResourcePlan) -> None:
+def _check_colocation(config: RunConfig, plan: ResourcePlan) -> None:
     """Raise ResourceError unless every colocated rank is paired with exactly one sampler worker for the whole run."""
     if config.rollout.fleet:
         raise ResourceError(
@@ -434,7 +434,7 @@ def _holds(have: Mapping[str, float], bundle: Mapping[str, float]) -> bool:
     return all(have.get(kind, 0) >= need for kind, need in bundle.items())
 
 
-def _times(have: Mapping[str, float], bundle: Mapping[str, float]) -> float:
+def _num_fitting(have: Mapping[str, float], bundle: Mapping[str, float]) -> float:
     """Return how many times `bundle` fits into `have`. The result may be fractional."""
     return min((have.get(kind, 0) / need for kind, need in bundle.items() if need), default=0)
 
@@ -450,7 +450,7 @@ def least_used(bundle: Mapping[str, float], nodes: Sequence[NodeRoom], used: Map
     """
 
     def rank(node: NodeRoom) -> tuple[Any, ...]:
-        return -used.get(node.node_id, 0), _times(node.free, bundle), _size(node.free)
+        return -used.get(node.node_id, 0), _num_fitting(node.free, bundle), _size(node.free)
 
     return max((node for node in nodes if node.fits(bundle)), key=rank, default=None)
 
@@ -461,9 +461,11 @@ def most_used(bundle: Mapping[str, float], nodes: Sequence[NodeRoom], used: Mapp
     `used` counts bundles by node ID. It also limits the room, because Ray reports free resources with a delay.
     """
     roomy = [
-        node for node in nodes if node.fits(bundle) and _times(node.total, bundle) >= used.get(node.node_id, 0) + 1
+        node
+        for node in nodes
+        if node.fits(bundle) and _num_fitting(node.total, bundle) >= used.get(node.node_id, 0) + 1
     ]
-    return max(roomy, key=lambda node: (used.get(node.node_id, 0), _times(node.free, bundle)), default=None)
+    return max(roomy, key=lambda node: (used.get(node.node_id, 0), _num_fitting(node.free, bundle)), default=None)
 
 
 def whole(wide: Mapping[str, Mapping[str, float]], nodes: Sequence[NodeRoom]) -> tuple[dict[str, str], list[NodeRoom]]:
@@ -486,7 +488,7 @@ def together(bundle: Mapping[str, float], count: int, nodes: Sequence[NodeRoom])
 
     Bundles on the same node are consecutive. The list is shorter than `count` if the nodes are too small.
     """
-    room = {node.node_id: int(_times(node.free, bundle)) for node in nodes}
+    room = {node.node_id: int(_num_fitting(node.free, bundle)) for node in nodes}
     found: list[str] = []
     while (left := count - len(found)) and any(room.values()):
         enough = [node_id for node_id, times in room.items() if times >= left]
@@ -532,11 +534,11 @@ def shortfall(bundle: Mapping[str, float], nodes: Sequence[NodeRoom], labels: Ma
             return f"{needs}, and no live node has these labels"
     if not nodes:
         return f"{needs}, and the cluster has no live node"
-    best = max(nodes, key=lambda node: (_times(node.free, bundle), _size(node.free)))
+    best = max(nodes, key=lambda node: (_num_fitting(node.free, bundle), _size(node.free)))
     text = f"{needs}, but the best of {len(nodes)} nodes, node {best.name}, has {amounts(best.free)} free"
     if any(node.could_hold(bundle) for node in nodes):
         return text
-    largest = max((node.total for node in nodes), key=lambda total: (_times(total, bundle), _size(total)))
+    largest = max((node.total for node in nodes), key=lambda total: (_num_fitting(total, bundle), _size(total)))
     return f"{text}. Even when empty, the largest node has only {amounts(largest)}"
 
 

@@ -39,7 +39,7 @@ def sampler_count(number: int) -> str:
     return f"{number} sampler{'' if number == 1 else 's'}"
 
 
-def fewest(section: RolloutSection) -> int:
+def minimum_samplers(section: RolloutSection) -> int:
     """Return the minimum number of samplers that `rollout.min_samplers` and `rollout.autoscale` allow."""
     return max(section.min_samplers, section.autoscale.min_samplers if section.autoscale else 0)
 
@@ -51,7 +51,7 @@ def refusal(section: RolloutSection, num_samplers: int, *, is_colocated: bool = 
             "This run cannot be scaled, because its samplers share GPUs with the learner ranks (cluster.colocate). "
             "Stop it and resume it with a different layout."
         )
-    least, scale = fewest(section), section.autoscale
+    least, scale = minimum_samplers(section), section.autoscale
     setting = "rollout.min_samplers" if scale is None else "rollout.min_samplers, rollout.autoscale"
     if num_samplers < least:
         return (
@@ -71,7 +71,7 @@ class Control:
 
     def __init__(self, section: RolloutSection, *, is_colocated: bool = False) -> None:
         self._section, self._is_colocated = section, is_colocated
-        self._order: int | None = None
+        self._request: int | None = None
         self._status: dict[str, Any] = {}
         self._posted_at: float | None = None
 
@@ -82,7 +82,7 @@ class Control:
         """
         if why := refusal(self._section, num_samplers, is_colocated=self._is_colocated):
             return False, why
-        self._order, wanted = num_samplers, self._status.get("num_wanted")
+        self._request, wanted = num_samplers, self._status.get("num_wanted")
         were = f" (previously {wanted})" if wanted is not None else ""
         return True, f"{sampler_count(num_samplers)} requested{were}"
 
@@ -95,7 +95,7 @@ class Control:
     def exchange(self, status: dict[str, Any]) -> int | None:
         """Store the driver's status, and return the latest request since the previous call, if any."""
         self._status, self._posted_at = status, time.monotonic()
-        order, self._order = self._order, None
+        order, self._request = self._request, None
         return order
 
 
@@ -131,14 +131,14 @@ class RunControl:
                 return ray.get(call.remote(*words), timeout=max(0.1, deadline - time.monotonic()))
             except ray.exceptions.ActorUnavailableError as exc:
                 if time.monotonic() > deadline:
-                    raise self._silent(exc) from exc
+                    raise self._no_answer_error(exc) from exc
                 time.sleep(RETRY_SECONDS)
             except ray.exceptions.RayError as exc:
-                raise self._silent(exc) from exc
+                raise self._no_answer_error(exc) from exc
 
-    def _silent(self, exc: Exception) -> ResourceError:
+    def _no_answer_error(self, exc: Exception) -> ResourceError:
         return ResourceError(
-            f"Run {self._run} did not answer in {CALL_SECONDS:g} s ({type(exc).__name__}): {_how_it_stands(self._run)}"
+            f"Run {self._run} did not answer in {CALL_SECONDS:g} s ({type(exc).__name__}): {_describe_state(self._run)}"
         )
 
 
@@ -152,8 +152,8 @@ def connected(run: Path) -> Iterator[RunControl]:
     """
     info = read_info(run)
     if info.state != "running" or not is_driven(run):
-        raise ConfigError(f"Run {run} cannot be scaled: {_how_it_stands(run)}")
-    _reach(run, info)
+        raise ConfigError(f"Run {run} cannot be scaled: {_describe_state(run)}")
+    _check_reachable(run, info)
     use_token()
     import ray
 
@@ -174,7 +174,7 @@ def connected(run: Path) -> Iterator[RunControl]:
         ray.shutdown()
 
 
-def _how_it_stands(run: Path) -> str:
+def _describe_state(run: Path) -> str:
     """Describe a run's state and what the user can do, as a clause for an error message."""
     info = read_info(run)
     if info.state == "running" and is_driven(run):
@@ -184,7 +184,7 @@ def _how_it_stands(run: Path) -> str:
     return ended + more
 
 
-def _reach(run: Path, info: RunInfo) -> None:
+def _check_reachable(run: Path, info: RunInfo) -> None:
     """Raise ResourceError unless the run's Ray port accepts connections. Ray itself would retry for a long time."""
     host, _, port = info.address.rpartition(":")
     if not port.isdigit():
@@ -223,9 +223,9 @@ def _join(info: RunInfo) -> None:
 
 _LOG = logging.getLogger(__name__)
 
-LOOK_SECONDS = 0.5
+POLL_SECONDS = 0.5
 """Minimum interval between two exchanges of status and requests with the control actor."""
-FULL_SECONDS = 3600.0
+CLUSTER_FULL_SECONDS = 3600.0
 """After samplers could not be placed, the policy does not exceed the number that fit for this long."""
 
 
@@ -250,7 +250,7 @@ class Scaling:
         self._stack, self._pool, self.control, self._phase, self._policy = stack, pool, control, phase, policy
         self.step = 0
         self._inbox, self._next_look, self._is_asking = Inbox(), 0.0, False
-        self._room = 0, 0.0
+        self._capacity = 0, 0.0
         """The number of samplers that fit when the cluster was last full, and the time at which that limit expires."""
 
     @classmethod
@@ -262,25 +262,25 @@ class Scaling:
 
         section, policy = config.rollout.autoscale, None
         if section is not None:  # Below rollout.min_samplers, the next sampler failure would end the run.
-            policy = Autoscaler(section.model_copy(update={"min_samplers": fewest(config.rollout)}))
+            policy = Autoscaler(section.model_copy(update={"min_samplers": minimum_samplers(config.rollout)}))
         beside = {"num_cpus": 0, "max_restarts": -1, "scheduling_strategy": on_this_node()}
         control = ray.remote(Control).options(name=ACTOR_NAME, namespace=namespace, **beside)
         return cls(stack, stack.pool, control.remote(config.rollout, is_colocated=stack.plan.colocate), phase, policy)
 
     def attend(self) -> None:
-        """Apply a pending request and post the status, at most once every `LOOK_SECONDS`.
+        """Apply a pending request and post the status, at most once every `POLL_SECONDS`.
 
         The driver calls this whenever it waits. No requests arrive while the control actor is down.
         """
         if (now := time.monotonic()) < self._next_look:
             return
-        self._next_look = now + LOOK_SECONDS
+        self._next_look = now + POLL_SECONDS
         self._inbox.take_in(0.0)
         if not self._is_asking:
             self._is_asking = True
-            self._inbox.expect(self.control.exchange.remote(self._status()), self._take_order)
+            self._inbox.expect(self.control.exchange.remote(self._status()), self._apply_request)
 
-    def _take_order(self, num_samplers: int | None, error: BaseException | None) -> None:
+    def _apply_request(self, num_samplers: int | None, error: BaseException | None) -> None:
         self._is_asking = False
         if num_samplers is not None:
             self._resize(num_samplers, "requested")
@@ -314,12 +314,12 @@ class Scaling:
             return
         wanted, num_stranded, now = self._pool.roster.num_wanted, self._pool.roster.num_stranded, time.monotonic()
         if num_stranded:
-            self._room = wanted - num_stranded, now + FULL_SECONDS
+            self._capacity = wanted - num_stranded, now + CLUSTER_FULL_SECONDS
             self._resize(wanted - num_stranded, "no node has room for more")
             return
         num = self._policy.observe(wait, num_wanted=wanted, num_ready=self._pool.num_ready)
-        if now < self._room[1]:
-            num = min(num, max(wanted, self._room[0]))
+        if now < self._capacity[1]:
+            num = min(num, max(wanted, self._capacity[0]))
         waits = f"the learner waited {wait.learner_wait_share:.0%} and samplers idled {wait.sampler_idle_share:.0%}"
         self._resize(num, f"{waits} of the last step")
 
@@ -393,12 +393,12 @@ class Autoscaler:
             return min(num_wanted + section.step_samplers, highest)
         fewer = max(num_wanted - section.step_samplers, lowest)
         if idle > section.target_wait_ratio and waited < section.target_wait_ratio / 2:
-            if wait_with(fewer, num_wanted, idle) < section.target_wait_ratio / 2:
+            if estimate_learner_wait(fewer, num_wanted, idle) < section.target_wait_ratio / 2:
                 return fewer
         return num_wanted
 
 
-def wait_with(num_fewer: int, num_samplers: int, idle: float) -> float:
+def estimate_learner_wait(num_fewer: int, num_samplers: int, idle: float) -> float:
     """Estimate the fraction of a step that the learner would wait with `num_fewer` instead of `num_samplers` samplers.
 
     Work that keeps n samplers busy for (1 - idle) of a step keeps m samplers busy for (1 - idle) * n / m of it. The
