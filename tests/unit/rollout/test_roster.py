@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import random
+from concurrent.futures import Future
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -10,10 +12,10 @@ import pytest
 from quorum.configs.rollout_sections import RestartSection
 from quorum.configs.schema import DeadlineSection, RolloutSection
 from quorum.errors import KILLED_FOR_MEMORY, EngineDied, RolloutError, reason, translate
-from quorum.rollout.handle import SamplerHandle, SamplerState
+from quorum.rollout.handle import SamplerHandle, SamplerState, Work
 from quorum.rollout.inbox import Inbox
 from quorum.rollout.roster import HOUR_SECONDS, MAX_FAILED_STARTS, MAX_FRUITLESS, Restarts, Roster, choose_to_remove
-from tests.rollouts import fake_sampler
+from tests.rollouts import ListedPlacements, fake_sampler, make_request
 
 
 def test_sampler_that_did_work_is_replaced_immediately() -> None:
@@ -99,6 +101,47 @@ def test_scaling_down_removes_unplaced_and_starting_samplers_first() -> None:
     starting.state = unplaced.state = SamplerState.STARTING
     nodes[unplaced] = None
     assert choose_to_remove(nodes, 2, set()) == [unplaced, starting]
+
+
+class DrainingPlacements(ListedPlacements):
+    """Slot 0 is on a draining node, and the other slots are on healthy ones."""
+
+    def node_of(self, slot: int) -> str:
+        return f"node-{slot}"
+
+    def draining_nodes(self) -> set[str]:
+        return {"node-0"}
+
+    def inherit(self, slot: int, predecessor: int) -> None:
+        assert (slot, predecessor) == (1, 0)
+
+
+class ActorlessRoster(Roster):
+    """A roster whose samplers have a stand-in for their Ray actor."""
+
+    def _start(self, slot: int) -> None:
+        self._num_starts[slot] += 1
+        actor = SimpleNamespace(stop=SimpleNamespace(remote=lambda: SimpleNamespace(future=Future)))
+        self.samplers.append(SamplerHandle(slot, fake_sampler(f"s{slot}"), actor, info=SimpleNamespace()))
+
+
+def test_sampler_on_a_draining_node_finishes_its_groups_once_its_replacement_is_ready() -> None:
+    roster = ActorlessRoster(DrainingPlacements([]), RolloutSection(), DeadlineSection(), None, Inbox(), lambda *_: "")
+    roster.add()
+    [old] = roster.samplers
+    old.enter(SamplerState.READY)
+    old.add(0, Work(make_request(), (0,)))
+
+    def states() -> list[SamplerState]:
+        roster._evict_from_draining_nodes()
+        assert roster.num_wanted == 1
+        return [sampler.state for sampler in roster.samplers]
+
+    assert states() == states() == [SamplerState.READY, SamplerState.STARTING]
+    roster.samplers[1].enter(SamplerState.READY)
+    assert states() == [SamplerState.DRAINING, SamplerState.READY]
+    old.take(0)
+    assert states() == [SamplerState.READY] and roster.num_lost == 0
 
 
 exceptions = pytest.importorskip("ray.exceptions")
