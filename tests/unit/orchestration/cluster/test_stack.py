@@ -16,7 +16,7 @@ from quorum.orchestration.cluster.cluster import Cluster, start_ray
 from quorum.orchestration.cluster.fleet import Places, _cpu_binding, resolve_backend
 
 
-def test_a_ray_that_is_in_use_is_left_to_its_user(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_existing_ray_connection_is_refused_and_left_open(monkeypatch: pytest.MonkeyPatch) -> None:
     ended: list[bool] = []
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(ray, "shutdown", lambda: ended.append(True))
@@ -29,7 +29,7 @@ def test_a_ray_that_is_in_use_is_left_to_its_user(monkeypatch: pytest.MonkeyPatc
     ("threads", "slot", "workers", "binding"),
     [(1, 0, 1, "4"), (1, 5, 1, "5"), (2, 1, 1, "6,7"), (2, 0, 2, "4,5|6,7"), (8, 1, 1, "4,5,6,7")],
 )
-def test_samplers_keep_to_the_cores_that_the_run_may_use(
+def test_samplers_are_bound_to_cores_in_the_affinity_mask(
     monkeypatch: pytest.MonkeyPatch, threads: int, slot: int, workers: int, binding: str
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {4, 5, 6, 7})
@@ -37,7 +37,7 @@ def test_samplers_keep_to_the_cores_that_the_run_may_use(
     assert _cpu_binding(config, slot, workers) == binding
 
 
-def test_weights_go_by_nccl_between_gpus_by_ipc_on_shared_ones_and_by_gloo_to_cpus() -> None:
+def test_transfer_backend_follows_device_and_colocation() -> None:
     apart, shared = load_config("srt"), load_config("srt", ["cluster.colocate=true"])
     assert [resolve_backend(apart, "cuda"), resolve_backend(shared, "cuda")] == ["nccl", "ipc"]
     assert [resolve_backend(shared, "cuda", "average"), resolve_backend(shared, "cpu")] == ["nccl", "gloo"]
@@ -55,8 +55,8 @@ def test_colocated_learner_starts_after_the_samplers_have_started_and_gone_to_sl
         stack._start_after(failed, 1.0, lambda: pytest.fail("it was started"))
 
 
-def test_ranks_alone_find_the_model_from_any_directory_and_are_stopped_before_ray(monkeypatch, tmp_path):
-    """Those of an existing cluster do not start in the driver's directory."""
+def test_ranks_alone_get_an_absolute_model_path_and_stop_before_ray(monkeypatch, tmp_path):
+    """Ranks on an existing cluster do not start in the driver's directory."""
     (tmp_path / "base").mkdir()
     monkeypatch.chdir(tmp_path)
     calls = []
@@ -73,7 +73,7 @@ def test_ranks_alone_find_the_model_from_any_directory_and_are_stopped_before_ra
 
 
 @pytest.mark.parametrize(("num_slow", "message"), [(2, None), (3, "timed out during startup"), (0, "no memory")])
-def test_a_ray_that_a_busy_machine_starts_too_slowly_is_started_again(monkeypatch, num_slow, message):
+def test_ray_start_is_retried_after_a_startup_timeout(monkeypatch, num_slow, message):
     ray, ended = pytest.importorskip("ray"), []
     errors = [Exception("The current node timed out during startup. This could")] * num_slow
     errors += [Exception(message)] if message == "no memory" else []
@@ -90,7 +90,7 @@ def test_a_ray_that_a_busy_machine_starts_too_slowly_is_started_again(monkeypatc
 
 
 @pytest.mark.parametrize("was_there", [False, True])
-def test_the_token_that_ray_makes_is_for_its_user_alone(monkeypatch, tmp_path, was_there):
+def test_new_ray_token_is_readable_only_by_its_owner(monkeypatch, tmp_path, was_there):
     ray, token = pytest.importorskip("ray"), tmp_path / ".ray" / "auth_token"
     token.parent.mkdir()
 
