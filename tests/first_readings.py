@@ -1,7 +1,7 @@
-"""What the first release's readers make of many texts and answers, as hashes: the same code gives them at any commit.
+"""Hashes the results of the first release's extractors and equivalence on many inputs, to detect any change.
 
-`python tests/first_readings.py` prints them, with another commit's source on PYTHONPATH that commit's; behind it stands
-what the readers' names end in. tests/data/first_readings.json has those of 5283677.
+Run `python tests/first_readings.py [SUFFIX]` to print the hashes. SUFFIX is appended to the extractor names. Put
+another commit on PYTHONPATH to get its hashes. tests/data/first_readings.json holds those of commit 5283677.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _ANSWERS = (
 
 
 def texts() -> list[str]:
-    """Pieces thrown together."""
+    """Return deterministic random concatenations of answer fragments."""
     generator = random.Random(1)
     return ["".join(generator.choices(_PIECES, k=generator.randint(1, 14))) for _ in range(6000)]
 
@@ -41,7 +41,7 @@ def texts() -> list[str]:
 def hashes(
     extractor: Callable[[str], Callable[[str], str | None]], equal: Callable[[str, str, bool, int, int], bool]
 ) -> dict[str, str]:
-    """By reader."""
+    """Return one hash of the results for each extractor, and one for the equivalence."""
     found = {name: [extractor(name)(text) for text in texts()] for name in EXTRACTORS}
     verdicts = [equal(one, other, True, 6, 15) for one, other in itertools.combinations(_ANSWERS, 2)]
     return {name: _hash(value) for name, value in {**found, "math_verify": verdicts}.items()}

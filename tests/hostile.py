@@ -1,6 +1,6 @@
-r"""Strings that may crash, hang or fool whatever reads answers: deterministic, in families, from small to a megabyte.
+"""Generates deterministic strings, up to a megabyte long, that may crash, hang or mislead answer parsers.
 
-Nothing here is correct or typical; what must hold for every one of them is that the vote goes on.
+The strings are neither correct nor typical answers. Voting must survive every one of them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Family = Callable[[random.Random], str]
 
 _CORPUS = Path(__file__).parent / "data" / "answer_pairs.jsonl"
 _MEGABYTE_EVERY = 1000
-"""Every so many strings one has a million characters."""
+"""One string in this many has a million characters."""
 _BRACKETS = (("(", ")"), ("{", "}"), ("[", "]"), (r"\{", r"\}"), (r"\left(", r"\right)"), ("|", "|"))
 _COMMANDS = (r"\frac{", r"\sqrt{", r"\frac{1}{", r"\sqrt[3]{", "x^{", r"\text{", r"\boxed{", r"\mathrm{", r"\sin{")
 _SCRIPTS = (
@@ -36,7 +36,7 @@ _CODE = tuple(rows("answers/code"))
 
 
 def _size(rng: random.Random, largest: int) -> int:
-    """From 1 to `largest`, small sizes as likely as large ones on a logarithmic scale."""
+    """Return a log-uniform random size from 1 to `largest`."""
     return max(1, int(largest ** rng.random()))
 
 
@@ -143,7 +143,7 @@ def _boxed(rng: random.Random) -> str:
 
 
 def _odd_characters(rng: random.Random) -> str:
-    """Of one kind: control characters, halves of surrogate pairs, digits of other scripts, emoji."""
+    """Return a string of control characters, unpaired surrogates, non-Latin digits or emoji."""
     kind = rng.choice((_CONTROL, _SURROGATES, _SCRIPTS + "17+-. ", _EMOJI + "7+ "))
     return "".join(rng.choice(kind) for _ in range(_size(rng, 300)))
 
@@ -206,17 +206,15 @@ FAMILIES: dict[str, Family] = {
     "code": _code,
     "blanks": _blanks,
 }
-"""Each makes one answer from a generator of random numbers."""
+"""The generators by family name. Each builds one answer from a random number generator."""
 MEGABYTE = "megabyte"
-"""The family of the few that have a million characters."""
+"""The family name of the strings that have a million characters."""
 
 
 def labelled_answers(count: int = 5000, seed: int = 0) -> Iterator[tuple[str, str]]:
-    """`count` pairs (family, answer), the same ones for the same seed; the first ones do not depend on `count`.
+    """Yield `count` deterministic (family, answer) pairs. A larger `count` only appends to the sequence.
 
-    Args:
-        count: how many; the families take turns, and every thousandth answer, from the 500th on, is a megabyte.
-        seed: of all random choices.
+    The families are used in rotation. Every thousandth answer, starting at index 500, is a megabyte long.
     """
     names = list(FAMILIES)
     for i in range(count):
@@ -229,12 +227,12 @@ def labelled_answers(count: int = 5000, seed: int = 0) -> Iterator[tuple[str, st
 
 
 def hostile_answers(count: int = 5000, seed: int = 0) -> Iterator[str]:
-    """Bare answers, as an extractor could return them."""
+    """Yield hostile answers without surrounding text, as an extractor might return them."""
     return (answer for _, answer in labelled_answers(count, seed))
 
 
 def hostile_texts(count: int = 5000, seed: int = 0) -> Iterator[str]:
-    """Completions around `hostile_answers`: mostly in a box, some in tags, some in broken ones."""
+    """Yield completions that contain hostile answers in boxes, tags or broken markup."""
     for i, answer in enumerate(hostile_answers(count, seed)):
         rng = random.Random(f"{seed}/{i}/text")
         before = rng.choice(("", "Let me think. ", "So 12 + 30 = 42, and ", r"First \boxed{1}, no: ", "<think>" * 50))

@@ -1,4 +1,4 @@
-"""A comparison that needs worker processes, which import it in no time: math-verify takes them seconds."""
+"""A comparison function for tests that need worker processes. Unlike math-verify, it imports instantly."""
 
 from fractions import Fraction
 

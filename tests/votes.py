@@ -1,4 +1,4 @@
-"""What tests of votes share: answers in, tallies and resolutions out; a worker pool on an event loop of its own."""
+"""Shared helpers for voting tests, which build tallies and vote results and run a worker pool."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ BOXED = make_extractor(Plugin(name="boxed"))
 EXACT = make_equivalence(Plugin(name="exact"))
 RAW = make_equivalence(Plugin(name="raw"))
 CATASTROPHE = ("(a+)+$", "a" * 40 + "b")
-"""Arguments with which re.match burns CPU inside C for centuries."""
+"""A pattern and a text that cause catastrophic backtracking inside the C code of `re`."""
 
 
 def section_of(**fields: Any) -> VotingSection:
-    """A voting section from plain values: `section_of(rule="soft", elect={"tie": "first"})`."""
+    """Build voting settings from plain values, as in `section_of(rule="soft", elect={"tie": "first"})`."""
     return VotingSection.model_validate(fields)
 
 
@@ -41,20 +41,20 @@ def tally_of(
     group_id: int = 0,
     equivalence: Any = EXACT,
 ) -> Tally:
-    """The tally of answers, a jury's with them, under an equivalence that needs no worker processes."""
+    """Tally answers and any external votes, using an equivalence that needs no worker processes."""
     steps = cluster(group_id, [*answers, *jury], equivalence, num_own=len(answers), jury_provenance=provenance)
     return replace(finish(steps), weights=tuple(weights))
 
 
 def decide(tally: Tally, **fields: Any) -> Resolution:
-    """What one group's vote decides under a section given as plain values."""
+    """Return the vote result of one group under the voting settings in `fields`."""
     return resolve([tally], section_of(**fields))[0]
 
 
 def answer_all(steps: Steps[T], answer: Callable[..., Any]) -> T:
-    """Run steps to their end without processes: every subject's result is what `answer(*subject)` returns.
+    """Run a voting generator without workers, computing each job's result as `answer(*subject)`.
 
-    A JobStatus instead of a value makes it a result of that status.
+    If `answer` returns a `JobStatus`, the job ends with that status.
     """
 
     def result(value: Any) -> JobResult:
@@ -69,24 +69,24 @@ def answer_all(steps: Steps[T], answer: Callable[..., Any]) -> T:
 
 
 def boxed(answer: str | None) -> str:
-    """A completion that boxes an answer; None boxes nothing."""
+    """Return a completion text with the answer in a box, or without a box if the answer is None."""
     return "no box" if answer is None else rf"so \boxed{{{answer}}}"
 
 
 def boxed_group(answers: Sequence[str | None], group_id: int = 0) -> Any:
-    """A group whose completions box these answers."""
+    """Build a group with one completion for each answer, written in a box."""
     return make_group([[1]] * len(answers), group_id=group_id, texts=list(map(boxed, answers)))
 
 
 def vote_on(group: RolloutGroup, section: VotingSection) -> tuple[Resolution, ScoredGroup]:
-    """What is decided on a group of boxes, and what it pays; what a rule asks of workers is told by equal strings."""
+    """Vote on a group of boxed answers and compute its rewards, using string equality in place of workers."""
     made = finish(tally(group, BOXED, EXACT))
     [decided] = resolve([made], section)
     return decided, answer_all(reward(group, made, decided, section), lambda label, text: text in (label, boxed(label)))
 
 
 class Pool:
-    """A worker pool and the event loop it is used from."""
+    """A synchronous wrapper around a worker pool and its event loop."""
 
     def __init__(self, **limits: Any) -> None:
         self.loop = asyncio.new_event_loop()
@@ -108,7 +108,7 @@ class Pool:
 
 @contextmanager
 def pool_of(**limits: Any) -> Iterator[Pool]:
-    """A pool that is stopped in the end, whatever happens."""
+    """Yield a pool and always stop it afterwards."""
     pool = Pool(**limits)
     try:
         yield pool

@@ -1,4 +1,4 @@
-"""Which worker processes run, for tests that see that none is left."""
+"""Helpers for checking that tests leave no worker processes running."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 
 def is_running(pid: int) -> bool:
-    """Whether a process lives; a zombie does not."""
+    """Return whether a process is alive. A zombie counts as dead."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except (FileNotFoundError, ProcessLookupError):
@@ -17,7 +17,7 @@ def is_running(pid: int) -> bool:
 
 
 def left_after(pids: Iterable[int], seconds: float = 5.0) -> list[int]:
-    """Those of the processes that still live after so long, or none as soon as none does."""
+    """Wait up to `seconds` for the processes to exit, and return the IDs of those still running."""
     watched, deadline = list(pids), time.monotonic() + seconds
     while (left := [pid for pid in watched if is_running(pid)]) and time.monotonic() < deadline:
         time.sleep(0.02)
@@ -25,7 +25,7 @@ def left_after(pids: Iterable[int], seconds: float = 5.0) -> list[int]:
 
 
 def servers() -> set[int]:
-    """Worker servers that are children of this process."""
+    """Return the IDs of the worker fork servers that are children of this process."""
     found = set()
     for path in Path("/proc").glob("[0-9]*/stat"):
         try:

@@ -1,4 +1,7 @@
-"""Voting: k completions become answers, a pseudo-label and rewards. `from quorum import vote` in a notebook."""
+"""Voting turns the k completions of a prompt into answers, a pseudo-label and rewards.
+
+In a script or notebook, start with `from quorum import vote`.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +57,7 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> Any:
-    """Load what is exported on first use, so that importing a submodule stays light."""
+    """Import an exported name on first use, so that importing a single submodule stays fast."""
     for home, names in _HOMES.items():
         if name in names:
             from importlib import import_module

@@ -1,6 +1,8 @@
-"""Answers what pure voting code asks of worker processes: from memory, then in the fast lane, then in the slow one.
+"""Runs the jobs that voting code requests from worker processes, and caches their results.
 
-Each group has its own wall deadline and its own number of timeouts, so that what hangs in one group delays no other.
+A job is first looked up in the cache. On a miss it runs in the fast lane, whose workers allow very little CPU time. A
+job that needs more time is rerun in the slow lane. Each group has a separate wall-clock budget and timeout count, so a
+job that hangs in one group does not delay other groups.
 """
 
 from __future__ import annotations
@@ -17,61 +19,62 @@ if TYPE_CHECKING:
 
 
 class JobStatus(StrEnum):
-    """How a job ended."""
+    """The way in which a worker job ended."""
 
     DONE = "done"
     TIMED_OUT = "timed_out"
     ERROR = "error"
     SLOW = "slow"
-    """It used up the fast lane's CPU time; the slow lane will tell."""
+    """The job exceeded the CPU limit of the fast lane and must be rerun in the slow lane."""
     EXPIRED = "expired"
-    """The caller's wall deadline passed before it was settled."""
+    """The caller's wall-clock budget ran out before the job finished."""
 
 
 @dataclass(frozen=True, slots=True)
 class JobResult:
-    """What became of one job."""
+    """The status and return value of one worker job."""
 
     status: JobStatus
     value: Any = None
-    """What the function returned; for an error its kind; otherwise None."""
+    """The function's return value. For an error, this names the kind of error. For other statuses it is None."""
     may_differ: bool = False
-    """Whether another try may end otherwise: its worker died, and perhaps not of this job."""
+    """Whether a retry might give another result, because the worker died and this job may not have been the cause."""
 
     @property
     def is_late(self) -> bool:
-        """Whether a deadline ended it, its own or its caller's."""
+        """Whether the job exceeded its CPU limit or the caller's wall-clock budget."""
         return self.status in (JobStatus.TIMED_OUT, JobStatus.EXPIRED)
 
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """A question that a step of a vote has for worker processes: one function on several arguments.
+    """A request to run one function on several argument tuples in worker processes.
 
-    Pure code yields it and is sent one JobResult per subject; it never waits for a process itself.
+    Voting code is written as pure generators that never wait for a process. A generator yields an `Ask` and receives
+    one `JobResult` for each entry of `subjects`.
     """
 
     function: str
-    """"module:function", importable in a worker."""
+    """The function to run, as "module:function". Workers must be able to import it."""
     subjects: tuple[tuple[Any, ...], ...]
-    """JSON values: what each job is about, and the key under which its result is remembered."""
+    """One tuple of JSON-serializable arguments per job. The tuple is also part of the job's cache key."""
     settings: tuple[Any, ...] = ()
-    """JSON values appended to every job's arguments."""
+    """JSON-serializable arguments that are appended to those of every job."""
     is_remembered: bool = True
-    """Whether results are worth a place in the cache: not those about whole texts."""
+    """Whether to cache the results. Jobs on whole completion texts rarely repeat, so they are not cached."""
 
 
 @dataclass(slots=True)
 class Budget:
-    """What one group may still spend."""
+    """The remaining time and the timeout count of one group's worker jobs."""
 
     seconds: float
-    """Wall time while its jobs are worked on."""
+    """The remaining wall-clock time. It decreases only while a worker runs one of the group's jobs."""
     num_timeouts: int = 0
 
 
 class Lane(IntEnum):
-    """Which workers a call goes to; the value is their niceness."""
+    """The set of workers that runs a job: fast with a short CPU limit, or slow. Values are Unix niceness levels."""
 
     FAST = 0
     SLOW = 10
@@ -79,32 +82,34 @@ class Lane(IntEnum):
 
 T = TypeVar("T")
 Steps = Generator[Ask, list[JobResult], T]
-"""A step of a vote as pure code: yields what it must ask, is sent the results, returns what it came to."""
+"""A pure generator that yields `Ask` requests, receives their job results and finally returns a value of type T."""
 
 MAX_TIMEOUTS = 8
-"""After so many timeouts in one group the rest of it that is slow is not tried."""
+"""After this many timeouts in one group, the group's remaining slow jobs count as timed out without being run."""
 _CACHE_ENTRIES = 1 << 16
 _LOOK_SECONDS = 1.0
 
 
 def finish(steps: Steps[T]) -> T:
-    """Run steps that ask nothing.
+    """Run a generator that needs no worker processes, and return its value.
 
     Raises:
-        ValueError: they do ask; such an equivalence or extractor needs a `Phases`, which has worker processes.
+        ValueError: The generator requested a worker job. Run it through `Phases`, which has a worker pool.
     """
     try:
         ask = next(steps)
     except StopIteration as stop:
         return stop.value  # type: ignore[no-any-return]
-    raise ValueError(f"{ask.function} runs in worker processes: use voting.phases.Phases")
+    raise ValueError(
+        f"{ask.function} must run in a worker process, but none is available here. Use quorum.voting.phases.Phases."
+    )
 
 
 class Asker:
-    """Runs steps to their end with a pool's help; remembers each lane's results across groups.
+    """Drives voting generators to completion by running their jobs on a worker pool.
 
-    What a group is told never depends on what others asked before: a result that took the slow lane stays out of reach
-    of a group whose timeouts are spent, remembered or not.
+    Results are cached per lane and shared between groups. The cache never changes a group's results: a group that has
+    reached `MAX_TIMEOUTS` gets no slow-lane results, even cached ones.
     """
 
     def __init__(self, pool: WorkerPool) -> None:
@@ -113,13 +118,13 @@ class Asker:
         self._in_flight: dict[Hashable, asyncio.Future[None]] = {}
 
     async def run(self, steps: Steps[T], wall_seconds: float) -> T:
-        """What the steps of one group return.
+        """Run the generator of one group and return its value.
 
-        All of them together have `wall_seconds` while their jobs are worked on; what is not answered then is EXPIRED.
-        Waiting behind other groups' jobs is not counted, so that company does not change a vote.
+        All its jobs share a budget of `wall_seconds`. Jobs that are unfinished when the budget runs out get the status
+        EXPIRED. Time spent queued behind other groups is not counted, so the load does not change a vote.
 
         Raises:
-            VotingError: worker processes could not be started.
+            VotingError: Worker processes could not be started.
         """
         budget = Budget(wall_seconds)
         try:
@@ -130,8 +135,11 @@ class Asker:
             return stop.value  # type: ignore[no-any-return]
 
     async def _answer(self, ask: Ask, budget: Budget) -> list[JobResult]:
-        """One result per subject. What is slow is tried one after the other, in the order of the subjects, so that
-        the number of timeouts that ends the trying depends on nothing else."""
+        """Run the jobs of one request and return their results in order.
+
+        Slow jobs run sequentially in request order. This makes the point at which the group reaches `MAX_TIMEOUTS`
+        deterministic.
+        """
         keys: list[Hashable] = [
             (ask.function, subject, ask.settings) if ask.is_remembered else object() for subject in ask.subjects
         ]
@@ -157,7 +165,7 @@ class Asker:
         if budget.seconds <= 0:
             return JobResult(JobStatus.EXPIRED)
         while (known := self._known.get((Lane.SLOW, key))) is None and key in self._in_flight:
-            # Another group asks the same and pays for it; its own budget ends this wait.
+            # Another group is already running this job. That group's time budget bounds this wait.
             await asyncio.wait([self._in_flight[key]], timeout=_LOOK_SECONDS)
         if known is not None:
             return known

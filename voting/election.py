@@ -1,4 +1,7 @@
-"""Second phase of a vote, for one group: who is elected. Pure, and independent of the order of completions."""
+"""Counts the votes of one group and selects its pseudo-label. This is part of the second voting phase.
+
+The functions are pure. Their results do not depend on the order of completions, unless ties go to the first answer.
+"""
 
 from __future__ import annotations
 
@@ -13,39 +16,49 @@ from quorum.types import EndState, Outcome, Resolution, Tally
 
 NOBODY = -1
 MAJORITY = "majority"
-"""Provenance of a label that the group itself elected."""
+"""The provenance value of a pseudo-label that was selected by the group's own vote."""
 Electorate = Literal["own", "jury", "pooled", "backed"]
-"""Who votes: the group's own completions, the jury alone, both, or those of the group whose answer a juror gave too."""
+"""The eligible voters of a group.
+
+- "own": the group's completions.
+- "jury": only external votes, such as a teacher's answers.
+- "pooled": the group's completions and the external votes together.
+- "backed": the group's completions whose answer also appears among the external votes.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Ballots:
-    """The votes of one group, counted."""
+    """The vote counts of one group."""
 
     votes: tuple[float, ...]
-    """[C] votes per cluster."""
+    """[C] The total vote weight of each answer cluster."""
     num_all: float
-    """Votes of everybody, abstentions included."""
+    """The total weight of all votes, including abstentions."""
     num_stopped: float = 0.0
-    """Votes of completions that were stopped when the vote was decided: in every denominator, and for nobody."""
+    """The vote weight of completions that were stopped early. It counts in every denominator but for no answer."""
     order: tuple[int, ...] = field(default=(), repr=False, compare=False)
-    """Clusters as a jury named them first; empty where the group votes, whose clusters are numbered so."""
+    """Cluster indices in order of first appearance among the external votes, used to break ties.
+
+    This is empty if the group's own completions vote, because cluster indices already follow their order.
+    """
 
     @property
     def num_parsed(self) -> float:
-        """Votes of those whose answer could be read."""
+        """The total vote weight of completions from which an answer was extracted."""
         return math.fsum(self.votes)
 
     def denominator(self, section: ElectionSection) -> float:
-        """What a share is a share of."""
+        """Return the vote total by which agreement and margin are divided."""
         return self.num_all if section.denominator == "all" else self.num_parsed + self.num_stopped
 
 
 def count(tally: Tally, electorate: Electorate, min_backing: int = 1) -> Ballots:
-    """Count the votes of one group.
+    """Count the votes for each answer cluster of one group.
 
-    Own completions vote with their weights, jurors with 1. With electorate "backed" an answer that fewer than
-    `min_backing` jurors gave counts as an abstention. Sums are exact, so that the order cannot matter.
+    The group's completions vote with their weights, and each external vote has weight 1. If `electorate` is "backed",
+    an answer with fewer than `min_backing` external votes counts as an abstention. The sums are exact, so they do not
+    depend on the order of votes.
     """
     weights = tally.weights or (1.0,) * len(tally.cluster)
     is_own = electorate != "jury"
@@ -69,20 +82,21 @@ def count(tally: Tally, electorate: Electorate, min_backing: int = 1) -> Ballots
 
 
 def elect(tally: Tally, ballots: Ballots, section: ElectionSection, options: object = None) -> Resolution:
-    """Elect the cluster with the most votes.
+    """Select the answer cluster with the most votes as the pseudo-label.
 
-    An abstention never wins. With denominator "all" it still counts, so agreement falls when the policy stops
-    answering. A tie elects nobody unless told otherwise: breaking it by order would pay reward for noise.
+    An abstention never wins. With `denominator="all"`, abstentions still count in the total, so agreement falls when
+    the policy stops answering. By default a tie gives no label, because breaking it by order would reward noise.
 
     Returns:
-        The resolution. Nobody is elected when all abstain or the leading clusters tie (NO_LABEL; agreement 0), or
-        when the winner is below a threshold (BELOW_THRESHOLD; agreement and margin are the winner's).
+        The vote result. If all completions abstain or the leading clusters tie, the end state is NO_LABEL and the
+            agreement is 0. If the winner misses a threshold, the end state is BELOW_THRESHOLD and there is no label,
+            but the winner's agreement and margin are reported.
 
     Raises:
-        ValueError: the group has no completions.
+        ValueError: The group has no completions.
     """
     if not tally.answers:
-        raise ValueError(f"group {tally.group_id} has no completions: there is nothing to vote on")
+        raise ValueError(f"Cannot vote because group {tally.group_id} has no completions. Pass at least one.")
     winner = _winner(tally, ballots, section)
     if winner == NOBODY:
         return resolution(tally, NOBODY, 0.0, 0.0, EndState.NO_LABEL)
@@ -96,7 +110,7 @@ def elect(tally: Tally, ballots: Ballots, section: ElectionSection, options: obj
 
 
 def elect_shared(tally: Tally, ballots: Ballots, section: ElectionSection, options: object = None) -> Resolution:
-    """Like `elect`, but a tie is no reason to pay nothing: the group has no label then, and stays in the batch."""
+    """Select a pseudo-label like `elect`, but keep and reward a tied group even though it has no label."""
     decided = elect(tally, ballots, section)
     if decided.end_state is not EndState.NO_LABEL or not any(ballots.votes):
         return decided
@@ -106,12 +120,15 @@ def elect_shared(tally: Tally, ballots: Ballots, section: ElectionSection, optio
 
 
 def majority_decided(counts: Sequence[int], remaining: int) -> bool:
-    """Whether the winner of a majority vote, every vote weighing 1, is certain however the `remaining` will answer.
+    """Return whether the winner of an unweighted majority vote is certain, whatever the remaining votes are.
 
-    Those who have not answered may agree with anybody, with nobody, with each other, or abstain. So the leader must be
-    ahead of everybody, and of an answer that nobody gave yet, by more than they are. With ties to nobody that is exact;
-    with ties broken by order or by seed a lead of just as many may be enough, and is not trusted. `counts` are the
-    votes per answer so far.
+    The remaining completions may all choose the runner-up or a new answer. The leader must therefore be ahead by more
+    than `remaining` votes. This test is exact if ties give no label. If ties are broken by order or by seed, it is
+    conservative, because a lead of exactly `remaining` votes might be enough.
+
+    Args:
+        counts: The number of votes for each answer so far.
+        remaining: The number of completions that have not finished.
 
     Example:
         >>> majority_decided([5, 2], 2), majority_decided([5, 2], 3), majority_decided([2, 2], 0)
@@ -122,7 +139,7 @@ def majority_decided(counts: Sequence[int], remaining: int) -> bool:
 
 
 def resolution(tally: Tally, winner: int, agreement: float, margin: float, end: EndState | None) -> Resolution:
-    """A resolution of `tally`, which is paid where the group stays in the batch."""
+    """Build the vote result for a group. The group receives rewards if `end` is None, which keeps it in the batch."""
     return Resolution(
         group_id=tally.group_id,
         label_cluster=winner,
@@ -148,5 +165,5 @@ def _winner(tally: Tally, ballots: Ballots, section: ElectionSection) -> int:
 
 
 def lot(seed: int, group_id: int, name: str | int) -> bytes:
-    """A number drawn by seed, group and name alone: never by order or time."""
+    """Return 8 pseudo-random bytes that depend only on the arguments, never on call order or time."""
     return hashlib.blake2b(f"{seed}/{group_id}/{name}".encode(errors="surrogatepass"), digest_size=8).digest()

@@ -1,7 +1,8 @@
-"""When two answers are the same: exact after normalisation, numeric, mathematical, or by a user's function.
+"""Equivalences decide whether two answers are the same: as text, as numbers, symbolically or by a custom function.
 
-An equivalence first maps every answer to a key; equal keys are one answer. Only one representative per key goes on to
-`relate`, sorted, so that the order of completions cannot matter. `relate` is pure and yields what a worker must do.
+An equivalence first maps each answer to a key, and answers with equal keys are the same. It then compares the distinct
+keys in `relate`. The keys are sorted, so the order of completions cannot affect the result. `relate` is a pure
+generator that yields any work that needs a worker process.
 """
 
 from __future__ import annotations
@@ -28,55 +29,55 @@ from quorum.voting.answers.wording import normalize, skeleton
 from quorum.voting.asking import Ask, JobResult, JobStatus, Steps
 
 _PLAIN_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,14}")
-"""Written in the one usual way: two that differ are different numbers, which needs no question."""
+"""Matches an integer in canonical form. Two different matches are different numbers, so no worker must compare them."""
 _NONE: frozenset[tuple[int, int]] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
 class Relation:
-    """How m distinct answers relate."""
+    """The result of comparing m distinct answers with each other."""
 
     outcomes: tuple[Outcome, ...]
-    """[m] ANSWERED, or why the answer cannot be compared and abstains."""
+    """[m] ANSWERED for each usable answer. Any other value says why the answer could not be compared and abstains."""
     pairs: frozenset[tuple[int, int]]
-    """(i, j) with i < j where the equivalence holds in at least one direction."""
+    """The index pairs (i, j), with i < j, whose answers are equivalent in at least one direction."""
     num_undecided: int = 0
-    """Comparisons that failed or did not end; they count as unequal."""
+    """The number of comparisons that failed or timed out. Those pairs count as unequal."""
     apart: frozenset[tuple[int, int]] = frozenset()
-    """(i, j) with i < j that are two answers, whatever stands between them."""
+    """The index pairs (i, j), with i < j, that must stay in separate clusters even if other answers link them."""
 
 
 class Equivalence:
-    """What the tally needs to know about sameness."""
+    """The base class of equivalences, which decide whether two answers count as the same vote."""
 
     preload: tuple[str, ...] = ()
-    """"module" or "module:function" for the worker server to import or call before workers are forked."""
+    """Modules to import ("module") or functions to call ("module:function") before workers are forked."""
     is_by_key: bool = False
-    """Whether equal keys alone are the same: no later answer can then join two others into one."""
+    """Whether answers are equivalent only if their keys are equal. If so, a later answer cannot merge two clusters."""
 
     def __init__(self, options: Any = None, *, is_first: bool = False) -> None:
-        """Args: is_first: as the first release did, for runs that began with it."""
+        """Store the options. `is_first` selects the behavior of the first release, which older runs need."""
         self._options, self._is_first = options, is_first
 
     def key(self, answer: str) -> str | None:
-        """Answers with equal keys are the same without further question; None abstains."""
+        """Return the canonical form of an answer, or None to abstain. Answers with equal keys are always equivalent."""
         return answer.strip() or None
 
     def relate(self, keys: Sequence[str]) -> Steps[Relation]:
-        """Compare distinct, sorted keys. Depends on the set of keys alone."""
+        """Compare distinct, sorted keys with each other. The result must depend only on the set of keys."""
         return _unrelated(keys)
-        yield  # a generator that asks nothing
+        yield  # Makes this method a generator.
 
 
 class ExactOptions(Options):
-    """Options of the exact equivalence."""
+    """Options of the `exact` equivalence."""
 
     ignore_case: bool = False
-    """Whether "Paris" and "paris" are one answer."""
+    """Whether to ignore letter case, so that "Paris" and "paris" are the same answer."""
 
 
 class Exact(Equivalence):
-    """Two answers are the same when they are equal after `normalize`."""
+    """Treats two answers as equivalent if their texts are equal after normalization."""
 
     is_by_key = True
 
@@ -85,7 +86,7 @@ class Exact(Equivalence):
 
 
 class Raw(Equivalence):
-    """Two answers are the same when they are the same string, as in the official SRT code: an empty one votes too."""
+    """Treats only identical strings as equivalent, as the official SRT code does. An empty answer also gets a vote."""
 
     is_by_key = True
 
@@ -94,18 +95,18 @@ class Raw(Equivalence):
 
 
 class NumericOptions(Options):
-    """Options of the numeric equivalence."""
+    """Options of the `numeric` equivalence."""
 
     relative_tolerance: Annotated[float, Field(ge=0)] = 1e-6
-    """Numbers are equal that differ by at most this share of the larger one, or by the absolute tolerance."""
+    """Two numbers are equal if they differ by at most this fraction of the larger one."""
     absolute_tolerance: Annotated[float, Field(ge=0)] = 1e-9
-    """For numbers near 0."""
+    """Two numbers are also equal if they differ by at most this amount. This matters for numbers near 0."""
     percent: Literal["share", "number"] = "share"
-    """Whether 50% is 0.5, or 50."""
+    """How to interpret a percentage: `share` reads 50% as 0.5, and `number` reads it as 50."""
 
 
 class Numeric(Equivalence):
-    """Two answers are the same when they are numbers within a tolerance; what is no number equals only its own text."""
+    """Treats numbers within a tolerance as equivalent. Answers that are not numbers are compared as text."""
 
     def key(self, answer: str) -> str | None:
         return _key(answer, self._is_first)
@@ -119,14 +120,16 @@ class Numeric(Equivalence):
         numbers = [(i, value) for i, value in values if value is not None]
         pairs = frozenset((i, j) for (i, one), (j, other) in combinations(numbers, 2) if are_equal(one, other))
         return Relation((Outcome.ANSWERED,) * len(keys), pairs, apart=_NONE if self._is_first else differences(pairs))
-        yield  # a generator that asks nothing
+        yield  # Makes this method a generator.
 
 
 class ReasoningGymOptions(Options):
-    """Options of the equivalence by a reasoning-gym scorer."""
+    """Options of the `reasoning_gym` equivalence."""
 
     task: str
-    """Whose scorer; one of those that compare two answers fairly (FAIR_TASKS)."""
+    """The reasoning-gym task whose scorer compares the answers. Only tasks whose scorer can compare two answers without
+    the original problem are supported.
+    """
 
     @field_validator("task")
     @classmethod
@@ -137,7 +140,7 @@ class ReasoningGymOptions(Options):
 
 
 class ReasoningGym(Equivalence):
-    """Two answers are the same when each earns full score from a task's scorer with the other as the label."""
+    """Treats two answers as equivalent if a reasoning-gym scorer gives each full marks with the other as the label."""
 
     preload = ("quorum.voting.answers.reasoning_gym_scorers:warm_up",)
 
@@ -148,31 +151,31 @@ class ReasoningGym(Equivalence):
 
 
 class MathVerifyOptions(Options):
-    """Options of the mathematical equivalence; the names and defaults are math-verify's."""
+    """Options of the `math_verify` equivalence. Options that are passed to math-verify keep its names and defaults."""
 
     ignore_case: bool = False
-    """Whether the exact match that comes first ignores case."""
+    """Whether the text comparison that runs before math-verify ignores letter case."""
     strict: bool = True
-    """Whether variable names matter and sets differ from tuples."""
+    """Whether variable names must match and sets are distinguished from tuples."""
     float_rounding: Annotated[int, Field(ge=0)] = 6
-    """Decimal places that two numbers must share."""
+    """The number of decimal places to which two numbers must agree."""
     numeric_precision: Annotated[int, Field(ge=1)] = 15
-    """Digits that expressions are evaluated to."""
+    """The number of significant digits used to evaluate expressions."""
     max_answer_characters: Annotated[int, Field(ge=1)] = 1000
-    """Longer answers equal only their own text."""
+    """Answers with more characters than this are compared only as text."""
 
 
 class MathVerify(Equivalence):
-    """Two answers are the same when math-verify finds them equal in either direction.
+    """Treats two answers as equivalent if math-verify finds them equal in either direction.
 
-    An answer that cannot be read or compared with a plain number in time has outcome TIMED_OUT and abstains; a
-    comparison of two readable answers that does not end counts as unequal. What math-verify cannot read at all equals
-    only its own text.
+    An answer abstains with the outcome TIMED_OUT if parsing it, or comparing it with a plain number, takes too long. If
+    the comparison of two parsed answers times out, they count as unequal. An answer that math-verify cannot parse is
+    compared only as text.
     """
 
     preload: tuple[str, ...] = ("quorum.voting.answers.mathematics:warm_up",)
     check = "quorum.voting.answers.comparison:check"
-    """Whether an answer can be read at all."""
+    """The worker function that tests whether an answer can be parsed."""
     equal = "quorum.voting.answers.comparison:equal"
 
     def __init__(self, options: MathVerifyOptions, *, is_first: bool = False) -> None:
@@ -184,7 +187,7 @@ class MathVerify(Equivalence):
         return _key(answer, self._is_first, ignore_case=self._options.ignore_case)
 
     def relate(self, keys: Sequence[str]) -> Steps[Relation]:
-        """As `Equivalence` says. Answers that nobody should evaluate are the same when they are written alike."""
+        """Compare the keys with math-verify. Keys that should not be evaluated are compared by their written form."""
         short = [i for i, key in enumerate(keys) if len(key) <= self._options.max_answer_characters]
         comparable = [i for i in short if is_comparable(keys[i])]
         found = (yield from self._compared(keys, comparable)) if len(comparable) > 1 else _unrelated(keys)
@@ -215,14 +218,14 @@ class MathVerify(Equivalence):
 
 
 def pairwise(function: Callable[[str, str], bool]) -> Entry[Any]:
-    """A registry entry for a user's own `function(first, second) -> bool`.
+    """Create an equivalence registry entry from a custom `function(first, second) -> bool`.
 
-    It is called in worker processes under a deadline, in both directions; keys are the answers without outer
-    whitespace. It must stand at the top of a module that `run.plugins` names, for workers import it from there. An
-    answer whose comparison with itself fails or does not end abstains.
+    The function runs in worker processes with a timeout and is called in both argument orders. It receives the answers
+    without surrounding whitespace. Workers import it, so it must be defined at the top level of a module listed in
+    `run.plugins`. An answer abstains if comparing it with itself fails or times out.
 
     Raises:
-        ValueError: workers could not import the function.
+        ValueError: Worker processes would not be able to import the function.
 
     Example:
         >>> def same_letters(first: str, second: str) -> bool:
@@ -231,17 +234,18 @@ def pairwise(function: Callable[[str, str], bool]) -> Entry[Any]:
     """
     if function.__module__ == "__main__" or not function.__qualname__.isidentifier():
         raise ValueError(
-            f"pairwise got {function.__module__}:{function.__qualname__}, which worker processes cannot import: put "
-            "the function at the top of a module, and name that module (run.plugins, plugins=, --plugin)"
+            f"Worker processes cannot import the function {function.__module__}:{function.__qualname__} that was "
+            "passed to pairwise. Define it at the top level of a module, and list that module in run.plugins, "
+            "plugins= or --plugin."
         )
     return Entry(lambda options: Pairwise(f"{function.__module__}:{function.__qualname__}"), Options)
 
 
 class Pairwise(Equivalence):
-    """Two answers are the same when a function says so in either direction."""
+    """Treats two answers as equivalent if a custom function returns True for either argument order."""
 
     def __init__(self, function: str) -> None:
-        """Args: function: "module:function", called as function(first, second)."""
+        """Store the path of the function, given as "module:function". It is called as `function(first, second)`."""
         super().__init__()
         self.preload, self._function = (function.partition(":")[0],), function
 
@@ -252,7 +256,10 @@ class Pairwise(Equivalence):
 def _related_by(
     function: str, keys: Sequence[str], *, first: tuple[str, ...] = (), in_both_directions: bool = False
 ) -> Steps[Relation]:
-    """Compare every pair by function(*first, one, other); what cannot be compared with itself in time abstains."""
+    """Compare every pair of keys by calling `function(*first, one, other)` in workers.
+
+    A key abstains if comparing it with itself fails or times out.
+    """
     if len(keys) < 2:
         return _unrelated(keys)
     checks = yield Ask(function, tuple((*first, key, key) for key in keys))
@@ -278,12 +285,17 @@ EQUIVALENCES: Registry = {
     "numeric_1": Entry(partial(Numeric, is_first=True), NumericOptions),
     "reasoning_gym_1": Entry(partial(ReasoningGym, is_first=True), ReasoningGymOptions),
 }
-"""Equivalences by name; each is called as `target(options)` and returns an Equivalence. Those of the first release, for
-runs that began with them, have names that end in _1."""
+"""The registry of equivalences. Calling `target(options)` on an entry returns an `Equivalence`.
+
+Names that end in `_1` keep the behavior of the first release, for runs that were started with it.
+"""
 
 
 def make_equivalence(plugin: Plugin) -> Equivalence:
-    """The configured equivalence. Raises ConfigError: unknown name or wrong options.
+    """Build the configured equivalence.
+
+    Raises:
+        ConfigError: The name is unknown or the options are invalid.
 
     Example:
         >>> make_equivalence(Plugin(name="exact")).key(" $7$ ")
@@ -303,7 +315,7 @@ def _unrelated(keys: Sequence[str]) -> Relation:
 
 
 def outcome_of(result: JobResult) -> Outcome:
-    """What became of an answer that was the subject of a job."""
+    """Convert the result of a worker job on an answer into that answer's outcome."""
     if result.is_late:
         return Outcome.TIMED_OUT
     return Outcome.ERROR if result.status is JobStatus.ERROR else Outcome.ANSWERED
@@ -326,14 +338,14 @@ def differences(
     explains: Callable[[int], bool] = lambda _: False,
     undecided: frozenset[tuple[int, int]] = frozenset(),
 ) -> frozenset[tuple[int, int]]:
-    """Pairs that a third answer would wrongly join into one.
+    """Return the pairs of unequal answers that a third answer, equal to both, would wrongly merge.
 
     Args:
-        pairs: that are equal.
-        explains: whether an answer that equals both of two different ones makes them one after all: 12.5% says that a
-            bare 12.5 and 0.125 are the same, where a bare 12 says nothing about 12 cm and 12 m. Two such answers in a
-            row do not: 3 and 180 stay apart beside 3 hours and 180 minutes.
-        undecided: pairs of which nobody knows.
+        pairs: The index pairs of answers that are equal.
+        explains: Returns whether the answer at an index may merge two answers that it equals. For example, "12.5%"
+            shows that "12.5" and "0.125" mean the same, but "12" must not merge "12 cm" and "12 m". Such merges do not
+            chain: "3" and "180" stay separate even if "3 hours" and "180 minutes" are both present.
+        undecided: The pairs whose comparison failed or timed out. They are never returned.
 
     Example:
         >>> differences(frozenset({(0, 1), (1, 2)}))
@@ -354,7 +366,7 @@ def _neighbours(pairs: Set[tuple[int, int]]) -> dict[int, set[int]]:
 
 
 def _joined_by_a_third(pairs: Set[tuple[int, int]]) -> set[tuple[int, int]]:
-    """Pairs (i, j) with i < j that are not given, where some k makes a given pair with each of the two."""
+    """Return the pairs (i, j), with i < j, that are not in `pairs` but are both paired with some third index."""
     equals = _neighbours(pairs)
     others = (pair for pair in combinations(sorted(equals), 2) if pair not in pairs)
     return {(i, j) for i, j in others if not equals[i].isdisjoint(equals[j])}

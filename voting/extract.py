@@ -1,7 +1,7 @@
-"""Registry of answer extractors: how the final answer is read from a completion's text. Those marked linear take
-linear time and never raise.
+"""The registry of answer extractors, which find the final answer in the text of a completion.
 
-No answer is an abstention (None); an empty answer is none, but for `boxed_raw`.
+An extractor returns None if it finds no answer, and the completion then abstains. An empty answer also counts as no
+answer, except for `boxed_raw`. Extractors marked as linear run in linear time and never raise.
 """
 
 from __future__ import annotations
@@ -35,35 +35,38 @@ from quorum.voting.extractors.marked import (
 from quorum.voting.extractors.stated import ChoiceOptions, extract_choice, extract_final_answer
 
 ExtractorFunction = Callable[[str, Any], str | None]
-"""(text, validated options) -> answer, stripped, or None to abstain; as it is registered."""
+"""The signature of an extractor: it takes the text and validated options, and returns the stripped answer or None."""
 
 
 @dataclass(frozen=True, slots=True)
 class ExtractorEntry(Entry[ExtractorFunction]):
-    """One registered extractor. A plain Entry is one that is not linear."""
+    """A registry entry for an extractor that can be marked as linear. A plain `Entry` counts as not linear."""
 
     is_linear: bool | Callable[[Any], bool] = False
-    """Linear in the text and never raises: runs in the voting process itself; all others, users' own included, run in
-    killable worker processes under a deadline. A function decides by the validated options."""
+    """Whether the extractor runs in linear time and never raises, or a function that decides this from the options.
+
+    Linear extractors run directly in the voting process. All others, including custom ones by default, run in killable
+    worker processes with a timeout.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class BoundExtractor:
-    """An extractor with its options; called with a completion's text."""
+    """An extractor together with its options. Call it with the text of a completion."""
 
     name: str
     options: Options
-    """Validated; as JSON (`model_dump(mode="json")`) it makes the same extractor again."""
+    """The validated options. Their JSON form, `model_dump(mode="json")`, is enough to rebuild the extractor."""
     is_linear: bool
     function: ExtractorFunction = field(repr=False)
 
     def __call__(self, text: str) -> str | None:
-        """The answer, or None to abstain."""
+        """Return the answer in the text, or None to abstain."""
         return self.function(text, self.options)
 
 
 def extract_text(text: str, options: Options | None = None) -> str | None:
-    r"""The whole text without surrounding whitespace; None when there is nothing else.
+    r"""Return the whole text without surrounding whitespace, or None if the text is blank.
 
     Example:
         >>> extract_text(" Paris\n")
@@ -81,33 +84,33 @@ def _check_member(plugin: Plugin) -> Plugin:
 
 
 class ChainOptions(Options):
-    """Options of the chain."""
+    """Options of the `chain` extractor."""
 
     of: tuple[Annotated[Plugin, AfterValidator(_check_member)], ...] = Field(
         default=(Plugin(name="boxed"), Plugin(name="final_answer"), Plugin(name="last_number")), min_length=1
     )
-    """Extractors in the order in which they are asked, by name or as {name, options}."""
+    """The extractors to try, in order. Give each as a name or as `{name, options}`."""
 
     @cached_property
     def members(self) -> tuple[BoundExtractor, ...]:
-        """The extractors of the chain, ready to be called."""
+        """The extractors of the chain, with their options bound."""
         return tuple(make_extractor(plugin) for plugin in self.of)
 
 
 class FirstChainOptions(ChainOptions):
-    """Options of the first release's chain."""
+    """Options of the `chain_1` extractor, which keeps the behavior of the first release."""
 
     of: tuple[Annotated[Plugin, AfterValidator(_check_member)], ...] = Field(
         default=(Plugin(name="boxed_1"), Plugin(name="final_answer_1"), Plugin(name="last_number_1")), min_length=1
     )
-    """Extractors in the order in which they are asked, by name or as {name, options}."""
+    """The extractors to try, in order. Give each as a name or as `{name, options}`."""
 
 
 def extract_chain(text: str, options: ChainOptions | None = None) -> str | None:
-    r"""The answer of the first extractor that finds one; what cannot be an answer is none, but in the first release's.
+    r"""Try several extractors in order and return the first answer found.
 
-    The default reads the box, then "answer is", then the last number, as TTRL does (arXiv 2504.16084): hardly any
-    completion abstains.
+    Placeholders and other non-answers are skipped, except by `chain_1`. The default chain tries the box, then "answer
+    is", then the last number, as TTRL does (arXiv 2504.16084). With that chain, very few completions abstain.
 
     Example:
         >>> extract_chain(r"The answer is 3. \boxed{7}"), extract_chain("It is 3."), extract_chain("?")
@@ -118,7 +121,7 @@ def extract_chain(text: str, options: ChainOptions | None = None) -> str | None:
 
 
 def first_answer(text: str, options: ChainOptions) -> tuple[str, str] | None:
-    """(name, answer) of the member of a chain whose answer is taken."""
+    """Return the name and the answer of the first extractor in the chain that finds a usable answer, or None."""
     for member in options.members:
         answer = member(text)
         is_taken = isinstance(options, FirstChainOptions) or member.name in VERBATIM
@@ -153,15 +156,20 @@ EXTRACTORS: Registry = {
     "json_field_1": ExtractorEntry(first.extract_json_field, JsonFieldOptions),
     "chain_1": ExtractorEntry(extract_chain, FirstChainOptions, is_linear=_is_linear_chain),
 }
-"""Answer extractors by name; each is called as `target(text, options)` and returns a string or None. Names that end in
-_1 are the first release's, for runs that began with them."""
+"""The registry of answer extractors. Calling `target(text, options)` on an entry returns a string or None.
+
+Names that end in `_1` keep the behavior of the first release, for runs that were started with it.
+"""
 
 VERBATIM = frozenset({"boxed_raw", "text", "regex"})
-"""Give a part of the text as it stands, whatever it is."""
+"""The extractors that return part of the text unchanged, without checking that it looks like an answer."""
 
 
 def make_extractor(plugin: Plugin) -> BoundExtractor:
-    """The configured extractor, options bound. Raises ConfigError: unknown name or wrong options.
+    """Build the configured extractor with its options bound.
+
+    Raises:
+        ConfigError: The name is unknown or the options are invalid.
 
     Example:
         >>> make_extractor(Plugin(name="boxed"))(r"It is \\boxed{7}.")
@@ -174,7 +182,9 @@ def make_extractor(plugin: Plugin) -> BoundExtractor:
 
 
 def extract_with(name: str, options: dict[str, Any], text: str) -> str | None:
-    """Read one completion by an extractor given as JSON; what worker processes call. Bound extractors are kept.
+    """Extract the answer from one completion, given an extractor's name and JSON options.
+
+    Worker processes call this function. It caches the extractors that it builds.
 
     Example:
         >>> extract_with("regex", {"pattern": "is (.)"}, "It is 7.")

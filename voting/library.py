@@ -1,8 +1,8 @@
-"""Voting for scripts and notebooks: `vote` and `Voting`, without Ray and whether or not an event loop runs.
+"""The voting API for scripts and notebooks: `vote` and `Voting`. It needs no Ray and works inside an event loop.
 
-The vote is the one of a training run: the same tallies, resolutions and rewards. Every wait has a deadline, and the
-worker processes end with the `with` block (`Voting`), also on an error or Ctrl-C; those of `vote` stay warm for its
-next call, and end with the process or after ten idle minutes.
+It computes the same tallies, pseudo-labels and rewards as a training run, and every wait has a timeout. The worker
+processes of `Voting` stop when its `with` block ends, including after an error or Ctrl-C. Those of `vote` stay alive
+for the next call, and stop after ten idle minutes or when the program exits.
 """
 
 from __future__ import annotations
@@ -48,29 +48,34 @@ from quorum.voting.workers import START_SECONDS
 S = TypeVar("S")
 T = TypeVar("T")
 
-# ---- A voting section changed by a rule's name and a flat list of options, as `vote(...)` and `quorum vote` take
-# them.
+# ---- Overriding voting settings with a rule name and flat options, as used by `vote(...)` and `quorum vote`
 
 SECTIONS = ("elect", "batch", "train")
-"""Their fields can be named alone: `min_agreement` is `elect.min_agreement`."""
+"""The sections whose fields can be given without a prefix. For example, `min_agreement` means `elect.min_agreement`."""
 PLUGINS = ("extractor", "equivalence", "labels")
-"""Named by themselves, and their options with a dot: `equivalence=math_verify`, `equivalence.strict=false`."""
+"""The settings that select a plug-in, as in `equivalence=math_verify`. Options use a dot: `equivalence.strict=false`.
+"""
 
 
 def variant(section: VotingSection, rule: str | None = None, options: Mapping[str, Any] | None = None) -> VotingSection:
-    """Another section: this one with another rule and some options changed.
+    """Return a copy of the voting settings with another rule or with some options changed.
 
-    An option's name is, in this order: an option of the rule; a field of `elect`, `batch` or `train`; `extractor`,
-    `equivalence`, `labels` or `truncated`; and with a dot in front of it whatever the section has
-    (`elect.denominator`, `train.seed`, `gate.max_agreement`, `equivalence.float_rounding`).
+    An option name without a dot is looked up in this order:
+
+    - The options of the rule.
+    - The fields of `elect`, `batch` and `train`.
+    - The settings `extractor`, `equivalence`, `labels` and `truncated`.
+
+    A dotted name addresses a nested setting, such as `elect.denominator`, `train.seed`, `gate.max_agreement` or
+    `equivalence.float_rounding`.
 
     Args:
-        section: what is kept where nothing else is said.
-        rule: name in VOTE_RULES, then with the rule's default options; None keeps the section's rule and its options.
-        options: values by name.
+        section: The settings to start from.
+        rule: A name in `VOTE_RULES`, which starts from its default options. None keeps the current rule and options.
+        options: The values to change, by option name.
 
     Raises:
-        ConfigError: every unknown name (with the nearest right one), wrong value and contradiction.
+        ConfigError: A name is unknown, a value is invalid or settings conflict. The error suggests similar names.
 
     Example:
         >>> made = variant(VotingSection(), "soft", {"min_agreement": 0.5, "denominator": "all"})
@@ -105,7 +110,7 @@ def variant(section: VotingSection, rule: str | None = None, options: Mapping[st
 
 
 def _places(own: Iterable[str]) -> dict[str, tuple[str, ...]]:
-    """Where in a section each option is, by the names that it can have; `own` are the rule's."""
+    """Map each accepted option name to its path in the voting settings. `own` lists the rule's option names."""
     annotations: dict[str, Any] = {name: VotingSection.model_fields[name].annotation for name in (*SECTIONS, "gate")}
     fields = [(section, name) for section, annotation in annotations.items() for name in annotation.model_fields]
     return {
@@ -117,7 +122,7 @@ def _places(own: Iterable[str]) -> dict[str, tuple[str, ...]]:
 
 
 def _with(tree: Mapping[str, Any], place: Sequence[str], value: Any) -> dict[str, Any]:
-    """A copy of a tree with another value at a place."""
+    """Return a copy of a nested mapping in which the entry at the path `place` is set to `value`."""
     name, *inner = place
     return {**tree, name: _with(tree[name], inner, value) if inner else value}
 
@@ -133,23 +138,28 @@ def _unknown(key: str, rule: str, places: Mapping[str, tuple[str, ...]]) -> str:
     hint = f"; did you mean {guess}?" if guess else ""
     own = [name for name, place in places.items() if place[0] == "rule"]
     others = [name for name in places if name not in own and "." not in name]
-    options = f"options of rule {rule}: {', '.join(own)}" if own else f"rule {rule} has no options"
-    return f"no option is called {key!r}{hint} ({options}; of every vote: {', '.join(others)})"
+    options = f"Options of rule {rule}: {', '.join(own)}" if own else f"Rule {rule} has no options"
+    return f"Unknown option {key!r}{hint or '.'} {options}. Options for all rules: {', '.join(others)}."
 
 
-# ---- Asynchronous work for callers that have no event loop, or one that already runs
+# ---- Running coroutines from synchronous code, whether or not the caller already has an event loop
 
 STOP_SECONDS = 5.0
-"""For work that is cancelled to end."""
+"""How long to wait for a cancelled coroutine to finish."""
 
 
 def run_aside(work: Coroutine[Any, Any, T], patience: float, progress: Callable[[], int] = lambda: 0) -> T:
-    """What a coroutine returns, run on an event loop in a thread of its own, which never keeps the interpreter alive.
+    """Run a coroutine on a new event loop in a daemon thread, and return its result.
 
-    It is cancelled when the caller is interrupted. `progress` gives a number that grows as the work goes on.
+    The coroutine is cancelled if the caller is interrupted.
+
+    Args:
+        work: The coroutine to run.
+        patience: The interval between progress checks, in seconds.
+        progress: Returns a counter that increases while the work advances.
 
     Raises:
-        VotingError: `patience` seconds passed without progress, once or twice in a row.
+        VotingError: The counter did not change between two checks. A hang is detected within `2 * patience` seconds.
     """
     loop, answer = asyncio.new_event_loop(), Future[T]()
     task = loop.create_task(work)
@@ -157,7 +167,7 @@ def run_aside(work: Coroutine[Any, Any, T], patience: float, progress: Callable[
     def run() -> None:
         try:
             answer.set_result(loop.run_until_complete(task))
-        except BaseException as error:  # noqa: BLE001  (it is the caller's)
+        except BaseException as error:  # noqa: BLE001  (re-raised in the calling thread)
             answer.set_exception(error)
         finally:
             loop.close()
@@ -168,21 +178,23 @@ def run_aside(work: Coroutine[Any, Any, T], patience: float, progress: Callable[
         while not wait([answer], timeout=patience).done:
             if progress() == seen:
                 raise VotingError(
-                    f"the vote made no progress in {patience:g} s: code on its event loop does not return "
-                    "(a user's vote rule?)"
+                    f"Voting made no progress in {patience:g} s because code on its event loop is blocking. If you "
+                    "use a custom vote rule, check that it returns."
                 )
             seen = progress()
     finally:
         if not answer.done():
-            with suppress(RuntimeError):  # it has just ended by itself
+            with suppress(RuntimeError):  # The loop may have just finished and closed.
                 loop.call_soon_threadsafe(task.cancel)
             wait([answer], timeout=STOP_SECONDS)
     return answer.result(timeout=0)
 
 
 async def each(items: Sequence[S], work: Callable[[S], Coroutine[Any, Any, T]], at_once: int) -> list[T]:
-    """[n] results of `work` on every item, at most `at_once` of them at a time, begun in order. The first error ends
-    all of it."""
+    """Run `work` on every item, at most `at_once` at a time, and return the results in order.
+
+    Items start in order. The first error cancels the remaining work and is raised.
+    """
     turns = asyncio.Semaphore(at_once)
 
     async def one(item: S) -> T:
@@ -197,25 +209,25 @@ async def each(items: Sequence[S], work: Callable[[S], Coroutine[Any, Any, T]], 
     return [await task for task in tasks]
 
 
-# ---- The vote itself
+# ---- The voting API
 
 READING = ("extractor", "equivalence", "truncated")
-"""Fields of a section that make its tallies; all others decide what becomes of them."""
+"""The voting settings that affect answer extraction and clustering. All other settings apply after the tally."""
 
 Group = RolloutGroup | Sequence[str]
-"""The completions of one prompt: as a run stores them, or their texts."""
+"""The completions of one prompt, either as a `RolloutGroup` or as a list of texts."""
 
 
 @dataclass(frozen=True, slots=True, repr=False)
 class VotedGroup:
-    """One group after the vote; k completions, C different answers."""
+    """The result of voting on one group of k completions."""
 
     tally: Tally
-    """Answers and clusters."""
+    """The extracted answers and their clusters."""
     resolution: Resolution
-    """What was decided."""
+    """The selected pseudo-label, its agreement and whether the group is kept."""
     scored: ScoredGroup | None
-    """What a learner would be given; None where the group leaves the batch."""
+    """The rewards and masks that the learner would receive, or None if the group is dropped from the batch."""
 
     @property
     def group_id(self) -> int:
@@ -223,47 +235,47 @@ class VotedGroup:
 
     @property
     def answers(self) -> tuple[str | None, ...]:
-        """[k] canonical answer of each completion; None abstains."""
+        """[k] The normalized answer of each completion, or None if the completion abstains."""
         return self.tally.answers
 
     @property
     def outcomes(self) -> tuple[Outcome, ...]:
-        """[k] why each answer stands as it does."""
+        """[k] The outcome of each completion: either it answered, or the reason why it abstains."""
         return self.tally.outcomes
 
     @property
     def clusters(self) -> tuple[int, ...]:
-        """[k] number of each answer's cluster; -1 abstains."""
+        """[k] The cluster index of each completion's answer, or -1 if the completion abstains."""
         return self.tally.cluster
 
     @property
     def pseudo_label(self) -> str | None:
-        """The elected answer; None when nobody was."""
+        """The answer that won the vote, or None if no answer won."""
         return self.resolution.pseudo_label
 
     @property
     def agreement(self) -> float:
-        """The winner's share of the vote, in [0, 1]."""
+        """The winning answer's fraction of the votes, in [0, 1]."""
         return self.resolution.agreement
 
     @property
     def margin(self) -> float:
-        """The winner's share minus the runner-up's."""
+        """The winning answer's fraction of the votes minus that of the runner-up."""
         return self.resolution.margin
 
     @property
     def end_state(self) -> EndState | None:
-        """Why the group leaves the batch; None keeps it."""
+        """The reason why the group is dropped from the batch, or None if it is kept."""
         return self.resolution.end_state
 
     @property
     def rewards(self) -> Float32Array:
-        """[k] 0 for all where the group leaves the batch: it is paid nothing."""
+        """[k] The reward of each completion. All rewards are 0 if the group is dropped."""
         return np.zeros(len(self.answers), dtype=np.float32) if self.scored is None else self.scored.rewards
 
     @property
     def trained(self) -> NDArray[np.bool_]:
-        """[k] which completions are trained on: none where the group leaves the batch."""
+        """[k] A mask of the completions that would be trained on. It is all False if the group is dropped."""
         return np.zeros(len(self.answers), dtype=np.bool_) if self.scored is None else self.scored.train_mask
 
     def __repr__(self) -> str:
@@ -275,10 +287,10 @@ class VotedGroup:
 
 
 class Voting:
-    r"""Votes on any number of groups, with worker processes that live from their first use until `close`.
+    r"""Votes on groups of completions, reusing the same worker processes across calls.
 
-    All groups of one call are one batch: `voting.batch` (`keep_fraction`) sees them together. To be used from one
-    thread at a time; after `close` it can be used again.
+    Workers start on first use and stop on `close`. The object can be used again after `close`, but only from one thread
+    at a time. The groups of one call form one batch, which matters for `voting.batch.keep_fraction`.
 
     Example:
         >>> groups = [[r"\boxed{7}", r"\boxed{7}", r"\boxed{3}"]]
@@ -293,15 +305,15 @@ class Voting:
     def __init__(
         self, section: VotingSection | None = None, *, plugins: Sequence[str] = (), is_kept: bool = False
     ) -> None:
-        """Bind the parts; starts no process yet.
+        """Validate the settings and load the plug-ins. No process is started yet.
 
         Args:
-            section: how to vote; None is a run's default, with as many worker processes as there are cores.
-            plugins: the user's modules, imported here and in the worker processes.
-            is_kept: go on with the worker processes that the last `leave` kept.
+            section: The voting settings. None uses the training defaults, with one worker process per core.
+            plugins: Plug-in modules to import in this process and in the workers.
+            is_kept: Whether to reuse the worker processes left running by an earlier call to `leave`.
 
         Raises:
-            ConfigError: unknown plug-ins, wrong options or contradictions.
+            ConfigError: A plug-in is unknown, an option is invalid or settings conflict.
         """
         self.section = default_section() if section is None else section
         self._phases = Phases(self.section, plugins)
@@ -311,26 +323,26 @@ class Voting:
         self._num_done = 0
 
     def vote(self, groups: Iterable[Group], juries: Sequence[Jury | None] | None = None) -> list[VotedGroup]:
-        """Vote on groups.
+        """Extract answers, select pseudo-labels and compute rewards for a batch of groups.
 
         Args:
-            groups: [P] of k completions each.
-            juries: [P] who answers each prompt besides its group, for a label source that asks a jury.
+            groups: [P] The groups, each with the k completions of one prompt.
+            juries: [P] The external votes for each group, if the label source uses them.
 
         Returns:
-            [P] in the same order.
+            [P] One result per group, in input order.
 
         Raises:
-            ConfigError: the rule needs tokens, and the groups are texts.
-            ValueError: a group is empty, or not a group.
-            VotingError: worker processes could not be started, or the vote hangs.
+            ConfigError: The rule needs token data, but the groups contain only text.
+            ValueError: A group is empty or has the wrong type.
+            VotingError: Worker processes could not be started, or voting stopped making progress.
         """
         made = as_groups(groups)
         source = self.section.labels.name
         if source != "vote" and juries is None:
             raise ValueError(
-                f"labels={source!r} takes its labels from a jury: give juries=[Jury(...), ...], one per group (None "
-                "where there is none), or leave labels at 'vote'"
+                f"labels={source!r} needs external votes, but none were passed. Pass juries=[Jury(...), ...] with "
+                "one entry per group (None for a group without any), or use labels='vote'."
             )
         return self.decide(made, self.tally(made, juries))
 
@@ -340,12 +352,12 @@ class Voting:
         juries: Sequence[Jury | None] | None = None,
         extractors: Sequence[str | None] | None = None,
     ) -> list[Tally]:
-        """The first phase alone: read and compare answers. Raises as `vote`.
+        """Run only the first voting phase: extract and cluster the answers. This raises the same errors as `vote`.
 
         Args:
-            groups: [P]
-            juries: [P] as in `vote`.
-            extractors: [P] names that replace the section's extractor for a group.
+            groups: [P] The groups, each with the k completions of one prompt.
+            juries: [P] The external votes for each group, if the label source uses them.
+            extractors: [P] For each group, the name of an extractor to use instead of the configured one, or None.
         """
         made = as_groups(groups)
         nothing = [None] * len(made)
@@ -359,30 +371,34 @@ class Voting:
         section: VotingSection | None = None,
         context: StepContext = NO_CONTEXT,
     ) -> list[VotedGroup]:
-        """The other two phases: elect and pay. One batch of tallies can be decided by several rules.
+        """Select pseudo-labels and compute rewards from existing tallies. The same tallies can serve several rules.
 
         Args:
-            groups: [P] those that were tallied.
-            tallies: [P] as `tally` returned them.
-            section: another one, with another rule or thresholds; it must read and compare answers in the same way.
-            context: the step, for schedules, and what is known of the groups' prompts.
+            groups: [P] The groups that were passed to `tally`.
+            tallies: [P] The result of `tally`.
+            section: Settings with another rule or other thresholds. `extractor`, `equivalence` and `truncated` must be
+                unchanged.
+            context: The training step, which schedules depend on, and the history of each group's prompt.
 
         Raises:
-            ConfigError: the section needs entropies, and the tallies have none.
-            ValueError: the section reads or compares in another way.
-            Exception: as `vote`.
+            ConfigError: The settings need tokens or entropies that the groups or tallies do not have.
+            ValueError: `section` changes how answers are extracted or compared.
+            VotingError: Worker processes could not be started, or voting stopped making progress.
         """
         section = self.section if section is None else section
         changed = [name for name in READING if getattr(section, name) != getattr(self.section, name)]
         if changed:
-            raise ValueError(f"the tallies were made with another {' and '.join(changed)}: make another Voting")
+            raise ValueError(
+                f"The tallies were computed with a different {' and '.join(changed)} setting. Create a new Voting "
+                "with the new settings and tally the groups again."
+            )
         made = as_groups(groups)
         rule, options = make_rule(section.rule)
         check_tokens(made, section.rule.name, options)
         if section.train.entropy_iqr is not None and not all(tally.entropies for tally in tallies):
             raise ConfigError(
-                "voting.train.entropy_iqr asks the learner for the entropies of completions, which only a run "
-                "has at hand; leave it out (entropy_iqr=null)"
+                "voting.train.entropy_iqr needs completion entropies from the learner, which are available only "
+                "during training. Set entropy_iqr=null."
             )
         weighed = [
             replace(tally, weights=tuple(rule.weigh(group, options)))
@@ -402,9 +418,10 @@ class Voting:
         ]
 
     def same(self, pairs: Iterable[tuple[str, str]]) -> list[bool]:
-        """Whether the equivalence holds between two answers; what cannot be compared in time is not the same.
+        """Return, for each pair of answers, whether the two are equivalent.
 
-        An answer that the equivalence gives no key equals nothing, not even itself.
+        A comparison that times out counts as unequal. An answer without a key (see `key`) equals nothing, not even
+        itself.
         """
         keys = [(self.key(first), self.key(second)) for first, second in pairs]
         known = [None if one is None or other is None else (min(one, other), max(one, other)) for one, other in keys]
@@ -414,20 +431,20 @@ class Voting:
         return [pair is not None and verdicts.get(pair, True) for pair in known]
 
     def key(self, answer: str) -> str | None:
-        """What an answer is compared as; None for one that can only abstain."""
+        """Return the normalized form in which an answer is compared, or None if the answer abstains."""
         return self._phases.equivalence.key(answer)
 
     @property
     def pids(self) -> list[int]:
-        """Worker processes that run now."""
+        """The process IDs of the running workers and their server."""
         return self.pool.pids
 
     def close(self, timeout: float = 5.0) -> None:
-        """End the worker processes within `timeout` seconds. They are started again when needed."""
+        """Stop the worker processes within `timeout` seconds. They restart when they are next needed."""
         self.pool.stop(timeout)
 
     def leave(self) -> None:
-        """As `close`, but worker processes that took long to warm up stay for the next `vote` of this process."""
+        """Release the workers like `close`, but leave those that were slow to start running for the next `vote`."""
         self.pool.keep()
 
     def __enter__(self) -> Voting:
@@ -437,7 +454,11 @@ class Voting:
         self.close()
 
     def _each(self, items: Sequence[S], work: Callable[[S], Coroutine[Any, Any, T]]) -> list[T]:
-        """Side by side; groups and jobs count as progress: those with answers that hang all end late."""
+        """Run `work` on all items concurrently and return the results in order.
+
+        Finished worker jobs count as progress as well as finished items. Otherwise a batch with many hanging answers,
+        whose groups all finish late, would look stalled.
+        """
         if not items:
             return []
 
@@ -465,27 +486,27 @@ def vote(
     juries: Sequence[Jury | None] | None = None,
     **options: Any,
 ) -> list[VotedGroup]:
-    r"""Vote on groups: read the answers, cluster them, elect a pseudo-label, pay agreement with it.
+    r"""Extract and cluster each group's answers, select a pseudo-label and reward the completions that match it.
 
     Args:
-        groups: [P] completion texts of each prompt, or RolloutGroups. Together they are one batch.
-        section: how to vote, as in a run's configuration; None is a run's default: answers as models write them, exact
-            equivalence, majority.
-        rule: name of a vote rule; None keeps the section's.
-        extractor: name, or name and options; None keeps the section's.
-        equivalence: the same.
-        plugins: modules with entries of your own.
-        juries: [P] who answers each prompt besides its group.
-        options: of the rule, of `voting.elect`, `voting.batch`, `voting.train`, or `truncated`; see
-            `variant`. A name with a dot goes in as `**{"equivalence.strict": False}`.
+        groups: [P] For each prompt, a list of completion texts or a `RolloutGroup`. All groups form one batch.
+        section: The voting settings, as in a run configuration. None uses the training defaults: the `auto` extractor,
+            the `exact` equivalence and the `majority` rule.
+        rule: The name of a vote rule. None keeps the rule in `section`.
+        extractor: The name of an extractor, or a `Plugin` with options. None keeps the one in `section`.
+        equivalence: The name of an equivalence, or a `Plugin` with options. None keeps the one in `section`.
+        plugins: Modules that register custom plug-ins.
+        juries: [P] The external votes for each group, if the label source uses them.
+        options: Options of the rule, fields of `voting.elect`, `voting.batch` or `voting.train`, or `truncated`. See
+            `variant`. Pass a dotted name as `**{"equivalence.strict": False}`.
 
     Returns:
-        [P] in the same order.
+        [P] One result per group, in input order.
 
     Raises:
-        ConfigError: unknown names (with the nearest right one), wrong values and contradictions.
-        ValueError: a group is empty, or not a group.
-        VotingError: worker processes could not be started, or the vote hangs.
+        ConfigError: A name is unknown, a value is invalid or settings conflict.
+        ValueError: A group is empty or has the wrong type.
+        VotingError: Worker processes could not be started, or voting stopped making progress.
 
     Example:
         >>> vote([[r"so \boxed{7}", r"\boxed{7}", "I do not know"]], min_agreement=0.5)
@@ -501,19 +522,21 @@ def vote(
 
 
 def default_section() -> VotingSection:
-    """A run's defaults, with a worker process for every core that this process may use."""
+    """Return the default voting settings, with one worker process for each available core."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return VotingSection(service=VotingServiceSection(num_workers=cores))
 
 
 def as_groups(groups: Iterable[Group]) -> list[RolloutGroup]:
-    """Groups as a run has them; of texts a group is numbered by its place, and every completion ended by itself.
+    """Convert lists of completion texts to `RolloutGroup` objects. Existing `RolloutGroup` objects pass through.
+
+    A converted group uses its position as its ID, and none of its completions counts as truncated.
 
     Raises:
-        ValueError: what is no group, by its place.
+        ValueError: An item is not a valid group. The message gives its position.
     """
     if isinstance(groups, (str, RolloutGroup)):
-        raise ValueError("expected a list of groups, got one; put it into a list")
+        raise ValueError("Expected a list of groups, but got a single string or group. Wrap it in a list.")
     return [
         group if isinstance(group, RolloutGroup) else group_of_texts(number, group)
         for number, group in enumerate(groups)
@@ -521,14 +544,22 @@ def as_groups(groups: Iterable[Group]) -> list[RolloutGroup]:
 
 
 def group_of_texts(number: int, texts: Iterable[str], prompt_id: str | None = None) -> RolloutGroup:
-    """A group of which only the completions' texts are known; its prompt's id is its number unless told otherwise.
-    Raises ValueError: a completion is not a text."""
+    """Build a `RolloutGroup` without token data from completion texts.
+
+    `number` becomes the group ID, and also the prompt ID unless `prompt_id` is given.
+
+    Raises:
+        ValueError: `texts` is a single string, or one of its items is not a string.
+    """
     if isinstance(texts, str):
-        raise ValueError(f"group {number} is one text: a group is a list of completion texts; is it vote([texts])?")
+        raise ValueError(
+            f"Group {number} is a single string, but a group must be a list of completion texts. To vote on one "
+            "group, call vote([texts])."
+        )
     completions = []
     for index, text in enumerate(texts):
         if not isinstance(text, str):
-            raise ValueError(f"group {number}, completion {index}: expected a text, got {type(text).__name__}")
+            raise ValueError(f"Completion {index} of group {number} must be a string, got {type(text).__name__}.")
         completions.append(
             Completion(
                 index=index,
@@ -552,11 +583,12 @@ def group_of_texts(number: int, texts: Iterable[str], prompt_id: str | None = No
 
 
 def check_tokens(groups: Sequence[RolloutGroup], rule: str, options: Any) -> None:
-    """Raise ConfigError where a rule asks for tokens or scores of completions, and the groups do not have them."""
+    """Raise `ConfigError` if the rule needs tokens or learner scores that the groups do not have."""
     if VOTE_RULES[rule].target.needs_scores(options) and any(group.scores is None for group in groups):
         instead = "weight=mean_logprob" if isinstance(options, WeightOptions) else "tau_low=0"
         raise ConfigError(
-            f"rule {rule} asks the learner for whole token distributions, which only a run has at hand; use {instead}"
+            f"Rule {rule} needs full token distributions from the learner, which are available only during training. "
+            f"Use {instead} instead."
         )
     what = ""
     if isinstance(options, WeightOptions) and options.weight not in ("one", *SCORED):
@@ -565,6 +597,6 @@ def check_tokens(groups: Sequence[RolloutGroup], rule: str, options: Any) -> Non
         what, instead = "unit=tokens", "unit=characters"
     if groups and what and not any(len(completion.token_ids) for group in groups for completion in group.completions):
         raise ConfigError(
-            f"rule {rule} with {what} looks at completions' tokens, and these groups are texts alone; give groups as a "
-            f"run stores them, or use {instead}"
+            f"Rule {rule} with {what} needs token data, but these groups contain only text. Pass groups stored by a "
+            f"run, or use {instead}."
         )

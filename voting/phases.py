@@ -1,6 +1,6 @@
-"""The tally and reward phases with everything they need: extractors, equivalence, worker processes, memory.
+"""Runs the tally and reward phases of voting, and owns the extractor, equivalence and worker pool that they use.
 
-Used by voting replicas on their event loop, and through `voting.library` without one.
+Voting workers call this module on their event loop. Synchronous code uses it through `Voting`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ T = TypeVar("T")
 
 
 class Phases:
-    """Tallies and rewards single groups, any number of them at a time. Holds memories, but no state that decides.
+    """Tallies and rewards individual groups, any number of them concurrently.
+
+    The object caches worker results, but keeps no state that affects a vote.
 
     Example:
         phases = Phases(section)
@@ -39,10 +41,12 @@ class Phases:
     """
 
     def __init__(self, section: VotingSection, plugins: Sequence[str] = ()) -> None:
-        """Bind the parts; starts no process yet. `plugins` are imported first, here and in the worker processes.
+        """Validate the settings and load the plug-ins. No process is started yet.
+
+        The modules in `plugins` are imported first, both here and in the worker processes.
 
         Raises:
-            ConfigError: unknown plug-ins, wrong options or contradictions.
+            ConfigError: A plug-in is unknown, an option is invalid or settings conflict.
         """
         import_plugins(plugins)
         if problems := check(section):
@@ -60,13 +64,16 @@ class Phases:
         self._asker = Asker(self.pool)
 
     def start(self) -> None:
-        """Start the worker processes where the vote will surely need them; otherwise the first need does. Raises
-        VotingError: they did not start in time."""
+        """Start the worker processes now if the settings always need them. Otherwise they start on first use.
+
+        Raises:
+            VotingError: The workers did not start in time.
+        """
         if self.equivalence.preload or self._rule.preload or not self._extractor(None).is_linear:
             self.pool.start()
 
     def stop(self, timeout: float = 5.0) -> None:
-        """End the worker processes within `timeout` seconds."""
+        """Stop the worker processes within `timeout` seconds."""
         self.pool.stop(timeout)
 
     async def tally(
@@ -76,15 +83,17 @@ class Phases:
         jury: Jury | None = None,
         scores: GroupScores | None = None,
     ) -> Tally:
-        """First phase for one group. The configured source says whether its jury decides alone.
+        """Extract and cluster the answers of one group, and compute their vote weights.
 
         Args:
-            extractor: name that replaces the configured one for this prompt; its options are the defaults.
-            scores: of the group's completions, where the rule asks for them.
+            group: The completions of one prompt.
+            extractor: The name of an extractor to use instead of the configured one. It runs with its default options.
+            jury: External votes. The label source determines whether they alone select the label.
+            scores: The learner's scores of the completions, if the rule needs them.
 
         Raises:
-            ConfigError: no extractor is called so.
-            VotingError: worker processes could not be replaced.
+            ConfigError: The extractor name is unknown.
+            VotingError: Worker processes died and could not be replaced.
         """
         reader = self._extractor(extractor)
         steps = tally(
@@ -107,21 +116,21 @@ class Phases:
     async def decided(
         self, texts: Sequence[tuple[int, str, FinishReason]], num_completions: int, extractor: str | None = None
     ) -> bool:
-        """Whether completions that only vote may stop: the label is certain whatever the others will answer.
+        """Return whether the pseudo-label is already certain, so that vote-only completions can stop early.
 
-        What a sampler asks while it draws a group, with (index, text, finish reason) of those that have finished.
-        While they are not more than half of the group the answer is False, so asking can wait until then.
+        A sampler calls this while it generates a group. `texts` holds (index, text, finish reason) for each finished
+        completion. The result is always False until more than half of the group has finished.
         """
         finished = [Finished(text, reason) for _, text, reason in texts]
         reader = self._extractor(extractor)
         return await self.run(is_decided(finished, num_completions, self._section, reader, self.equivalence))
 
     async def reward(self, group: RolloutGroup, tally: Tally, resolution: Resolution) -> ScoredGroup:
-        """Third phase for one group."""
+        """Compute the rewards of one group from its vote result."""
         return await self.run(reward(group, tally, resolution, self._section))
 
     async def run(self, steps: Steps[T]) -> T:
-        """What any steps return, within `service.group_seconds` and with these worker processes."""
+        """Run a voting generator on this object's worker pool, with a time budget of `service.group_seconds`."""
         return await self._asker.run(steps, self._section.service.group_seconds)
 
     def _extractor(self, name: str | None) -> BoundExtractor:
@@ -130,7 +139,7 @@ class Phases:
 
 
 def _is_doubtful(group: RolloutGroup, tally: Tally) -> bool:
-    """Of the group's most common answer."""
+    """Return whether the group's most common answer was probably extracted incorrectly."""
     if not any(tally.sizes):
         return False
     winner = tally.cluster.index(tally.sizes.index(max(tally.sizes)))

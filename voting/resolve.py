@@ -1,9 +1,10 @@
-"""Second phase of a vote: all of a step's votes are decided at once, in group order, in one place. Pure.
+"""The second voting phase: selects the pseudo-labels for all groups of a step, in group order. It is pure.
 
-Groups are gated by agreement and weighed by what is known of their prompt. TTRL-Guard (arXiv 2605.19444): prompts whose
-label keeps changing weigh less, their minority answers keep a part of the reward, and those that are locked again after
-a change are skipped now and then. RESTRAIN (arXiv 2510.02172): a prompt weighs by the agreement of the model that the
-run started from.
+This phase also filters groups by agreement and weights them by the history of their prompt:
+
+- TTRL-Guard (arXiv 2605.19444) lowers the weight of prompts whose label keeps flipping and gives their minority answers
+  part of the reward. It also randomly skips prompts whose label has become stable again after a flip.
+- RESTRAIN (arXiv 2510.02172) weights each prompt by the agreement of the initial model.
 """
 
 from __future__ import annotations
@@ -25,33 +26,33 @@ from quorum.voting.rules import VOTE_RULES, make_rule, with_minority
 from quorum.voting.sources import LABEL_SOURCES, make_source
 from quorum.voting.subset import choose_trained
 
-# ---- What a vote may know beyond the step's answers: the step itself, and the past of each group's prompt
+# ---- Inputs besides the answers: the training step and the history of each prompt
 
 
 @dataclass(frozen=True, slots=True)
 class PromptPast:
-    """What is known of a prompt before this step's vote."""
+    """The voting history of one prompt. A "visit" is one occurrence of the prompt in a training step."""
 
     label: str | None = None
-    """The last label it had; None before its first."""
+    """The prompt's most recent pseudo-label, or None if it has never had one."""
     flips: tuple[bool, ...] = ()
-    """Whether its label changed, visit by visit, oldest first; a visit without a label is none."""
+    """Whether the label changed at each visit, oldest first. Visits without a label are omitted."""
     agreements: tuple[float, ...] = ()
-    """Agreement at the same visits, and at its first one before them where that is remembered."""
+    """The agreement at the visits in `flips`, preceded by that of the first visit if it is still stored."""
     base_agreement: float | None = None
-    """In the table of labels that `voting.prompts.table` names; None where that has none."""
+    """The prompt's agreement in the label table `voting.prompts.table`, or None if the table has no entry for it."""
     votes: Mapping[str, int] = field(default_factory=dict)
-    """By answer, how many completions gave it at earlier visits, where `voting.labels` asks for them."""
+    """The number of votes for each answer at earlier visits. It is filled only if `voting.labels` uses past votes."""
     first: tuple[int, ...] = ()
-    """`answer_key` of all answers of the first visit at which at least half of the completions answered."""
+    """The `answer_key` hashes of the answers at the first visit in which at least half of the completions answered."""
 
     def with_visit(self, has_flipped: bool | None, agreement: float) -> PromptPast:
-        """The past as this visit leaves it, but for the label."""
+        """Return a copy with one more visit appended to `flips` and `agreements`. `label` is not updated."""
         flips = self.flips if has_flipped is None else (*self.flips, has_flipped)
         return replace(self, flips=flips, agreements=(*self.agreements, agreement))
 
     def flip_rate(self, window: int) -> float:
-        """Share of the last `window` visits whose label was another than before; 0 before the second visit.
+        """Return the fraction of the last `window` visits at which the label changed, or 0 before the second visit.
 
         Example:
             >>> PromptPast(flips=(True, True, False, False)).flip_rate(3)
@@ -63,37 +64,37 @@ class PromptPast:
 
 @dataclass(frozen=True, slots=True)
 class StepContext:
-    """What is handed to `resolve` beside the tallies."""
+    """The training step and prompt histories that `resolve` needs in addition to the tallies."""
 
     step: int = 0
-    """Steps done before this one: schedules go by it."""
+    """The number of completed training steps. Scheduled settings are evaluated at this step."""
     pasts: Sequence[PromptPast] = ()
-    """[P] of each group's prompt; empty: nothing is known of any."""
+    """[P] The history of each group's prompt. An empty sequence means that no history is known."""
 
     def past(self, position: int) -> PromptPast:
-        """Of the group at a position."""
+        """Return the prompt history of the group at `position` in the batch."""
         return self.pasts[position] if self.pasts else PromptPast()
 
 
 NO_CONTEXT = StepContext()
-"""The first step, nothing known of any prompt."""
+"""The default context: step 0, with no prompt history."""
 
 
 def has_flipped(label: str, before: str | None, answers_of_winning_cluster: Collection[str]) -> bool | None:
-    """Whether a label is another answer than the one before; None without one before.
+    """Return whether the pseudo-label differs from the previous one, or None if there is no previous label.
 
-    `answers_of_winning_cluster` are all texts that count as the label now: an earlier spelling is no flip.
+    If the previous label is in `answers_of_winning_cluster`, only its spelling has changed, which is not a flip.
     """
     return None if before is None else before != label and before not in answers_of_winning_cluster
 
 
 def answer_key(answer: str) -> int:
-    """Short for an answer, whatever its length."""
+    """Return a 32-bit hash of an answer, so that it can be stored compactly."""
     return zlib.crc32(answer.encode("utf-8", "surrogatepass"))
 
 
 def largest_cluster(sizes: Sequence[int]) -> int | None:
-    """Number of the largest cluster; None on a tie for it, and when nobody answered.
+    """Return the index of the largest cluster, or None if there is a tie or no completion answered.
 
     Example:
         >>> largest_cluster([1, 3]), largest_cluster([2, 2]), largest_cluster([0])
@@ -104,7 +105,7 @@ def largest_cluster(sizes: Sequence[int]) -> int | None:
 
 
 def winning_answers(answers: Sequence[str | None], cluster: Sequence[int], winner: int) -> set[str]:
-    """Every answer in the winning cluster of a group; empty when no cluster won.
+    """Return all answers in a group's winning cluster, or an empty set if no cluster won.
 
     Example:
         >>> sorted(winning_answers(["1/2", "0.5", None, "3"], [0, 0, -1, 1], 0))
@@ -116,20 +117,22 @@ def winning_answers(answers: Sequence[str | None], cluster: Sequence[int], winne
 
 
 REMEMBERED = 32
-"""Different answers of a prompt whose votes are remembered: the most frequent ones."""
+"""The maximum number of distinct answers whose votes are stored per prompt. The most frequent ones are kept."""
 
 
 def votes_with(past: Mapping[str, int], tally: Tally) -> dict[str, int]:
-    """The votes of a prompt's visits so far, this one included."""
+    """Add a group's answers to the past vote counts of its prompt, and keep the most frequent answers."""
     votes = Counter(past)
     votes.update(answer for answer in tally.answers if answer is not None)
     return dict(sorted(votes.items(), key=lambda item: (-item[1], item[0]))[:REMEMBERED])
 
 
 def recalled(tally: Tally, past: PromptPast) -> Tally:
-    """A group's tally with those who answered its prompt at earlier visits as its jury. Equal answers have equal texts
-    here: `check` refuses any other equivalence."""
-    own = sum(size > 0 for size in tally.sizes)  # what nobody else gives comes after these
+    """Return the tally with the prompt's votes from earlier visits added as external votes.
+
+    Answers are matched by their text. `check` rejects equivalences for which that is not enough.
+    """
+    own = sum(size > 0 for size in tally.sizes)  # Clusters with only external votes come after these.
     number_of = {answer: n for answer, n in zip(tally.answers, tally.cluster, strict=True) if answer is not None}
     names = [*tally.representatives[:own], *(answer for answer in past.votes if answer not in number_of)]
     number_of |= {name: own + n for n, name in enumerate(names[own:])}
@@ -142,20 +145,23 @@ def recalled(tally: Tally, past: PromptPast) -> Tally:
     )
 
 
-# ---- The decision
+# ---- Label selection and filtering
 
 
 def resolve(tallies: Sequence[Tally], section: VotingSection, context: StepContext = NO_CONTEXT) -> list[Resolution]:
-    """Decide a step's votes: [P] one resolution per group, from [P] tallies in group order.
+    """Select the pseudo-labels of a step, then filter and weight its groups. Return one result per tally, in order.
 
     Raises:
-        ConfigError: unknown rule or source, or wrong options.
-        ValueError: there are pasts, and not one for each tally.
+        ConfigError: The rule or label source is unknown, or its options are invalid.
+        ValueError: `context.pasts` is not empty and does not have one entry per tally.
     """
     rule, options = make_rule(section.rule)
     source, _ = make_source(section.labels)
     if context.pasts and len(context.pasts) != len(tallies):
-        raise ValueError(f"{len(tallies)} tallies came with the pasts of {len(context.pasts)} prompts")
+        raise ValueError(
+            f"Got {len(tallies)} tallies but {len(context.pasts)} prompt histories. Pass one history per tally in "
+            "context.pasts, or none at all."
+        )
     pasts = [context.past(position) for position in range(len(tallies))]
 
     def decide(tally: Tally, past: PromptPast) -> Resolution:
@@ -166,7 +172,8 @@ def resolve(tallies: Sequence[Tally], section: VotingSection, context: StepConte
         if decided.end_state is not None:
             is_dropped = section.batch.unlabeled == "drop"
             return decided if is_dropped else replace(decided, end_state=None, is_paid=False)
-        if not (source.supply == "revealed" and tally.jury):  # one juror always agrees with itself
+        # A given label is a single vote, so its agreement is always 1.
+        if not (source.supply == "revealed" and tally.jury):
             decided = _gated(decided, section.gate, context.step)
         if decided.end_state is None:
             decided = _weighed(decided, tally, ballots, section.prompts, past)
@@ -183,36 +190,42 @@ def resolve(tallies: Sequence[Tally], section: VotingSection, context: StepConte
 
 
 def check(section: VotingSection) -> list[str]:
-    """What is wrong with a section's plug-ins, and with the rule together with other fields; empty when nothing is."""
+    """Return a message for each invalid plug-in or conflicting combination in the voting settings."""
     name = section.rule.name
     problems = check_plugin(section.rule, VOTE_RULES, "voting.rule")
     if not problems and VOTE_RULES[name].target.judge is not None:
         if section.batch.no_signal == "drop":
             problems.append(
-                f"voting.batch.no_signal=drop: rule {name} pays by a comparison that comes after groups are dropped; "
-                "use no_signal=keep"
+                f"voting.batch.no_signal=drop cannot be used with rule {name}, which computes rewards only after "
+                "groups have been dropped. Set voting.batch.no_signal=keep."
             )
         if section.labels.name != "vote":
-            problems.append(f"voting.labels={section.labels.name}: rule {name} knows the group's own vote alone")
+            problems.append(
+                f"voting.labels={section.labels.name} cannot be used with rule {name}, which supports only the "
+                "group's own vote. Set voting.labels=vote."
+            )
     problems += check_plugin(section.labels, LABEL_SOURCES, "voting.labels")
     problems += check_plugin(section.extractor, EXTRACTORS, "voting.extractor")
     problems += check_plugin(section.equivalence, EQUIVALENCES, "voting.equivalence")
     if not problems and recalls(section) and not make_equivalence(section.equivalence).is_by_key:
         problems.append(
-            f"voting.labels={section.labels.name} knows earlier answers by their text, and voting.equivalence="
-            f"{section.equivalence.name} compares them: use exact or raw"
+            f"voting.labels={section.labels.name} matches earlier answers by their text, so it cannot be used with "
+            f"voting.equivalence={section.equivalence.name}. Set voting.equivalence to exact or raw."
         )
     return problems
 
 
 def recalls(section: VotingSection) -> bool:
-    """Whether a prompt's earlier votes count."""
+    """Return whether the label source counts a prompt's votes from earlier steps."""
     return make_source(section.labels)[0].supply == "past"
 
 
 def _gated(decided: Resolution, section: GateSection, step: int) -> Resolution:
-    """With its end state where its agreement is outside the gate. A group passes that is trained on for what it did not
-    elect; a tie that is paid does not."""
+    """Mark the group as dropped if its agreement is outside the range allowed by `voting.gate`.
+
+    A group without a label passes if it is kept for a penalty or for negative labels. A tied group that receives
+    rewards is filtered like any other.
+    """
     is_tie = decided.agreement > 0 and decided.margin == 0 and not decided.penalty
     if section.is_open or (decided.label_cluster == NOBODY and not is_tie):
         return decided
@@ -226,7 +239,7 @@ def _gated(decided: Resolution, section: GateSection, step: int) -> Resolution:
 def _weighed(
     decided: Resolution, tally: Tally, ballots: Ballots, section: PromptSection, past: PromptPast
 ) -> Resolution:
-    """With the weight of its prompt, and what its minority answers are paid."""
+    """Return the vote result with the prompt's loss weight and the rewards for minority answers filled in."""
     weight, minority = decided.weight, decided.minority
     if section.table is not None and past.base_agreement is not None:
         weight *= math.exp(-((1.0 - past.base_agreement) ** 2) / (2.0 * section.sigma**2))
@@ -242,7 +255,10 @@ def _weighed(
 
 
 def _minority(ballots: Ballots, winner: int, section: FlipSection) -> tuple[float, ...]:
-    """[C] each minority answer's part of `minority_share`, by its votes; empty where no answer has votes enough."""
+    """Split `minority_share` among the losing clusters in proportion to their votes, and return the [C] amounts.
+
+    Only clusters that reach `minority_votes` take part. The result is empty if there are none.
+    """
     enough = section.minority_votes * ballots.num_all
     votes = [
         count if number != winner and count > 0 and count >= enough else 0.0
@@ -261,7 +277,10 @@ def _with_this_visit(decided: Resolution, tally: Tally, past: PromptPast) -> Pro
 def _without_relocked(
     decided: Sequence[Resolution], tallies: Sequence[Tally], pasts: Sequence[PromptPast], section: FlipSection
 ) -> list[Resolution]:
-    """[P] with re-locked prompts dropped by lot: the first drawn, in group order, up to the most."""
+    """Randomly drop groups whose label has become stable again after a flip.
+
+    Groups are considered in order until the limit `skip_at_most` is reached.
+    """
     room = max(1, int(len(decided) * section.skip_at_most))
     made = []
     for resolution, tally, past in zip(decided, tallies, pasts, strict=True):
@@ -278,7 +297,7 @@ def _without_relocked(
 
 
 def is_relocked(past: PromptPast, section: FlipSection) -> bool:
-    """Whether a prompt's label changed once, does not any more, and is held by most, over a full window of visits."""
+    """Return whether a prompt's label once flipped but has been stable, with high agreement, for a full window."""
     recent = past.agreements[-section.window :]
     return (
         len(past.flips) >= section.window
@@ -289,9 +308,9 @@ def is_relocked(past: PromptPast, section: FlipSection) -> bool:
 
 
 def _keep_fraction(decided: list[Resolution], fraction: float) -> list[Resolution]:
-    """Drop all but the labelled groups with the highest agreement: int(P * fraction) of P groups stay, at least one.
+    """Keep the `int(P * fraction)` labelled groups with the highest agreement, at least one, and drop the others.
 
-    Labels from outside the vote go first, as in the official code; equals keep group order.
+    Groups with an external label are kept first, as in the official SRT code. Ties are broken by group order.
     """
     if fraction == 1.0:
         return decided

@@ -1,4 +1,4 @@
-"""Third phase of a vote: agreement with the elected answer becomes reward. Pure."""
+"""The third voting phase: computes rewards from agreement with the pseudo-label. The functions are pure."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from quorum.voting.subset import choose_trained
 
 
 def reward(group: RolloutGroup, tally: Tally, resolution: Resolution, section: VotingSection) -> Steps[ScoredGroup]:
-    """Pay each completion of a group by its vote.
+    """Compute the reward of each completion in a group with the configured vote rule.
 
-    Where nothing is paid the rewards are 0 and the KL penalty does not apply. A completion that was stopped earns 0 and
-    is not trained on.
+    If `resolution.is_paid` is False, all rewards are 0 and the KL penalty is masked out. A completion that was stopped
+    early gets reward 0 and is not trained on.
 
     Raises:
-        ValueError: group, tally and resolution are not of one group.
-        ConfigError: unknown rule or source, or wrong options.
+        ValueError: The group, tally and resolution do not belong to the same group.
+        ConfigError: The rule or label source is unknown, or its options are invalid.
     """
     ids = (group.group_id, tally.group_id, resolution.group_id)
     k = len(group.completions)
     if len(set(ids)) != 1 or len(tally.answers) != k:
         raise ValueError(
-            f"group, tally and resolution must be of one group, got ids {ids} and {k} completions with "
-            f"{len(tally.answers)} answers"
+            f"The group, tally and resolution must all belong to one group. Got group IDs {ids}, {k} completions and "
+            f"{len(tally.answers)} answers."
         )
     rule, options = make_rule(section.rule)
     rewards, num_unjudged = np.zeros(k, dtype=np.float32), 0
@@ -60,7 +60,7 @@ def reward(group: RolloutGroup, tally: Tally, resolution: Resolution, section: V
 
 
 def receipt_of(scored: ScoredGroup) -> ScoreReceipt:
-    """What the driver learns of a scored group: scalars only."""
+    """Summarize a scored group for the driver: rewards, masks and token counts, but no tokens."""
     return ScoreReceipt(
         group_id=scored.group.group_id,
         prompt_tokens=len(scored.group.prompt_token_ids),
@@ -77,8 +77,10 @@ def receipt_of(scored: ScoredGroup) -> ScoreReceipt:
 
 
 def reward_hash(rewards: Float32Array, train_mask: NDArray[np.bool_], weight: float = 1.0, penalty: float = 0.0) -> str:
-    """blake2b-64 of the rewards' float32 bytes, the mask's bytes, and weight and penalty unless they are 1 and 0, as 16
-    hex digits."""
+    """Return a 64-bit BLAKE2b hash of a group's training signal, as 16 hex digits.
+
+    The hash covers the float32 rewards and the mask. It also covers the weight and penalty unless they are 1 and 0.
+    """
     digest = hashlib.blake2b(digest_size=8)
     digest.update(np.ascontiguousarray(rewards, dtype="<f4").tobytes())
     digest.update(np.ascontiguousarray(train_mask, dtype=np.bool_).tobytes())

@@ -1,4 +1,7 @@
-"""Vote rules: how completions' votes are weighed, who is elected, and what agreement pays. Pure functions."""
+"""Vote rules define how votes are weighted, how the pseudo-label is selected and how rewards are computed.
+
+All functions are pure. In shapes, k is the number of completions in a group and C the number of answer clusters.
+"""
 
 from __future__ import annotations
 
@@ -23,83 +26,97 @@ from quorum.voting.asking import Ask, JobResult, JobStatus, Steps
 from quorum.voting.election import NOBODY, Ballots, elect, elect_shared, lot, majority_decided, resolution
 
 Judged = tuple[Float32Array, int]
-"""([k] rewards that a second comparison paid, completions whose comparison failed or did not end in time: they are paid
-0, as in the originals, and counted)."""
+"""The result of a rule's `judge`: the [k] rewards, and the number of completions whose comparison failed or timed out.
+
+A failed comparison earns no reward, as in the original implementations.
+"""
 
 Decided = Callable[[Sequence[int], int], bool]
-"""(votes per answer so far, completions that have not answered) -> whether the label is certain."""
+"""A function of (votes per answer so far, number of unfinished completions) that says whether the label is certain."""
 
 
 @dataclass(frozen=True, slots=True)
 class VoteRule:
-    """A way to turn a tally into a label and rewards."""
+    """The functions that turn the tally of a group into a pseudo-label and rewards."""
 
     pay: Callable[[Tally, Resolution, Ballots, Any], Float32Array] | None
-    """(tally, resolution, ballots, options) -> [k] rewards. None where `judge` pays."""
+    """Computes the [k] rewards from (tally, resolution, ballots, options). It is None if `judge` computes them."""
     weigh: Callable[[RolloutGroup, Any], tuple[float, ...]] = lambda group, options: ()
-    """(group, options) -> [k] weights >= 0 of the completions' votes; empty: 1 each."""
+    """Computes [k] non-negative vote weights from (group, options). An empty result gives every vote weight 1."""
     elect: Callable[[Tally, Ballots, ElectionSection, Any], Resolution] = elect
-    """(tally, ballots, voting.elect, options) -> resolution."""
+    """Selects the pseudo-label from (tally, ballots, the `voting.elect` settings, options)."""
     judge: Callable[[RolloutGroup, Tally, Resolution, Any], Steps[Judged]] | None = None
-    """Pays by a second comparison in worker processes instead; for the compatible rules alone."""
+    """Replaces `pay` by comparing completions with the label in worker processes. Only `*_compat` rules use it."""
     preload: tuple[str, ...] = ()
-    """What `judge` needs in the worker server, as in `Equivalence.preload`."""
+    """The modules and warm-up functions that `judge` needs in workers, in the format of `Equivalence.preload`."""
     is_control: bool = False
-    """A baseline that pays for something else than agreement."""
+    """Whether the rule is an experimental control that rewards something other than agreement."""
     refine: Callable[[RolloutGroup, Tally, Resolution, Float32Array, Any], Float32Array] | None = None
-    """(group, tally, resolution, rewards as `pay` has them, options) -> [k] rewards, by what the completions say.
-    `batch.no_signal` goes by what `pay` pays."""
+    """Adjusts the rewards from `pay` by the content of the completions.
+
+    It takes (group, tally, resolution, rewards, options) and returns [k] rewards. The `batch.no_signal` filter looks at
+    the rewards before this adjustment.
+    """
     least: float = 0.0
-    """Least reward that the default options pay; what cannot be read earns it where it is below 0, else 0."""
+    """The lowest reward under the default options. A completion without an answer gets `min(least, 0)`."""
     needs_scores: Callable[[Any], bool] = lambda options: False
-    """(options) -> whether `weigh` reads `group.scores`, or `pay` the tally's entropies and self-certainties."""
+    """Given the options, returns whether the rule needs the learner's entropies or self-certainties."""
     decided: Callable[[Any], Decided | None] = lambda options: None
-    """(options) -> what tells when completions that are not trained on need not finish, for nothing that they could
-    answer would change the label or the reward of any other; None where the rule cannot tell."""
+    """Given the options, returns the test for stopping vote-only completions early, or None if the rule has none.
+
+    The test may pass only if no remaining answer could change the label or the reward of another completion.
+    """
 
 
 def by_answer(tally: Tally, worth: Sequence[float], abstained: float = 0.0) -> Float32Array:
-    """[k] rewards: each completion is paid what its own answer is worth, of [C]."""
+    """Return [k] rewards by looking up each completion's cluster in `worth`. Abstentions get `abstained`."""
     return np.asarray([worth[number] if number >= 0 else abstained for number in tally.cluster], dtype=np.float32)
 
 
-# ---- Majority for the sign of the reward, novelty for its size (EVOL-RL, arXiv 2509.15194), without an embedding
-# model.
+# ---- Novelty rewards (EVOL-RL, arXiv 2509.15194): the majority sets a reward's sign, and novelty sets its size
 #
-# Completions are compared as counts of n-grams. All sums are of whole numbers or exact, so that a reward is the same
-# on any machine and in any order of completions.
+# Completions are compared by their n-gram counts instead of an embedding model. All sums are exact, so rewards do not
+# depend on the machine or on the order of completions.
 
 _MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
-"""Odd: n-grams become 64-bit numbers by a polynomial in it."""
+"""The odd base of the polynomial hash that maps n-grams to 64-bit integers."""
 _COLUMNS = 16_384
-"""Different n-grams looked at together: bounds memory to 8 * k * _COLUMNS bytes."""
+"""The number of distinct n-grams processed per block. It limits the count table to 8 * k * _COLUMNS bytes."""
 _EQUAL = 1e-12
-"""Novelties closer than that are the same."""
+"""Novelty scores that differ by at most this amount count as equal."""
 
 
 class NoveltyOptions(Options):
-    """Options of the rule that pays novelty."""
+    """Options of the `novelty` rule."""
 
     unit: Literal["characters", "tokens"] = "characters"
-    """What an n-gram is made of. tokens needs groups that a run stored."""
+    """Whether n-grams consist of characters or tokens. `tokens` needs groups from a run, not plain texts."""
     n: Annotated[int, Field(ge=1, le=32)] = 4
-    """Units per n-gram."""
+    """The length of an n-gram, in characters or tokens."""
     mean_share: Share = 0.5
-    """Part of the mean similarity to one's own side in a completion's; the rest is the greatest to anybody."""
+    """A completion's similarity score mixes two terms. This is the weight of its mean similarity to the completions on
+    the same side of the vote (majority or minority). The remaining weight goes to its highest similarity to any other
+    completion.
+    """
 
 
 def pay_sign(tally: Tally, decided: Resolution, ballots: Ballots, options: NoveltyOptions) -> Float32Array:
-    """[k] 1 for members of the winning cluster, -1 for all others."""
+    """Return [k] rewards: 1 for completions in the winning cluster and -1 for all others."""
     return np.asarray([1.0 if number == decided.label_cluster else -1.0 for number in tally.cluster], dtype=np.float32)
 
 
 def refine_by_novelty(
     group: RolloutGroup, tally: Tally, decided: Resolution, rewards: Float32Array, options: NoveltyOptions
 ) -> Float32Array:
-    """[k] in [0.5, 1] for the label, in [-1, -0.5] for other answers, each more with more novelty; -1 for no answer.
+    """Return [k] rewards that increase with each completion's novelty.
 
-    Novelty is 1 - (m * mean similarity to the rest of one's own side + (1 - m) * greatest similarity to any other that
-    answered), brought to [0, 1] within each side; 0.5 where a side is all alike or of one.
+    Completions that match the label get rewards in [0.5, 1], and other answers get rewards in [-1, -0.5]. Completions
+    without an answer get -1.
+
+    Novelty is `1 - (m * mean + (1 - m) * highest)`, where m is `options.mean_share`. `mean` is the mean similarity to
+    the other completions on the same side (majority or minority). `highest` is the highest similarity to any other
+    completion with an answer. Novelty is rescaled to [0, 1] within each side, or set to 0.5 if all its values are
+    equal.
     """
     answered = [index for index, number in enumerate(tally.cluster) if number >= 0]
     alike = similarities([_units(group.completions[index], options.unit) for index in answered], options.n)
@@ -115,9 +132,9 @@ def refine_by_novelty(
 
 
 def similarities(sequences: Sequence[NDArray[np.uint64]], n: int) -> NDArray[np.float64]:
-    """[m, m] cosine of the n-gram counts of each two of m >= 1 sequences; 0 with an empty one.
+    """Return the [m, m] cosine similarities between the n-gram counts of m sequences.
 
-    A sequence shorter than n is one n-gram of its own length.
+    An empty sequence has similarity 0. A sequence shorter than n counts as a single n-gram.
 
     Example:
         >>> words = [np.array(word, dtype=np.uint64) for word in ([1, 2, 3], [1, 2, 3], [1, 2, 9], [7])]
@@ -127,7 +144,7 @@ def similarities(sequences: Sequence[NDArray[np.uint64]], n: int) -> NDArray[np.
     parts = [_grams(sequence, n) for sequence in sequences]
     size = len(parts)
     dots = np.zeros((size, size))
-    if not size:  # a jury's label, and no answer of the group's own
+    if not size:  # The label came from external votes, and no completion has an answer.
         return dots
     rows = np.repeat(np.arange(size), [len(part) for part in parts])
     grams, columns = np.unique(np.concatenate(parts), return_inverse=True)
@@ -136,7 +153,7 @@ def similarities(sequences: Sequence[NDArray[np.uint64]], n: int) -> NDArray[np.
         here = (columns >= start) & (columns < start + width)
         cells = rows[here] * width + columns[here] - start
         table = np.bincount(cells, minlength=size * width).reshape(size, width).astype(np.float64)
-        dots += table @ table.T  # whole numbers far below 2**53: exact, whatever the order
+        dots += table @ table.T  # The sums are integers far below 2**53, so they are exact in any order.
     lengths = np.sqrt(np.diag(dots))
     lengths[lengths == 0] = 1.0
     return np.minimum(dots / np.outer(lengths, lengths), 1.0)
@@ -164,37 +181,40 @@ def _novelty(alike: NDArray[np.float64], place: int, side: Sequence[int], mean_s
 
 
 def _spread(novelties: Sequence[float]) -> list[float]:
-    """Brought to [0, 1]; 0.5 where there is no difference."""
+    """Rescale the values to [0, 1]. If they are all equal, return 0.5 for each."""
     low, high = min(novelties, default=0.0), max(novelties, default=0.0)
     if high - low <= _EQUAL:
         return [0.5] * len(novelties)
     return [(value - low) / (high - low) for value in novelties]
 
 
-# ---- Rules that reproduce published implementations, their traps included, so that others' figures can be reproduced.
+# ---- Rules that reproduce published implementations, including their quirks, so that results can be replicated
 #
-# Unlike every other rule they pay by a second comparison, and with ties going to the first answer they depend on the
-# order of completions. Nothing else in the package does either.
+# Unlike the other rules, these compare each completion with the label again to compute its reward. They also depend on
+# the order of completions when ties go to the first answer.
 
 
 class CompatOptions(Options):
-    """Options of the official SRT code's rule (github tajwarfahim/srt, reward_manager/self_learning.py)."""
+    """Options of `srt_compat`, which follows reward_manager/self_learning.py in tajwarfahim/srt on GitHub."""
 
     soft: bool = False
-    """Its `soft_reward`: every distinct answer counts by its share, and the threshold does not apply."""
+    """Enables the official code's `soft_reward`: every distinct answer acts as a label, weighted by its fraction of the
+    votes. The agreement threshold is then ignored.
+    """
 
 
 def elect_official(tally: Tally, ballots: Ballots, section: ElectionSection, options: CompatOptions) -> Resolution:
-    """The official election: with soft rewards every group that was parsed at all is labelled, ties and all."""
+    """Select the label as the official SRT code does. With soft rewards, thresholds and ties drop no group."""
     everybody = {"min_agreement": 0.0, "min_margin": 0.0, "tie": "first"}
     return elect(tally, ballots, section.model_copy(update=everybody) if options.soft else section)
 
 
 def judge_official(group: RolloutGroup, tally: Tally, resolution: Resolution, options: CompatOptions) -> Steps[Judged]:
-    r"""Pay as the official SRT code does: math-verify finds the label anywhere in the whole response.
+    """Reward a completion if math-verify finds the label in its full text, as the official SRT code does.
 
-    The vote was by equal strings, so answers written differently vote apart and are paid together, and a response
-    without a box can earn its reward. With soft rewards each distinct answer's share is paid for being found.
+    The vote compares strings, so two spellings of an answer split the vote but are both rewarded. A completion without
+    a boxed answer can also be rewarded. With soft rewards, a completion earns the vote fraction of each distinct answer
+    that it matches.
     """
     if options.soft:
         counts = Counter(answer for answer in tally.answers if answer is not None)
@@ -214,9 +234,10 @@ def judge_official(group: RolloutGroup, tally: Tally, resolution: Resolution, op
 
 
 def judge_ttrl(group: RolloutGroup, tally: Tally, resolution: Resolution, options: Options) -> Steps[Judged]:
-    """Pay as TTRL does (arXiv 2504.16084): the answer that was read, compared with the label mathematically.
+    """Reward a completion if its extracted answer mathematically equals the label, as in TTRL (arXiv 2504.16084).
 
-    Equal strings are equal without a question; the comparison is math-verify's, where TTRL vendors its own.
+    Identical strings match without a comparison. Other answers are compared with math-verify, whereas TTRL bundles a
+    separate grader.
     """
     label = resolution.pseudo_label
     others = tuple(dict.fromkeys(answer for answer in tally.answers if answer not in (None, label)))
@@ -230,37 +251,43 @@ def judge_ttrl(group: RolloutGroup, tally: Tally, resolution: Resolution, option
     return np.asarray([answer in equal for answer in tally.answers], dtype=np.float32), late
 
 
-# ---- Rules that pay by the whole distribution of a group's answers, negative signal included. Pure functions.
+# ---- Rules that use the whole answer distribution of a group, including negative signals
 #
-# RESTRAIN (arXiv 2510.02172): every answer is a pseudo-label with a weight, and a group without a majority worth its
-# name is pushed away from all it said. SCRL (arXiv 2603.19880): a label for clear majorities alone, and negative
-# labels.
+# RESTRAIN (arXiv 2510.02172) treats every answer as a weighted pseudo-label, and penalizes all completions of a group
+# without a clear majority. SCRL (arXiv 2603.19880) labels only clear majorities and adds negative labels.
 
 
 class RestrainOptions(Options):
-    """Options of RESTRAIN's rule. The defaults are ours; the paper finds results sensitive to them: tune them."""
+    """Options of the `restrain` rule. The defaults are not from the paper, which finds results sensitive to them."""
 
     center: Share = 1.0
-    """Share of the vote with the greatest weight."""
+    """The vote fraction at which an answer gets the highest weight."""
     sigma: Annotated[float, Field(gt=0)] = 0.5
-    """How fast an answer's weight exp(-(share - center)^2 / (2 sigma^2)) falls, in shares; small is majority voting."""
+    """The width of the weight curve. An answer with vote fraction p has weight exp(-(p - center)^2 / (2 sigma^2)). A
+    small value approaches majority voting.
+    """
     kappa: Annotated[float, Field(ge=0)] = 3.0
-    """Votes that the leading answer needs, or all where there are fewer, as of a revealed label; below, all rewards are
-    0 and every advantage is lowered by delta."""
+    """The number of votes that the leading answer needs. If the group has fewer votes in total, as with a single
+    ground-truth label, it needs all of them. Otherwise all rewards are 0 and every advantage is lowered by `delta`.
+    """
 
     delta: Annotated[float, Field(ge=0)] = 1.0
-    """What is taken off the advantages then, in units of an advantage."""
+    """The amount subtracted from every advantage in a group whose leading answer has fewer than `kappa` votes."""
     standardize: bool = False
-    """Divide each answer's weight by the standard deviation of its own rewards: with learner.algorithm=dr_grpo the
-    advantages are then exactly the weighted sum of GRPO's over all answers."""
+    """Whether to divide each answer's weight by the standard deviation of the 0/1 rewards that it would give as the
+    label. With `learner.algorithm=dr_grpo`, the advantages then equal the weighted sum of GRPO advantages over all
+    answers.
+    """
 
     def is_backed(self, ballots: Ballots) -> bool:
-        """Whether the leading answer has the votes it needs."""
+        """Return whether the leading answer has at least `kappa` votes, or all votes if there are fewer."""
         return max(ballots.votes, default=0.0) >= min(self.kappa, ballots.num_all)
 
 
 def answer_weights(ballots: Ballots, options: RestrainOptions) -> tuple[float, ...]:
-    """[C] weight of each answer as a pseudo-label: g(share) over the sum of all; 0 for an answer without a vote.
+    """Return the [C] pseudo-label weights of the answers, normalized to sum to 1.
+
+    A weight is a Gaussian function of the answer's vote fraction. An answer without votes has weight 0.
 
     Example:
         >>> one = Ballots(votes=(2.0, 2.0, 0.0), num_all=4.0)
@@ -268,7 +295,7 @@ def answer_weights(ballots: Ballots, options: RestrainOptions) -> tuple[float, .
         (0.5, 0.5, 0.0)
     """
     shares = [votes / ballots.num_all for votes in ballots.votes]
-    # Relative to the greatest exponent, so that a small sigma makes no 0 / 0.
+    # Subtract the largest exponent, so that a small sigma cannot cause 0 / 0.
     nearest = min((abs(share - options.center) for share in shares if share > 0), default=0.0)
     peak = nearest**2 / (2.0 * options.sigma**2)
     raw = [
@@ -280,7 +307,7 @@ def answer_weights(ballots: Ballots, options: RestrainOptions) -> tuple[float, .
 
 
 def elect_restrained(tally: Tally, ballots: Ballots, section: ElectionSection, options: RestrainOptions) -> Resolution:
-    """Like the soft rule's election: a tie still pays. Below kappa nobody is elected, and the group is penalised."""
+    """Select the label and keep tied groups. A group with fewer than `kappa` leading votes gets a penalty instead."""
     most = max(ballots.votes, default=0.0)
     if most > 0 and not options.is_backed(ballots):
         return replace(resolution(tally, NOBODY, most / ballots.denominator(section), 0.0, None), penalty=options.delta)
@@ -288,10 +315,11 @@ def elect_restrained(tally: Tally, ballots: Ballots, section: ElectionSection, o
 
 
 def pay_restrained(tally: Tally, decided: Resolution, ballots: Ballots, options: RestrainOptions) -> Float32Array:
-    """[k] the weight of one's own answer; 0 for abstentions, and for all where the group is penalised.
+    """Return [k] rewards: the weight of each completion's answer. Abstentions and penalized groups get 0.
 
-    sum_j w_j A(rewards by label j) = A(w of one's own answer) for every estimator that is linear in the rewards (rloo,
-    dr_grpo, reinforce): one pass does what the paper's sum over losses does, at an importance ratio of 1.
+    The paper sums one loss per pseudo-label. For an advantage estimator A that is linear in the rewards (rloo, dr_grpo,
+    reinforce), `sum_j w_j * A(rewards under label j)` equals A applied to these rewards. One pass therefore gives the
+    same result when the importance ratio is 1.
     """
     if not options.is_backed(ballots):
         return np.zeros(len(tally.cluster), dtype=np.float32)
@@ -302,7 +330,10 @@ def pay_restrained(tally: Tally, decided: Resolution, ballots: Ballots, options:
 
 
 def _over_deviation(weights: Sequence[float], sizes: Sequence[int], k: int) -> tuple[float, ...]:
-    """Over the sample's deviation (k - 1), as GRPO's; 0 for an answer that all or none gave."""
+    """Divide each weight by the sample standard deviation of its answer's 0/1 rewards, as GRPO does.
+
+    The result is 0 for an answer that all or none of the k completions gave.
+    """
     return tuple(
         weight / math.sqrt(size * (k - size) / (k * (k - 1))) if 0 < size < k else 0.0
         for weight, size in zip(weights, sizes, strict=True)
@@ -310,30 +341,38 @@ def _over_deviation(weights: Sequence[float], sizes: Sequence[int], k: int) -> t
 
 
 class SelectiveOptions(Options):
-    """Options of SCRL's rule, with the values of its scripts; there 32 completions vote and 16 are trained on."""
+    """Options of the `scrl` rule. The defaults come from the official scripts, which vote with 32 and train on 16."""
 
     tau_pos: Share = 0.375
-    """Share of the vote that a label needs."""
+    """The minimum fraction of the votes that the pseudo-label needs."""
     tau_margin: Share = 0.125
-    """How far it must be ahead of the runner-up, as a share (the official code asks for more than that)."""
+    """The minimum lead over the runner-up, as a fraction of the votes. The official code requires a strictly larger
+    lead.
+    """
     tau_low: Share = 0.125
-    """An answer with a smaller share is a negative label if its completions are at least as uncertain as the prompt's
-    are on average (mean token entropy). 0 makes none, and saves the learner's pass that measures entropies."""
+    """An answer with a smaller vote fraction than this becomes a negative label if the mean token entropy of its
+    completions is at least the group's mean. A value of 0 disables negative labels, which then need no entropy pass on
+    the learner.
+    """
     mode: Literal["binary", "continuous"] = "binary"
-    """binary: 1 for the label, -1 for negative labels, 0 for others. continuous: share - tau_pos, share - tau_low, 0,
-    each less entropy_weight * (mean entropy of the answer's completions - the prompt's mean)."""
+    """`binary` gives reward 1 to the label, -1 to negative labels and 0 to other answers. `continuous` gives p -
+    tau_pos to the label, p - tau_low to negative labels and 0 to other answers, where p is the answer's vote fraction.
+    It then subtracts `entropy_weight` times the answer's mean entropy relative to the group's mean.
+    """
     entropy_weight: Annotated[float, Field(ge=0)] = 0.1
-    """Of the continuous mode, per nat."""
+    """In `continuous` mode, the reward subtracted per nat by which an answer's mean entropy exceeds the group's."""
 
 
 def needs_entropies(options: SelectiveOptions) -> bool:
-    """Whether anything is decided by entropies."""
+    """Return whether the `scrl` rule needs token entropies from the learner under these options."""
     return options.tau_low > 0 or (options.mode == "continuous" and options.entropy_weight > 0)
 
 
 def excess_entropies(tally: Tally) -> tuple[float, ...]:
-    """[C] mean entropy of each answer's own completions less the mean over all of the group, nats; 0 for an answer that
-    no own completion gave. Empty where the group was not scored."""
+    """Return, for each of the C clusters, its completions' mean entropy minus the group's mean entropy, in nats.
+
+    The value is 0 for a cluster with only external votes. The result is empty if the group has no entropies.
+    """
     if not tally.entropies:
         return ()
     mean = math.fsum(tally.entropies) / len(tally.entropies)
@@ -345,7 +384,7 @@ def excess_entropies(tally: Tally) -> tuple[float, ...]:
 
 
 def negative_labels(tally: Tally, ballots: Ballots, winner: int, options: SelectiveOptions) -> tuple[int, ...]:
-    """Clusters that are negative labels; none where the group was not scored."""
+    """Return the clusters that are negative labels (rare answers with high entropy), if entropies are known."""
     return tuple(
         number
         for number, excess in enumerate(excess_entropies(tally))
@@ -357,11 +396,14 @@ def negative_labels(tally: Tally, ballots: Ballots, winner: int, options: Select
 
 
 _ROUNDING = 1e-12
-"""Nats: an answer whose completions are all there are has the mean's own entropy."""
+"""The rounding tolerance, in nats, for testing whether an answer's entropy reaches the group's mean."""
 
 
 def elect_selective(tally: Tally, ballots: Ballots, section: ElectionSection, options: SelectiveOptions) -> Resolution:
-    """Elect under SCRL's thresholds, or the section's where they ask for more; negative labels keep a group."""
+    """Select the label using the stricter of the SCRL and `voting.elect` thresholds.
+
+    A group without a label is still kept if it has negative labels.
+    """
     strict = section.model_copy(
         update={
             "min_agreement": max(section.min_agreement, options.tau_pos),
@@ -375,7 +417,7 @@ def elect_selective(tally: Tally, ballots: Ballots, section: ElectionSection, op
 
 
 def pay_selective(tally: Tally, decided: Resolution, ballots: Ballots, options: SelectiveOptions) -> Float32Array:
-    """[k] by one's own answer: the label, a negative label, any other; -1 for a completion without an answer."""
+    """Return the [k] SCRL rewards, as defined by `SelectiveOptions.mode`. A completion without an answer gets -1."""
     negative = set(negative_labels(tally, ballots, decided.label_cluster, options))
     excess = excess_entropies(tally) or (0.0,) * len(tally.sizes)
     worth = []
@@ -390,32 +432,35 @@ def pay_selective(tally: Tally, decided: Resolution, ballots: Ballots, options: 
     return by_answer(tally, worth, abstained=-1.0)
 
 
-# ---- The rules
+# ---- Majority, soft and control rules, and the registry
 
 _MATHEMATICS = ("quorum.voting.answers.mathematics:warm_up",)
 Weight = Literal["one", "mean_logprob", "inverse_length", "self_certainty", "low_entropy"]
 SCORED: tuple[Weight, ...] = ("self_certainty", "low_entropy")
-"""Weights made of whole token distributions: one more pass of the learner."""
+"""The vote weights that need full token distributions, which cost an extra forward pass on the learner."""
 
 
 class WeightOptions(Options):
-    """Options of rules whose votes can be weighed."""
+    """Options of the rules that support weighted votes."""
 
     weight: Weight = "one"
-    """What a completion's vote weighs: one; mean_logprob: its tokens' geometric mean probability; inverse_length: one
-    over its tokens; self_certainty: how far its token distributions are from uniform, mean over its tokens in nats
-    (arXiv 2502.18581); low_entropy: exp(-mean token entropy). The last two cost one forward pass of the learner."""
+    """The weight of each completion's vote. `one` counts all votes equally. `mean_logprob` uses the geometric mean of
+    the token probabilities. `inverse_length` uses 1 divided by the number of tokens. `self_certainty` uses the mean
+    divergence of the token distributions from uniform, in nats (arXiv 2502.18581). `low_entropy` uses exp(-mean token
+    entropy). The last two cost an extra forward pass on the learner.
+    """
 
 
 def needs_scores(options: WeightOptions) -> bool:
-    """Whether the weight is made of whole token distributions."""
+    """Return whether the vote weight needs full token distributions from the learner."""
     return options.weight in SCORED
 
 
 def weigh(group: RolloutGroup, options: WeightOptions) -> tuple[float, ...]:
-    """[k] weights of the completions' votes; empty where each weighs 1.
+    """Return the [k] vote weights of a group's completions, or an empty tuple if all weights are 1.
 
-    A completion without tokens weighs 0. Groups that nobody trains on are not scored, and vote with 1 each there.
+    A completion without tokens has weight 0. The learner does not score groups that are not trained on, so those use
+    weight 1 if the configured weight needs scores.
     """
     if options.weight == "one" or (options.weight in SCORED and group.scores is None):
         return ()
@@ -438,10 +483,10 @@ def _weight(group: RolloutGroup, index: int, weight: Weight) -> float:
 
 
 def with_minority(rewards: Float32Array, tally: Tally, decided: Resolution) -> Float32Array:
-    """[k] rewards, mixed with what the resolution grants to minority answers.
+    """Mix the [k] rewards with the amounts that `decided.minority` assigns to minority answers.
 
-    With minority shares b_c of clusters c a completion earns (1 - sum b) * its reward + b of its own cluster: the
-    mixture of losses of arXiv 2605.19444 for estimators that are linear in the reward.
+    If cluster c is assigned b_c, a completion in it earns `(1 - sum(b)) * reward + b_c`. For advantage estimators that
+    are linear in the reward, this equals the mixture of losses in arXiv 2605.19444.
     """
     if not decided.minority:
         return rewards
@@ -451,37 +496,40 @@ def with_minority(rewards: Float32Array, tally: Tally, decided: Resolution) -> F
 
 
 def pay_members(tally: Tally, decided: Resolution, ballots: Ballots, options: Options) -> Float32Array:
-    """[k] 1 for members of the winning cluster, else 0: membership, never a second comparison."""
+    """Return [k] rewards: 1 for completions in the winning cluster and 0 for all others."""
     return np.asarray([number >= 0 and number == decided.label_cluster for number in tally.cluster], dtype=np.float32)
 
 
 class SoftOptions(WeightOptions):
-    """Options of the soft rule."""
+    """Options of the `soft` rule."""
 
     denominator: Literal["parsed", "all"] = "parsed"
-    """What an answer's reward is a share of; the official code takes the completions that could be read."""
+    """An answer's reward is its vote count divided by this total. `parsed` counts only completions with an answer, as
+    the official SRT code does. `all` counts every completion.
+    """
 
 
 def pay_shares(tally: Tally, decided: Resolution, ballots: Ballots, options: SoftOptions) -> Float32Array:
-    """[k] each completion's reward is the share of the vote that its own answer has; 0 for abstentions.
+    """Return [k] rewards: the fraction of the votes that each completion's answer received. Abstentions get 0.
 
-    With weights of 1 and k parsed completions the rewards sum to sum over clusters of size^2 / k.
+    If all k completions answer and have weight 1, the rewards sum to `sum(cluster_size ** 2) / k`.
     """
     denominator = ballots.num_parsed if options.denominator == "parsed" else ballots.num_all
     return by_answer(tally, [votes / denominator for votes in ballots.votes])
 
 
 class ResampledOptions(Options):
-    """Options of the rule that votes again in parts of the group."""
+    """Options of the `resampled` rule, which repeats the vote on subsets of the group."""
 
     share: Annotated[float, Field(gt=0, le=1)] = 0.5
-    """How much of the group votes each time; 1 is a majority vote."""
+    """The size of each subset, as a fraction of the group. A value of 1 gives a plain majority vote."""
 
 
 def pay_resampled(tally: Tally, decided: Resolution, ballots: Ballots, options: ResampledOptions) -> Float32Array:
-    """[k] how often one's own answer wins where only a part of the group votes, over all parts that have a vote for it.
+    """Return [k] rewards: the probability that a completion's answer wins in a random subset that contains it.
 
-    Exact, not sampled. A tie elects nobody. An answer that leads by little earns little more than the runner-up.
+    The probability is computed exactly, and a tie counts as a loss. An answer with a narrow lead therefore earns only
+    slightly more than the runner-up.
     """
     votes = [round(number) for number in ballots.votes]
     num_all = round(ballots.num_all)
@@ -491,10 +539,12 @@ def pay_resampled(tally: Tally, decided: Resolution, ballots: Ballots, options: 
 
 @lru_cache(maxsize=4096)
 def _wins_in_parts(votes: tuple[int, ...], num_all: int, size: int) -> dict[int, float]:
-    """For each number of votes above 0: the share of the parts of `size` voters, one of its own among them, it wins.
+    """Map each nonzero vote count to the probability that an answer with that count wins a subset vote.
+
+    The subset has `size` of the `num_all` voters and includes one fixed voter for that answer.
 
     Example:
-        >>> _wins_in_parts((1, 3), 4, 2)  # a part has two of three votes for the second, or one for each
+        >>> _wins_in_parts((1, 3), 4, 2)  # The second answer wins if the other voter is one of its two supporters.
         {1: 0.0, 3: 0.6666666666666666}
     """
     wins = {}
@@ -503,7 +553,7 @@ def _wins_in_parts(votes: tuple[int, ...], num_all: int, size: int) -> dict[int,
         others.remove(own)
         won = 0
         for drawn in range(1, min(own, size) + 1):
-            # ways[n]: to draw n other voters so that no other answer gets as many votes as `drawn`
+            # ways[n] counts the ways to choose n other voters so that every other answer has fewer than `drawn` votes.
             ways = [math.comb(num_all - sum(votes), n) for n in range(size - drawn + 1)]
             for other in others:
                 few = [math.comb(other, n) for n in range(min(drawn, other + 1))]
@@ -514,16 +564,16 @@ def _wins_in_parts(votes: tuple[int, ...], num_all: int, size: int) -> dict[int,
 
 
 class RandomOptions(Options):
-    """Options of the random control."""
+    """Options of the `random` control rule."""
 
     probability: Annotated[float, Field(ge=0, le=1)] = 0.5
-    """Of reward 1."""
+    """The probability that a completion gets reward 1."""
     seed: int = 0
-    """With group id and completion index decides each reward."""
+    """The random seed for the rewards. It is combined with the group ID and the completion index."""
 
 
 def pay_random(tally: Tally, decided: Resolution, ballots: Ballots, options: RandomOptions) -> Float32Array:
-    """[k] 1 with the given probability, whatever was answered (arXiv 2506.10947)."""
+    """Return [k] rewards that are 1 with a fixed probability, regardless of the answer (arXiv 2506.10947)."""
     drawn = [
         int.from_bytes(lot(options.seed, tally.group_id, f"reward/{index}"), "big") / 2**64
         for index in range(len(tally.cluster))
@@ -532,17 +582,17 @@ def pay_random(tally: Tally, decided: Resolution, ballots: Ballots, options: Ran
 
 
 def pay_format(tally: Tally, decided: Resolution, ballots: Ballots, options: Options) -> Float32Array:
-    """[k] 1 for every completion with an answer."""
+    """Return [k] rewards: 1 for every completion that has an answer, and 0 for the others."""
     return np.asarray([number >= 0 for number in tally.cluster], dtype=np.float32)
 
 
 def pay_inverted(tally: Tally, decided: Resolution, ballots: Ballots, options: Options) -> Float32Array:
-    """[k] 1 for every answer but the winning one; abstentions earn nothing."""
+    """Return [k] rewards: 1 for every answer except the winning one. Abstentions get 0."""
     return np.asarray([number >= 0 and number != decided.label_cluster for number in tally.cluster], dtype=np.float32)
 
 
 def elect_always(tally: Tally, ballots: Ballots, section: ElectionSection, options: Options) -> Resolution:
-    """Like `elect`, but the group is paid and kept whoever wins."""
+    """Select the label like `elect`, but always keep and reward the group, even if no answer wins."""
     return replace(elect(tally, ballots, section), end_state=None, is_paid=True)
 
 
@@ -578,9 +628,13 @@ VOTE_RULES: Registry = {
     ),
     "ttrl_compat": Entry(VoteRule(None, judge=judge_ttrl, preload=_MATHEMATICS, decided=_always)),
 }
-"""Vote rules by name; each target is a VoteRule, whose functions take the validated options last."""
+"""The registry of vote rules. Each target is a `VoteRule` whose functions take the validated options last."""
 
 
 def make_rule(plugin: Plugin) -> tuple[VoteRule, Any]:
-    """The configured vote rule and its validated options. Raises ConfigError: unknown name or wrong options."""
+    """Return the configured vote rule and its validated options.
+
+    Raises:
+        ConfigError: The name is unknown or the options are invalid.
+    """
     return choose(VOTE_RULES, plugin, "voting.rule")

@@ -1,7 +1,8 @@
-"""Voting as a service: the driver's handle on replicas (Ray actors) that tally and reward.
+"""The voting service: the driver's interface to the Ray actors (replicas) that tally and reward groups.
 
-Groups are tallied as they finish. Each replica works on a bounded number of them, the rest wait in the driver. A
-replica that dies is replaced and its groups go to another: votes are pure, so nothing is lost and nothing changes.
+Each group is tallied as soon as it is generated. A replica handles a limited number of groups at a time, and the rest
+queue in the driver. If a replica dies, it is replaced and its requests are resubmitted. Voting is pure, so the results
+do not change.
 """
 
 from __future__ import annotations
@@ -24,17 +25,17 @@ from quorum.voting.phases import Phases
 from quorum.voting.rewards import receipt_of
 from quorum.voting.tally import Jury
 
-# ---- One voting replica, and the work it was given, as the driver sees them. Ray is imported where actors are made.
+# ---- The voting actor, and the driver's records of actors and requests. Ray is imported lazily.
 
 
 class Voter(Phases):
-    """The replica itself: a Ray actor whose calls run side by side on one event loop.
+    """A voting replica: a Ray actor that handles calls concurrently on one event loop.
 
-    Ray hands over what references stand for only where they are arguments by themselves, as groups are here.
+    Its methods take groups as top-level arguments, because Ray does not resolve object references inside containers.
     """
 
     def __init__(self, section: VotingSection, plugins: tuple[str, ...] = ()) -> None:
-        """Start the replica, with worker processes where the vote needs them. Raises as `Phases` and its `start`."""
+        """Initialize the replica and start any workers that it needs. See `Phases` and `Phases.start` for errors."""
         super().__init__(section, plugins)
         self.start()
 
@@ -47,76 +48,79 @@ class Voter(Phases):
         revealed: tuple[RevealedLabel, ...] = (),
         *jury_groups: RolloutGroup,
     ) -> Tally:
-        """First phase for one group; `provenance`, `revealed` and `jury_groups` are its jury."""
+        """Extract and cluster the answers of one group.
+
+        `jury_groups` and `revealed` are its external votes, and `provenance` names their source.
+        """
         jury = Jury(provenance, jury_groups, revealed) if provenance else None
         return await self.tally(group, extractor, jury, scores)
 
     async def reward_groups(
         self, tallies: Sequence[Tally], resolutions: Sequence[Resolution], *groups: RolloutGroup
     ) -> tuple[ScoreReceipt, ...]:
-        """Third phase for n groups: their rewards, and what else plans and loss need to know beside the tokens."""
+        """Compute the rewards of several groups, and return the scalar summaries that the learner needs."""
         scored = await asyncio.gather(*(self.reward(*one) for one in zip(groups, tallies, resolutions, strict=True)))
         return tuple(map(receipt_of, scored))
 
     async def ping(self) -> dict[str, Any]:
-        """`pids` of the replica and its worker processes, and how many jobs those have settled."""
+        """Return the process IDs of the replica and its workers, and the number of worker jobs finished so far."""
         return {"pids": [os.getpid(), *self.pool.pids], "num_settled": self.pool.num_settled}
 
 
 @dataclass(eq=False, slots=True)
 class Ticket:
-    """One call that the service owes an answer to."""
+    """A request to the voting service, with a future for its result."""
 
     what: str
-    """"the tally of group 7\""""
+    """A description of the request for error messages, such as "the tally of group 7"."""
     method: str
     arguments: tuple[Any, ...]
     answer: Future[Any] = field(default_factory=Future)
     ref: Any = None
-    """Of the answer; None while it waits for a replica."""
+    """The Ray reference to the result, or None while the request is queued."""
     sent_at: float = 0.0
     replicas: list[str] = field(default_factory=list)
-    """That were given it, one after the other died."""
+    """The names of the replicas that received this request, in order. All but the last have died."""
 
 
 @dataclass(eq=False, slots=True)
 class Replica:
-    """One actor and its open tickets."""
+    """The driver's record of one voting actor and its pending requests."""
 
     name: str
     actor: Any
     ping: Any
-    """Reference of its answer to the last ping."""
+    """The Ray reference to the result of the most recent `ping` call."""
     pids: list[int] = field(default_factory=list)
-    """Of the actor and its worker processes, as at its start; empty until it is ready."""
+    """The process IDs of the actor and its workers at startup. The list is empty until the actor is ready."""
     tickets: dict[Any, Ticket] = field(default_factory=dict)
-    """By reference of the answer, in the order sent."""
+    """The pending requests in submission order, keyed by the Ray reference to their result."""
     idle_since: float = field(default_factory=time.monotonic)
     _num_settled: int = 0
 
     def greet(self, timeout: float) -> None:
-        """Wait until it is ready. Raises what Ray does: it did not start, or not in time."""
+        """Wait until the actor is ready and record its process IDs. Raise Ray's error if it fails or times out."""
         import ray
 
         self.pids = ray.get(self.ping, timeout=timeout)["pids"]
         self.idle_since = time.monotonic()
 
     def has_moved(self) -> bool:
-        """Whether its workers settled anything between the last two answers to this question. Never blocks."""
+        """Return whether the replica's workers finished any job between the last two pings. This does not block."""
         import ray
 
         if not ray.wait([self.ping], timeout=0)[0]:
             return False
         try:
             num_settled = int(ray.get(self.ping, timeout=1.0)["num_settled"])
-        except ray.exceptions.RayError:  # it is buried where its tickets are looked at
+        except ray.exceptions.RayError:  # The service handles the failure when it collects this replica's results.
             return False
         self.ping = self.actor.ping.remote()
         has_moved, self._num_settled = num_settled > self._num_settled, num_settled
         return has_moved
 
     def kill(self) -> None:
-        """End the actor; its worker processes end with it."""
+        """Kill the actor, which also stops its worker processes."""
         import ray
 
         ray.kill(self.actor, no_restart=True)
@@ -127,22 +131,23 @@ class Replica:
 _LOG = logging.getLogger(__name__)
 
 MAX_DEATHS = 3
-"""A group that so many replicas died with, or so many replicas in a row that never got ready, end the run."""
+"""The run fails once this many replicas have died on the same request, or have failed to start in a row."""
 GROW_SECONDS = 2.0
-"""With work waiting for so long a replica is added, up to max_replicas."""
+"""A replica is added, up to `max_replicas`, after the service has been busy for this long."""
 IDLE_SECONDS = 60.0
-"""A replica beyond num_replicas without work for so long is retired."""
+"""A replica in excess of `num_replicas` is removed after being idle for this long."""
 BUSY_GROUPS = 4
-"""Open groups per replica from which on work counts as waiting."""
+"""The service counts as busy when it has more pending requests per replica than this."""
 MAX_REWARDED_TOGETHER = 64
 _POLL_SECONDS = 0.2
 
 
 class VotingService:
-    """Tickets in, answers out. Every wait is bounded; errors name the replica and what it owed.
+    """Distributes tally and reward requests over the voting replicas, and replaces replicas that die.
 
-    Consumes groups as they finish; waits for replicas; is unblocked by any answer; produces tallies and rewards.
-    `pump` moves everything on and never blocks; `fetch` pumps until its ticket is answered.
+    `tally` and `reward` queue requests and return tickets. `pump` collects results and dispatches queued requests
+    without blocking. `fetch` calls `pump` until a ticket has its result. Every wait has a timeout, and errors name the
+    replica and the request.
     """
 
     def __init__(
@@ -154,24 +159,24 @@ class VotingService:
         actor_options: Mapping[str, Any] | None = None,
         namespace: str | None = None,
     ) -> None:
-        """Start all replicas at once and wait until each one answers.
+        """Start all replicas in parallel and wait until they are ready.
 
         Args:
-            section: what and how many.
-            plugins: the user's modules.
-            deadlines: `start_seconds` bounds this call, `vote_seconds` every later wait.
-            actor_options: Ray options of each replica (num_cpus, scheduling_strategy, runtime_env ...).
-            namespace: Ray namespace of the actors, named voter-N; None takes the session's.
+            section: The voting settings, including the number of replicas.
+            plugins: Plug-in modules to import in each replica.
+            deadlines: The timeouts. `start_seconds` applies to this call, and `vote_seconds` to later waits.
+            actor_options: Ray options for each replica, such as `num_cpus`, `scheduling_strategy` or `runtime_env`.
+            namespace: The Ray namespace of the actors, which are named `voter-N`. None uses the current namespace.
 
         Raises:
-            ResourceError: replicas that were not placed or did not come up in time, by name. None is left behind.
-            ConfigError: the section is wrong.
+            ResourceError: Some replicas could not be scheduled or did not start in time. All replicas are stopped.
+            ConfigError: The voting settings are invalid.
         """
-        Phases(section, plugins)  # starts nothing: what is wrong is said here, before any actor starts
+        Phases(section, plugins)  # Validates the settings before any actor starts.
         self._section, self._plugins, self._deadlines = section, tuple(plugins), deadlines
         self._options, self._namespace = dict(actor_options or {}), namespace
         self._replicas: list[Replica] = []
-        """Empty once it is stopped, and only then."""
+        """The current replicas. The list is empty only after `stop`."""
         self._waiting: deque[Ticket] = deque()
         self._numbers = count()
         self._failed_starts = 0
@@ -196,16 +201,18 @@ class VotingService:
         jury_refs: Sequence[Any] = (),
         scores: GroupScores | None = None,
     ) -> Ticket:
-        """Ask for the first phase of a group, which is given by reference, as its jury's groups are; `what` stands in
-        errors. The ticket's answer is the Tally."""
+        """Queue a request to extract and cluster a group's answers. The ticket's result is a `Tally`.
+
+        `group_ref` and `jury_refs` are Ray references to groups. `what` describes the request in error messages.
+        """
         arguments = (group_ref, extractor, scores, provenance, revealed, *jury_refs)
         return self._admit(Ticket(what, "tally_group", arguments))
 
     def reward(self, decided: Sequence[tuple[Any, Tally, Resolution]]) -> list[Ticket]:
-        """Ask for the third phase of a step's groups, spread over the replicas.
+        """Queue requests to compute the rewards of a step's groups, split across the replicas.
 
-        `decided` has (reference to the RolloutGroup, tally, resolution) of each. The answers to the tickets are tuples
-        of ScoreReceipts, in order.
+        `decided` holds (Ray reference to the group, tally, resolution) for each group. Each ticket's result is a tuple
+        of `ScoreReceipt` objects, and together they follow the input order.
         """
         size = max(1, min(MAX_REWARDED_TOGETHER, -(-len(decided) // max(1, self.num_replicas))))
         tickets = []
@@ -216,13 +223,12 @@ class VotingService:
         return tickets
 
     def fetch(self, ticket: Ticket) -> Any:
-        """The answer to a ticket.
+        """Wait for a request to finish and return its result.
 
         Raises:
-            VotingError: the replica failed, or neither answered nor settled a job within deadlines.vote_seconds, or
-                none came up within deadlines.start_seconds; says which and what it owed. Also when a group ends one
-                replica after the other.
-            ConfigError: the group asked for an extractor that does not exist.
+            VotingError: The request failed, made no progress within `deadlines.vote_seconds`, or killed several
+                replicas in a row. It is also raised if no replica starts within `deadlines.start_seconds`.
+            ConfigError: The group's prompt names an unknown extractor.
         """
         import ray
 
@@ -235,23 +241,26 @@ class VotingService:
             if refs:
                 ray.wait(refs, num_returns=1, timeout=_POLL_SECONDS)
             self.pump()
-            # Without any replica the next one is starting.
+            # If no replica is ready, a replacement is starting, so the startup timeout applies.
             name = "vote_seconds" if self.num_replicas else "start_seconds"
             limit = getattr(self._deadlines, name)
             waited = time.monotonic() - max(asked_at, self._last_answer, ticket.sent_at)
             if waited > limit / 4 and any([one.has_moved() for one in self._replicas if one.pids]):
-                self._last_answer = time.monotonic()  # many groups with answers that hang are settled side by side
+                self._last_answer = time.monotonic()  # Workers are still finishing jobs, so the replica is only slow.
             elif waited > limit:
-                who = "no voting replica was free for"
+                who = "No voting replica became available for"
                 if ticket.ref is not None:
-                    who = f"voting replica {ticket.replicas[-1]} did not return"
-                raise VotingError(f"{who} {ticket.what} within {limit:g} s (deadlines.{name})")
+                    who = f"Voting replica {ticket.replicas[-1]} did not return"
+                raise VotingError(
+                    f"{who} {ticket.what} within {limit:g} s. If the machine is slow or busy, increase "
+                    f"deadlines.{name}."
+                )
         return ticket.answer.result(timeout=0)
 
     def pump(self) -> None:
-        """Take answers that are there, bury dead replicas, hand out what waits, add or retire replicas."""
+        """Collect results, replace dead replicas, dispatch queued requests and autoscale, all without blocking."""
         if not self._replicas:
-            raise VotingError("the voting service is stopped; start it again before voting")
+            raise VotingError("The voting service has been stopped. Start a new one before voting.")
         for replica in list(self._replicas):
             self._look_at(replica)
         self._hand_out()
@@ -259,24 +268,25 @@ class VotingService:
 
     @property
     def pids(self) -> list[int]:
-        """Every process of the service as it was when its replica started."""
+        """The process IDs of all replicas and of the workers that they had at startup."""
         return [pid for replica in self._replicas for pid in replica.pids]
 
     @property
     def num_replicas(self) -> int:
-        """Replicas that are ready."""
+        """The number of replicas that are ready."""
         return sum(bool(replica.pids) for replica in self._replicas)
 
     def any_replica(self) -> Any | None:
-        """Handle of the ready replica with the least to do, for samplers to ask `Voter.decided`; None without one.
+        """Return the actor handle of the least busy ready replica, or None if no replica is ready.
 
-        Whoever holds the handle of a replica that died gets a RayActorError, and may as well take it as a no.
+        Samplers use the handle to call `Voter.decided`. If the replica has died, that call raises `RayActorError`,
+        which the caller can safely treat as "not decided".
         """
         found = self._least_busy()
         return None if found is None else found.actor
 
     def stop(self, timeout: float | None = None) -> None:
-        """End all replicas within `timeout` seconds (None: `deadlines.stop_seconds`); those still busy are killed."""
+        """Stop all replicas, and kill any that are still busy after `timeout` (default: `deadlines.stop_seconds`)."""
         import ray
 
         seconds = self._deadlines.stop_seconds if timeout is None else timeout
@@ -288,7 +298,7 @@ class VotingService:
         self._replicas.clear()
         self._waiting.clear()
 
-    # ---- tickets
+    # ---- Requests
 
     def _admit(self, ticket: Ticket) -> Ticket:
         self._waiting.append(ticket)
@@ -326,12 +336,12 @@ class VotingService:
                 self._handle_death(replica, error)
                 return
             except ray.exceptions.RayError as error:
-                what = f"voting replica {replica.name} failed at {ticket.what}"
+                what = f"Voting replica {replica.name} failed while computing {ticket.what}"
                 ticket.answer.set_exception(_translated(error, what))
             del replica.tickets[ref]
             self._last_answer = replica.idle_since = time.monotonic()
 
-    # ---- replicas
+    # ---- Replicas
 
     def _add_replica(self) -> None:
         import ray
@@ -353,16 +363,16 @@ class VotingService:
         except ray.exceptions.RayError as error:
             self._failed_starts += 1
             if self._failed_starts >= MAX_DEATHS:
-                raise _translated(error, f"voting replica {replica.name} failed to start") from error
+                raise _translated(error, f"Voting replica {replica.name} failed to start") from error
             self._handle_death(replica, error)
             return False
         self._failed_starts = 0
-        if is_first:  # so far others were waited for: from here on answers are
+        if is_first:  # The startup wait is over, so the timeout for results starts now.
             self._last_answer = replica.idle_since
         return True
 
     def _handle_death(self, replica: Replica, error: Exception) -> None:
-        """A replica died: another takes its place, and its groups wait again, first in the queue."""
+        """Replace a dead replica and move its pending requests to the front of the queue."""
         self._replicas.remove(replica)
         replica.kill()
         for ticket in reversed(replica.tickets.values()):
@@ -370,12 +380,12 @@ class VotingService:
             if len(ticket.replicas) < MAX_DEATHS:
                 self._waiting.appendleft(ticket)
             else:
-                who = f"voting replicas {', '.join(ticket.replicas)} died one after the other while they owed"
+                who = f"Voting replicas {', '.join(ticket.replicas)} died one after another while computing"
                 ticket.answer.set_exception(VotingError(f"{who} {ticket.what}: {last_line(error)}"))
         self._add_replica()
         _LOG.info(
-            f"voting replica {replica.name} died ({last_line(error)}); {self._replicas[-1].name} takes its place, "
-            f"{len(replica.tickets)} groups are voted on again"
+            f"Voting replica {replica.name} died ({last_line(error)}) and is replaced by {self._replicas[-1].name}. "
+            f"Resubmitting {len(replica.tickets)} pending requests."
         )
 
     def _scale(self) -> None:
@@ -388,13 +398,13 @@ class VotingService:
             if self._waiting_since is not None and now - self._waiting_since > GROW_SECONDS:
                 self._waiting_since = None
                 self._add_replica()
-                _LOG.info(f"voting replica {self._replicas[-1].name} is added: {num_open} groups wait")
+                _LOG.info(f"Added voting replica {self._replicas[-1].name} because {num_open} requests are pending.")
                 return
         for replica in self._replicas[section.num_replicas :]:
             if replica.pids and not replica.tickets and now - replica.idle_since > IDLE_SECONDS:
                 self._replicas.remove(replica)
                 replica.kill()
-                _LOG.info(f"voting replica {replica.name} is retired after {IDLE_SECONDS:g} s without work")
+                _LOG.info(f"Removed voting replica {replica.name} after {IDLE_SECONDS:g} s without work.")
 
     def _wait_ready(self) -> None:
         import ray
@@ -406,13 +416,13 @@ class VotingService:
             try:
                 replica.greet(max(0.1, deadline - time.monotonic()))
             except ray.exceptions.GetTimeoutError:
-                problems.append(f"{replica.name} was not placed or not ready within {timeout:g} s")
+                problems.append(f"{replica.name} was not scheduled or not ready within {timeout:g} s")
             except ray.exceptions.RayError as error:
                 problems.append(f"{replica.name} failed to start: {last_line(error)}")
         if problems:
             raise ResourceError(
-                f"{len(problems)} of {len(self._replicas)} voting replicas did not start: {'; '.join(problems)}; give "
-                "the cluster more CPUs, or lower voting.service.num_replicas or raise deadlines.start_seconds"
+                f"{len(problems)} of {len(self._replicas)} voting replicas did not start: {'; '.join(problems)}. Add "
+                "CPUs to the cluster, lower voting.service.num_replicas or increase deadlines.start_seconds."
             )
 
 

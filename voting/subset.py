@@ -1,4 +1,4 @@
-"""Which of a group's completions are trained on, and when those that only vote need not finish. Pure."""
+"""Chooses the completions of a group to train on, and decides when vote-only completions can stop early."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from quorum.voting.tally import Finished, read_answers
 
 
 def choose_trained(tally: Tally, section: TrainSubsetSection) -> NDArray[np.bool_]:
-    """[k] True for the m completions that are trained on, less those of outlying entropy where `entropy_iqr` says so;
-    never for one that was stopped.
+    """Return a [k] mask of the completions to train on.
 
-    Chosen are the first by index, or by seed at random, or stratified: of every answer (abstentions are one more) its
-    share of m, largest remainders first, members by seed.
+    `section.num_completions` completions are chosen by index, at random or stratified by answer. Stratified sampling
+    gives each answer a proportional quota and treats abstentions as one more answer. Completions that were stopped
+    early are never chosen. If `entropy_iqr` is set, low-entropy outliers are removed afterwards.
     """
     chosen = np.zeros(len(tally.cluster), dtype=np.bool_)
     whole = [index for index, outcome in enumerate(tally.outcomes) if outcome is not Outcome.STOPPED]
@@ -44,10 +44,10 @@ def choose_trained(tally: Tally, section: TrainSubsetSection) -> NDArray[np.bool
 
 
 def too_certain(tally: Tally, reach: float) -> NDArray[np.bool_]:
-    """Completions whose mean entropy is below the group's Q1 - reach * (Q3 - Q1) (M-GRPO, arXiv 2512.13070).
+    """Return a mask of the completions whose mean entropy is below `Q1 - reach * (Q3 - Q1)`.
 
-    Quartiles are interpolated linearly, over the completions that were not stopped. A group whose entropies are not
-    known has none.
+    This is the filter of M-GRPO (arXiv 2512.13070). The quartiles are interpolated linearly over the group's
+    completions that were not stopped. The mask is all False if the group has no entropies.
     """
     whole = np.asarray([outcome is not Outcome.STOPPED for outcome in tally.outcomes], dtype=np.bool_)
     if not tally.entropies or not whole.any():
@@ -58,28 +58,36 @@ def too_certain(tally: Tally, reach: float) -> NDArray[np.bool_]:
 
 
 def vote_only_indices(group_id: int, k: int, section: TrainSubsetSection) -> tuple[int, ...]:
-    """Completions that vote and are not trained on, known before they are drawn: those that `choose_trained` leaves.
-    Raises ValueError where the choice depends on the answers.
+    """Return the indices of the completions that vote but are not trained on. They are known before generation.
+
+    Raises:
+        ValueError: The choice is stratified, so it depends on the answers.
 
     Example:
         >>> vote_only_indices(5, 4, TrainSubsetSection(num_completions=2))
         (2, 3)
     """
     if section.choose == "stratified":
-        raise ValueError("a stratified choice depends on the answers: which completions only vote is not known before")
+        raise ValueError(
+            "The vote-only completions are not known before generation with voting.train.choose=stratified, which "
+            "depends on the answers. Use another value of voting.train.choose."
+        )
     wanted = k if section.num_completions is None else section.num_completions
     return tuple(sorted(_in_order(group_id, range(k), section)[wanted:]))
 
 
 def _in_order(group_id: int, indices: Sequence[int], section: TrainSubsetSection) -> Sequence[int]:
-    """Who is chosen first: the first, or whoever a lottery says."""
+    """Return the indices in selection order: unchanged for `choose="first"`, otherwise in a seeded random order."""
     if section.choose == "first":
         return indices
     return sorted(indices, key=lambda index: lot(section.seed, group_id, index))
 
 
 def _quotas(tally: Tally, sizes: dict[int, int], wanted: int) -> dict[int, int]:
-    """Seats per stratum by largest remainder; ties go to the larger stratum, then by answer, abstentions first."""
+    """Divide `wanted` completions among the answer clusters by the largest remainder method.
+
+    Ties go to the larger cluster, then to abstentions, then to the answer that sorts first.
+    """
     k = sum(sizes.values())
     quotas = {number: size * wanted // k for number, size in sizes.items()}
     by_remainder = sorted(
@@ -96,18 +104,17 @@ def _quotas(tally: Tally, sizes: dict[int, int], wanted: int) -> dict[int, int]:
     return quotas
 
 
-# ---- When completions that vote and are not trained on need not finish. Sure: what stops changes neither the label nor
-# any reward that is trained on.
+# ---- Early stopping of vote-only completions
 #
-# That holds where equal keys alone make answers the same. An equivalence that compares could join two answers by a
-# third one that bridges them (0.5 ~ 50% ~ 50): whoever is ahead, and who agrees with them, then depends on answers to
-# come.
+# Stopping must change neither the label nor any reward that is trained on. This can be guaranteed only if the
+# equivalence compares keys alone. With other equivalences, a later answer could merge two clusters (50% links 0.5 and
+# 50) and so change the winner or its members.
 
 
 def stop_problems(section: VotingSection) -> list[str]:
-    """Why a vote by these plug-ins cannot be decided early; empty when it can.
+    """Return a message for each reason why the rule or equivalence does not support early stopping.
 
-    What the section's own fields say is in `VotingSection.problems`.
+    Conflicts with other voting settings are reported by `VotingSection.problems`.
     """
     problems: list[str] = []
     try:
@@ -117,14 +124,16 @@ def stop_problems(section: VotingSection) -> list[str]:
         return list(error.problems)
     if rule.decided(options) is None:
         problems.append(
-            f"rollout.stop_decided: voting.rule={_named(section.rule)} cannot tell when the vote is decided, for every "
-            "vote counts in what it pays; use a rule that can (majority with weight=one), or stop_decided=false"
+            f"rollout.stop_decided: not supported with voting.rule={_named(section.rule)}, because every vote can "
+            "affect that rule's result. Use a rule that supports early stopping, such as majority with weight=one, "
+            "or set rollout.stop_decided=false."
         )
     if not equivalence.is_by_key:
         able = sorted(name for name, entry in EQUIVALENCES.items() if getattr(entry.target, "is_by_key", False))
         problems.append(
-            f"rollout.stop_decided: voting.equivalence={section.equivalence.name} compares answers, and one that "
-            f"is still to come could join two others into one; use {' or '.join(able)}, or stop_decided=false"
+            f"rollout.stop_decided: not supported with voting.equivalence={section.equivalence.name}, because a "
+            f"later answer could merge two clusters and change the winner. Use {' or '.join(able)}, or set "
+            "rollout.stop_decided=false."
         )
     return problems
 
@@ -136,11 +145,11 @@ def is_decided(
     extract: BoundExtractor,
     equivalence: Equivalence,
 ) -> Steps[bool]:
-    """Whether the label is certain with these completions finished, in any order, of all that the group will have.
+    """Return whether the finished completions already determine the label of a group of `num_completions`.
 
-    The section has no `stop_problems`. Asked again with more of them finished, it stays True. Completions that were
-    stopped may have answered anything. Where an answer was not read in time, or for an error, nothing is certain before
-    all have finished: what else is read in that group may change it.
+    The settings must pass `stop_problems`. The order of `finished` does not matter, and a True result stays True as
+    more completions finish. Stopped completions count as unfinished. If an extraction failed or timed out, the result
+    is False until all completions have finished, because that outcome can depend on the rest of the group.
     """
     whole = [completion for completion in finished if completion.finish_reason != "abort"]
     remaining = num_completions - len(whole)

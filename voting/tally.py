@@ -1,6 +1,6 @@
-"""First phase of a vote: a group's completions become answers, and answers become clusters. Pure.
+"""The first voting phase: extracts the answers from a group's completions and clusters equivalent ones.
 
-What needs a worker process is yielded as an `Ask`; `voting.asking` runs these steps.
+The functions are pure generators. They yield an `Ask` for any work that needs a worker process, and `Asker` runs it.
 """
 
 from __future__ import annotations
@@ -17,19 +17,22 @@ from quorum.voting.equivalence import Equivalence, Relation, outcome_of
 from quorum.voting.extract import BoundExtractor
 
 MAX_COMPARED = 1024
-"""Different answers of a group that are compared in pairs: half a million comparisons, and a gigabyte."""
+"""The maximum number of distinct answers per group that are compared pairwise.
+
+At this limit, a group needs about 500,000 comparisons and 1 GB of memory.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Jury:
-    """Who answers a prompt besides the group itself."""
+    """The external votes for a group: answers to its prompt that do not come from its own completions."""
 
     provenance: str
-    """Who they are: "teacher", "cross_view" ..., or a revealed label's own provenance."""
+    """The name of the source of the votes, such as "teacher", "cross_view" or the provenance of a given label."""
     groups: tuple[RolloutGroup, ...] = ()
-    """Groups whose every completion is a juror."""
+    """Other groups, such as a teacher's. Each of their completions casts one vote."""
     revealed: tuple[RevealedLabel, ...] = ()
-    """Each is one juror."""
+    """Given labels, such as ground-truth answers. Each casts one vote."""
 
 
 def tally(
@@ -41,15 +44,14 @@ def tally(
     jury: Jury | None = None,
     jury_alone: bool = False,
 ) -> Steps[Tally]:
-    """Read every completion's answer and cluster the answers, a jury's together with the group's own.
+    """Extract the answer of each completion, and cluster these answers together with any external votes in `jury`.
 
-    Completions that were cut at the limit abstain unless `truncated` says otherwise; those that were stopped always do.
-    With `jury_alone` the group itself has no say: its answers can neither join two answers of the jury into one, nor
-    choose how the label is written.
+    Completions that hit the length limit abstain unless `truncated` is "vote". Completions that were stopped early
+    always abstain. With `jury_alone`, the group's own answers can neither merge two external answers nor affect the
+    spelling of the label.
 
     Returns:
-        The tally. Permuting the completions permutes answers and outcomes and changes nothing else but the
-        numbering of clusters.
+        The tally. Reordering the completions only reorders the per-completion fields and renumbers the clusters.
     """
     jury = jury or Jury("")
     jurors = [completion for other in jury.groups for completion in other.completions]
@@ -68,7 +70,7 @@ def tally(
 
 
 class Finished(NamedTuple):
-    """What a vote reads of a completion."""
+    """The fields of a finished completion that voting needs."""
 
     text: str
     finish_reason: FinishReason
@@ -77,8 +79,11 @@ class Finished(NamedTuple):
 def read_answers(
     completions: Sequence[Completion | Finished], extract: BoundExtractor, truncated: Literal["abstain", "vote"]
 ) -> Steps[tuple[list[str | None], list[Outcome]]]:
-    """[k] raw answers and [k] why each stands as it does: ANSWERED for every text that was read, with or without an
-    answer in it. First part of a tally. A completion that was stopped abstains."""
+    """Extract the raw answer of each completion, and return the [k] answers and [k] outcomes.
+
+    The outcome is ANSWERED whenever the extractor ran successfully, even if it found no answer. A completion that was
+    stopped early abstains.
+    """
     answers: list[str | None] = [None] * len(completions)
     outcomes = [Outcome.ANSWERED] * len(completions)
     read = []
@@ -90,11 +95,12 @@ def read_answers(
         elif extract.is_linear:
             try:
                 answers[i] = extract(completion.text)
-            except Exception:  # noqa: BLE001 - as in a worker, one text that cannot be read costs nobody else the vote
+            except Exception:  # noqa: BLE001 - one unreadable completion must not fail the whole group
                 outcomes[i] = Outcome.ERROR
         else:
             read.append(i)
-    texts = sorted({completions[i].text for i in read})  # sorted: a limit of timeouts must not depend on the order
+    # The texts are sorted so that the timeout limit does not depend on the order of completions.
+    texts = sorted({completions[i].text for i in read})
     if texts:
         options = extract.options.model_dump(mode="json")
         asked = tuple((extract.name, options, text) for text in texts)
@@ -121,18 +127,21 @@ def cluster(
     jury_alone: bool = False,
     jury_provenance: str = "",
 ) -> Steps[Tally]:
-    """Cluster the answers of one group.
+    """Cluster the k answers of one group together with its j external votes.
 
-    Equal keys are one answer; then distinct keys, sorted, are related, and a cluster is a connected component of that
-    relation, as far as nobody in it is known to be another answer than somebody else: then the pairs with the most
-    votes are joined first. Of more than MAX_COMPARED keys the least frequent equal only themselves. A cluster is
-    represented by its most frequent key, then the shortest, then the first in the alphabet.
+    Answers with equal keys are merged first, and the equivalence then compares the distinct keys. Clusters are the
+    connected components of the equal pairs, except that answers known to differ are never merged. In such a conflict,
+    the pairs with the most votes are merged first. Only the `MAX_COMPARED` most frequent keys are compared. A cluster
+    is represented by its most frequent key, with ties broken by length and then alphabetically.
 
     Args:
-        answers: [k + j] raw answers, the group's own first; None abstains, and so does one without a key.
-        outcomes: [k + j] why each answer stands as it does; None: all were read.
-        num_own: k; None: all of them.
-        jury_alone: cluster the jury's answers by themselves, then let each own answer join one of its clusters.
+        group_id: The ID to store in the tally.
+        answers: [k + j] The raw answers, starting with the group's own. None, or an answer without a key, abstains.
+        equivalence: Decides which answers are the same.
+        outcomes: [k + j] The extraction outcome of each answer. None means that every extraction succeeded.
+        num_own: The number k of the group's own answers. None means that there are no external votes.
+        jury_alone: Whether to cluster the external votes first and only then add the group's answers to those clusters.
+        jury_provenance: The name of the source of the external votes.
     """
     keys = [None if answer is None else equivalence.key(answer) for answer in answers]
     k = len(keys) if num_own is None else num_own
@@ -169,7 +178,7 @@ def cluster(
 
 
 def _related(equivalence: Equivalence, distinct: Sequence[str], counts: Mapping[str, int]) -> Steps[Relation]:
-    """How distinct keys relate; past MAX_COMPARED only the most frequent are compared."""
+    """Compare the distinct keys. If there are more than `MAX_COMPARED`, compare only the most frequent ones."""
     if equivalence.is_by_key or len(distinct) <= MAX_COMPARED:
         return (yield from equivalence.relate(distinct))
     by_votes = sorted(range(len(distinct)), key=lambda index: (-counts[distinct[index]], index))
@@ -184,10 +193,11 @@ def _related(equivalence: Equivalence, distinct: Sequence[str], counts: Mapping[
 
 
 def _components(votes: Sequence[int], relation: Relation, ranked: set[int]) -> list[int]:
-    """[m] smallest index of each one's cluster.
+    """Merge equal answers into clusters, and return for each answer the smallest index in its cluster.
 
-    Pairs of ranked members are looked at first, then those with one. Two clusters that hold ranked members are joined
-    by a pair of ranked ones alone, and two with members that the relation holds apart by none.
+    The indices in `ranked` have priority: pairs with two ranked answers are merged first, then pairs with one. Two
+    clusters that both contain ranked answers can be merged only by a pair of ranked answers. Clusters are never merged
+    if that would join a pair in `relation.apart`.
     """
     members = [{index} for index in range(len(votes))]
     apart = relation.apart
@@ -213,7 +223,7 @@ def _count_intransitive(roots: Sequence[int], pairs: frozenset[tuple[int, int]])
 def _representatives(
     number_of: Mapping[str, int], chosen: Counter[str], counts: Counter[str], num_clusters: int
 ) -> tuple[str, ...]:
-    """Each cluster's name: what those who choose said most often, or anybody where they said none of it."""
+    """Return the representative key of each cluster: its most frequent key in `chosen`, or else in `counts`."""
     members: list[list[str]] = [[] for _ in range(num_clusters)]
     for key, number in number_of.items():
         members[number].append(key)

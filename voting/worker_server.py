@@ -1,13 +1,16 @@
-"""The warm process behind a worker pool: imports once, forks workers on demand, reaps them. Standard library only.
+"""The fork server behind a worker pool. It imports modules once, forks workers on demand and reaps them.
 
-It is started with a fresh interpreter, so it never runs the user's main script again. It ends when its pool closes
-the control socket or the pool's process dies; workers end with it. A worker is ended by the kernel (SIGPROF) when
-one job has used its CPU time, so a busy machine cannot change what is decided.
+This module uses only the standard library. The server runs in a fresh interpreter, so it never re-executes the user's
+main script. It exits, together with its workers, when the pool closes the control socket or the pool's process dies.
+The kernel kills a worker with SIGPROF when a job exceeds its CPU time, so machine load cannot change a result.
 
-Wire: the control socket carries CONTROL requests (fork at a niceness, with the worker's socket attached; end a worker)
-and one REPLY each, in order; a worker's socket carries lines of JSON: [CPU seconds of each job, function, list of
-arguments] in, one [status, value, is_spent] per job out, in order. A spent worker (out of memory, or close to it) is to
-be replaced.
+The protocol has two parts:
+
+- The control socket carries CONTROL requests, each followed by one REPLY. FORK passes a niceness and the new worker's
+  socket. REAP passes the ID of a worker to kill.
+- Each worker's socket carries JSON lines. A request is `[CPU seconds per job, function, argument lists]`. The worker
+  replies with one `[status, value, is_spent]` per job, in order. `is_spent` means that the worker is out of memory or
+  nearly so, and must be replaced.
 """
 
 from __future__ import annotations
@@ -37,8 +40,13 @@ _PR_SET_PDEATHSIG = 1
 
 
 def main(control_fd: int, settings: dict[str, Any]) -> None:
-    """Run the server until its pool is gone. `settings`: `preload` ("module" or "module:function" to import and call),
-    `memory_bytes`, `parent` (process id of the pool)."""
+    """Run the fork server until its pool exits or closes the control socket.
+
+    Args:
+        control_fd: The file descriptor of the control socket.
+        settings: `preload` lists modules to import ("module") and functions to call ("module:function"). `memory_bytes`
+            is the memory limit per worker. `parent` is the pool's process ID.
+    """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     logging.disable(logging.CRITICAL)
     control = socket.socket(fileno=control_fd)
@@ -54,7 +62,7 @@ def main(control_fd: int, settings: dict[str, Any]) -> None:
         control.sendall(REPLY.pack(os.getpid()))
         _serve(control, children, settings)
     except OSError:
-        pass  # the pool is gone: end, as asked
+        pass  # The pool has closed the socket, so shut down.
     finally:
         for pid in children:
             os.kill(pid, signal.SIGKILL)
@@ -64,7 +72,7 @@ def main(control_fd: int, settings: dict[str, Any]) -> None:
 
 
 def _reap(pid: int) -> int:
-    """Wait status of a child that is dead or was just killed; gives up with SIGKILL's after REAP_SECONDS."""
+    """Wait for a dead or killed child and return its wait status. After `REAP_SECONDS`, assume SIGKILL."""
     deadline = time.monotonic() + REAP_SECONDS
     while time.monotonic() < deadline:
         reaped, status = os.waitpid(pid, os.WNOHANG)
@@ -90,7 +98,7 @@ def _serve(control: socket.socket, children: set[int], settings: dict[str, Any])
             children.add(pid)
             control.sendall(REPLY.pack(pid))
         else:
-            os.kill(number, signal.SIGKILL)  # to one that is dead already it does nothing
+            os.kill(number, signal.SIGKILL)  # This has no effect on a worker that has already exited.
             status = _reap(number)
             children.discard(number)
             control.sendall(REPLY.pack(os.waitstatus_to_exitcode(status)))
@@ -106,7 +114,7 @@ def _fork(control: socket.socket, connection: socket.socket, settings: dict[str,
         control.close()
         if sys.platform == "linux":
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() == server:  # it did not die before that
+        if os.getppid() == server:  # The server may have died before the prctl call.
             os.nice(niceness)
             _work(connection, settings["memory_bytes"])
     finally:
@@ -114,7 +122,7 @@ def _fork(control: socket.socket, connection: socket.socket, settings: dict[str,
 
 
 def _work(connection: socket.socket, memory_bytes: int) -> None:
-    """Run jobs until the socket closes. The memory limit is for what jobs add to what the server had imported."""
+    """Run jobs until the socket closes. `memory_bytes` limits the memory used on top of the server's imports."""
     inherited_peak = _peak_bytes()
     null = os.open(os.devnull, os.O_RDWR)
     for fd in (0, 1, 2):
@@ -143,8 +151,8 @@ def _run(function: str, arguments: list[Any], cpu_seconds: float) -> tuple[str, 
         return DONE, value
     except MemoryError:
         return MEMORY, None
-    except Exception as error:  # noqa: BLE001  (whatever a job raises is its result)
-        return ERROR, type(error).__name__  # only the name: printing a hostile expression may never end
+    except Exception as error:  # noqa: BLE001  (any exception becomes the job's result)
+        return ERROR, type(error).__name__  # Formatting the message could hang on a hostile expression.
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
 
@@ -160,5 +168,5 @@ def _function(spec: str) -> Any:
 
 
 def line_of(message: Any) -> bytes:
-    """A message as one line of JSON, in which no other line break can stand."""
+    """Encode a message as a single newline-terminated line of JSON."""
     return json.dumps(message).encode() + b"\n"

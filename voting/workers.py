@@ -1,10 +1,12 @@
-"""A pool of worker processes that can be killed: runs functions on hostile input under a hard deadline.
+"""A pool of killable worker processes that run functions on untrusted input with a hard timeout.
 
-A job's deadline is its worker's CPU time, kept by the kernel, so that a busy machine does not change results. Jobs
-start in the fast lane, whose workers give each a few milliseconds; what needs more is run again in the slow lane, by
-workers of low priority, so that jobs that hang delay only those who asked for them. Calls take turns at a lane's
-workers, a share of their jobs at a time. A worker over its limits is killed, and the next call that lacks one has
-another forked by a warm server. No process outlives the pool's owner, however that ends.
+A job's timeout is measured in CPU time and enforced by the kernel, so machine load does not change results. Jobs start
+in the fast lane, whose workers allow `QUICK_SECONDS` per job. Jobs that need more time are rerun in the slow lane by
+low-priority workers, so a hanging job delays only its caller. Concurrent calls share the workers of a lane by sending
+small batches of jobs.
+
+A worker that exceeds its limits is killed, and a fork server with preloaded modules replaces it on demand. No process
+outlives the owner of the pool, even if the owner is killed.
 """
 
 from __future__ import annotations
@@ -32,19 +34,19 @@ from quorum.voting.worker_server import CONTROL, DONE, FORK, REAP, REPLY, line_o
 
 GIB = 1 << 30
 QUICK_SECONDS = 0.04
-"""CPU time of a job in the fast lane: twice what the dearest ordinary parse takes in a new worker."""
+"""The CPU limit of a fast-lane job. It is twice the time of the slowest ordinary parse in a new worker."""
 QUICK_WALL_SECONDS = 2.0
-"""Without a result for so long a fast worker's job moves to the slow lane: it sleeps, or the machine is very busy."""
+"""A fast-lane job moves to the slow lane after this much wall-clock time. It is then blocked or starved of CPU."""
 WALL_FACTOR = 10
-"""A slow worker that uses no CPU time for this many times a job's CPU limit sleeps, and is killed."""
+"""A slow-lane worker is killed as blocked if it uses no CPU for this multiple of the job's CPU limit."""
 START_SECONDS = 120.0
-"""For the server's imports on a busy machine."""
+"""The timeout for starting the fork server. It allows for slow imports on a busy machine."""
 CONTROL_SECONDS = 30.0
-"""For requests to the server, which take milliseconds."""
+"""The timeout for a request to the fork server. Requests normally take milliseconds."""
 SEND_SECONDS = 10.0
-"""For handing jobs to an idle worker, which reads at once unless it is stopped."""
+"""The timeout for sending jobs to an idle worker, which reads them immediately unless it is suspended."""
 IDLE_SECONDS = 600.0
-"""For which processes that a pool kept wait for the next one."""
+"""How long processes left running by `WorkerPool.keep` wait to be reused before they stop."""
 _LOOK_SECONDS = 0.1
 _MAX_CHARGED_SECONDS = 0.2
 _MAX_RESTARTS_IN_A_ROW = 2
@@ -55,16 +57,16 @@ _BOOT += "main(int(sys.argv[2]), json.loads(sys.argv[3]))"
 
 
 class Server:
-    """Handle of the warm process that forks workers (`voting.worker_server`), and of the workers that it has."""
+    """A handle to the fork server process (see `worker_server`) and the workers that it has forked."""
 
     def __init__(self, settings: dict[str, Any], timeout: float) -> None:
-        """Start it and wait until it is ready. Raises VotingError: it is not within `timeout` seconds."""
+        """Start the fork server and wait for it. Raise `VotingError` if it is not ready within `timeout` seconds."""
         self.workers: list[Worker] = []
         self.idle: list[Worker] = []
         self._control, remote = socket.socketpair()
         settings = {**settings, "parent": os.getpid()}
         with remote:
-            # -P: a file in the working directory may be called like a module that Python itself starts with
+            # -P prevents files in the working directory from shadowing standard library modules.
             command = [sys.executable, "-P", "-W", "ignore", "-c", _BOOT]
             arguments = [json.dumps(sys.path, default=str), str(remote.fileno()), json.dumps(settings)]
             self._process = subprocess.Popen(
@@ -81,19 +83,19 @@ class Server:
         except OSError as error:
             self.stop(timeout=1.0)
             raise VotingError(
-                f"the voting worker server (pid {self.pid}) did not start: {error} (exit code {self._process.poll()}, "
-                f"at most {timeout:g} s); its own error output says why"
+                f"The voting worker server (pid {self.pid}) did not start: {error} (exit code "
+                f"{self._process.poll()}, timeout {timeout:g} s). See its error output for the cause."
             ) from error
         self._control.settimeout(CONTROL_SECONDS)
 
     def _answer(self) -> int:
         data = self._control.recv(REPLY.size, socket.MSG_WAITALL)
         if len(data) < REPLY.size:
-            raise ConnectionResetError("the process is gone")
+            raise ConnectionResetError("the process has exited")
         return int(REPLY.unpack(data)[0])
 
     def fork(self, lane: Lane) -> Worker:
-        """A new worker. Raises OSError: the server is gone."""
+        """Fork a new worker for a lane. Raise `OSError` if the server has died."""
         ours, theirs = socket.socketpair()
         with theirs:
             socket.send_fds(self._control, [CONTROL.pack(FORK, lane)], [theirs.fileno()])
@@ -103,8 +105,10 @@ class Server:
         return worker
 
     def end(self, worker: Worker) -> int | None:
-        """Kill a worker, if it still lives; returns its exit code, negative for a signal, or None where it went with
-        its server. Raises OSError likewise."""
+        """Kill a worker and return its exit code, which is negative if a signal ended it.
+
+        Return None if the worker already exited together with the server. Raise `OSError` if the server has died.
+        """
         worker.connection.close()
         if worker not in self.workers:
             return None
@@ -113,8 +117,8 @@ class Server:
         return self._answer()
 
     def stop(self, timeout: float) -> None:
-        """End the server and with it every worker."""
-        for worker in self.idle:  # an event loop may still listen to the others
+        """Stop the server and all of its workers."""
+        for worker in self.idle:  # An event loop may still be reading the sockets of busy workers.
             worker.connection.close()
         self.workers, self.idle = [], []
         self._control.close()
@@ -127,21 +131,21 @@ class Server:
 
 @dataclass(eq=False, slots=True)
 class Worker:
-    """One forked process."""
+    """A handle to one forked worker process."""
 
     pid: int
     connection: socket.socket
     server: Server
     lane: Lane
     wall_deadline: float = 0.0
-    """For its next result."""
+    """The `time.monotonic` time by which the worker's next result is due."""
     is_asleep: bool = False
-    """Whether it let that pass."""
+    """Whether the worker missed `wall_deadline` and is considered blocked."""
     cpu_ticks_seen: int = 0
     next_look: asyncio.TimerHandle | None = None
 
     def is_gone(self) -> bool:
-        """Whether it was killed while it was idle."""
+        """Return whether this idle worker has died."""
         try:
             return not self.connection.recv(1, socket.MSG_PEEK)
         except BlockingIOError:
@@ -150,7 +154,7 @@ class Worker:
             return True
 
     def used_cpu(self) -> bool:
-        """Whether it has used CPU time since last asked: a job that waits for the machine is not one that sleeps."""
+        """Return whether the worker used CPU time since the last call. This tells a slow job from a blocked one."""
         try:
             fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
         except OSError:
@@ -160,24 +164,24 @@ class Worker:
 
 
 class Call:
-    """The jobs of one `WorkerPool.run`: which wait, what became of the others, and the caller's time that they take."""
+    """The state of one `WorkerPool.run` call: its queued jobs, its results and its time budget."""
 
     def __init__(self, function: str, arguments: Iterable[Sequence[Any]], budget: Budget | None = None) -> None:
         self.function, self.arguments = function, list(arguments)
         self.budget = budget or Budget(math.inf)
         self.results = [JobResult(JobStatus.EXPIRED)] * len(self.arguments)
-        """As they stay where the budget is spent before."""
+        """The result of each job. A job keeps the status EXPIRED if the budget runs out before it finishes."""
         self.queue = deque(range(len(self.arguments)))
         self.tried: set[int] = set()
-        """Whose worker died for no reason of the pool's: once may be chance, twice is the job."""
+        """The jobs whose worker has died unexpectedly once. A second death is blamed on the job."""
         self.is_suspect = False
-        """Whether a worker died of one of its jobs; more of them may be of that kind."""
+        """Whether a worker died on one of these jobs, which suggests that the others may also kill workers."""
         self.tasks: list[asyncio.Task[None]] = []
-        """Those that have its jobs done."""
+        """The asyncio tasks that send this call's jobs to workers."""
         self._num_workers, self._charged_at = 0, 0.0
 
     def take(self, num_workers: int) -> list[int]:
-        """The next worker's share of the waiting jobs, few enough that one slow job delays few others."""
+        """Remove and return the next batch of queued jobs. Batches are small, so that a slow job delays few others."""
         size = max(1, min(_MAX_SENT_TOGETHER, -(-len(self.queue) // num_workers)))
         taken: list[int] = []
         characters = 0
@@ -189,9 +193,10 @@ class Call:
         return taken
 
     def charge(self, more_workers: int = 0) -> None:
-        """Take the time since the last charge from the budget, if a worker had a job; then so many more have one.
+        """Deduct the elapsed time from the budget if a job was running, then add `more_workers` to the busy count.
 
-        Asked several times a second while one has: what is longer is a halt of the whole process, which is free.
+        This is called several times per second while a job runs. A longer gap means that the whole process was
+        suspended, so the deduction is capped.
         """
         now = time.monotonic()
         if self._num_workers:
@@ -201,7 +206,7 @@ class Call:
 
 
 class WorkerPool:
-    """Killable worker processes, used from one event loop at a time.
+    """A pool of killable worker processes. Use it from one event loop at a time.
 
     Example:
         >>> pool = WorkerPool(num_workers=1, cpu_seconds=1.0)
@@ -213,13 +218,13 @@ class WorkerPool:
     def __init__(
         self, *, num_workers: int, cpu_seconds: float, memory_bytes: int = GIB, preload: Sequence[str] = ()
     ) -> None:
-        """Starts nothing yet.
+        """Store the limits. No process is started yet.
 
         Args:
-            num_workers: processes in each lane, >= 1; the slow lane's are started when first needed.
-            cpu_seconds: CPU time of one job.
-            memory_bytes: address space of one worker (enforced on Linux).
-            preload: "module" to import, or "module:function" to call, in the server before workers are forked.
+            num_workers: The number of processes per lane, at least 1. Slow-lane workers start on first use.
+            cpu_seconds: The CPU time limit of one job.
+            memory_bytes: The address space that jobs may add to a worker. It is enforced only on Linux.
+            preload: Modules to import ("module") or functions to call ("module:function") before workers are forked.
         """
         if num_workers < 1 or cpu_seconds <= 0:
             raise ValueError(f"num_workers must be >= 1 and cpu_seconds > 0, got {num_workers} and {cpu_seconds}")
@@ -228,23 +233,23 @@ class WorkerPool:
         self._server: Server | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._turns: dict[Lane, asyncio.Semaphore] = {}
-        """As many of a lane's calls go on as it has workers."""
+        """Limits the number of concurrent batches in each lane to the number of workers."""
         self._suspects: dict[Lane, asyncio.Semaphore] = {}
-        """One of them at most has cost a worker: more of its jobs may be of that kind."""
+        """Allows only one batch per lane from calls that have already killed a worker, as they may kill more."""
         self._num_restarts = self._num_stops = 0
         self.num_settled = 0
-        """Jobs that ended, well or not: whoever waits sees by it that work goes on."""
+        """The number of finished jobs, including failed ones. Callers use it to detect progress."""
 
     @property
     def pids(self) -> list[int]:
-        """Process ids of server and workers; empty before the start."""
+        """The process IDs of the fork server and its workers. The list is empty if the pool is not running."""
         return [self._server.pid, *(worker.pid for worker in self._server.workers)] if self._server else []
 
     def start(self, timeout: float = START_SECONDS) -> Server:
-        """Start server and fast workers and wait until they are ready; does nothing when they run.
+        """Start the fork server and the fast-lane workers unless they are running, and return the server.
 
         Raises:
-            VotingError: the server did not come up within `timeout` seconds.
+            VotingError: The server did not start within `timeout` seconds.
         """
         if self._server is not None:
             return self._server
@@ -253,29 +258,32 @@ class WorkerPool:
             server.idle = [server.fork(Lane.FAST) for _ in range(self._num_workers)]
         except OSError as error:
             server.stop(timeout=1.0)
-            raise VotingError(f"the voting worker server (pid {server.pid}) is gone: {error}") from error
+            raise VotingError(
+                f"The voting worker server (pid {server.pid}) died while starting workers: {error}. Check the free "
+                "memory and the process limit (ulimit -u)."
+            ) from error
         self._server = server
         return server
 
     def stop(self, timeout: float = 5.0) -> None:
-        """End every process of the pool within `timeout` seconds; calls that are open fail. It can be started again."""
+        """Stop all processes within `timeout` seconds. Pending calls fail. The pool can be started again."""
         self._num_stops += 1
         server, self._server = self._server, None
         if server is not None:
             server.stop(timeout)
 
     def need(self, preload: Iterable[str]) -> None:
-        """Preload this too: processes that run without it end, and others start when they are needed."""
+        """Add entries to the preload list. If any is new, stop the running processes so that they restart with it."""
         missing = tuple(spec for spec in preload if spec not in self._preload)
         if missing:
             self.stop()
             self._preload += missing
 
     def keep(self) -> None:
-        """As `stop`, but processes that took long to warm up stay for the next pool that asks for them (`take_kept`).
+        """Stop the pool, but leave processes with an expensive warm-up running for a later pool's `take_kept`.
 
-        They end with this process, however it ends, and after IDLE_SECONDS. Those that hold code of the user's are not
-        kept: it may have changed by then.
+        Kept processes stop after `IDLE_SECONDS` or when this process exits. Processes that loaded plug-in code are
+        never kept, because that code may change.
         """
         is_ours = all(spec.startswith("quorum.") for spec in self._preload)
         is_warm = any(":" in spec for spec in self._preload)
@@ -284,19 +292,19 @@ class WorkerPool:
             timer = threading.Timer(IDLE_SECONDS, _end_kept, (kind,))
             timer.daemon = True
             mine = (self._server, timer)
-            if _kept.setdefault(kind, mine) is mine:  # one of a kind
+            if _kept.setdefault(kind, mine) is mine:  # Keep at most one server per configuration.
                 timer.start()
                 self._server = None
         self.stop()
 
     def take_kept(self) -> None:
-        """Go on with the processes that a pool of the same kind kept, if there are any."""
+        """Adopt the processes that an earlier pool with the same configuration left running, if there are any."""
         if self._server is None and (found := _kept.pop(self._kind(), None)) is not None:
             self._server, timer = found
             timer.cancel()
 
     def _kind(self) -> tuple[Any, ...]:
-        """With the owner's process id: a fork has none of its parent's."""
+        """Return the key for reusing kept processes. It includes the PID, so a fork never adopts its parent's."""
         return os.getpid(), self._num_workers, self._memory_bytes, self._preload
 
     async def run(
@@ -307,20 +315,20 @@ class WorkerPool:
         lane: Lane = Lane.SLOW,
         budget: Budget | None = None,
     ) -> list[JobResult]:
-        """Run `function` on every tuple of arguments, each under its own CPU deadline.
+        """Run `function` on each tuple of arguments, with a separate CPU time limit for each job.
 
         Args:
-            function: "module:function", importable in the worker.
-            arguments: one sequence of JSON values per job.
-            lane: SLOW runs a job to its end or its deadline; FAST gives up with status SLOW after QUICK_SECONDS.
-            budget: wall time that is left to whoever asks, spent while a worker has one of the jobs: waiting behind
-                others costs nothing. Jobs not settled when it is spent are EXPIRED. None sets no limit.
+            function: The function as "module:function". Workers must be able to import it.
+            arguments: One sequence of JSON-serializable values per job.
+            lane: SLOW allows each job the full CPU limit. FAST gives up after `QUICK_SECONDS` with the status SLOW.
+            budget: The caller's remaining wall-clock time, or None for no limit. Time spent queued is not counted. Jobs
+                that are unfinished when it runs out get the status EXPIRED.
 
         Returns:
             One result per job, in order.
 
         Raises:
-            VotingError: workers can no longer be started.
+            VotingError: Workers can no longer be started.
         """
         call = Call(function, arguments, budget)
         if self._loop is not asyncio.get_running_loop():
@@ -329,16 +337,17 @@ class WorkerPool:
             self._suspects = {each: asyncio.Semaphore(1) for each in Lane}
         num_turns = min(self._num_workers, len(call.arguments)) if call.budget.seconds > 0 else 0
         try:
-            async with asyncio.TaskGroup() as group:  # whose tasks are cancelled when the budget is spent
+            async with asyncio.TaskGroup() as group:  # `_look_at` cancels these tasks when the budget runs out.
                 call.tasks = [group.create_task(self._serve(call, lane, self._num_stops)) for _ in range(num_turns)]
         except BaseExceptionGroup as errors:
             raise errors.exceptions[0] from None
         return call.results
 
     def _look_at(self, worker: Worker, call: Call) -> None:
-        """See what no event tells: that the caller's time is spent, or that the worker sleeps.
+        """Check whether the call's budget has run out or the worker is blocked, and schedule the next check.
 
-        Only workers with jobs are looked at, so that calls which wait for a turn cost nothing.
+        Neither condition triggers an event, so they must be polled. Only busy workers are polled, so queued calls cost
+        nothing.
         """
         call.charge()
         if call.budget.seconds <= 0:
@@ -348,17 +357,17 @@ class WorkerPool:
         if time.monotonic() > worker.wall_deadline:
             if worker.lane is Lane.FAST or not worker.used_cpu():
                 worker.is_asleep = True
-                worker.connection.shutdown(socket.SHUT_RDWR)  # ends the wait for its next result
+                worker.connection.shutdown(socket.SHUT_RDWR)  # This ends the wait for the worker's next result.
                 return
             self._renew(worker)
         worker.next_look = asyncio.get_running_loop().call_later(_LOOK_SECONDS, self._look_at, worker, call)
 
     async def _serve(self, call: Call, lane: Lane, num_stops: int) -> None:
-        """Have a call's jobs done, a share at a time, as long as one waits."""
+        """Send the call's jobs to workers in batches until its queue is empty."""
         while call.queue:
             async with self._suspects[lane] if call.is_suspect else nullcontext(), self._turns[lane]:
                 if self._num_stops != num_stops:
-                    raise VotingError("the pool of voting workers was stopped")
+                    raise VotingError("The voting worker pool was stopped while jobs were still pending.")
                 if not call.queue:
                     return
                 worker = self._worker(lane)
@@ -371,14 +380,14 @@ class WorkerPool:
                 finally:
                     worker.next_look.cancel()
                     call.charge(more_workers=-1)
-                    call.queue.extendleft(reversed(jobs))  # those that were not done, in their old order
+                    call.queue.extendleft(reversed(jobs))  # Requeue unfinished jobs in their original order.
                     if is_fit and worker in worker.server.workers:
                         worker.server.idle.append(worker)
                     else:
                         self._end(worker)
 
     async def _work(self, worker: Worker, call: Call, jobs: deque[int]) -> bool:
-        """Have a worker do jobs, which leave `jobs` as they are settled. Returns whether it can do others."""
+        """Run jobs on a worker, removing each from `jobs` as it finishes. Return whether the worker can be reused."""
         loop = asyncio.get_running_loop()
         is_slow = worker.lane is Lane.SLOW
         cpu_seconds = self._cpu_seconds if is_slow else min(QUICK_SECONDS, self._cpu_seconds)
@@ -388,7 +397,7 @@ class WorkerPool:
         try:
             async with asyncio.timeout(SEND_SECONDS):
                 await loop.sock_sendall(worker.connection, order)
-        except OSError:  # it was killed while it was idle, or stopped: no job did that
+        except OSError:  # The worker was killed or suspended while idle, so no job is at fault.
             return False
         received = bytearray()
         while jobs:
@@ -415,16 +424,19 @@ class WorkerPool:
         return True
 
     def _bury(self, worker: Worker, call: Call, jobs: deque[int]) -> None:
-        """A worker died at the first of its jobs, which is settled unless it may have been chance."""
+        """Handle a worker that died while running `jobs[0]`.
+
+        If the job exceeded its time limit, record that result. After any other death, retry the job once.
+        """
         exit_code = self._end(worker)
-        if exit_code is None:  # it went with its server
+        if exit_code is None:  # The worker exited together with its server.
             return
         call.is_suspect = True
         if worker.is_asleep or exit_code == -signal.SIGPROF:
             is_slow = worker.lane is Lane.SLOW
             self._settle(call, jobs.popleft(), JobResult(JobStatus.TIMED_OUT if is_slow else JobStatus.SLOW))
         elif jobs[0] in call.tried:
-            reason = f"the worker ended with code {exit_code}"
+            reason = f"the worker exited with code {exit_code}"
             self._settle(call, jobs.popleft(), JobResult(JobStatus.ERROR, reason, may_differ=True))
         else:
             call.tried.add(jobs[0])
@@ -437,10 +449,10 @@ class WorkerPool:
         self.num_settled += 1
         call.results[job] = result
 
-    # ---- processes
+    # ---- Process management
 
     def _worker(self, lane: Lane) -> Worker:
-        """An idle worker of a lane, or a new one. Raises VotingError: there is no server to fork it."""
+        """Return an idle worker of the lane, or fork a new one. Raise `VotingError` if no server can be started."""
         while True:
             server = self.start()
             try:
@@ -454,7 +466,7 @@ class WorkerPool:
                 self._restart(server, error)
 
     def _end(self, worker: Worker) -> int | None:
-        """End a worker for good; returns its exit code, or None where it went with its server."""
+        """Kill a worker and return its exit code, or None if it exited together with its server."""
         try:
             return worker.server.end(worker)
         except OSError as error:
@@ -462,10 +474,10 @@ class WorkerPool:
             return None
 
     def _restart(self, server: Server, error: OSError) -> None:
-        """A server is gone, and its workers with it: whoever needs one next has another started.
+        """Discard a dead server, so that the next request for a worker starts a new one.
 
         Raises:
-            VotingError: so were those before it, and no job was done in between.
+            VotingError: Several servers in a row have died without finishing a job.
         """
         if server is not self._server:
             return
@@ -475,14 +487,17 @@ class WorkerPool:
         if self._num_restarts > _MAX_RESTARTS_IN_A_ROW:
             self._num_restarts = 0
             raise VotingError(
-                f"the voting worker server (pid {server.pid}) is gone: {error}; out of memory, or of processes "
-                f"(ulimit -u, a container's limit)? So are {_MAX_RESTARTS_IN_A_ROW} before it"
+                f"The voting worker server (pid {server.pid}) died: {error}. The previous {_MAX_RESTARTS_IN_A_ROW} "
+                "servers also died. Check the free memory and the process limit (ulimit -u, or the container's "
+                "limit)."
             )
 
 
 _kept: dict[tuple[Any, ...], tuple[Server, threading.Timer]] = {}
-"""Servers that wait for another pool of their kind: math-verify takes seconds of CPU time to warm up. Changed by single
-calls alone, each of which is atomic."""
+"""Idle fork servers that a later pool can reuse, because warming up math-verify takes seconds of CPU time.
+
+Every update is a single atomic dictionary operation, so no lock is needed.
+"""
 
 
 def _end_kept(kind: tuple[Any, ...]) -> None:
@@ -491,6 +506,6 @@ def _end_kept(kind: tuple[Any, ...]) -> None:
 
 
 def end_all() -> None:
-    """End all kept processes now."""
+    """Stop all processes that `WorkerPool.keep` left running."""
     for kind in list(_kept):
         _end_kept(kind)

@@ -1,4 +1,4 @@
-"""`quorum vote`: vote again on stored rollouts, by one rule or several side by side."""
+"""The `quorum vote` command, which reruns voting on stored rollouts and compares vote rules."""
 
 from __future__ import annotations
 
@@ -24,36 +24,40 @@ _COLUMNS = {
     "distinct_answers": ("answers", "{:.2f}"),
     "seconds": ("seconds", "{:.1f}"),
 }
-"""Figure -> heading and format, in the order shown."""
+"""The heading and number format of each metric in the output table, in column order."""
 
 
 _Paths = Annotated[
     list[Path],
     typer.Argument(
-        help="A run directory (or its name under runs/), closed group files of a run, or one Parquet or JSONL file "
-        "with a column completions (lists of texts) and, if there are any, prompt_id and answer."
+        help="A run directory (or its name under runs/), group files of a run's finished steps, or one Parquet or "
+        "JSONL file. That file needs a 'completions' column with lists of texts, and may have 'prompt_id' and "
+        "'answer' columns."
     ),
 ]
 _Rules = Annotated[
     list[str] | None,
     typer.Option(
         metavar="NAME[,OPTION=VALUE...]",
-        help="Vote by this rule; repeat for several.  [default: the run's own rule, or majority]",
+        help="A vote rule to apply. Repeat the option to compare rules.  [default: the run's own rule, or majority]",
     ),
 ]
 _Answers = Annotated[
-    Path | None, typer.Option(help="Reference answers: a Parquet or JSONL file with columns prompt_id and answer.")
+    Path | None,
+    typer.Option(help="A Parquet or JSONL file of ground-truth answers, with the columns prompt_id and answer."),
 ]
 _Grader = Annotated[
     str | None,
     typer.Option(
         metavar="EQUIVALENCE",
-        help="Compare with references by this one, for all rules alike.  [default: the run's, or exact]",
+        help="The equivalence used to compare answers with the ground truth, for all rules.  [default: the run's, or "
+        "exact]",
     ),
 ]
-_Out = Annotated[Path | None, typer.Option(help="Write every rule's votes here, as Parquet.")]
+_Out = Annotated[Path | None, typer.Option(help="Write the votes of every rule to this Parquet file.")]
 _Plugins = Annotated[
-    list[str] | None, typer.Option(metavar="MODULE", help="Import your own rules; repeat for several.")
+    list[str] | None,
+    typer.Option(metavar="MODULE", help="A Python module that registers custom rules. Can be repeated."),
 ]
 
 
@@ -65,14 +69,17 @@ def vote(
     out: _Out = None,
     plugin: _Plugins = None,
 ) -> None:
-    """Vote again on stored rollouts and compare rules. Nothing is generated; needs no Ray, torch or vLLM.
+    """Rerun voting on stored rollouts and compare vote rules. Generates nothing and needs no Ray, torch or vLLM.
 
-    A rule is a name and what differs from the run's voting settings (without a run: from the defaults). An option
-    is one of the rule's own, a field of voting.elect, voting.batch or voting.train, or extractor=, equivalence=,
-    truncated=. With a dot it is one of theirs: elect.denominator, gate.max_agreement, equivalence.float_rounding.
-    preset= names a preset or configuration file whose voting settings are kept instead of the run's. Values are
-    YAML; a comma inside brackets or quotes belongs to the value. Rules: majority, soft, resampled, restrain, scrl,
-    novelty, random, format_only, inverted, srt_compat, ttrl_compat, and those of your plug-ins.
+    Each --rule is a rule name, optionally followed by settings to override. The built-in rules are majority, soft,
+    resampled, restrain, scrl, novelty, random, format_only, inverted, srt_compat and ttrl_compat.
+
+    You can override the rule's options, any field of voting.elect, voting.batch or voting.train, and extractor,
+    equivalence or truncated. Use a dot for nested settings, as in elect.denominator, gate.max_agreement or
+    equivalence.float_rounding. Values are YAML, and a comma inside brackets or quotes is part of the value.
+
+    All other settings come from the run, or from the defaults if the input is not a run. Add preset=NAME to take them
+    from a preset or configuration file instead.
 
     \b
     Examples:
@@ -84,20 +91,23 @@ def vote(
       quorum vote samples.parquet --plugin my_votes --rule my_rule,my_option=3
 
     \b
-    Shown per rule, over all groups:
-      labelled   share that elected a pseudo-label       abstained  share of completions without an answer
-      kept       share that stays in the batch           answers    different answers of a group, mean
-      agreement  the winner's share of the vote, mean    seconds    reading, comparing, electing and paying
-      label acc.   pseudo-labels that are right, of groups with a reference
-      reward acc.  completions paid exactly when they are right, of the kept groups with a reference
+    The output has one row per rule, with these columns:
+      labelled     Fraction of groups that got a pseudo-label.
+      kept         Fraction of groups that stay in the batch.
+      agreement    Mean fraction of the votes that went to the winning answer.
+      label acc.   Fraction of pseudo-labels that match the ground truth.
+      reward acc.  Fraction of completions in kept groups that are rewarded if and only if they are correct.
+      abstained    Fraction of completions without an answer.
+      answers      Mean number of distinct answers per group.
+      seconds      Time spent extracting and comparing answers, selecting labels and computing rewards.
 
-    Groups of one step are one batch (keep_fraction), and so are all rows of a table. References are looked for after
-    the last vote: in the data that the run's configuration names, in the column answer, or in --answers. The last line
-    is a RESULT line.
+    For keep_fraction, the groups of one step form one batch, as do all rows of a table. The accuracies cover only
+    prompts with a ground-truth answer. Those answers are loaded after voting, from --answers, the table's answer column
+    or the run's dataset. The last output line starts with RESULT and contains the same figures as JSON.
     """
     _check_out(out)
     if answers is not None and not answers.is_file():
-        raise DataError(f"--answers {answers}: no such file")
+        raise DataError(f"The file {answers} given to --answers does not exist. Check the path.")
     _vote(rollouts, rule or [], answers, grader, out, plugin or [])
 
 
@@ -127,16 +137,20 @@ def _vote(
         for part in stored.parts(with_tokens=needs_tokens(choices), is_one_batch=is_one_batch):
             votes.add(part)
         if not votes.num_groups:
-            raise DataError(f"{paths[0]}: there is no group to vote on")
+            raise DataError(f"{paths[0]} contains no groups to vote on. Pass a run or file that has completions.")
         tell(_what(paths, votes.num_groups, sorted(votes.sizes), base), flush=True)
         if stored.config is not None and stored.config.voting.labels.name != base.labels.name:
             name = stored.config.voting.labels.name
-            tell(f"note: the run's labels ({name}) are not at hand: the groups vote themselves")
+            tell(f"Note: the run's label source ({name}) is not available offline, so each group uses its own vote.")
         if out is not None:
             votes.write(out)
-            tell(f"votes: {out}")
+            tell(f"Wrote the votes to {out}")
         references, note = _references(stored, [*votes.asked], answers)
-        by = f"; accuracies by equivalence {judged.equivalence.name} (--grader names another)" if references else ""
+        by = (
+            f" Accuracies use the {judged.equivalence.name} equivalence (change it with --grader)."
+            if references
+            else ""
+        )
         tell(note + by)
         figures = votes.measure(references, judge)
     tell(_table(figures))
@@ -150,16 +164,22 @@ def _vote(
 
 
 def _references(stored: Any, groups: Sequence[Any], answers: Path | None) -> tuple[Any, str]:
-    """(References or None, what to say of them). Only a file that was asked for must be readable."""
+    """Load the ground-truth answers, and return them (or None) together with a status line.
+
+    An unreadable file is an error only if the user passed it with `--answers`.
+    """
     try:
         found = stored.references(groups, answers)
     except DataError as error:
         if answers is not None:
             raise
-        return None, f"no references: {error}"
+        return None, f"Accuracies are not shown because the ground-truth answers could not be loaded: {error}"
     if not len(found):
-        return None, "no references: accuracies cannot be told (--answers FILE gives some)"
-    return found, f"{len(found):,} prompts have a reference answer"
+        return (
+            None,
+            "Accuracies are not shown because there are no ground-truth answers. Pass --answers FILE to add them.",
+        )
+    return found, f"{len(found):,} prompts have a ground-truth answer."
 
 
 def _what(paths: Sequence[Path], num_groups: int, sizes: Sequence[int], section: Any) -> str:
@@ -171,7 +191,10 @@ def _what(paths: Sequence[Path], num_groups: int, sizes: Sequence[int], section:
         for key, value in getattr(section, part).model_dump(exclude_defaults=True).items()
     ]
     reading = [f"extractor={section.extractor.name}", f"equivalence={section.equivalence.name}"]
-    return f"{name}: {num_groups:,} groups of {k} completions; {', '.join([*reading, *changed])} unless a rule differs"
+    return (
+        f"{name}: {num_groups:,} groups of {k} completions. Settings, unless a rule overrides them: "
+        f"{', '.join([*reading, *changed])}"
+    )
 
 
 def _table(figures: Mapping[str, Mapping[str, Any]]) -> str:
@@ -188,13 +211,15 @@ def _rounded(value: Any) -> Any:
 
 def _check_out(out: Path | None) -> None:
     if out is not None and (out.is_dir() or not out.absolute().parent.is_dir()):
-        raise ConfigError(f"--out {out}: want a file in a directory that exists")
+        raise ConfigError(f"--out must be a file in an existing directory, got {out}.")
 
 
 def _check_apart(out: Path | None, inputs: Sequence[Path]) -> None:
-    """Refuse to write over what is read, or into a run's own groups."""
+    """Raise `ConfigError` if the output path is an input file or lies inside an input directory."""
     if out is None:
         return
     read = {path.resolve() for path in inputs}
     if out.resolve() in read or any(path.is_dir() and out.resolve().is_relative_to(path) for path in read):
-        raise ConfigError(f"--out {out} would write over, or among, what is read: choose another place")
+        raise ConfigError(
+            f"--out {out} would overwrite an input file or write into an input directory. Choose another path."
+        )

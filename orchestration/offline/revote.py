@@ -1,7 +1,8 @@
-"""Votes again on stored rollouts by several rules, and says how they compare. Needs no model, Ray or torch.
+"""Reruns voting on stored rollouts with several rules and compares the results. It needs no model, Ray or torch.
 
-Answers are read and compared once for all rules that do so alike. Reference answers come in at the very end, when every
-vote is made: until then the votes lie on disk, so that a run of any length is voted on in the memory of a part of it.
+Rules with the same extractor and equivalence share one tally. Rollouts are processed in chunks and the votes are
+written to temporary files, so a long run does not have to fit in memory. Ground-truth answers are loaded only after all
+votes are complete.
 """
 
 from __future__ import annotations
@@ -44,50 +45,53 @@ from quorum.voting.rewards import receipt_of
 from quorum.voting.rules import NoveltyOptions, VoteRule, make_rule
 from quorum.voting.rules import weigh as weigh_by_option
 
-# ---- The rollouts: a run, its group files, or any table of completions.
+# ---- Reading rollouts from a run, from its group files or from a table of completions
 
 ID_COLUMN, TEXTS_COLUMN = "prompt_id", "completions"
-"""Columns of a table that is not a group file; `answer` holds the reference."""
+"""The column names in a user's table of completions. An optional `answer` column holds the ground truth."""
 _COLUMNS = (
     *("step", "branch", "role", "group_id", "prompt_id", "data_source", "prompt_text"),
     *("completions.index", "completions.text", "completions.finish_reason"),
 )
-"""Of a group file: those that a vote can depend on."""
+"""The columns of a group file that voting can depend on."""
 _TOKENS = ("completions.token_ids", "completions.rollout_logprobs")
 PART_CHARACTERS, COMPLETION_CHARACTERS = 1 << 26, 1 << 11
-"""From which on a part of the rollouts is whole (a step is in one part), and what a completion counts beside text."""
+"""The size at which a chunk of rollouts is complete, and the overhead counted per completion, both in characters.
+
+A step is never split across chunks.
+"""
 
 
 class Asked(NamedTuple):
-    """Whose reference answer is looked for."""
+    """Identifies a prompt whose ground-truth answer must be looked up."""
 
     prompt_id: str
     role: Role
 
 
 class Rollout(NamedTuple):
-    """A group as it is voted on again."""
+    """A stored group with the metadata needed to vote on it again."""
 
     step: int
-    """Groups of one step are one batch; 0 for all of a table."""
+    """The training step. The groups of one step form one batch. All rows of a table have step 0."""
     group: RolloutGroup
     extractor: str | None = None
-    """That the data names for its prompt; None: the configured one."""
+    """The extractor that the dataset specifies for this prompt, or None to use the configured one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """Where rollouts lie and how they were voted on; nothing but the configuration is read yet."""
+    """The location of stored rollouts and the configuration of their run. The rollouts are read on demand."""
 
     paths: tuple[Path, ...]
-    """Group files, or one table."""
+    """The paths of the group files, or the path of a single table."""
     is_table: bool
     config: RunConfig | None
-    """Of the run they belong to."""
+    """The configuration of the run that produced the files, or None if it is unknown."""
 
     @property
     def section(self) -> VotingSection:
-        """How the run votes, or a run's defaults. Labels from elsewhere are not at hand: the groups vote themselves."""
+        """The run's voting settings, or the defaults. The label source is reset, as external votes are not stored."""
         voting = self.config.voting if self.config else VotingSection()
         return voting.model_copy(update={"labels": VotingSection().labels})
 
@@ -96,9 +100,15 @@ class Stored:
         return self.config.run.plugins if self.config else ()
 
     def parts(self, *, with_tokens: bool, is_one_batch: bool = False) -> Iterator[list[Rollout]]:
-        """The groups, part after part, each small enough for memory; without tokens these are empty. With
-        `is_one_batch` the rows of a table stay together, as a run's groups of one step do. Raises DataError, naming
-        file and row."""
+        """Yield the groups in chunks that fit in memory.
+
+        Args:
+            with_tokens: Whether to load token IDs and log-probabilities. If False, those arrays are empty.
+            is_one_batch: Whether to keep all rows of a table in one chunk, like the groups of one step.
+
+        Raises:
+            DataError: A file or row is invalid. The message names it.
+        """
         own = extractors_by_prompt(self.config)
         part, size = list[Rollout](), 0
         for batch in self._batches(with_tokens, is_one_batch):
@@ -123,22 +133,23 @@ class Stored:
             )
 
     def references(self, groups: Sequence[RolloutGroup | Asked], answers: Path | None = None) -> References:
-        """Reference answers by the groups' prompt ids, after the vote.
+        """Load the ground-truth answers for the groups' prompts. Call this only after voting.
 
         Args:
-            answers: a file of them: with a column prompt_id, or the run's data file, or rows in the order of the table.
-                None takes the table's column `answer`, or the data that the run's configuration names.
+            groups: The groups whose prompts need an answer.
+            answers: A file that has a `prompt_id` column, is the run's data file, or follows the table's row order.
+                None uses the table's `answer` column or the dataset in the run's configuration.
 
         Raises:
-            DataError: a file cannot be read, or `answers` has no answer to any of the prompts.
+            DataError: A file cannot be read, or `answers` matches none of the prompts.
         """
         if answers is None and not self.is_table:
             return _run_references(self.config, groups) if self.config else References({})
         source = _table_source(answers or self.paths[0])
         if self.is_table and source.columns.id != _table_source(self.paths[0]).columns.id:
             raise DataError(
-                f"of {self.paths[0]} and {answers} only one has a column {ID_COLUMN}, so which answer belongs to which "
-                "row is not known; give both the column, or neither: then their rows go by their order"
+                f"Cannot match answers to rows because only one of {self.paths[0]} and {answers} has a {ID_COLUMN} "
+                "column. Add the column to both files, or remove it from both to match rows by order."
             )
         read = load_references([source])
         [identity] = source_identities([source])
@@ -149,30 +160,39 @@ class Stored:
         known = {prompt_id: found for prompt_id, own in ids.items() if (found := read.accepted(own))}
         if answers is not None and not known:
             raise DataError(
-                f"{answers}: none of its {len(read)} answers belongs to a prompt of these rollouts; it needs columns "
-                f"{ID_COLUMN} and answer, or the rows (and, for a run, the name) of the data that the prompts came from"
+                f"{answers}: none of its {len(read)} answers belongs to a prompt of these rollouts. The file needs "
+                f"the columns {ID_COLUMN} and answer, or the same rows as the prompt dataset (and, for a run, the "
+                "same file name)."
             )
         return References(known)
 
 
 def find_rollouts(paths: Sequence[Path]) -> Stored:
-    """Tell what the paths are: a run directory or its name under runs/; closed group files; or one Parquet or JSONL
-    table. Raises DataError where they are none of these."""
+    """Identify the kind of rollouts at the given paths, without reading the rollouts yet.
+
+    The paths can be a run directory, a run name under `runs/`, group files of finished steps, or one Parquet or JSONL
+    table. Anything else raises `DataError`.
+    """
     if len(paths) == 1 and (folder := _folder(paths[0])) is not None:
         return _find_run(folder)
     for path in paths:
         if path.is_dir():
-            raise DataError(f"{path} is a directory: give one run, or files")
+            raise DataError(
+                f"{path} is a directory, but several paths were given. Pass either one run directory or a list of "
+                "files."
+            )
         if not path.is_file():
             raise DataError(_nothing_there(path))
         if path.suffix == ".arrow":
-            raise DataError(f"{path}: the log of a step that is not closed; only closed group files can be voted on")
+            raise DataError(
+                f"{path} is the log of an unfinished step. Pass the .parquet group file of a finished step instead."
+            )
     are_groups = [_is_group_file(path) for path in paths]
     if all(are_groups):
         return Stored(tuple(paths), False, _config_beside(paths))
     if len(paths) > 1:
         odd = paths[are_groups.index(False)]
-        raise DataError(f"{odd} is not a closed group file of a run; several files must all be")
+        raise DataError(f"{odd} is not a group file of a run. Pass either a single table or only group files.")
     return Stored((paths[0],), True, None)
 
 
@@ -185,10 +205,13 @@ def _folder(path: Path) -> Path | None:
 
 def _find_run(folder: Path) -> Stored:
     if not (folder / "groups").is_dir():
-        raise DataError(f"{folder} is no run directory: it has no groups/; for files in it, name the files")
+        raise DataError(
+            f"{folder} is not a run directory because it has no groups/ folder. To vote on files in it, pass their "
+            "paths."
+        )
     files = closed_files(folder, Role.TRAIN) or closed_files(folder, Role.LABEL)
     if not files:
-        raise DataError(f"run {folder} has no closed training step yet")
+        raise DataError(f"Run {folder} has no finished training step yet. Try again after its first step.")
     return Stored(tuple(file.path for file in files.values()), False, read_config(folder))
 
 
@@ -204,11 +227,11 @@ def _is_group_file(path: Path) -> bool:
     try:
         return b"quorum.groups" in (pq.read_schema(path).metadata or {})
     except (OSError, pa.ArrowException) as error:
-        raise DataError(f"{path}: not a readable Parquet file: {error}") from error
+        raise DataError(f"Cannot read {path} as a Parquet file: {error}") from error
 
 
 def _config_beside(paths: Sequence[Path]) -> RunConfig | None:
-    """Configuration of the one run whose groups/ holds all the files."""
+    """Return the run configuration if all files are in the `groups/` folder of one run, and None otherwise."""
     folders = {path.absolute().parent for path in paths}
     home = folders.pop()
     is_run = not folders and home.name == "groups" and (home.parent / "config.yaml").is_file()
@@ -225,7 +248,7 @@ def _run_references(config: RunConfig, groups: Sequence[RolloutGroup | Asked]) -
 
 
 def _table_source(path: Path) -> DataSource:
-    """A table as a data source; its rows go by their prompt_id where they have one."""
+    """Describe a table as a data source. Rows are identified by `prompt_id` if the table has that column."""
     probe = DataSource(path=str(path))
     first = next(iter(read_rows(probe, frozenset())))
     return DataSource(path=str(path), columns=ColumnNames(id=ID_COLUMN if ID_COLUMN in first.columns else None))
@@ -241,37 +264,51 @@ def _texts(row: Row) -> list[str]:
     value: Any = row.values.get(TEXTS_COLUMN)
     if value is None:
         near = nearest(TEXTS_COLUMN, row.columns)
-        hint = f"; did you mean {near!r} (rename it)?" if near and near != TEXTS_COLUMN else ""
-        raise DataError(f"{row.where}: no column {TEXTS_COLUMN!r} (it has {', '.join(row.columns)}){hint}")
+        hint = f" If {near!r} holds the completions, rename it." if near and near != TEXTS_COLUMN else ""
+        raise DataError(
+            f"{row.where}: no column {TEXTS_COLUMN!r} was found. The columns are: {', '.join(row.columns)}.{hint}"
+        )
     if not isinstance(value, list) or not value or not all(isinstance(text, str) for text in value):
-        raise DataError(f"{row.where}: {TEXTS_COLUMN} must be a list of at least one text, got {str(value)[:60]!r}")
+        raise DataError(f"{row.where}: {TEXTS_COLUMN} must be a non-empty list of strings, got {str(value)[:60]!r}.")
     return [text if text.isascii() else text.encode("utf-8", "replace").decode("utf-8") for text in value]
 
 
-# ---- Vote rules as people write them: `NAME[,option=value ...]` becomes the section that votes so.
+# ---- Parsing `NAME[,option=value ...]` into voting settings
 
 _NO_WEIGHTS = next(entry.default for entry in fields(VoteRule) if entry.name == "weigh")
 
 
 @dataclass(frozen=True, slots=True)
 class RuleChoice:
-    """One `--rule`."""
+    """One parsed `--rule` argument."""
 
     text: str
-    """As given; names the rule in what is printed."""
+    """The argument as the user typed it. It identifies the rule in the output."""
     section: VotingSection
-    """How it votes."""
+    """The complete voting settings for this rule."""
     has_extractor: bool
-    """Whether it names an extractor, which then reads every prompt's completions."""
+    """Whether the argument sets an extractor, which then overrides any per-prompt extractors in the dataset."""
 
 
 def parse_rules(texts: Sequence[str], base: VotingSection) -> list[RuleChoice]:
-    """Read every `NAME[,option=value ...]`; `preset=NAME` takes what is not said from another configuration than
-    `base`, whose own rule is the only one where there are no texts. Raises ConfigError with everything that is
-    wrong."""
+    """Parse `--rule` arguments of the form `NAME[,option=value ...]`.
+
+    Unspecified settings come from `base`, or from another configuration if the option `preset=NAME` is given. If
+    `texts` is empty, the result contains only the rule of `base`.
+
+    Raises:
+        ConfigError: An argument is invalid or repeated. The error lists the problems of all arguments.
+    """
     if not texts:
         return [RuleChoice(base.rule.name, variant(base), has_extractor=False)]
-    choices, problems = [], [f"--rule {text}: given twice" for text in sorted(set(texts)) if texts.count(text) > 1]
+    choices, problems = (
+        [],
+        [
+            f"--rule {text}: this rule is given twice. Remove the duplicate."
+            for text in sorted(set(texts))
+            if texts.count(text) > 1
+        ],
+    )
     for text in dict.fromkeys(texts):
         try:
             choices.append(_parse_rule(text, base))
@@ -283,11 +320,16 @@ def parse_rules(texts: Sequence[str], base: VotingSection) -> list[RuleChoice]:
 
 
 def named_options(text: str) -> tuple[str, dict[str, Any]]:
-    """`NAME[,option=value ...]` as a name and its options. Values are YAML: a comma in brackets or quotes is theirs.
-    Raises ConfigError with everything that is wrong."""
+    """Split `NAME[,option=value ...]` into the name and a dictionary of options.
+
+    Values are parsed as YAML. A comma inside brackets or quotes is part of the value.
+
+    Raises:
+        ConfigError: The text is malformed. The error lists every problem.
+    """
     name, *parts = [part.strip() for part in _split(text)]
     if not name or "=" in name:
-        raise ConfigError("it starts with a name, as in majority,min_agreement=0.5")
+        raise ConfigError("the value must start with a name, as in majority,min_agreement=0.5")
     options: dict[str, Any] = {}
     problems = []
     for part in parts:
@@ -295,7 +337,7 @@ def named_options(text: str) -> tuple[str, dict[str, Any]]:
         if not equals or not key:
             problems.append(f"expected option=value, got {part!r}")
         elif key in options:
-            problems.append(f"{key} is set twice")
+            problems.append(f"{key} is set twice. Remove one of the values.")
         else:
             try:
                 options[key] = read_yaml(value) if value else ""
@@ -309,7 +351,9 @@ def named_options(text: str) -> tuple[str, dict[str, Any]]:
 def _parse_rule(text: str, base: VotingSection) -> RuleChoice:
     name, options = named_options(text)
     if any(key.partition(".")[0] == "labels" for key in options):
-        raise ConfigError("stored groups hold no answers of a jury: the groups vote themselves, without labels=...")
+        raise ConfigError(
+            "labels cannot be changed here because stored groups contain no external votes. Remove the labels option."
+        )
     preset = options.pop("preset", None)
     if preset is not None:
         base = _preset(str(preset), base)
@@ -319,13 +363,13 @@ def _parse_rule(text: str, base: VotingSection) -> RuleChoice:
 
 
 def _preset(name: str, base: VotingSection) -> VotingSection:
-    """How another configuration votes, with the limits and worker processes of this one."""
+    """Return the voting settings of a preset or configuration file, with `labels` and `service` taken from `base`."""
     voting = load_config(name).voting
     return voting.model_copy(update={"labels": base.labels, "service": base.service})
 
 
 def _split(text: str) -> Iterator[str]:
-    """Parts between the commas that stand outside brackets and quotes."""
+    """Split the text at commas that are outside brackets and quotes."""
     depth, quote, start = 0, "", 0
     for place, character in enumerate(text):
         if quote:
@@ -343,7 +387,7 @@ def _split(text: str) -> Iterator[str]:
 
 
 def needs_tokens(choices: Sequence[RuleChoice]) -> bool:
-    """Whether a vote may depend on tokens; in a rule whose weights or rewards are a user's function of them it may."""
+    """Return whether any rule may need token data. Custom `weigh` and `refine` functions are assumed to need it."""
 
     def may_read_them(rule: VoteRule, options: Any) -> bool:
         is_weighed = options.weight != "one" if rule.weigh is weigh_by_option else rule.weigh is not _NO_WEIGHTS
@@ -353,27 +397,31 @@ def needs_tokens(choices: Sequence[RuleChoice]) -> bool:
     return any(may_read_them(*make_rule(choice.section.rule)) for choice in choices)
 
 
-# ---- The votes
+# ---- Voting and measuring
 
 ROWS_AT_ONCE = 1024
-"""Of a table of votes on disk."""
+"""The maximum number of rows per record batch in the temporary vote files."""
 _OUT = ("step", "branch", "group_id", "prompt_id", "pseudo_label", "agreement", "margin", "rewards", "end_state")
 OUT_SCHEMA = pa.schema([("rule", pa.string()), *(GROUP_SCHEMA.field(name) for name in _OUT)])
-"""One row per rule and group; `rewards` is null and `end_state` says why where the group leaves the batch."""
+"""The schema of the `--out` file, with one row per rule and group.
+
+For a dropped group, `rewards` is null and `end_state` gives the reason.
+"""
 _OF_SCORES = ("data_source", "answers", "outcomes", "cluster", "sizes", "representatives", "completions")
-"""What `score_rows` reads besides; `completions` are empty lists."""
+"""The additional columns that `score_rows` reads. `completions` is stored as empty lists."""
 _KEPT_SCHEMA = pa.schema([GROUP_SCHEMA.field(name) for name in (*_OUT, *_OF_SCORES)])
 
 
 def record_of(group: RolloutGroup, vote: VotedGroup, kept: EndState | None = None) -> StepRecord:
-    """A vote as group files keep it; `kept` is how a group ends that stays in the batch."""
+    """Convert a vote to the record stored in group files. `kept` is the end state for a group that is not dropped."""
     receipt = None if vote.scored is None else receipt_of(vote.scored)
     return StepRecord(group.key, vote.tally, vote.resolution, vote.end_state or kept, receipt)
 
 
 class Votes:
-    """Votes by several rules on one part of the rollouts after the other. They lie on disk until the references are
-    read; worker processes and files are gone when it is left.
+    """Applies several vote rules to rollouts, chunk by chunk, and stores the results in temporary files.
+
+    Leaving the `with` block stops the worker processes and deletes the files.
 
     Example:
         with Votes(choices) as votes:
@@ -385,11 +433,11 @@ class Votes:
     def __init__(self, choices: Sequence[RuleChoice], plugins: Sequence[str] = ()) -> None:
         self.num_groups = 0
         self.sizes: set[int] = set()
-        """Completions that a group has."""
+        """The distinct group sizes seen so far."""
         self.asked: dict[Asked, None] = {}
-        """Whose references may be looked for."""
+        """The prompts seen so far, as an ordered set, for looking up their ground-truth answers."""
         self._seconds = {choice.text: 0.0 for choice in choices}
-        """What each rule alone takes: reading and comparing answers, electing, paying."""
+        """The time that each rule would take alone, including the extraction and clustering that rules share."""
         self._open = ExitStack()
         folder = Path(self._open.enter_context(tempfile.TemporaryDirectory(prefix="quorum-votes-")))
         self._paths = {choice.text: folder / f"{number}.arrow" for number, choice in enumerate(choices)}
@@ -404,11 +452,11 @@ class Votes:
         self._alike = [(self._open.enter_context(_voting(alike, plugins)), alike) for alike in by_reading.values()]
 
     def add(self, part: Sequence[Rollout]) -> None:
-        """Vote by every rule; the groups of one step, which stand together, are one batch.
+        """Apply every rule to a chunk of rollouts. Consecutive groups of the same step form one batch.
 
         Raises:
-            ConfigError: a rule needs tokens, and there are none.
-            StorageError: the votes cannot be kept.
+            ConfigError: A rule needs token data that the groups do not have.
+            StorageError: The temporary files cannot be written.
         """
         groups = [one.group for one in part]
         for _, alike in self._alike:
@@ -438,14 +486,14 @@ class Votes:
                 self._writers[rule].write_batch(rows.select(_KEPT_SCHEMA.names))
 
     def rows(self, rule: str) -> Iterator[pa.Table]:
-        """What a rule made of all groups, a part at a time; no group can be added any more."""
+        """Yield the stored votes of one rule in batches. No groups can be added after this call."""
         self._writers[rule].close()
         with pa.ipc.open_file(str(self._paths[rule])) as reader:
             for number in range(reader.num_record_batches):
                 yield pa.Table.from_batches([reader.get_batch(number)])
 
     def write(self, out: Path) -> None:
-        """Write every rule's votes as Parquet, rule by rule, in OUT_SCHEMA. Raises StorageError."""
+        """Write the votes of all rules to a Parquet file with `OUT_SCHEMA`. Raise `StorageError` if that fails."""
         with replacing(out) as beside, pq.ParquetWriter(beside, OUT_SCHEMA) as writer:
             for rule in self._paths:
                 for rows in self.rows(rule):
@@ -453,12 +501,16 @@ class Votes:
                     writer.write_table(named.select(OUT_SCHEMA.names))
 
     def measure(self, references: References | None, grader: Grader) -> dict[str, dict[str, float | int | None]]:
-        """How each rule did, by its text.
+        """Return the summary metrics of each rule, keyed by its `--rule` text.
 
         Returns:
-            num_groups; shares labelled, kept and abstained (of completions), agreement (mean, 0 where nobody was
-            elected) and distinct_answers (mean), as the vote/* metrics of a run; label_accuracy and reward_accuracy as
-            its audit/* metrics, None where nothing can be compared; seconds.
+            For each rule, a dictionary with these entries:
+
+            - `num_groups` and `seconds`: the number of groups and the time spent voting.
+            - `labelled` and `kept`: the fractions of groups that got a label and that stayed in the batch.
+            - `abstained`: the fraction of completions without an answer.
+            - `agreement` and `distinct_answers`: means over groups, as in a run's `vote/*` metrics.
+            - `label_accuracy` and `reward_accuracy`: as in a run's `audit/*` metrics, or None without ground truth.
         """
         return {rule: self._measured(rule, references, grader) for rule in self._paths}
 
@@ -494,13 +546,13 @@ class Votes:
 
     def __exit__(self, *error: object) -> None:
         for writer in self._writers.values():
-            with suppress(OSError):  # a full disk has been said by then
+            with suppress(OSError):  # A write error, such as a full disk, has already been reported.
                 writer.close()
         self._open.close()
 
 
 def _voting(choices: Sequence[RuleChoice], plugins: Sequence[str]) -> Voting:
-    """For rules that read and compare alike."""
+    """Create one `Voting` for rules that share the same extraction and equivalence settings."""
     host = next((choice for choice in choices if make_rule(choice.section.rule)[0].preload), choices[0])
     workers = default_section().service.num_workers
     service = host.section.service.model_copy(update={"num_workers": workers})
@@ -510,12 +562,12 @@ def _voting(choices: Sequence[RuleChoice], plugins: Sequence[str]) -> Voting:
 def _decided(
     voting: Voting, part: Sequence[Rollout], tallies: Sequence[Tally], section: VotingSection
 ) -> Iterator[VotedGroup]:
-    """Elect and pay; the groups of one step, which stand together, are one batch."""
+    """Select labels and compute rewards. Consecutive groups of the same step form one batch."""
 
     def batch_of(place: int) -> tuple[int, int, Role]:
         return part[place].step, part[place].group.branch, part[place].group.role
 
     for (step, _, role), places in groupby(range(len(part)), key=batch_of):
         own = list(places)
-        context = StepContext(step if role is Role.TRAIN else 0)  # schedules go by a run's step; others are none
+        context = StepContext(step if role is Role.TRAIN else 0)  # Only training steps advance schedules.
         yield from voting.decide([part[i].group for i in own], [tallies[i] for i in own], section, context)

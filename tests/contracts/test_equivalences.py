@@ -1,4 +1,4 @@
-"""What every registered equivalence promises."""
+"""The contract that every registered equivalence must satisfy."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _ANSWERS = ["7", " 7.", "$7$", "8", "1/2", "0.5", "50%", "50", "Paris", "x+1", "
 
 
 _NEEDED = dict.fromkeys(("reasoning_gym", "reasoning_gym_1"), {"task": "chain_sum"})
-"""Options of equivalences that have no default for one."""
+"""Values for required options that have no default."""
 
 
 def _made(name: str) -> Equivalence:
@@ -35,7 +35,7 @@ def pool() -> Iterator[Pool]:
 
 @pytest.fixture(scope="module")
 def run(pool: Pool) -> Callable[[Steps[Any]], Any]:
-    """Run steps anew, nothing remembered."""
+    """Return a function that runs a voting generator with an empty cache."""
     return lambda steps: pool.loop.run_until_complete(Asker(pool.workers).run(steps, 60))
 
 

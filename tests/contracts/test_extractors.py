@@ -1,4 +1,4 @@
-"""What every registered answer extractor promises."""
+"""The contract that every registered answer extractor must satisfy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What every registered label source promises, whoever its jury is."""
+"""The contract that every registered label source must satisfy."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from quorum.voting.sources import LABEL_SOURCES, LabelSource, make_source
 from tests.votes import decide, tally_of
 
 NEEDED_OPTIONS: dict[str, dict[str, Any]] = {"table": {"path": "labels.parquet"}}
-"""What a source cannot be configured without."""
+"""Values for required options that have no default."""
 FEW = settings(max_examples=25)
-"""For each of many entries; the unit tests look longer at each kind."""
+"""Few examples are used because there are many sources. The unit tests cover each source in more depth."""
 ANSWERS = st.lists(st.sampled_from(["7", "8", "9", None]), min_size=1, max_size=8)
 JURIES = st.lists(st.sampled_from(["7", "8", "11", None]), min_size=1, max_size=6)
 TIES = st.sampled_from(["nobody", "first", "seeded"])

@@ -1,5 +1,4 @@
-"""Every call of ours into vLLM, torch, DeepSpeed and Ray fits the signature that is installed, those that only a GPU
-reaches too."""
+"""Checks calls to vLLM, torch, DeepSpeed and Ray against the installed signatures, including GPU-only calls."""
 
 from __future__ import annotations
 
@@ -25,7 +24,7 @@ HELD = {
     },
     "learner/zero.py": {"self._engine": "deepspeed.runtime.engine.DeepSpeedEngine"},
 }
-"""File -> expression -> class of what it holds there."""
+"""Maps each file and expression to the library class of the object that the expression holds."""
 
 
 def test_every_call_into_a_library_fits_the_installed_one() -> None:
@@ -47,7 +46,7 @@ def test_every_call_into_a_library_fits_the_installed_one() -> None:
 
 
 def _imported(tree: ast.AST) -> Iterator[tuple[str, Any]]:
-    """Names that the file binds to something of a library, wherever it imports it."""
+    """Yield (name, object) for everything that a file imports from the checked libraries, at any nesting level."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             for alias in node.names:
@@ -69,7 +68,10 @@ def _resolve(name: str) -> Any:
 
 
 def _called(function: ast.expr, imported: dict[str, Any], held: dict[str, Any]) -> tuple[Any, bool, str] | None:
-    """(what is called, whether it is a method of something held, what is missing on the way); None: not a library's."""
+    """Resolve the target of a call, or return None if it does not belong to a checked library.
+
+    The result is (target, whether it is a method of an object in `HELD`, name of a missing attribute or "").
+    """
     parts: list[str] = []
     while (text := ast.unparse(function)) not in imported and text not in held:
         if not isinstance(function, ast.Attribute):
@@ -87,12 +89,12 @@ def _called(function: ast.expr, imported: dict[str, Any], held: dict[str, Any]) 
 
 
 def _is_set_in_init(owner: type, name: str) -> bool:
-    """Whether instances get an attribute of this name, which the class itself has not."""
+    """Return whether the source of a class or its bases mentions `self.<name>`."""
     return any(f"self.{name}" in inspect.getsource(base) for base in owner.__mro__[:-1])
 
 
 def _misfit(function: Any, call: ast.Call, *, is_method: bool) -> str | None:
-    """Why the arguments do not fit, "" where they do, None where that cannot be told."""
+    """Return why a call does not match the function's signature, "" if it does, or None if that cannot be checked."""
     if any(isinstance(one, ast.Starred) for one in call.args) or any(word.arg is None for word in call.keywords):
         return None
     try:

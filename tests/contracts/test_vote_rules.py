@@ -1,4 +1,4 @@
-"""What every registered vote rule promises, with its default options."""
+"""The contract that every registered vote rule must satisfy with its default options."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from quorum.voting.rules import VOTE_RULES, make_rule
 from tests.votes import boxed_group, section_of, tally_of, vote_on
 
 FEW = settings(max_examples=25)
-"""For each of many entries; the unit tests look longer at each kind."""
+"""Few examples are used because there are many rules. The unit tests cover each rule in more depth."""
 ANSWERS = st.lists(st.sampled_from(["7", "8", "9", None]), min_size=1, max_size=10)
 COMPATIBLE = ("srt_compat", "ttrl_compat")
-"""Reproduce others' code, which depends on order and pays by a second comparison."""
+"""These rules reproduce published code, which depends on completion order and compares again to compute rewards."""
 PLAIN = sorted(set(VOTE_RULES) - {*COMPATIBLE})
 RULES = sorted(VOTE_RULES)
 
@@ -75,7 +75,7 @@ def test_renaming_answers_renames_the_label_and_changes_no_reward_that_is_made_o
     assert other.pseudo_label == names[one.pseudo_label]
     if make_rule(Plugin(name=name))[0].refine is None:
         assert renamed.rewards.tolist() == paid.rewards.tolist()
-    else:  # what the text says counts, and the answer is a part of it
+    else:  # These rewards depend on the text, which includes the answer.
         assert np.sign(renamed.rewards).tolist() == np.sign(paid.rewards).tolist()
     assert (one.agreement, one.margin, one.end_state) == (other.agreement, other.margin, other.end_state)
 

@@ -83,7 +83,7 @@ def test_a_replicas_death_loses_nothing_and_its_processes_end_with_it() -> None:
         assert {service.fetch(ticket).sizes for ticket in tickets} == {(2, 1)}
         assert len(told) == 1
         assert "voter-0 died" in told[0]
-        assert "voter-2 takes its place" in told[0]
+        assert "replaced by voter-2" in told[0]
         assert left_after(before[:3], 10) == []
         again = [service.tally(group) for group in references(4, TEXTS)]
         assert {service.fetch(ticket).sizes for ticket in again} == {(2, 1)}
@@ -144,7 +144,7 @@ def test_more_groups_than_a_replica_may_hold_wait_in_the_driver_and_a_replica_is
         tickets = [service.tally(group) for group in references(12, [CATASTROPHE[1], "aaa"])]
         assert sum(ticket.ref is not None for ticket in tickets) == 2
         assert {service.fetch(ticket).sizes for ticket in tickets} == {(1,)}
-        assert "voter-1 is added" in told[0]
+        assert "Added voting replica voter-1" in told[0]
         while service.num_replicas < 2:  # its imports may take longer than all the answers
             service.pump()
             time.sleep(0.1)

@@ -1,7 +1,7 @@
-"""What runs inside worker processes for `math_verify`: whether an answer can be read, and whether two are the same.
+"""The worker functions of the `math_verify` equivalence, and checks for answers that were probably misextracted.
 
-The answers are worded plainly first; then `voting.answers.mathematics` compares them, and where it sees a difference
-that only a convention makes, once more by that convention.
+Answers are first rewritten into standard notation (see `wording`) and then compared by `mathematics`. If they differ,
+they are compared again under alternative conventions, such as degrees versus radians.
 """
 
 from __future__ import annotations
@@ -24,23 +24,27 @@ _plain = lru_cache(maxsize=8192)(plainly)
 
 
 def check(answer: str, strict: bool, float_rounding: int, numeric_precision: int) -> bool:
-    """Whether an answer can be read, as `mathematics.check` says."""
+    """Rewrite an answer into standard notation and return whether `mathematics.check` can parse it."""
     return mathematics.check(_plain(answer), strict, float_rounding, numeric_precision)
 
 
 def equal(first: str, second: str, strict: bool, float_rounding: int, numeric_precision: int) -> bool:
-    r"""Whether two answers are the same, in either direction.
+    """Return whether two answers are mathematically equal. The order of the two does not matter.
 
-    Besides what `mathematics.equal` knows: an amount is the same in another unit, a numeral with its base is the
-    numeral, degrees are angles in radians, 5 PM is 17:00, what can be read in two ways is either, and a letter that can
-    only be positive under its root is.
+    In addition to the rules of `mathematics.equal`, the following count as equal:
+
+    - The same amount in different units: "3 hours" and "180 minutes".
+    - A numeral with and without its base: "101_2" and "101".
+    - An angle in degrees and in radians, and a time in 12-hour and in 24-hour format.
+    - Either interpretation of an ambiguous text, such as "34,15".
+    - Expressions with roots that agree if variables are positive wherever a real root requires it.
 
     Args:
-        first: an answer.
-        second: another one.
-        strict: whether variable names matter and sets differ from tuples.
-        float_rounding: decimal places that two numbers must share.
-        numeric_precision: digits that expressions are evaluated to.
+        first: The first answer.
+        second: The second answer.
+        strict: Whether variable names must match and sets are distinguished from tuples.
+        float_rounding: The number of decimal places to which two numbers must agree.
+        numeric_precision: The number of significant digits used to evaluate expressions.
     """
     one, other = _plain(first), _plain(second)
     if amounts := in_one_unit(one, other):
@@ -54,7 +58,7 @@ def equal(first: str, second: str, strict: bool, float_rounding: int, numeric_pr
 
 
 def has_unit(answer: str) -> bool:
-    """Whether an answer says in what it is measured: a bare number next to it may mean the same.
+    """Return whether an answer has an unambiguous unit or percent sign.
 
     Example:
         >>> has_unit("12 cm"), has_unit("50\\%"), has_unit("12")
@@ -78,7 +82,7 @@ def _by_convention(one: str, other: str) -> Iterator[tuple[str, str]]:
 
 
 def _same_roots(one: str, other: str) -> bool:
-    """Whether two expressions are equal once letters are positive that must be for their roots to be real."""
+    """Return whether two expressions are equal, assuming positive values for variables that a real root requires."""
     if {mathematics.read_once(one).kind, mathematics.read_once(other).kind} != {Kind.EXPRESSION}:
         return False
     parsed = [mathematics.parsed(text) for text in (one, other)]
@@ -99,12 +103,12 @@ def _same_roots(one: str, other: str) -> bool:
         return abs(complex(difference.subs(points))) < 1e-9 and bool(simplify(difference) == 0)
     except MemoryError:
         raise
-    except Exception:  # noqa: BLE001  (sympy cannot compare them: they are not known to be equal)
+    except Exception:  # noqa: BLE001  (if sympy cannot compare them, treat them as unequal)
         return False
 
 
 def _positive_letters(expression: Any) -> set[Any]:
-    """Letters that stand, to an odd power, in a product under an even root."""
+    """Return the variables that appear with an odd exponent as a factor under an even root, such as x in sqrt(2x)."""
     from sympy import Pow, Rational
 
     found = set()
@@ -116,18 +120,18 @@ def _positive_letters(expression: Any) -> set[Any]:
     return found
 
 
-# ---- What cannot be an answer, or is a piece of one: seen without any reference. Pure and linear.
+# ---- Detecting misextracted answers without ground truth. These checks are pure and run in linear time.
 
 _MARKUP = re.compile(r"[`~]{3}|<\w|\\begin\b(?!.*\\end\b)", re.DOTALL)
 _HOLDS_A_WHOLE = re.compile(r"(?:box|boxed|text[a-z]*|math[a-z]*|rm|bf|color\{\w+\}|\\|[\s($\[,:=]|\A)\{\s*\Z")
 _BEFORE = re.compile(r"(?:[\^_]|(?<=[0-9)}])/|\\frac|\\sqrt)\s*\Z")
 _AFTER = re.compile(r"\s*(?:/[0-9({\\]|\^(?!\s*\{?\\circ)|_[0-9{])")
 _MOST = 50
-"""Places of an answer in its completion that are looked at, from the end."""
+"""The maximum number of occurrences of an answer to inspect, counted from the end of the completion."""
 
 
 def is_no_answer(answer: str) -> bool:
-    r"""Whether it holds no letter or digit, or is markup or half of a formula.
+    r"""Return whether extracted text cannot be an answer: it is markup, has unbalanced braces or no letter or digit.
 
     Example:
         >>> is_no_answer("```"), is_no_answer(r"\frac{1"), is_no_answer("24")
@@ -138,7 +142,9 @@ def is_no_answer(answer: str) -> bool:
 
 
 def is_doubtful(answer: str, text: str) -> bool:
-    r"""Whether an answer can be none, or stands in its completion only inside longer expressions.
+    r"""Return whether an answer was probably extracted incorrectly from the completion `text`.
+
+    That is the case if it cannot be an answer at all, or if it occurs in the text only as part of a longer expression.
 
     Example:
         >>> is_doubtful("```", "The answer is:\n```\n24\n```"), is_doubtful("5", r"It is $\frac{3}{5}$.")

@@ -1,8 +1,8 @@
-r"""Plain numbers without a parser: integers, decimals, fractions, mixed numbers, powers of ten, percentages, bases.
+"""Parses and compares plain numbers exactly, without the slow LaTeX parser.
 
-Exact (Fraction), and the same as math-verify says where it can read them, but for two things: decimals that round to
-the same few places must also agree in their first digits, so that constants of physics are not all zero; and a
-numeral with a base is its value.
+It handles integers, decimals, fractions, mixed numbers, scientific notation, percentages and numerals with a base. The
+results match math-verify, with two exceptions. Decimals must also agree in their leading digits, so that tiny values
+such as physical constants do not all equal zero. A numeral with a base is converted to its value.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 
 _MAX_TEN_POWER = 400
-"""Larger powers of ten are left to the parser."""
+"""The largest power of ten handled here. Larger ones are left to the LaTeX parser."""
 _MAX_LENGTH = 1200
 
 _DECIMAL = r"(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)"
@@ -34,17 +34,17 @@ _SIGN = re.compile(r"\s*([-+])\s*")
 
 @dataclass(frozen=True, slots=True)
 class Number:
-    """A number as it was written."""
+    """An exact numeric value, together with the notation in which it was written."""
 
     value: Fraction
-    """Without the percent sign: 50 for 50%."""
+    """The value, ignoring any percent sign: 50 for "50%"."""
     is_decimal: bool
-    """Written with a decimal point, and so possibly rounded."""
+    """Whether the number was written with a decimal point and may therefore be rounded."""
     is_percent: bool = False
 
 
 def read_number(text: str) -> Number | None:
-    r"""The number that a respelled answer is, or None when it is anything else.
+    r"""Parse an answer that `respell` has normalized as a single number. Return None if it is anything else.
 
     Example:
         >>> read_number(r"-2\frac{1}{2}").value, read_number("1.20").value, read_number(r"3 \times 10^{-2}").value
@@ -67,12 +67,14 @@ def read_number(text: str) -> Number | None:
 
 
 def numbers_equal(first: Number, second: Number, float_rounding: int) -> bool:
-    """Whether two numbers are the same answer.
+    """Return whether two numbers count as the same answer.
 
-    Exact numbers must be equal. Where one is a decimal, both must round to the same `float_rounding` places, and agree
-    in half as many significant digits however small they are. A percentage equals its value (50% and 0.5) and, from 1
-    on, the number before its sign (50% and 50), for a question that asks "how many percent"; so this relation is not
-    transitive. A decimal is taken for the number before the sign only where that is one too: 1% is not 1.00.
+    Exact numbers must be equal. If either is a decimal, both must round to the same value at `float_rounding` places,
+    and must also agree to half that many significant digits.
+
+    A percentage equals its value, so 50% equals 0.5. A percentage of at least 1 also equals its bare number, so 50%
+    equals 50, because a question may ask "how many percent". The relation is therefore not transitive. The bare number
+    may be a decimal only if the percentage is one too, so 1% does not equal 1.00.
 
     Example:
         >>> third, half = Number(Fraction(1, 3), False), Number(Fraction(50), False, is_percent=True)
@@ -103,7 +105,7 @@ def _close(first: Fraction, second: Fraction, is_decimal: bool, float_rounding: 
 
 
 def _unsigned(text: str) -> tuple[str, bool]:
-    """Without signs and outer parentheses, and whether an odd number of the signs was minus."""
+    """Strip signs and outer parentheses, and return the rest and whether it is negated: "-(3)" gives ("3", True)."""
     is_negative = False
     while True:
         if sign := _SIGN.match(text):

@@ -1,7 +1,7 @@
-r"""The functions that run inside worker processes: read answers, compare them, ask math-verify about expressions.
+"""Parses and compares mathematical answers inside worker processes, using math-verify for expressions.
 
-Nothing here has a timeout of its own: the worker that runs it is killed at its deadline. Sameness is symmetric, but not
-transitive (0.5 ~ 50% ~ 50); the callers deal with that.
+These functions have no timeouts, because the worker that runs them is killed when it exceeds its limit. Equality is
+symmetric but not transitive (50% equals both 0.5 and 50), and callers must handle that.
 """
 
 from __future__ import annotations
@@ -14,30 +14,30 @@ from typing import Any, Literal
 
 from quorum.voting.answers.reading import Kind, Reading, Rules, read, same
 
-# ---- What surely differs, seen before math-verify simplifies a difference
+# ---- Numeric fingerprints, which rule out unequal answers before math-verify runs its slow simplification
 
 FingerprintKind = Literal["value", "interval", "tuple", "set"]
 _PLACES = 2
-"""Expressions with letters are evaluated at so many places."""
+"""The number of sample points at which an expression with variables is evaluated."""
 _RELATIVE = 1e-6
 
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
-    """What is known of a parsed answer without simplifying it."""
+    """A cheap numeric summary of a parsed answer, used to prove that two answers differ."""
 
     kind: FingerprintKind
     letters: tuple[str, ...] = ()
     values: tuple[complex, ...] = ()
-    """Of a value: itself, or one per place where it has letters."""
+    """The value of a constant expression, or one value per sample point if the expression has variables."""
     members: tuple[Fingerprint | None, ...] = ()
-    """Of an interval its ends; of tuples and sets their members."""
+    """The fingerprints of an interval's endpoints, or of the elements of a tuple or set."""
     open_ends: tuple[bool, bool] = (False, False)
-    """Of an interval."""
+    """Whether the left and right ends of an interval are open."""
 
 
 def fingerprint(expression: Any) -> Fingerprint | None:
-    """The fingerprint of a sympy object; None where only math-verify can tell."""
+    """Compute the fingerprint of a sympy object. Return None if only math-verify can compare the object."""
     from sympy import Expr, FiniteSet, Interval, Symbol, Tuple
 
     if isinstance(expression, Interval):
@@ -56,13 +56,14 @@ def fingerprint(expression: Any) -> Fingerprint | None:
 
 
 def surely_differ(one: Fingerprint | None, other: Fingerprint | None, *, strict: bool, decimals: int) -> bool:
-    """Whether math-verify would surely find two answers unequal, in both directions.
+    """Return True if the fingerprints prove that math-verify would find two answers unequal in both directions.
 
     Args:
-        one: an answer.
-        other: another.
-        strict: its option; without it letters may be exchanged, so expressions with letters are never rejected.
-        decimals: its float_rounding: numbers may differ by that much and be equal.
+        one: The fingerprint of the first answer, or None if it has none.
+        other: The fingerprint of the second answer, or None if it has none.
+        strict: The `strict` option of math-verify. If False, variables may be renamed, so expressions with variables
+            are never reported as different.
+        decimals: The `float_rounding` option of math-verify. Smaller differences are ignored.
     """
     if one is None or other is None:
         return False
@@ -91,7 +92,7 @@ def surely_differ(one: Fingerprint | None, other: Fingerprint | None, *, strict:
 
 
 def _is_special(expression: Any) -> bool:
-    """Whether math-verify has rules of its own for it: percentages, infinities, text."""
+    """Return whether math-verify treats the expression specially, as it does percentages, infinities and text."""
     from sympy import Dummy, UnevaluatedExpr, nan, oo, zoo
 
     return bool(expression.has(UnevaluatedExpr, Dummy, oo, -oo, zoo, nan)) or not expression.is_commutative
@@ -109,7 +110,7 @@ def _values(expression: Any, letters: tuple[str, ...]) -> tuple[complex, ...] | 
 
 
 def _number_of(letter: str, place: int) -> float:
-    """A number in (1, 2) for a letter, the same in every process."""
+    """Return a deterministic pseudo-random value in (1, 2) for a variable at the sample point `place`."""
     digest = hashlib.blake2b(f"{place}/{letter}".encode(), digest_size=4).digest()
     return 1 + (int.from_bytes(digest, "big") + 1) / (2**32 + 1)
 
@@ -123,15 +124,15 @@ def _values_differ(one: Fingerprint, other: Fingerprint, strict: bool, decimals:
     return any(abs(a - b) > allowed + _RELATIVE * max(abs(a), abs(b)) for a, b in pairs)
 
 
-# ---- Makes math-verify's LaTeX parser several times faster in the process that asks for it, with the same results.
+# ---- Patches that make math-verify's LaTeX parser several times faster without changing its results
 #
-# Its grammar is parsed with ANTLR's full context prediction, which takes tens of milliseconds on an interval. Two
-# stages, as ANTLR's authors recommend, try the cheap prediction first; only a text that it cannot parse is parsed again
-# in full. And a whole number is no expression that sympy has to parse.
+# The parser uses ANTLR's full-context (LL) prediction, which takes tens of milliseconds on an interval. The patch
+# follows ANTLR's recommended two-stage strategy: try the cheap SLL prediction first, and use LL only if that fails. It
+# also converts integers directly instead of passing them to sympy's expression parser.
 
 
 def use_two_stage_parsing() -> None:
-    """Replace the parser class that `latex2sympy2_extended` makes; calling it twice changes nothing."""
+    """Patch `latex2sympy2_extended` in this process to use the faster parser. Repeated calls have no effect."""
     from antlr4.atn.PredictionMode import PredictionMode
     from antlr4.error.Errors import ParseCancellationException
     from antlr4.error.ErrorStrategy import BailErrorStrategy
@@ -163,7 +164,7 @@ def use_two_stage_parsing() -> None:
 
 
 def _read_integers_directly(latex2sympy2: Any) -> None:
-    """Whole numbers are made of their digits: sympy would parse each as an expression of Python's."""
+    """Patch the converter to build integers directly, because sympy would parse each one as a Python expression."""
     from sympy import Integer
 
     converter: Any = latex2sympy2._Latex2Sympy
@@ -175,25 +176,25 @@ def _read_integers_directly(latex2sympy2: Any) -> None:
     converter.parse_number = parse_quickly
 
 
-# ---- What makes an answer hopeless: seen in one pass over its text, before any parser or evaluation touches it.
+# ---- Detecting answers that are too expensive to parse or evaluate
 #
-# A hopeless answer still votes; it equals only its own text. The limits lie far above what answers to problems look
-# like and far below what keeps a parser or an evaluation busy until its deadline.
+# Such an answer still votes, but it is compared only as text. The limits are far above what real answers need, and far
+# below what would keep a worker busy until its timeout.
 
 MAX_DEPTH = 20
-"""Brackets inside brackets: at 20 a parse takes about 2 s, at 40 it takes 6 s."""
+"""The maximum nesting depth of brackets. Parsing takes about 2 s at depth 20 and 6 s at depth 40."""
 MAX_DIGITS = 1000
-"""Digits in the whole answer."""
+"""The maximum number of digits in an answer."""
 MAX_COMMANDS = 300
-r"""Backslashes in the whole answer, e.g. \sqrt\sqrt\sqrt."""
+r"""The maximum number of backslashes in an answer. This limits LaTeX commands, as in \sqrt\sqrt\sqrt."""
 MAX_CELLS = 400
-"""Matrix cells, list items and other things that commas, ampersands and semicolons part."""
+"""The maximum number of separators between matrix cells or list items in an answer."""
 MAX_REPEATED = 12
-"""Prefix operators in a row: minus signs, commands without braces."""
+"""A run of this many prefix operators, such as minus signs or commands without braces, is too expensive."""
 MAX_EXPONENT = 10_000
-"""Exponents, limits of sums and the powers of ten of decimal notation."""
+"""The largest allowed exponent. This also covers upper limits of sums and exponents in scientific notation."""
 MAX_FACTORIAL = 3_000
-"""Numbers under a factorial or in a binomial coefficient."""
+"""The largest number allowed in a factorial or binomial coefficient."""
 
 _BAD_CHARACTER = re.compile("[\x00-\x08\x0e-\x1f\x7f-\x9f\ud800-\udfff\ufffe\uffff]")
 _BRACKET = re.compile(r"\\.|[()\[\]{}]", re.DOTALL)
@@ -212,7 +213,7 @@ _POWER_IN_EXPONENT = re.compile(r"(?:\^|\*\*)\s*[({][^{}^]*?([0-9]+)\s*(?:\^|\*\
 
 
 def has_balanced_braces(answer: str) -> bool:
-    r"""Whether every { has its }, in order; escaped braces (\{) do not count.
+    r"""Return whether the curly braces in an answer are balanced. Escaped braces (`\{`) are ignored.
 
     Example:
         >>> has_balanced_braces(r"\frac{1}{2}"), has_balanced_braces("}{")
@@ -227,11 +228,11 @@ def has_balanced_braces(answer: str) -> bool:
 
 
 def is_hopeless(answer: str) -> bool:
-    r"""Whether reading or evaluating this answer would likely burn a deadline.
+    """Return whether parsing or evaluating an answer would probably exceed the worker's timeout.
 
-    Deep nesting, thousands of digits, towers of exponents, enormous exponents, factorials and binomials, hundreds of
-    matrix cells, characters that no answer has (NUL, surrogates). Linear in the text; says nothing about what is
-    merely wrong, and cannot see everything: the deadline of the worker is what bounds the rest.
+    The check looks for deep nesting, thousands of digits, power towers, huge exponents, factorials and binomials,
+    hundreds of matrix cells, and invalid characters such as NUL or surrogates. It runs in linear time and does not
+    judge correctness. Expensive answers that it misses are still bounded by the timeout.
 
     Example:
         >>> [is_hopeless(a) for a in (r"10^{10^{10}}", "9^{9^{9^9}}", "100000!", "((" * 99, "1e999999999")]
@@ -280,7 +281,7 @@ def _exceeds(digits: str, limit: int) -> bool:
 
 
 def _has_tower(answer: str) -> bool:
-    """Whether exponents are stacked three high, or two high with numbers that make the upper one large."""
+    """Return whether the answer has three stacked exponents, or two whose combined exponent is very large."""
     if answer.count("^") + answer.count("**") < 2:
         return False
     stack: list[bool] = []
@@ -303,24 +304,24 @@ def _is_large_power(base: str, exponent: str) -> bool:
     return _exceeds(base, MAX_EXPONENT) or _exceeds(exponent, 14) or int(base) ** int(exponent or 0) > MAX_EXPONENT
 
 
-# ---- Reading and comparing
+# ---- Parsing and comparing
 
 _PROBE = "123457"
-"""What every expression is compared with once: one that cannot even be compared with a number is at fault itself."""
+"""An arbitrary number to compare expressions with. If even that comparison hangs, the expression is at fault."""
 
 _COMMAND = re.compile(r"\\[A-Za-z]+")
 _POLYNOMIAL = re.compile(r"[-+0-9A-Za-z ^{}]*\^[-+0-9A-Za-z ^{}]*")
 _POWER = re.compile(r"(?<![A-Za-z])([A-Za-z](?<![eEiIdCP]))(?=\^)")
-"""In braces a letter is read ten times faster: without them the grammar asks whether it may be a function."""
+"""Matches a variable before `^`. In braces it parses ten times faster, as it can no longer be a function name."""
 _MAX_EXPANDED_POWER = 12
-"""Expressions with higher powers are not multiplied out."""
+"""Expressions with a higher exponent than this are not expanded."""
 
 
 def is_comparable(answer: str) -> bool:
-    r"""Whether an answer can go to `check` and `equal` at all; the others equal only their own text.
+    r"""Return whether an answer is safe to parse. Other answers are compared only as text.
 
-    Cheap, and safe on any text: it keeps out unbalanced braces and what would only burn a deadline (deep nesting,
-    towers of exponents, thousands of digits; see `is_hopeless`).
+    This check is cheap on any input. It rejects unbalanced braces and answers that would probably time out (see
+    `is_hopeless`).
 
     Example:
         >>> [is_comparable(answer) for answer in (r"\frac{1}{2}", "x y", "Paris", "}{", "10^{10^{10}}")]
@@ -330,7 +331,11 @@ def is_comparable(answer: str) -> bool:
 
 
 def check(answer: str, strict: bool, float_rounding: int, numeric_precision: int) -> bool:
-    """Whether an answer can be read: each expression in it is parsed, and evaluated or compared with a plain number."""
+    """Return whether an answer can be parsed.
+
+    Each expression in it is also evaluated or compared with a plain number. An answer that makes the worker hang
+    therefore times out here, before it is compared with other answers.
+    """
     if not is_comparable(answer):
         return False
     reading = read_once(answer)
@@ -343,17 +348,17 @@ def check(answer: str, strict: bool, float_rounding: int, numeric_precision: int
 
 
 def equal(first: str, second: str, strict: bool, float_rounding: int, numeric_precision: int) -> bool:
-    """Whether two answers are the same, in either direction.
+    """Return whether two answers are mathematically equal. The order of the two does not matter.
 
-    Words are compared as words, numbers exactly or by their decimals, structures by their parts; expressions go to
-    math-verify.
+    Words are compared as text, numbers by value, and structures such as tuples element by element. Other expressions
+    are compared by math-verify. An answer that fails `is_comparable` is compared only as text.
 
     Args:
-        first: an answer; one for which `is_comparable` does not hold equals only its own text.
-        second: another one.
-        strict: whether variable names matter and sets differ from tuples.
-        float_rounding: decimal places that two numbers must share.
-        numeric_precision: digits that expressions are evaluated to.
+        first: The first answer.
+        second: The second answer.
+        strict: Whether variable names must match and sets are distinguished from tuples.
+        float_rounding: The number of decimal places to which two numbers must agree.
+        numeric_precision: The number of significant digits used to evaluate expressions.
     """
     ask = partial(_ask, strict=strict, float_rounding=float_rounding, numeric_precision=numeric_precision)
     return same(read_once(first), read_once(second), Rules(ask, strict, float_rounding))
@@ -367,11 +372,11 @@ _LISTED = r"""
     x=3; 1<x<2; 4x + 3y = 12; (-\infty, 2); [1, 2] \cup (3, 4); \begin{pmatrix} 1 \\ 2 \end{pmatrix}
 """
 _SAMPLES = [answer.strip() for answer in _LISTED.split(";")]
-"""Answers of many shapes: what the parser has seen once is quick, and every worker inherits it."""
+"""Sample answers of many shapes. Parsing them fills the parser's caches, which forked workers then inherit."""
 
 
 def warm_up() -> None:
-    """Import math-verify, make its parser fast and fill its caches, once, before workers are forked."""
+    """Import math-verify, patch its parser and fill its caches. The fork server calls this before starting workers."""
     use_two_stage_parsing()
     for answer in _SAMPLES:
         parsed(answer)
@@ -383,7 +388,7 @@ def warm_up() -> None:
 
 @lru_cache(maxsize=8192)
 def read_once(answer: str) -> Reading:
-    """`read` of an answer, remembered; what should not be evaluated is words."""
+    """Parse an answer into a `Reading` and cache it. An answer that is unsafe to evaluate is treated as plain words."""
     return read(answer) if is_comparable(answer) else Reading(Kind.WORDS, answer)
 
 
@@ -394,7 +399,7 @@ def _expressions(reading: Reading) -> list[Reading]:
 
 
 def _ask(first: str, second: str, strict: bool, float_rounding: int, numeric_precision: int) -> bool:
-    """Whether math-verify holds two expressions equal in either direction; clear differences are found without it."""
+    """Return whether two LaTeX expressions are equal. Cheap checks run first, then math-verify in both directions."""
     one, other = parsed(first), parsed(second)
     if not one or not other:
         return first == second
@@ -413,7 +418,7 @@ def _ask(first: str, second: str, strict: bool, float_rounding: int, numeric_pre
 
 @lru_cache(maxsize=4096)
 def parsed(latex: str) -> tuple[Any, ...]:
-    """The sympy object of an expression, alone in a tuple; empty when the parser cannot read it."""
+    """Parse LaTeX into a sympy object. Return it in a one-element tuple, or an empty tuple if parsing fails."""
     from latex2sympy2_extended.latex2sympy2 import ConversionConfig, NormalizationConfig, latex2sympy
 
     normalization = NormalizationConfig(
@@ -426,13 +431,13 @@ def parsed(latex: str) -> tuple[Any, ...]:
         found = latex2sympy(latex, is_real=True, normalization_config=normalization, conversion_config=conversion)
     except MemoryError:
         raise
-    except Exception:  # noqa: BLE001  (any failure of the parser means: not an expression)
+    except Exception:  # noqa: BLE001  (any parser failure means that this is not an expression)
         return ()
     return () if found is None else (found,)
 
 
 def _has_both_cases(latex: str) -> bool:
-    """Whether M and m, say, stand in one expression: they are two variables then, and otherwise one."""
+    """Return whether a letter appears in both cases, like M and m. Only then are variable names case-sensitive."""
     letters = set(_COMMAND.sub("", latex))
     return any(letter.isupper() and letter.lower() in letters for letter in letters)
 
@@ -443,7 +448,7 @@ def _fingerprint(latex: str) -> Fingerprint | None:
 
 
 def _expand_alike(first: Any, second: Any) -> bool:
-    """Whether the difference of two expressions vanishes once multiplied out, which is faster than simplifying it."""
+    """Return whether the difference of two expressions expands to 0. Expanding is faster than simplifying."""
     from sympy import Expr, Pow, expand
 
     if not isinstance(first, Expr) or not isinstance(second, Expr):
@@ -455,12 +460,12 @@ def _expand_alike(first: Any, second: Any) -> bool:
         return bool(expand(first - second) == 0)
     except MemoryError:
         raise
-    except Exception:  # noqa: BLE001  (sympy cannot expand it: math-verify may know)
+    except Exception:  # noqa: BLE001  (if sympy cannot expand it, leave the decision to math-verify)
         return False
 
 
 def _are_distinct_constants(first: str, second: str) -> bool:
-    """Whether two exact constants surely differ, by however little; math-verify takes less than 1e-15 for nothing."""
+    """Return whether two exact constants provably differ. math-verify would ignore a difference below 1e-15."""
     from sympy import Float, Limit
     from sympy.concrete.expr_with_limits import ExprWithLimits
 
@@ -472,7 +477,7 @@ def _are_distinct_constants(first: str, second: str) -> bool:
         return not difference.has(Float, Limit, ExprWithLimits) and bool(difference.evalf(2, strict=True) != 0)
     except MemoryError:
         raise
-    except Exception:  # noqa: BLE001  (no digit of the difference is certain: it may be 0)
+    except Exception:  # noqa: BLE001  (the difference could not be evaluated reliably, so it may be 0)
         return False
 
 
@@ -493,17 +498,17 @@ def _verify(gold: Any, answer: Any, strict: bool, rounding: int, precision: int)
         )
     except MemoryError:
         raise
-    except Exception:  # noqa: BLE001  (sympy cannot compare them: they are not known to be equal)
+    except Exception:  # noqa: BLE001  (if sympy cannot compare them, treat them as unequal)
         return False
 
 
-# ---- The official SRT code's reward: a search for the label in the whole response
+# ---- The reward check of the official SRT code, which matches the label against the whole response
 
 
 def found_in_response(label: str, response: str) -> bool:
-    r"""Whether math-verify finds `\boxed{label}` in a response, by the extraction settings of the official code.
+    """Return whether math-verify extracts an answer equal to `label` from a response, as the official SRT code does.
 
-    A label that cannot be read is found nowhere, as there; an error in the comparison counts as not found.
+    The result is False if the label cannot be parsed or the comparison fails.
     """
     from math_verify import parse, verify
     from math_verify.parser import ExprExtractionConfig, LatexExtractionConfig

@@ -1,6 +1,6 @@
-r"""Numbers as answers: reads a whole answer as one exact number, and compares two numbers within a tolerance.
+"""Parses an answer as a single exact number, and compares numbers within a tolerance, for the `numeric` equivalence.
 
-Reading never raises and takes time linear in the text. Nothing is rounded: a number is a Decimal or a Fraction.
+Parsing runs in linear time and never raises. Values are kept as `Decimal` or `Fraction`, so nothing is rounded.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from quorum.voting.answers.spelling import MATH
 Number = Decimal | Fraction
 
 MAX_CHARACTERS = 1000
-"""Longer answers are no number: neither a literal of 100,000 digits nor its square is ever computed with."""
+"""Longer answers are not parsed as numbers. This avoids arithmetic on huge literals."""
 MAX_EXPONENT = 1000
-"""Powers of ten beyond this, either way, are no number: 1e999999999 would have a billion digits once subtracted."""
+"""Numbers with a larger absolute exponent are rejected. Arithmetic on 1e999999999 would need a billion digits."""
 
 _BLANK = "[ \u00a0\u2009\u202f]"
 _SIGN = "[+\\-\u2212]"
@@ -28,7 +28,7 @@ _COMMA = r"\{,\}|,\\!|,"
 
 
 def _grouped(name: str, separator: str) -> str:
-    """An integer, its thousands set apart by one and the same separator or not at all."""
+    """Build a pattern for an integer that has either no thousands separators or the same one throughout."""
     thousands = rf"[1-9][0-9]{{0,2}}(?P<{name}>{separator})[0-9]{{3}}(?:(?P={name})[0-9]{{3}})*"
     return rf"(?:{thousands}|[0-9]+)"
 
@@ -44,7 +44,7 @@ _RATIO = re.compile(
     rf"(?:(?P<whole>{_grouped('w', _COMMA)})\s+(?!0|[0-9]{{3}}\s*/))?"
     rf"(?P<n>{_grouped('a', _COMMA)})\s*/\s*(?P<d>{_grouped('b', _COMMA)})"
 )
-"""In `1 200/3` the blank may stand for a mixed number or for thousands: it is neither."""
+"""Matches `1/2` and `1 1/2`. It rejects `1 200/3`, where the space could also be a thousands separator."""
 _FRAC = re.compile(
     rf"(?:(?P<whole>{_grouped('w', _COMMA)})\s*)?\\[dt]?frac\s*"
     rf"\{{\s*(?P<n>{_SIGN}?\s*{_grouped('a', _COMMA)})\s*\}}\s*\{{\s*(?P<d>{_SIGN}?\s*{_grouped('b', _COMMA)})\s*\}}"
@@ -53,20 +53,23 @@ _NOT_OF_AN_INTEGER = re.compile(r"[^0-9\-]+")
 
 
 def numeric_value(answer: str, *, percent: Literal["share", "number"] = "share") -> Number | None:
-    r"""The number that a whole answer is, or None when it is anything else.
+    r"""Parse a whole answer as one number, or return None if it is anything else.
 
-    Read are integers and decimals (`7`, `.5`, `5.`), signs (U+2212 too), thousands set apart by a comma, a blank,
-    `{,}`, `,\!` or `\,` (three digits each, so that `1,2,3` is no number), fractions (`1/2`, `\frac{1}{2}`), mixed
-    numbers (`1 1/2`), scientific notation (`1e5`, `1.5 \times 10^{5}`, `1.5*10^5`), a percent or a currency sign, and
-    all of it inside `$...$` or its kin. A comma is never a decimal comma.
+    The following forms are accepted, with an optional sign, percent sign, currency sign or math delimiters:
+
+    - Integers and decimals: `7`, `.5`, `5.`.
+    - Groups of three digits separated by a comma, a space, `{,}`, `,\!` or `\,`. A comma is never a decimal separator,
+      and `1,2,3` is not a number.
+    - Fractions and mixed numbers: `1/2`, `\frac{1}{2}`, `1 1/2`.
+    - Scientific notation: `1e5`, `1.5 \times 10^{5}`, `1.5*10^5`.
 
     Args:
-        answer: one answer; surrounding whitespace does not matter.
-        percent: whether `50%` is the share 0.5 or the number 50.
+        answer: The answer. Surrounding whitespace is ignored.
+        percent: "share" reads `50%` as 0.5, and "number" reads it as 50.
 
     Returns:
-        The exact value: a Fraction when written as one, else a Decimal. None for a zero denominator, for more than
-        MAX_CHARACTERS characters and for a power of ten beyond MAX_EXPONENT.
+        A `Fraction` if the answer is written as a fraction, and otherwise a `Decimal`. The result is also None for a
+            zero denominator, or if the answer exceeds `MAX_CHARACTERS` or `MAX_EXPONENT`.
 
     Example:
         >>> numeric_value("1,000.50"), numeric_value(r"$-\frac{1}{2}$"), numeric_value("5 apples")
@@ -92,18 +95,12 @@ def numeric_value(answer: str, *, percent: Literal["share", "number"] = "share")
 
 
 def numbers_equal(a: Number, b: Number, *, relative_tolerance: float, absolute_tolerance: float) -> bool:
-    """Whether |a - b| <= max(absolute, relative * max(|a|, |b|)), computed exactly.
+    """Return whether `|a - b| <= max(absolute_tolerance, relative_tolerance * max(|a|, |b|))`, computed exactly.
 
-    Symmetric and reflexive, but not transitive unless both tolerances are 0.
-
-    Args:
-        a: a number as `numeric_value` gives it.
-        b: the other.
-        relative_tolerance: share of the larger magnitude, >= 0.
-        absolute_tolerance: distance that is always allowed, >= 0.
+    The relation is reflexive and symmetric, but not transitive unless both tolerances are 0.
 
     Raises:
-        ValueError: a tolerance is negative, infinite or NaN.
+        ValueError: A tolerance is negative, infinite or NaN.
 
     Example:
         >>> numbers_equal(Fraction(1, 3), Decimal("0.3333"), relative_tolerance=1e-3, absolute_tolerance=0.0)
@@ -111,7 +108,7 @@ def numbers_equal(a: Number, b: Number, *, relative_tolerance: float, absolute_t
     """
     for tolerance in (relative_tolerance, absolute_tolerance):
         if not (math.isfinite(tolerance) and tolerance >= 0):
-            raise ValueError(f"a tolerance must be finite and >= 0, got {tolerance}")
+            raise ValueError(f"A tolerance must be finite and >= 0, got {tolerance}.")
     one, other = Fraction(a), Fraction(b)
     allowed = max(Fraction(absolute_tolerance), Fraction(relative_tolerance) * max(abs(one), abs(other)))
     return abs(one - other) <= allowed
@@ -126,7 +123,7 @@ def _unwrapped(text: str) -> str:
 
 
 def _magnitude(body: str, *, is_negative: bool, shift: int) -> Number | None:
-    """The number that unsigned digits are, with its sign and times 10 to the `shift`."""
+    """Parse an unsigned decimal or fraction, apply the sign and multiply by `10 ** shift`. Return None on failure."""
     if match := _DECIMAL.fullmatch(body):
         return _decimal(match, is_negative, shift)
     match = _RATIO.fullmatch(body) or _FRAC.fullmatch(body)

@@ -1,12 +1,11 @@
-r"""Takes a respelled answer apart, and says when two readings are the same answer.
+r"""Parses an answer into its structure, called a `Reading`, and compares two such structures.
 
-An answer is words, a number with its unit, a list, tuple, set, interval, matrix or equation; what has no such structure
-stays an expression, in LaTeX, for the parser. Nothing is evaluated. Words are found first: a parser reads them as
-products of letters, so that "listen" equals "silent".
+An answer can be words, a number with a unit, a list, tuple, set, interval, matrix or equation. Anything else remains a
+LaTeX expression, which a callback (`Rules.ask`) compares symbolically. This module evaluates nothing itself. Words are
+detected first, because a LaTeX parser reads them as products of letters and would find "listen" equal to "silent".
 
-Whatever is neither a number nor a structure is asked of the parser. Sameness is symmetric when `ask` is, and not
-transitive: "x = 3" and "y = 3" both equal "3", and so it is with units, percentages and values given with their
-decimals (10/3 \approx 3.33).
+Equality is symmetric if the callback is, but it is not transitive: "x = 3" and "y = 3" both equal "3". The same applies
+to units, percentages and values given with an approximation, such as `10/3 \approx 3.33`.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from quorum.voting.answers.exact_numbers import Number, numbers_equal, read_numb
 from quorum.voting.answers.spelling import RELATIONS, SEPARATORS, bracketed, respell, split, top_level, trimmed
 from quorum.voting.answers.units import split_unit, units_contradict
 
-# ---- Words, and letters of choices
+# ---- Words and multiple-choice letters
 
 _WORD = re.compile(r"[A-Za-z]{3}|[^\W\d_a-zA-Z\u0370-\u03ff]")
 _LETTERS_ALONE = re.compile(r"[A-Za-z ]+")
@@ -42,7 +41,7 @@ _CHOICE_AND_CONTENT = re.compile(
 
 
 def is_words(text: str) -> bool:
-    r"""Whether a respelled answer is words and nothing else.
+    r"""Return whether an answer that `respell` has normalized consists only of words.
 
     Example:
         >>> [is_words(text) for text in ("listen", r"\text{no solution}", "Alice and Bob")]
@@ -57,9 +56,9 @@ def is_words(text: str) -> bool:
 
 
 def has_words(text: str) -> bool:
-    r"""Whether a value whose unit is taken off still has a word in it, or is a figure named by its corners.
+    r"""Return whether a value without its unit contains a word or names a geometric figure by its vertices.
 
-    Words have four letters here: three may be a product of variables.
+    A word needs at least four letters here, because three letters may be a product of variables.
 
     Example:
         >>> [has_words(text) for text in ("at least 5", r"\angle ABC", r"\sin x", "2abc")]
@@ -69,7 +68,7 @@ def has_words(text: str) -> bool:
 
 
 def words_key(text: str) -> str:
-    r"""What words are compared by: without case, punctuation, fonts and a leading article; digits keep their points.
+    r"""Normalize words for comparison by removing case, punctuation, fonts and a leading article. Decimal points stay.
 
     Example:
         >>> words_key(r"\text{An ellipse.}"), words_key('No  "Solution"'), words_key(r"at least $3.5$")
@@ -80,7 +79,7 @@ def words_key(text: str) -> str:
 
 
 def choice_letter(text: str) -> str | None:
-    r"""The letter of a multiple-choice answer written in one of its forms, with or without what stands beside it.
+    r"""Return the letter of a multiple-choice answer, ignoring any option text after it. Return None for other answers.
 
     Example:
         >>> [choice_letter(text) for text in ("(B)", "B.", r"\text{(B)} 12", "D. 12", "option C", "(B) + 1", "B2")]
@@ -93,7 +92,7 @@ def choice_letter(text: str) -> str | None:
     return None
 
 
-# ---- What the parser misreads in an expression, rewritten: the imaginary unit, degrees, chains of inequalities, fonts.
+# ---- Rewriting notation that the LaTeX parser misreads: the imaginary unit, degrees, inequality chains and fonts
 
 _TEXT_LETTER = re.compile(r"\\(?:text|mathrm)\{\s*([A-Za-z])\s*\}")
 _INDEXED_I = re.compile(r"(?<![A-Za-z\\])([A-Za-z]{0,2})[iI](?=\s*_)")
@@ -105,7 +104,7 @@ _TURNED = {">": "<", r"\ge": r"\le"}
 
 
 def expression_latex(text: str) -> str:
-    r"""LaTeX of a respelled answer as the parser understands it.
+    r"""Rewrite a normalized answer into LaTeX that the parser interprets correctly.
 
     Example:
         >>> expression_latex("a+bi"), expression_latex(r"\sin 30^\circ"), expression_latex("2 > x > 1")
@@ -115,7 +114,7 @@ def expression_latex(text: str) -> str:
     if "circ" in text:
         text = _DEGREE.sub("", _DEGREES.sub(r"\\frac{\1\\pi}{180}", text))
     if "_" in text:
-        text = _INDEXED_I.sub(r"\1\\iota ", text)  # a current, not the imaginary unit, whose index the parser drops
+        text = _INDEXED_I.sub(r"\1\\iota ", text)  # An indexed i is a variable. The parser would drop the index.
     if "i" in text and not _INDEX.search(text):
         text = _LETTERS.sub(_imaginary, text)
     return _turned(text) if ">" in text or r"\ge" in text else text
@@ -130,7 +129,7 @@ def _imaginary(match: re.Match[str]) -> str:
 
 
 def _turned(text: str) -> str:
-    """With a chain of > read from its right end, as a chain of <."""
+    """Reverse a chain of "greater than" relations: `2 > x > 1` becomes `1 < x < 2`. Other text is unchanged."""
     relations = [found for found in top_level(text) if found[0] in RELATIONS or found[0] in (",", ";", "or", "and")]
     if not relations or any(token not in _TURNED for token, _, _ in relations):
         return text
@@ -145,52 +144,52 @@ def _turned(text: str) -> str:
     return turned
 
 
-# ---- Reading
+# ---- Parsing
 
 MAX_ITEMS = 64
-"""A longer list, set or matrix is an expression."""
+"""A list, set or matrix with more items than this is treated as a plain expression."""
 _MAX_LEVEL = 8
-"""Structure inside structure; what lies deeper is an expression."""
+"""The maximum nesting depth of structures. Anything deeper is treated as a plain expression."""
 
 
 class Kind(StrEnum):
-    """What an answer is."""
+    """The structural type of an answer."""
 
     WORDS = "words"
     NUMBER = "number"
     EXPRESSION = "expression"
     LIST = "list"
-    """Bare "1, 2": in any order."""
+    """Values without brackets, such as "1, 2". Their order does not matter."""
     SET = "set"
     UNION = "union"
     TUPLE = "tuple"
-    """(a, b), which may be an open interval too; <a, b>; [a, b, c]; a matrix of one row or column."""
+    """An ordered sequence: (a, b), <a, b>, [a, b, c] or a row or column vector. (a, b) may also be an open interval."""
     INTERVAL = "interval"
-    """Two ends, of which at least one is closed."""
+    """An interval with at least one closed end."""
     MATRIX = "matrix"
     EQUATION = "equation"
-    """A name, or a sum of names that is a number (m + n = 33), and its value."""
+    """A name and its value, such as "x = 3". The name may be a sum if the value is a number, as in "m + n = 33"."""
     RESIDUE = "residue"
-    """A value and its modulus."""
+    """A value and its modulus, such as "3 mod 7"."""
     RATIO = "ratio"
 
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """One answer, taken apart."""
+    """The parsed structure of one answer."""
 
     kind: Kind
     text: str
-    """The whole answer in LaTeX for the parser; for words, what they are compared by."""
+    """The whole answer as LaTeX for the parser. For words, this is the normalized text from `words_key`."""
     items: tuple[Reading, ...] = ()
-    """Elements; rows of a matrix; the value of an equation; value and modulus of a residue; parts of a ratio."""
+    """The parts of a structure: its elements, matrix rows, an equation's value, or a residue's value and modulus."""
     name: str = ""
-    """The left-hand side of an equation; the two brackets of an interval."""
+    """The left-hand side of an equation, or the two brackets of an interval."""
     number: Number | None = None
     unit: str = ""
-    """As `split_unit` names it."""
+    """The canonical unit name from `split_unit`, or "" if there is no unit."""
     rounded: Number | None = None
-    r"""What the answer itself rounds its exact value to: 3.46 in 2\sqrt{3} \approx 3.46."""
+    r"""The approximation that the answer itself states, such as 3.46 in `2\sqrt{3} \approx 3.46`."""
 
 
 _DIGITS = re.compile(r"-?[0-9]{1,1000}(?:\.[0-9]{1,100})?")
@@ -206,7 +205,7 @@ _CONSTANT = re.compile(
     r"(?!e$)(?:[-+*/^!()\[\]{}0-9.\s]|e(?![A-Za-z_])"
     r"|\\(?:pi|sqrt|frac|cdot|times|binom|ln|log|exp|(?:arc)?(?:sin|cos|tan))(?![A-Za-z]))+"
 )
-"""Of numbers alone: what it is rounded to is not needed. An e alone is more likely a name."""
+"""Matches an expression without variables. A lone "e" is excluded, because it is more likely to be a variable."""
 _LETTER = re.compile(r"(?<![A-Za-z\\])[A-Za-z]")
 _MODULUS = re.compile(r"\(?\s*\\(?:pmod|bmod|mod)(?![A-Za-z])\s*(?:\{([^{}]*)\}|([0-9A-Za-z]+))\s*\)?$")
 _RATIO = re.compile(r"[0-9]{1,9}(?:\s*:\s*[0-9]{1,9})+")
@@ -218,10 +217,7 @@ _FULL_HOUR = re.compile(r"([0-9]{1,2}):00")
 
 
 def read(answer: str) -> Reading:
-    r"""What an answer is, whatever its spelling.
-
-    Args:
-        answer: as extracted, of any content.
+    r"""Parse any extracted answer into its structure, after normalizing its notation.
 
     Example:
         >>> read("$(1,\\ 2)$").kind, read(r"x = \pm 2").items[0].kind, read(r"25\text{ cm}^2").unit
@@ -246,7 +242,7 @@ def _read(text: str, level: int) -> Reading:
 
 
 def _value(text: str, level: int) -> Reading:
-    """A number or an expression, with its unit."""
+    """Parse text that has no list or equation structure as a number, expression or words, with an optional unit."""
     number = read_number(text)
     if number is not None:
         return Reading(Kind.NUMBER, expression_latex(text), number=number)
@@ -277,7 +273,7 @@ def _list(text: str, level: int) -> Reading | None:
 
 
 def _members(parts: list[str], level: int) -> tuple[Reading, ...]:
-    """Elements of a list or set; one with a sign \\pm is two of them."""
+    r"""Parse the elements of a list or set. An element with `\pm` becomes two elements."""
     items = [_read(part, level) for part in parts]
     return tuple(member for item in items for member in (item.items if item.kind is Kind.LIST else (item,)))
 
@@ -302,7 +298,7 @@ def _equation(text: str, level: int) -> Reading | None:
 
 
 def _is_named(left: str, right: str) -> bool:
-    """Whether the left side only names the right one."""
+    """Return whether the left side of an equation is just a name for the right side, as in "x = 3" or "m + n = 33"."""
     if _NAME.fullmatch(left):
         return True
     return _SUM_OF_NAMES.fullmatch(left) is not None and read_number(right) is not None
@@ -349,7 +345,7 @@ def _brackets(text: str, level: int) -> Reading | None:
 
 
 def _condition(content: str) -> str | None:
-    r"""What the elements of {x | ...} fulfil, where x is a name or x \in \mathbb{R}."""
+    """Return the condition of set-builder notation: "x | x > 0" gives " x > 0". Return None for other text."""
     for token, begin, end in top_level(content):
         if token in (r"\mid", r"\vert", ":", "|"):
             left = content[:begin].replace(r"\in", "").replace(r"\mathbb{R}", "").strip()
@@ -379,7 +375,7 @@ def _ratio(text: str, level: int) -> Reading | None:
     return Reading(Kind.RATIO, text, tuple(_read(part, 0) for part in text.split(":")))
 
 
-# ---- Sameness
+# ---- Comparison
 
 _UNORDERED = frozenset({Kind.LIST, Kind.SET, Kind.UNION})
 _SETS = frozenset({Kind.TUPLE, Kind.INTERVAL, Kind.UNION, Kind.SET, Kind.LIST})
@@ -388,18 +384,18 @@ _SET_SIGNS = ("<", r"\le", r"\ge", ">", r"\ne", "=", r"\mathbb", r"\setminus", r
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """What sameness depends on."""
+    """The settings and the symbolic comparison function that `same` uses."""
 
     ask: Callable[[str, str], bool]
-    """Whether two expressions, in LaTeX, are equal."""
+    """Returns whether two LaTeX expressions are equal."""
     strict: bool
-    """Whether a set differs from a tuple."""
+    """Whether sets are distinguished from tuples."""
     float_rounding: int
-    """Decimal places that two numbers must share."""
+    """The number of decimal places to which two numbers must agree."""
 
 
 def same(first: Reading, second: Reading, rules: Rules) -> bool:
-    """Whether two readings are one answer. Recursive in their structure, which has few levels."""
+    """Return whether two parsed answers are equal, comparing structures recursively."""
     if units_contradict(_unit(first), _unit(second)):
         return False
     if _rounds_to(first, second) or _rounds_to(second, first):
@@ -463,7 +459,7 @@ def _same_kind(first: Reading, second: Reading, rules: Rules) -> bool:
 
 
 def _structures(first: Reading, second: Reading, rules: Rules) -> bool:
-    """Two collections of different kinds."""
+    """Compare two collections of different kinds, such as a list and a tuple."""
     kinds = {first.kind, second.kind}
     if Kind.MATRIX in kinds or (Kind.INTERVAL in kinds and Kind.UNION not in kinds):
         return False
@@ -477,7 +473,7 @@ def _structures(first: Reading, second: Reading, rules: Rules) -> bool:
 
 
 def _distinct(reading: Reading) -> Sequence[Reading]:
-    """Elements; those of a set without repetitions of the same text."""
+    """Return the elements of a collection. For a set, elements with the same text are returned only once."""
     return list({item.text: item for item in reading.items}.values()) if reading.kind is Kind.SET else reading.items
 
 
@@ -486,7 +482,7 @@ def _ordered(first: Sequence[Reading], second: Sequence[Reading], rules: Rules) 
 
 
 def _unordered(first: Sequence[Reading], second: Sequence[Reading], rules: Rules) -> bool:
-    """Whether each element finds a partner of its own; those with the same text are paired first."""
+    """Return whether two collections can be matched one to one in any order. Identical elements are paired first."""
     if len(first) != len(second):
         return False
     left = list(second)
@@ -506,7 +502,7 @@ def _unordered(first: Sequence[Reading], second: Sequence[Reading], rules: Rules
 
 
 def _equation_and(equation: Reading, other: Reading, rules: Rules) -> bool:
-    """An equation of a name, and an answer that is none: its value counts, unless the other is a relation."""
+    """Compare a named value ("x = 3") with another kind of answer. The name is ignored unless that is a relation."""
     if _is_relation(other):
         return rules.ask(equation.text, other.text)
     return same(equation.items[0], other, rules)
@@ -526,7 +522,7 @@ def _ratio_and(ratio: Reading, other: Reading, rules: Rules) -> bool:
 
 
 def _same_ratio(first: Reading, second: Reading) -> bool:
-    """Proportional; two times of day (10:15 and 2:03) only when they are the same."""
+    """Return whether two ratios are proportional. If both look like times (10:15 and 2:03), they must be identical."""
     if len(first.items) != len(second.items):
         return False
     values = [[item.number.value for item in reading.items if item.number] for reading in (first, second)]

@@ -1,7 +1,7 @@
-"""reasoning-gym's scorers as an equivalence: each of two answers must earn full score with the other as label.
+"""Uses reasoning-gym's scorers as an equivalence: each answer must get full marks with the other as the label.
 
-A scorer is given an entry with that label and nothing else, so that nothing hidden can reach the vote. The functions
-that score run inside worker processes that are killed at their deadline; `check_task` imports nothing.
+A scorer receives only that label, without the question or metadata, so the ground truth cannot leak into the vote.
+Scorers run in worker processes with a timeout. `check_task` works without importing reasoning-gym.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from quorum.errors import nearest
 from quorum.reasoning_gym_tasks import load_tasks
 
 FULL_SCORE = 1.0 - 1e-9
-"""What a score must reach."""
+"""The minimum score that counts as full marks, allowing for rounding."""
 _NOT_AN_ANSWER = "~"
-"""What a scorer finds equal to this it could not read: some of them find all unreadable texts equal."""
+"""A dummy label for detecting unparsable answers. Some scorers treat all unparsable texts as equal."""
 _ARITHMETIC = re.compile(r"(?:[0-9+*/^()\s-]|\.(?=[0-9])|(?<![A-Za-z0-9.])[A-Za-z](?![A-Za-z0-9]))*", re.ASCII)
-"""Digits, operators and single letters: no string, name or attribute, so nothing that Python could be told to do."""
+"""Matches only digits, operators and single letters, so that evaluating the text cannot run arbitrary Python code."""
 
 FAIR_TASKS: frozenset[str] = frozenset(
     """
@@ -35,12 +35,14 @@ FAIR_TASKS: frozenset[str] = frozenset(
     string_manipulation string_splitting string_synthesis syllogism tsumego word_sequence_reversal
     """.split()
 )
-"""Tasks whose scorer can compare two answers: it gives full score to an answer of the task's own prompts when that is
-the label, but to no answer of another prompt and to none that is a slip away. Measured with reasoning-gym 0.1.25 in
-each task's default configuration, by a data set other than the one that made the prompts.
+"""The tasks whose scorer can compare two answers.
 
-What a fair scorer forgives is its own affair: power_function compares 3 significant digits, pool_matrix within 1
-percent, and those of most tasks compare the text alone.
+Such a scorer gives full marks to an answer that matches the label, but not to another prompt's answer or to a slightly
+wrong one. This was measured with reasoning-gym 0.1.25 in each task's default configuration, using a different dataset
+instance from the one that generated the prompts.
+
+Each scorer keeps its tolerance: power_function compares 3 significant digits, pool_matrix allows 1 percent, and most
+tasks compare only the text.
 """
 UNFAIR_TASKS: dict[str, str] = {
     "game_of_life_halting": "ignores_answer",
@@ -60,28 +62,28 @@ UNFAIR_TASKS: dict[str, str] = {
         "needs_metadata",
     ),
 }
-"""The other tasks, each with the word of the reason; see REASONS."""
+"""The unsupported tasks, each mapped to the key in `REASONS` that explains why."""
 REASONS = {
-    "needs_metadata": "it needs the metadata of the prompt's own entry, which can give the hidden answer away",
-    "ignores_answer": "it gives full score whatever the label says",
-    "too_tolerant": "it gives full score to answers that differ, even of different prompts",
-    "not_generated": "it was never put to the test, for want of prompts",
+    "needs_metadata": "it needs the prompt's metadata, which can reveal the ground truth",
+    "ignores_answer": "it gives full marks regardless of the label",
+    "too_tolerant": "it gives full marks to answers that differ from the label",
+    "not_generated": "it has not been tested because no prompts could be generated",
 }
-"""What each word in UNFAIR_TASKS means, as the end of a sentence."""
-_WAY_OUT = "use equivalence exact with extractor reasoning_gym"
+"""The explanation for each reason in `UNFAIR_TASKS`, worded to follow "because" in an error message."""
+_WAY_OUT = "use equivalence exact with extractor reasoning_gym."
 
 
 def same_by_scorer(task: str, candidate: str, label: str) -> bool:
-    """Whether a task's scorer holds two answers the same. Symmetric; runs in a worker process.
+    """Return whether a task's scorer treats two answers as equal. This is symmetric and runs in a worker process.
 
-    Both directions must earn full score: many scorers forgive a candidate what they do not forgive a label, and one
-    direction alone would make a short answer equal to everything that begins with it. An answer that the scorer
-    cannot read equals nothing, not even itself.
+    Each answer must get full marks with the other as the label. Many scorers are lenient in one direction only, which
+    would make a short answer equal to everything that starts with it. An answer that the scorer cannot parse equals
+    nothing, not even itself.
 
     Args:
-        task: name of a reasoning-gym task; `check_task` says which are meant.
-        candidate: one answer.
-        label: the other.
+        task: The name of a reasoning-gym task that passes `check_task`.
+        candidate: The first answer.
+        label: The second answer.
 
     Raises:
         ImportError: reasoning-gym cannot be imported.
@@ -95,52 +97,54 @@ def same_by_scorer(task: str, candidate: str, label: str) -> bool:
 
 
 def earns_full_score(task: str, candidate: str, label: str) -> bool:
-    """Whether `candidate` earns full score when `label` is the answer and there is no metadata and no question.
+    """Return whether `candidate` gets full marks against `label`, with no question or metadata given to the scorer.
 
-    An exception of the scorer counts as no. No part of either answer is run as code, although some scorers of
-    reasoning-gym would.
+    An exception in the scorer counts as False. Neither answer is executed as code, although some reasoning-gym scorers
+    would normally do that.
     """
     scorer = _scorer(task)
     try:
         return bool(float(scorer(candidate, {"answer": label, "metadata": {}})) >= FULL_SCORE)
     except MemoryError:
         raise
-    except Exception:  # noqa: BLE001  (whatever it stumbles over, it does not call the two equal)
+    except Exception:  # noqa: BLE001  (if the scorer fails, treat the answers as unequal)
         return False
 
 
 def check_task(task: str) -> str | None:
-    """What is wrong with a task as an equivalence, or None. Imports nothing.
+    """Return an error message if a task cannot be used as an equivalence, or None if it can.
 
-    Returns:
-        One sentence: the nearest task for an unknown name, the reason for an unfair one, and the way out.
+    The message suggests a similar name for an unknown task, or explains why a known task is unsupported. This function
+    does not import reasoning-gym.
 
     Example:
         >>> check_task("chain_sum") is None
         True
-        >>> check_task("puzzle24")
-        "the scorer of 'puzzle24' cannot compare two answers: it gives full score whatever the label says; use \
-equivalence exact with extractor reasoning_gym"
+        >>> check_task("puzzle24").partition(". ")[0]
+        "The scorer of 'puzzle24' cannot compare two answers because it gives full marks regardless of the label"
     """
     if task in FAIR_TASKS:
         return None
     if task in UNFAIR_TASKS:
-        return f"the scorer of {task!r} cannot compare two answers: {REASONS[UNFAIR_TASKS[task]]}; {_WAY_OUT}"
+        return (
+            f"The scorer of {task!r} cannot compare two answers because {REASONS[UNFAIR_TASKS[task]]}. Instead, "
+            f"{_WAY_OUT}"
+        )
     near = nearest(task, sorted(FAIR_TASKS | UNFAIR_TASKS.keys()), 0.5)
-    hint = f"did you mean {near!r}? Otherwise " if near and near in FAIR_TASKS else ""
+    hint = f"did you mean {near!r}? Otherwise, " if near and near in FAIR_TASKS else ""
     if near and not hint:
-        hint = f"the nearest is {near!r}, whose scorer cannot compare two answers; "
-    return f"reasoning-gym has no task {task!r} that is known here; {hint}{_WAY_OUT}"
+        hint = f"the closest name is {near!r}, whose scorer cannot compare two answers. Instead, "
+    return f"Unknown reasoning-gym task {task!r}; {hint}{_WAY_OUT}"
 
 
 def warm_up() -> None:
-    """Import reasoning-gym once, before workers are forked."""
+    """Import reasoning-gym in the fork server, so that workers inherit it."""
     load_tasks()
 
 
 @cache
 def _scorer(task: str) -> Callable[[str, dict[str, Any]], Any]:
-    """`score_answer` of a task in its default configuration, unable to run an answer as code."""
+    """Return a task's `score_answer` method in its default configuration, guarded against executing answers."""
     data_set, configuration = load_tasks()[task]
     score: MethodType = data_set(configuration(seed=0, size=1)).score_answer
     names = score.__func__.__code__.co_names
@@ -150,7 +154,7 @@ def _scorer(task: str) -> Callable[[str, dict[str, Any]], Any]:
 
 
 def _without_eval(method: MethodType) -> MethodType:
-    """The same method, in which `eval` raises: no scorer gives full score to what it had to evaluate."""
+    """Return a copy of a scorer method in which `eval` raises. No scorer needs `eval` to award full marks."""
     function = method.__func__
     assert isinstance(function, FunctionType)
     names = {**function.__globals__, "eval": _refuse}
@@ -159,11 +163,11 @@ def _without_eval(method: MethodType) -> MethodType:
 
 
 def _refuse(text: str) -> None:
-    raise ValueError("an answer is not run as code")
+    raise ValueError("The scorer tried to evaluate an answer as Python code, which is not allowed.")
 
 
 def _score_arithmetic(score: MethodType, candidate: str, entry: dict[str, Any]) -> Any:
-    """For scorers that call sympy's `parse_expr`, which evaluates what it is given."""
+    """Call a scorer only if both answers are plain arithmetic, because sympy's `parse_expr` executes its input."""
     if not (_ARITHMETIC.fullmatch(candidate) and _ARITHMETIC.fullmatch(entry["answer"])):
         return 0.0
     return score(candidate, entry)

@@ -1,7 +1,7 @@
-r"""One spelling for answers that differ only in how they are written down: layout, typographic characters, synonyms.
+r"""Normalizes the notation of answers: LaTeX layout, Unicode symbols and alternative names for the same sign.
 
-Pure functions from text to text, each linear in it. They know notation (that \, is a space and 1{,}000 is 1000), not
-values: nothing is evaluated here, and no answer is taken apart.
+All functions are pure and run in linear time. They handle only notation, for example that `\,` is a space and `1{,}000`
+is 1000. They never evaluate an answer.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 
-# ---- Typographic characters as LaTeX, and one name for each of their look-alikes. A pure table and a pure function.
+# ---- Converting Unicode symbols to LaTeX
 
 _CHARACTERS = str.maketrans(
     {
@@ -64,9 +64,9 @@ _ROOT = re.compile("\u221a *(?:([0-9.]+|[A-Za-z])|(?=[({]))")
 
 
 def plain_characters(text: str) -> str:
-    r"""The text with minus signs, spaces, roots, raised digits and the like written as ASCII LaTeX.
+    r"""Rewrite Unicode minus signs, spaces, roots, superscripts and similar symbols as ASCII LaTeX.
 
-    Letters of other scripts and everything unknown stay as they are.
+    Letters of other scripts and unknown characters are unchanged.
 
     Example:
         >>> plain_characters("\u22122\u221a3"), plain_characters("x\u00b2 \u2264 \u00bd")
@@ -80,7 +80,7 @@ def plain_characters(text: str) -> str:
     return text.translate(_CHARACTERS)
 
 
-# ---- The spelling
+# ---- Normalizing LaTeX
 
 _END = r"(?![A-Za-z])"
 _LAYOUT: tuple[tuple[re.Pattern[str], str], ...] = tuple(
@@ -171,7 +171,7 @@ _ANY_BRACKET = re.compile(r"[(\[]|\\\{|\\langle")
 
 
 def respell(answer: str) -> str:
-    r"""The same answer in the plainest LaTeX: no layout commands, no typographic characters, one name per sign.
+    r"""Normalize an answer to plain LaTeX, without layout commands or Unicode symbols and with one name for each sign.
 
     Example:
         >>> respell("\\left( \\dfrac12,\\, 1{,}000 \\right)"), respell("\u22122\u221a3"), respell("x >= 7\u00b2")
@@ -193,7 +193,7 @@ def respell(answer: str) -> str:
 
 
 def trimmed(text: str) -> str:
-    r"""Without outer whitespace, outer braces, final punctuation, a final line break and a leading sign of equality.
+    r"""Strip outer whitespace and braces, trailing punctuation or line breaks, and a leading `\approx`.
 
     Example:
         >>> trimmed(r"{\frac{1}{2}}. "), trimmed("12\\\\"), trimmed(r"\approx 3")
@@ -224,7 +224,7 @@ def _is_one_group(text: str) -> bool:
 
 
 def _without_stars(text: str) -> str:
-    """Without the stars of bold Markdown, or the ticks of code, around the whole text."""
+    """Strip Markdown bold or code markers that enclose the whole text: "**7**" becomes "7"."""
     if text.startswith("`") and text.endswith("`") and len(text) > 2:
         return text.strip("` ")
     inner = text[2:-2]
@@ -232,7 +232,7 @@ def _without_stars(text: str) -> str:
 
 
 def _dollars(text: str) -> str:
-    """A dollar before a number is a currency; the other unescaped dollars delimit mathematics and go."""
+    """Remove dollar signs that delimit math, and escape a single one before a number as a currency sign."""
     if "$" not in text:
         return text
     bare = _BARE_DOLLAR.sub("", text)
@@ -241,7 +241,7 @@ def _dollars(text: str) -> str:
 
 
 def _font(match: re.Match[str]) -> str:
-    r"""Content of a font command: bare when it is a symbol or has no letters, else in \text{}."""
+    r"""Replace a font command by its content. Words and units are wrapped in `\text{}`, and symbols stay bare."""
     font, content = match.group(1), match.group(2).strip()
     if font in ("operatorname", "hat"):
         return content.strip("\\")[0] if _UNIT_VECTOR.fullmatch(content) else match.group()
@@ -254,7 +254,10 @@ def _font(match: re.Match[str]) -> str:
 
 
 def _thousands(text: str) -> str:
-    """Without separators of thousands: 1,000 is a number, (100,200) a pair, (1,000, 2) a pair again."""
+    """Remove thousands separators: "1,000" becomes "1000" and "(1,000, 2)" becomes "(1000, 2)".
+
+    In "(100,200)" the comma separates two values, so it stays.
+    """
     if "," in text:
         rest = _THOUSANDS.sub("", text)
         if rest != text:
@@ -272,10 +275,10 @@ def _thousands(text: str) -> str:
     return _SPACED_THOUSANDS.sub(lambda m: m.group().replace(" ", ""), text)
 
 
-# ---- Full-width characters as they stand on a keyboard for Latin script. A pure table and a pure function.
+# ---- Converting full-width characters and non-Latin digits to ASCII
 
 _DIGIT = re.compile(r"(?![0-9])\d")
-"""Of any other script."""
+"""Matches a decimal digit of any script other than ASCII."""
 _WIDTH = str.maketrans(
     {
         **{chr(0xFF01 + code): chr(0x21 + code) for code in range(94)},
@@ -295,7 +298,7 @@ _WIDTH = str.maketrans(
 
 
 def narrow(text: str) -> str:
-    """The text with full-width digits, letters, signs and punctuation as their usual selves.
+    """Convert full-width letters, punctuation and non-Latin digits to their ASCII equivalents.
 
     Example:
         >>> narrow("\uff08\uff14\uff0c\uff15\uff09"), narrow("25\uff05")
@@ -305,9 +308,9 @@ def narrow(text: str) -> str:
 
 
 MATH = (("$$", "$$"), ("\\[", "\\]"), ("\\(", "\\)"), ("$", "$"))
-"""What stands around a formula."""
+"""The pairs of opening and closing LaTeX math delimiters."""
 
-# ---- Splits LaTeX at its outermost level: separators, relations and the bracket around a whole text. Linear and pure.
+# ---- Splitting LaTeX at the top level, outside all brackets
 
 SEPARATORS = frozenset({",", ";", "and", "or"})
 RELATIONS = frozenset({"=", "<", ">", r"\le", r"\ge", r"\ne", r"\approx", r"\equiv", r"\in"})
@@ -321,9 +324,10 @@ _CLOSING = frozenset({")", "]", "}", r"\}", r"\rangle", r"\end"})
 
 
 def top_level(text: str) -> list[tuple[str, int, int]]:
-    r"""Tokens outside all brackets: (token, start, end), "and" and "or" without their \text{}.
+    r"""Return (token, start, end) for each operator or separator that is outside all brackets.
 
-    Empty as well when the brackets do not balance; which kind closes which does not matter, for half-open intervals.
+    `\text{ and }` and `\text{ or }` are returned as "and" and "or". The result is empty if the brackets are unbalanced.
+    Any closing bracket matches any opening one, to allow for half-open intervals.
 
     Example:
         >>> [token for token, _, _ in top_level(r"(1, 2], x = 3 \text{ or } y")]
@@ -345,7 +349,7 @@ def top_level(text: str) -> list[tuple[str, int, int]]:
 
 
 def split(text: str, tokens: Collection[str]) -> list[str]:
-    r"""The parts of a text between the given tokens of its outermost level; empty parts are left out.
+    r"""Split text at the given tokens where they are outside all brackets. Empty parts are dropped.
 
     Example:
         >>> split(r"1, (2, 3), \text{ and } 4", SEPARATORS)
@@ -360,7 +364,7 @@ def split(text: str, tokens: Collection[str]) -> list[str]:
 
 
 def bracketed(text: str) -> tuple[str, str, str] | None:
-    r"""(opening, content, closing) when one pair of brackets encloses the whole text.
+    r"""Return (opening bracket, content, closing bracket) if one pair encloses the whole text, and None otherwise.
 
     Example:
         >>> bracketed("[0, 1)"), bracketed("(1)(2)"), bracketed(r"\{1, 2\}")

@@ -1,8 +1,8 @@
-r"""Units at the end of an answer (or a currency before it): which words they are, and when two of them contradict.
+"""Recognizes the unit after an answer, or the currency before it, and decides whether two units conflict.
 
-Two known units that differ make two answers differ, and so do other words after a number that have none in common
-("12 apples" and "12 oranges", not "6 ways" and "6 different ways"). A missing unit contradicts nothing. Units are not
-converted: 90 minutes and 1.5 hours stay two answers, since either may stand in a group beside the bare number.
+Two different known units conflict. Other words after a number conflict if they have no word in common: "12 apples" and
+"12 oranges" conflict, but "6 ways" and "6 different ways" do not. A missing unit conflicts with nothing. This module
+does not convert between units; `wording.in_one_unit` does that.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from quorum.voting.answers.exact_numbers import read_number
 from quorum.voting.answers.spelling import split
 
 UNKNOWN = "?"
-"""Begins the name of what is no known unit and counts or describes: "? apple"."""
+"""The prefix that marks trailing words that are not a known unit. For example, "12 apples" has the unit "? apple"."""
 
 WORDS: dict[str, Any] = tomllib.loads((files(__package__) / "words.toml").read_text("utf-8"))
-"""Tables of words."""
+"""The tables of units, currencies and synonyms from `words.toml`."""
 _KNOWN = {
     name + plural: unit for unit, names in WORDS["units"].items() for name in names[0].split() for plural in ("", "s")
 }
 _KNOWN |= {"hz": "Hz", "ms": "ms", "rs": "rupee"}
 _SINGLE = {"m": "m", "s": "s", "h": "h", "g": "g", "l": "l", "L": "l", "N": "N", "J": "J", "W": "W", "V": "V", "K": "K"}
-"""Units of one letter; the case counts."""
+"""Single-letter units, which are case-sensitive."""
 _IN_OTHER_LANGUAGES = {
     name: unit for unit, names in WORDS["units"].items() for more in names[1:] for name in more.split()
 }
@@ -64,14 +64,11 @@ _PHRASES: tuple[tuple[re.Pattern[str], str], ...] = (
 
 
 def split_unit(text: str) -> tuple[str, str]:
-    r"""A respelled answer without its unit, and the unit.
-
-    Args:
-        text: one value; lists are split before.
+    r"""Split a single value, normalized by `respell`, into the value and its unit. Lists must be split beforehand.
 
     Returns:
-        (value, unit): the unit is "" when there is none, UNKNOWN and the words where they are no known unit, and
-        otherwise one name for all its spellings, e.g. "cm^2". A value is never empty.
+        The value, which is never empty, and the unit. A known unit has one canonical name for all its spellings, such
+            as "cm^2". Other trailing words are prefixed with `UNKNOWN`. The unit is "" if there is none.
 
     Example:
         >>> split_unit(r"25 \text{cm}^2"), split_unit("60 miles per hour"), split_unit(r"\$5"), split_unit("6 ways")
@@ -93,7 +90,7 @@ def split_unit(text: str) -> tuple[str, str]:
 
 
 def unit_named(word: str) -> str:
-    """The name here of a unit's name in any language, "" for what is none.
+    """Return the canonical name of a unit written in any supported language, or "" if the word is not a unit.
 
     Example:
         >>> unit_named("Hours"), unit_named("Stunden"), unit_named("apples")
@@ -104,7 +101,7 @@ def unit_named(word: str) -> str:
 
 
 def units_contradict(first: str, second: str) -> bool:
-    """Whether two units are known and differ, or two others have no word in common.
+    """Return whether two units conflict: both are known and differ, or both are unknown and share no word.
 
     Example:
         >>> units_contradict("cm", "m"), units_contradict("cm", ""), units_contradict("cm", "? unit")
@@ -118,7 +115,7 @@ def units_contradict(first: str, second: str) -> bool:
 
 
 def _multiplied(text: str) -> str:
-    """With "million" and its kin after a number written as a power of ten, and dozens counted."""
+    r"""Expand a multiplier word: "3 million" becomes `3 \cdot 10^{6}`, and "2 dozen" becomes "24"."""
     match = _MULTIPLIER.search(text)
     number = None if match is None else read_number(text[: match.start()].lstrip("\\$ "))
     if match is None or number is None:
@@ -132,7 +129,7 @@ def _multiplied(text: str) -> str:
 
 
 def _split_text(text: str) -> tuple[str, str] | None:
-    r"""Value and unit where the unit stands in \text{}."""
+    r"""Split off a unit that is written in `\text{}`, as in `25 \text{cm}`. Return None if there is none."""
     for start in list(_TEXT.finditer(text))[:8]:
         value, tail = text[: start.start()].rstrip(), text[start.start() :]
         if not value or _OPERATOR_END.search(value) or not _TEXT_TAIL.fullmatch(tail):
@@ -144,7 +141,10 @@ def _split_text(text: str) -> tuple[str, str] | None:
 
 
 def _split_words(text: str) -> tuple[str, str] | None:
-    """Value and unit where the unit is bare words: any after a number, known ones after what has no letters."""
+    """Split off a unit that is written as bare words, as in "60 miles per hour". Return None if there is none.
+
+    After a plain number, any word can be a unit. After another expression without variables, only known units count.
+    """
     match = _WORD_TAIL.search(text)
     if match is None:
         return None
@@ -153,7 +153,7 @@ def _split_words(text: str) -> tuple[str, str] | None:
     if not unit or _LETTERS.search(value):
         return None
     if not _TWO_LETTERS.search(phrase) and len(split(value, _SIGNS)) > 1:
-        return None  # 7 + 3 m^2 is a polynomial
+        return None  # "7 + 3 m^2" is a polynomial, not an area.
     is_number = read_number(value) is not None
     if unit[0] == UNKNOWN:
         first = _WORD_END.split(phrase, maxsplit=1)[0].strip(".")
@@ -163,7 +163,7 @@ def _split_words(text: str) -> tuple[str, str] | None:
 
 
 def _unit_of(phrase: str) -> str:
-    """One name for a unit, UNKNOWN for other words, "" for what cannot be one."""
+    """Return the canonical name of a unit phrase, other words prefixed with `UNKNOWN`, or "" if it cannot be a unit."""
     words = phrase.strip().replace(".", "")
     if words in _SINGLE:
         return _SINGLE[words]

@@ -1,9 +1,11 @@
-"""Says an answer in the words that `voting.answers.reading` knows: units and numbers of other countries, conditions.
+"""Rewrites international numbers, units and side conditions into the notation that `reading` understands.
 
-Pure functions from text to text. They come before the reading, which stays as stored runs know it: what is read better
-from now on is added here. What can be read in one way alone is rewritten; what can be read in two, as 34,15 can, stays,
-and `otherwise` has the other reading. An amount may have several units, or be the same in another one; a bare number
-beside it keeps its meaning: 3 hours are 180 minutes, and a bare 3, but not a bare 180.
+These pure text functions run before the answer is parsed. The parser in `reading` must keep its behavior for stored
+runs, so support for new notations belongs here. Unambiguous notation is rewritten. Ambiguous text such as "34,15" is
+left alone, and `otherwise` returns its second interpretation.
+
+Amounts can be converted between units, but a bare number is never converted: "3 hours" equals "180 minutes" and "3",
+but not "180".
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from quorum.voting.answers.reading import Kind, Reading, has_words
 from quorum.voting.answers.spelling import MATH, narrow, respell, split
 from quorum.voting.answers.units import WORDS, unit_named
 
-# ---- Numbers as countries and puzzles write them
+# ---- International number formats and rows of numbers
 
 _SIGN = "[-+\u2212]?"
 _COMPUTERS = re.compile(r"0(?:[xX][0-9A-Fa-f]{1,64}|[bB][01]{1,256})")
@@ -39,7 +41,7 @@ _AMOUNT = re.compile(
     rf"(?:\\?%|{_CURRENCY_SIGN}|\u00b0|\^\s*\{{?\\circ|\u00d7|\\times|(?:\\(?:text|mathrm)\{{\s*)?(?P<word>(?<=[\s{{])[A-Za-z]+|[A-Za-z]{{2,}})))"
     r"(?:[^0-9,;=]|10(?=\s*\^)|\^\s*\{?-?[0-9]+)*"
 )
-"""A number with commas and what it is measured in: no list."""
+"""Matches a number with commas and a unit or currency, such as "71,00 Euro". The unit shows that it is not a list."""
 _BLANK = r"(?:\s|\\[ ,;:]|~|\\q?quad(?![A-Za-z]))+"
 _ROW = re.compile(
     rf"(?:(?<=[(\[,;=])|(?<=\\\{{)|\A)\s*((?:{_SIGN}[0-9]+(?:\.[0-9]+)?{_BLANK})+{_SIGN}[0-9]+(?:\.[0-9]+)?"
@@ -52,7 +54,7 @@ _SPACED_LETTER = re.compile(r"(?<=[0-9)}])\s+(?=[A-Za-z]\Z)")
 
 
 def plain_numerals(text: str) -> str:
-    r"""The text with its numbers as they are written in English, and rows of numbers as tuples.
+    """Convert numbers to English notation, and space-separated rows of numbers to tuples.
 
     Example:
         >>> plain_numerals("1.234,50"), plain_numerals("1,25,000"), plain_numerals("71,00 Euro")
@@ -71,7 +73,10 @@ def plain_numerals(text: str) -> str:
 
 
 def otherwise(text: str) -> str | None:
-    r"""The other reading of a text that has two: a list or a number, thousands or a row, a unit or a letter.
+    """Return the second interpretation of an ambiguous answer, or None if it is unambiguous.
+
+    Commas can mark a list or a number, spaces can mark thousands or a row, and a final letter can be a unit or a
+    variable.
 
     Example:
         >>> otherwise("34,15"), otherwise("1,25,300"), otherwise("100 200"), otherwise("2 L"), otherwise("1,234")
@@ -87,7 +92,7 @@ def otherwise(text: str) -> str | None:
 
 
 def _in_english(number: str, is_amount: bool) -> str:
-    """A number with commas; the same where it may be a list, or has commas as in English."""
+    """Convert a number with Indian grouping or a decimal comma to English notation, unless it could be a list."""
     first, *rest = number.split(",")
     if _INDIAN.fullmatch(number):
         return first + "".join(rest) if is_amount or any(part[0] == "0" for part in rest) else number
@@ -105,28 +110,28 @@ def _row(match: re.Match[str]) -> str:
     return row if before in _OPENING and after in _CLOSING else f"({row})"
 
 
-# ---- Amounts with their units
+# ---- Amounts with units
 
 _SIZES = {
     unit: (base, Fraction(size))
     for base, units in WORDS["multiples"].items()
     for unit, size in re.findall(r"(\S+) (\S+)", units)
 }
-"""A unit's base, and how many of that it is; what is not here is a base itself."""
+"""Maps each derived unit to its base unit and conversion factor, such as "km" to ("m", 1000)."""
 _PREFIXES = {"p": -12, "n": -9, "u": -6, "\u00b5": -6, "\u03bc": -6, "m": -3, "c": -2, "d": -1, "": 0, "h": 2, "k": 3,
              "M": 6, "G": 9, "T": 12}  # fmt: skip
 _PREFIXED = re.compile(
     r"(?<=[0-9)}\s])\s*(?:\\(?:text|mathrm)\{\s*)?([pnumcdhkMGT\u00b5\u03bc]?)(Pa|Hz|eV|mol|[JWVANFCTgmslL])"
     r"(?:\s*/\s*([A-Za-z]+))?\s*\}?\.?\s*\Z"
 )
-"""A unit with its SI prefix, whose case tells mW from MW."""
+"""Matches a trailing unit with an optional SI prefix. The match is case-sensitive, to tell mW from MW."""
 _NUMBER = re.compile(r"([0-9]+(?:\.[0-9]+)?)")
 _NOT_OF_A_NAME = re.compile(r"\\(?:text|mathrm)(?![A-Za-z])|[{}\s,.~]|\\|(?<!\w)(?:and|und|et|y|e|\u0438)(?!\w)")
 _MARKS = {"'": "ft", "\u2032": "ft", "''": "in", '"': "in", "\u2033": "in"}
 
 
 def summed(text: str) -> str:
-    r"""An amount in several units, each a multiple of the next, in the last of them; any other text as it is.
+    r"""Convert an amount written in several units to the smallest of them. Other text is unchanged.
 
     Example:
         >>> summed("2 hours and 10 minutes"), summed("5'6\""), summed("3 apples and 2 pears")
@@ -156,7 +161,9 @@ def summed(text: str) -> str:
 
 
 def in_one_unit(one: str, other: str) -> tuple[str, str] | None:
-    r"""Two amounts without their units, in the same one, where they are written in different multiples of it.
+    """Convert two amounts in different but compatible units to their base unit, and return the bare values.
+
+    Return None if the units are identical, incompatible or missing.
 
     Example:
         >>> in_one_unit("3 hours", "180 minutes"), in_one_unit("3 hours", "3"), in_one_unit("3 hours", "5 km")
@@ -172,9 +179,9 @@ def in_one_unit(one: str, other: str) -> tuple[str, str] | None:
 class _Amount:
     value: Reading
     size: Fraction
-    """How many of its base the unit is."""
+    """The factor that converts the value to base units."""
     base: frozenset[tuple[str, int]]
-    """Units and their powers."""
+    """The base units, as (name, exponent) pairs."""
 
     def in_base(self) -> str:
         if self.value.number is not None:
@@ -207,16 +214,16 @@ def _amount(text: str) -> _Amount | None:
 # ---- Words
 
 _TIMES = {word: int(zeros) for zeros, words in WORDS["zeros"].items() for word in words.split()}
-"""Powers of ten in words."""
+"""Maps multiplier words in other languages to their power of ten."""
 _BOUNDS = tuple("以上 以下 以内 未満 未满 이상 이하 미만 초과 больше меньше более менее más".split())
-"""At least, at most, within, below: no units."""
+"""Words for "at least", "at most", "within" and "below" in other languages. They must not be removed as units."""
 _LETTER = (
     r"[A-Za-z\u00c0-\u00d6\u00d8-\u00f6\u00f8-\u1fff\u200c\u200d\u2c00-\u2dff\u3005-\u3007\u3021-\ud7ff\uf900-\ufdff"
     r"\ufe70-\ufefc]"
 )
-"""Of any script, with the marks that stand on it."""
+"""The character class for a letter of any script, including combining marks."""
 _FOREIGN = re.compile(r"[^\x00-\u00bf\u0370-\u0385\u0391-\u03a9\u03b1-\u03c9\u03cf-\u03ff\u200c\u200d]")
-"""A letter that no formula has: neither plain Latin nor Greek without an accent."""
+"""Matches a letter that does not occur in formulas, meaning neither plain Latin nor unaccented Greek."""
 _UNIT_AFTER = re.compile(
     rf"(?<=[0-9)}}%])\s*(?:\\(?:text|mathrm)\{{\s*)?({_LETTER}+(?:[ .]+{_LETTER}+)*)"
     r"(?:\^\{?([23])\}?|([\u00b2\u00b3]))?\.?\s*\}?\s*\Z"
@@ -235,7 +242,7 @@ _INFINITY = re.compile(r"(?<![A-Za-z\\])(?:inf(?:ty|inity)?|oo)(?![A-Za-z])")
 _POSITIVE_INFINITY = re.compile(r"(?<=[,\s])\+\s*\\infty")
 _TIMES_TEN = re.compile(r"(?<![A-Za-z0-9.])([0-9]+(?:\.[0-9]+)?)\s*[xX]\s*(?=10\s*[\^\u2070-\u207b\u00b9\u00b2\u00b3])")
 _CHOICE = re.compile(r"(?:\\text\{\s*)?\(?([A-J])\)?:\s+[^\s=][^=]*", re.DOTALL)
-"""A letter and what stands beside it; "C: x^2 + y^2 = 1" is a curve."""
+"""Matches a multiple-choice letter with its text, such as "C: Paris", but not a named curve, "C: x^2 + y^2 = 1"."""
 _WHOSE_DOLLAR = re.compile(r"\A([-+\u2212]?)\s*[A-Z]{1,2}(?=\\?\$\s*[-+\u2212]?[0-9])")
 _CURRENCY_CODE = re.compile(r"\A([-+\u2212]?)\s*(Rs|INR|USD|EUR|GBP|CHF)\b\.?\s*([-+\u2212]?[0-9].*)", re.DOTALL)
 _PRIMES = re.compile(r"(?<![A-Za-z\\])([A-Za-z])(?:('+)|\^\s*(?:\{((?:\s*\\prime)+)\s*\}|(\\prime)))(?![A-Za-z])")
@@ -247,7 +254,7 @@ _CONSTANT_WITH_INDEX = re.compile(
     r"(?<![A-Za-z\\])([A-Za-z]{0,2})(?:\\(?:text|math(?:bf|it|rm)|boldsymbol|bm)\{([eE])\}|([eE]|\\[gG]amma))(?=_)"
 )
 _LETTERS_FOR_CONSTANTS = {"e": r"\varsigma", "E": r"\omicron", r"\gamma": r"\mho", r"\Gamma": r"\wp"}
-"""Nobody writes them."""
+"""Rarely used symbols that replace names which the parser would read as constants."""
 _NEGATIVE_POWER = re.compile(r"\^-([0-9]+)")
 _UNION = re.compile(r"(?<=[)\]])\s*U\s*(?=[(\[])")
 _SYNONYMS: dict[str, str] = WORDS["synonyms"]
@@ -258,7 +265,7 @@ _SAYS_NOTHING = re.compile(
     r"|natural|integers?|numbers?|constants?|values?|is|are|an|of|and|in|be|[A-Za-z])(?![A-Za-z])"
     r"|\\(?:in|mathbb|ge|quad)(?![A-Za-z])|[\s,.;(){}0>^+*\u2208\u211d\u2124])++"
 )
-"""What a condition is made of that only names where a letter comes from."""
+"""Matches a side condition that only states a variable's domain, such as "any integer k"."""
 _MEMBER = re.compile(
     r"[\s,;(]+\\?[A-Za-z]\s*(?:\\in(?![A-Za-z])|\u2208|in\s)\s*(?:\\mathbb\s*\{?[CNQRZ]\}?|[CNQRZ\u2115\u2124\u211d]\b)(?:[_^]\S+)?[\s)]*\Z"
 )
@@ -277,7 +284,7 @@ _BRACKETS_IN_BRACES = re.compile(r"\{\s*\(([^()]*)\)\s*\}")
 
 
 def plainly(answer: str) -> str:
-    r"""The same answer without what other scripts, conditions and house styles add to it.
+    r"""Rewrite an answer in standard notation, translating foreign units and removing side conditions and filler words.
 
     Example:
         >>> plainly("36\u5e73\u65b9\u5398\u7c73"), plainly(r"2k, k \in \mathbb{Z}"), plainly("[0, oo)")
@@ -310,7 +317,7 @@ def plainly(answer: str) -> str:
 
 
 def skeleton(answer: str) -> str:
-    r"""What an answer that nobody should evaluate is compared by: its text without layout and needless brackets.
+    r"""Return the comparison key for an answer that is unsafe to evaluate: its text without layout or extra brackets.
 
     Example:
         >>> skeleton(r"5^{\left(5^5\right)}") == skeleton("5^{5^5}")
@@ -323,13 +330,15 @@ def skeleton(answer: str) -> str:
 
 
 def _with_currency_behind(text: str) -> str:
-    """Rs. 45 as 45 Rs, and dollars of any country as dollars."""
+    """Move a currency code after the amount ("Rs. 45" means 45 Rs), and drop the country prefix in "US$45"."""
     text = _WHOSE_DOLLAR.sub(r"\1", text).removesuffix("/-")
     return _CURRENCY_CODE.sub(r"\1\3\\text{ \2}", text)
 
 
 def _with_plain_names(text: str) -> str:
-    r"""Names with an index as the parser takes them for names: it knows e, E and \gamma as numbers alone.
+    r"""Rewrite indexed and primed variables so that the parser reads them as variable names.
+
+    The parser would otherwise treat e, E and `\gamma` as constants, even with an index.
 
     Example:
         >>> _with_plain_names(r"v_{\text{max}}"), _with_plain_names("2E_{3}"), _with_plain_names("f''(x)")
@@ -368,13 +377,13 @@ def _of_other_scripts(text: str) -> str:
 
 
 def _without_numbering(text: str) -> str:
-    """x_1 = 3, x_2 = -1 as two values of x."""
+    """Remove the indices from numbered solutions: "x_1 = 3, x_2 = -1" becomes "x = 3, x = -1"."""
     names = _NUMBERED.findall(text)
     return _NUMBERED.sub(r"\1 =", text) if len(names) > 1 and len(set(names)) == 1 else text
 
 
 def _without_condition(text: str) -> str:
-    """Without a last part that only says which numbers a letter stands for."""
+    """Remove a trailing condition that only states a variable's domain: "2k for any integer k" becomes "2k"."""
     flat = _TEXT.sub(r" \1 ", text)
     condition = _CONDITION.search(flat)
     if condition and flat[: condition.start()].strip(" ,;(") and _SAYS_NOTHING.fullmatch(flat, condition.end()):
@@ -384,7 +393,7 @@ def _without_condition(text: str) -> str:
 
 
 def _all_but(text: str) -> str | None:
-    """The real numbers without some points, however that is written, as a union of intervals."""
+    """Rewrite "all real numbers except ..." in any notation as a union of intervals. Return None for other text."""
     flat = " ".join(_TEXT.sub(r" \1 ", respell(text)).split())
     match = _WITHOUT.fullmatch(flat)
     if match is None:
@@ -400,15 +409,15 @@ def _all_but(text: str) -> str | None:
     return r" \cup ".join(f"({left}, {right})" for left, right in zip(ends, ends[1:], strict=False))
 
 
-# ---- The form in which answers are compared first: without outer blanks, wrappers and a final period. Pure.
+# ---- Basic normalization for comparing answers as text
 
 _SPACE = re.compile(r"\s+")
 
 
 def normalize(answer: str, *, ignore_case: bool = False) -> str:
-    r"""An answer without outer and repeated whitespace, $...$ and its kin around it, and a final period.
+    r"""Strip outer whitespace, math delimiters and a final period, and collapse inner whitespace to single spaces.
 
-    Idempotent. Whitespace inside becomes one blank.
+    Normalizing a second time has no effect.
 
     Example:
         >>> normalize(" $ 7 $. "), normalize("New\n  York")

@@ -1,7 +1,7 @@
-r"""Reads an answer in whatever form a model gives it: the default extractor.
+"""The default extractor, `auto`, which recognizes the common answer formats without configuration.
 
-Forms that announce an answer come first (a JSON field, tags, a box, "####", "the answer is"), then the letter of a
-choice, a yes or no, and what plain sentences come to.
+Explicit formats are tried first: a JSON field, answer tags, a box, "####" and "the answer is". The fallbacks are a
+multiple-choice letter, a yes or no, and the result stated in plain sentences.
 """
 
 from __future__ import annotations
@@ -39,15 +39,15 @@ _MAY_THINK = ("<", "THINK]", "think▷", "\\end{think")
 _BOX = "\\boxed{"
 _ONLY_BOX = re.compile(r"\\boxed\{(-?[0-9]+(?:[./][0-9]+)?|[(\[][0-9]+, ?[0-9]+[)\]])\}[)\]$.\s\\]*")
 _MOST = 200_000
-"""Characters at the end of a completion that are read."""
+"""Only this many characters at the end of a completion are read."""
 _NEAR = 800
-"""Characters at the end of thoughts that nothing follows, or before an unclear answer, that are looked at."""
+"""The size in characters of the window searched at the end of a thinking block, or around an unclear answer."""
 _END = re.compile(r"</s>|<eo[as]>|<\|(?:endoftext|im_end|eot_id|end_of_text|return)\|>")
 _ASKING = ("Question", "Problem", "Q", "Exercise", "User", "Human", "Instruction", "<|im_start|>user")
 _NEXT_QUESTION = re.compile(rf"(?m:^[#* \t]*+|\s###\s?)(?:{'|'.join(_ASKING[:-1])})\b[ \d]*[*]*\s*:|<\|im_start\|>user")
-"""Where a base model goes on with questions of its own."""
+"""Matches the start of a new question, which base models often invent after they have answered."""
 _BESIDE_BOX = ("</s>", "<eo", "<|", 'nswer"', "nswer>", *_ASKING)
-"""Signs of an end before the box, or of a form that counts before it."""
+"""Substrings that disable the fast path for a single box: end markers, new questions and higher-priority formats."""
 
 _FIELD = re.compile(r'"(?:final[ _]?)?answer"\s*:\s*(?:"((?:[^"\\]|\\.)*)"|([^",}\n]+))', re.IGNORECASE)
 _TAG = re.compile(
@@ -55,7 +55,7 @@ _TAG = re.compile(
     r"|\bfinish\[([^\]\n]+)\]",
     re.IGNORECASE | re.DOTALL,
 )
-"""Or a call, as agents end with: Answer("B")."""
+"""Matches `<answer>` tags, or a final call in the style of an agent, such as `Answer("B")` or `finish[7]`."""
 _TAGGED = ("nswer>", "NSWER>", "nswer(", "inish[")
 _HASHES = re.compile(r"####[ \t]*(\S[^\n]*)(?<!:)(?=\s*(?:\n|\Z))")
 _NO_VALUE = (
@@ -75,11 +75,11 @@ _HEADED = re.compile(
     rf"(?im)^[#*_> \t✅]*(?:final |correct )?(?:{phrase('answer')}|{phrase('answer_elsewhere')})[*_ ]*[:：]"
 )
 _BLOCK = re.compile(r"[ *_]*\n+([^\n]*[a-z][^\n]*\.[ ]*\n[^\n]*[a-z][^\n]*)\s*\Z")
-"""Several sentences under a heading."""
+"""Matches several lines of sentences after an answer heading."""
 _TAKEN_BACK = phrases("taken_back")
 _DENIED = re.compile(r"(?i)not \W*[0-9]")
 _WORKED = re.compile(r"\W*(?:step [0-9]|1[.)] [^\n]*\n+ *2[.)] )", re.IGNORECASE)
-"""An "Answer:" before a whole solution."""
+"""Matches the start of a step-by-step solution. An "Answer:" before it is only a heading."""
 _SYMBOLS = re.compile(r"[ :]*([\[\](){}<>](?: ?[\[\](){}<>])*)\s*\.?\s*(?:\n|\Z)")
 _EQUATION = re.compile(r"(?:[a-z]|(?:(?![x-z])[a-z]|[^A-Za-z=\\])+)\s*=\s*[-−$€£.,0-9]+")
 _MORE_MATH = re.compile(r"[0-9\\]")
@@ -88,19 +88,19 @@ _CALCULATED = re.compile(r"[-+*/×÷().,$0-9\s]+=\s*\$?(-?[0-9][0-9.,]*)")
 _MONEY = re.compile(
     r"(?:[A-Z]{1,2}(?=\$))?\$?([-−]?\\?[$€£¥₹]\s?[-−]?[0-9.,]*[0-9])\$?|\[([-−]?[0-9]+(?:[./][0-9]+)?)\]"
 )
-"""Or one number in brackets."""
+"""Matches an amount with a currency sign, or a single number in square brackets."""
 _LAST_SIDE = re.compile(r"(?:\\text\{[^{}]*\}|[A-Za-z][A-Za-z ]*)\s*=(?:(?:[^=,]|,[0-9])*=)*\s*((?:[^=,]|,[0-9])+)")
-"""A calculation whose first side names the result."""
+"""Matches a calculation that starts with a name, such as "Total = 3 + 4 = 7", and captures its last side."""
 _COPULA = re.compile(r"[」』]?(?:です|である|입니다|이다)\Z|\A[「『](?=.*[」』])")
 _WORD = re.compile(r"(?<![^\W\d_])(?!(?:sin|cos|tan|cot|sec|csc|ln|log|exp|sqrt|max|min|pi|mod)(?![a-z]))[^\W\d_]{2}")
-"""But for a function's name."""
+"""Matches the start of a word of two or more letters, except for function names such as "sin"."""
 _SYMBOL = re.compile(r"[a-z]\(|[πθ√∞≤≥≠∪∈±]")
 _VERB = re.compile(r" (?:is|are|was|were|has|have|had|will|would|should|can|could|must|does|do|did|may|might) ")
 _DIGIT = re.compile("[0-9]")
 _OPENS = re.compile(r"(?:for|to|if|when|after|given|in|with|since) ", re.IGNORECASE)
-"""A sentence that has not come to the point yet."""
+"""Matches the start of an introductory clause, which comes before the actual answer."""
 _WORDS_OF_AN_ANSWER = 4
-"""Blanks; what has more is a sentence."""
+"""A value with more spaces than this is treated as a sentence."""
 
 _CHOICES = ChoiceOptions(letters="ABCDEFGHIJ")
 _LETTER = re.compile(
@@ -126,7 +126,7 @@ _CHOSEN = re.compile(
     r"|(?:^|[.!?] |\bis )\((?-i:([A-J]))\)(?: [^()]*|\W*)\Z",
     re.IGNORECASE,
 )
-"""At the end of the last line: "Conclusion: D", "so B is the answer", "(C) 4 minutes"."""
+"""Matches a choice at the end of the last line, such as "Conclusion: D" or "(C) 4 minutes"."""
 
 _VERDICT = re.compile(
     r"\W*(?:(No|True|False)\b(?=[*_]*(?:[.,!:;]|\s+[–—-]|\s*\Z))"
@@ -135,7 +135,10 @@ _VERDICT = re.compile(
     r"(?!\W{1,3}(?:wait|problem|worries|i\b|of course|let|here|please|that['’]s (?:right|correct)))",
     re.IGNORECASE,
 )
-"""A "yes" before numbers answers no question, unless they are years: "Yes, 16 + 71 equals 87"."""
+"""Matches a leading yes, no, true or false.
+
+A "yes" followed by a number, as in "Yes, 16 + 71 equals 87", is usually not the answer. Years are an exception.
+"""
 _HENCE_VERDICT = re.compile(
     r"\b(?:so|thus|therefore|hence),? \W{0,2}(yes|no)\b(?=,)"
     r"|(?:^|\n)\W{0,6}(?:in )?conclusion\W{1,6}(yes|no)\b(?=[,.])"
@@ -147,7 +150,7 @@ _ONE_WORD = re.compile(
     r"|[A-Z][\w.'-]*(?: (?:[A-Z&][\w.'-]*|of|the|and|in|de|la|von|van)){0,3} [A-Z][\w.'-]*"
     r"|[\w'-]+(?:, [\w'-]+){2,12}|(?=.{5,30}\Z)(?![Nn]o )[\w'-]+(?: [\w'.-]+){1,2}"
 )
-"""Or one name, or several words."""
+"""Matches a single word, a proper name, or a short list or phrase."""
 _COMMAND = re.compile(r"\\(?:begin|end)\{\w+\}|\\[A-Za-z]+")
 _NO_ANSWERS = frozenset(
     "sure ok okay hello hi thanks thank sorry certainly unknown none i i'm we you it it's that that's this let let's "
@@ -156,15 +159,15 @@ _NO_ANSWERS = frozenset(
 
 
 def extract_auto(text: str, options: Options | None = None) -> str | None:
-    r"""The answer that a careful reader sees, whatever its form; none where the text leaves a doubt.
+    r"""Extract the final answer from a completion in any common format. Return None if the text is ambiguous.
 
     Args:
-        text: one completion.
-        options: none are read.
+        text: The text of one completion.
+        options: Unused.
 
     Returns:
-        The answer as it is written in a box, in tags or behind "answer is"; of a sentence the quantity that it tells,
-        or who, which or what direction.
+        The answer as written in a box, in tags or after "answer is". For plain sentences, this is the resulting
+            quantity, or else the name, object or direction that they state.
 
     Example:
         >>> extract_auto("51 + 29 = 80."), extract_auto(r"So \boxed{7}."), extract_auto("<answer>5</answer>")
@@ -174,24 +177,27 @@ def extract_auto(text: str, options: Options | None = None) -> str | None:
     """
     start = text.find(_BOX)
     only = _ONLY_BOX.fullmatch(text, start) if start >= 0 else None
-    if only and not any(sign in text for sign in _BESIDE_BOX):  # what most completions are like
+    if only and not any(sign in text for sign in _BESIDE_BOX):  # Fast path for the most common format.
         return only[1]
     thoughts, said = _parted(_END.split(text[-_MOST:].replace('"""', ""), maxsplit=1)[0])
     if thoughts and not any(map(str.isalnum, said)):
         return _boxed(thoughts[-_NEAR:]) or _headed(thoughts[-_NEAR:]) or None
-    asks = any(word in said for word in _ASKING)  # far quicker than the search itself
+    asks = any(word in said for word in _ASKING)  # This test is much faster than the regex search.
     starts = (question.start() for question in _NEXT_QUESTION.finditer(said)) if asks else ()
     first = next((at for at in starts if any(map(str.isalnum, said[:at])) and not _is_behind_list(said, at)), None)
     return (_read(said[:first]) if first else None) or _read(said)
 
 
 def _is_behind_list(text: str, place: int) -> bool:
-    """Where an answer repeats the question: behind the facts, which are no answer yet."""
+    """Return whether the line before `place` is a bullet point.
+
+    A "Question:" after a list of facts restates the original problem, so it does not mark the end of the answer.
+    """
     return text[max(0, place - _NEAR) : place].rstrip().rpartition("\n")[2].lstrip().startswith(("- ", "* ", "• "))
 
 
 def _parted(text: str) -> tuple[str, str]:
-    """(thoughts, what is said behind them); all is thought where that never ends."""
+    """Split a completion into (thinking, reply). If a thinking block is never closed, the reply is empty."""
     if not any(mark in text for mark in _MAY_THINK):
         return "", text
     end = deque(_CLOSED.finditer(text), maxlen=1)
@@ -202,7 +208,10 @@ def _parted(text: str) -> tuple[str, str]:
 
 
 def _read(text: str) -> str | None:
-    """What the first form gives that is there. A form that is there but unclear gives ""."""
+    """Try each answer format in priority order and return the first result.
+
+    A format that is present but ambiguous returns "", which stops the search and makes the completion abstain.
+    """
     forms = (_field, _tagged, _boxed, _behind_hashes, _stated, _chosen, _verdict, concluded, _alone)
     return _without_groups(next((answer for form in forms if (answer := form(text)) is not None), "").strip()) or None
 
@@ -212,7 +221,7 @@ def _without_groups(answer: str) -> str:
 
 
 def _field(text: str) -> str | None:
-    """A JSON object's answer, also where lone backslashes make it no valid JSON."""
+    """Return the "answer" field of a JSON object, even if unescaped backslashes make the JSON invalid."""
     if '"' not in text or (last := last_match(_FIELD, text)) is None:
         return None
     value = last[1] if last[1] is not None else last[2]
@@ -228,14 +237,14 @@ def _tagged(text: str) -> str | None:
 
 
 def _boxed(text: str) -> str | None:
-    r"""The last box, or the letter that is announced behind it: "... = \boxed{12}. The answer is (C)"."""
+    r"""Return the content of the last box, or a choice stated after it: `\boxed{12}. The answer is (C)` gives "C"."""
     last = text.rfind("box")
     chosen = _stated(text[last:]) if last >= 0 and "nswer" in text[last:] else None
     return chosen if chosen and _LETTER_ALONE.fullmatch(chosen) else extract_boxed(text) if last >= 0 else None
 
 
 def _behind_hashes(text: str) -> str | None:
-    """GSM8K's last line; headings begin so too."""
+    """Return the value of a GSM8K-style "#### 72" line. A Markdown heading without a value gives None."""
     marked = last_match(_HASHES, text) if "####" in text else None
     if marked is None:
         return None
@@ -244,9 +253,9 @@ def _behind_hashes(text: str) -> str | None:
 
 
 def _stated(text: str) -> str | None:
-    """What the last "answer is", "Answer:" or heading of that name announces."""
+    """Return the value after the last "answer is", "Answer:" or answer heading."""
     marker = last_match(_STATED, text)
-    if marker and not text[marker.end() :].strip(" *_:\n"):  # cut off where it says it once more
+    if marker and not text[marker.end() :].strip(" *_:\n"):  # The text was cut off while repeating the answer.
         marker = last_match(_STATED, text[: marker.start()])
     if marker is None or _WORKED.match(text, marker.end()):
         return None
@@ -271,13 +280,15 @@ def _stated(text: str) -> str | None:
 
 
 def _headed(text: str) -> str | None:
-    """What the last line announces that begins with the word: inside thoughts "the answer is" announces drafts."""
+    """Return the value of the last line that starts with "Answer:". Within thinking, "the answer is" is only a
+    draft.
+    """
     heading = last_match(_HEADED, text)
     return _stated(text[heading.start() :]) if heading else None
 
 
 def _brief(value: str, text: str) -> str:
-    """A letter without its option, a number without what is counted, anything else as it stands."""
+    """Reduce a stated value to the answer itself: "B) Paris" gives "B", and "12 apples" gives "12"."""
     if len(value) > _NEAR:
         return value
     if letter := _LETTER.fullmatch(value):
@@ -303,7 +314,7 @@ def _brief(value: str, text: str) -> str:
 
 
 def _bare(value: str) -> str:
-    """An amount without its currency or brackets, the only formula of a sentence, the last side of a calculation."""
+    """Strip a value to its core: an amount without its currency, a sentence's only formula, or an equation's result."""
     if (money := _MONEY.fullmatch(value)) and (amounts := read_clause(money[1] or money[2]).values):
         return amounts[0]
     around = _MATH.sub("", value)
@@ -314,7 +325,7 @@ def _bare(value: str) -> str:
 
 
 def _chosen(text: str) -> str | None:
-    """The letter of a choice that nothing announces."""
+    """Return a multiple-choice letter that appears without "the answer is", for example in bold or on a line alone."""
     last_line = text[text.rstrip().rfind("\n") + 1 :].strip()
     if found := _CHOSEN.search(last_line):
         return next(letter for letter in found.groups() if letter)
@@ -330,13 +341,13 @@ def _chosen(text: str) -> str | None:
 
 
 def _verdict(text: str) -> str | None:
-    """A yes or no that the text begins with, or comes to."""
+    """Return the yes, no, true or false with which the text begins or concludes, or None."""
     found = _VERDICT.match(text) or last_match(_HENCE_VERDICT, text)
     return next(word for word in found.groups() if word).capitalize() if found else None
 
 
 def _alone(text: str) -> str | None:
-    """A text that is nothing but a word or a formula."""
+    """Return the whole text if it is just a word, a short phrase or a formula, and None otherwise."""
     answer = text.strip(" \n*_`\"'‘’“”.。")
     is_formula = (
         "\\" in answer and "\n" not in answer and "\\[" not in answer and not _WORD.search(_COMMAND.sub("", answer))

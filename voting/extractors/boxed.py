@@ -1,6 +1,7 @@
-r"""Reads the last `\boxed{}` of a completion: as users mean it, and as the official SRT code reads it.
+r"""Extractors for the last `\boxed{}` of a completion: a tolerant one, and one that mimics the official SRT code.
 
-`after_thinking` and `last_match` say where any extractor looks: behind the thinking, and from the end.
+The module also has two helpers for all extractors. `after_thinking` skips the thinking block, and `last_match` searches
+from the end of the text.
 """
 
 from __future__ import annotations
@@ -11,14 +12,14 @@ from collections import deque
 from quorum.registry import Options
 
 _TAIL = 400
-"""Characters at the end that are searched first."""
+"""`last_match` first searches about this many characters at the end of the text."""
 _THINKING = ("think", "thinking", "thought")
 
 
 def after_thinking(text: str) -> str:
-    """What follows the last `</think>`, the whole text without one, and nothing while a thought goes on.
+    """Return the text after the last thinking block, so that drafts inside the block are not taken as answers.
 
-    Drafts in there are no answers.
+    The result is the whole text if there is no such block, and "" if the block is never closed.
 
     Example:
         >>> after_thinking("<think>5? No.</think> It is 6."), after_thinking("It is 6."), after_thinking("<think>5?")
@@ -36,15 +37,14 @@ def after_thinking(text: str) -> str:
 
 
 def last_match(pattern: re.Pattern[str], text: str) -> re.Match[str] | None:
-    """The last match in the text, as the last of `pattern.finditer(text)` but from the end.
+    """Return the last match of `pattern.finditer(text)`, or None, searching the end of the text first for speed.
+
+    The worst case takes twice as long as a single search.
 
     Args:
-        pattern: what it matches from a blank on must not depend on a match that began before: no match holds a blank,
-            or none can begin inside another.
-        text: its end is searched first, from a blank on, then the whole: at most twice the time of one search.
-
-    Returns:
-        The match, at its place in the whole text; None when there is none.
+        pattern: A pattern whose matches are the same if the search starts after any space. This holds if no match
+            contains a space, or if no match can start inside another.
+        text: The text to search. The positions of the match refer to the whole text.
 
     Example:
         >>> last_match(re.compile("[0-9]+"), "1 and 22").group()
@@ -57,19 +57,19 @@ def last_match(pattern: re.Pattern[str], text: str) -> re.Match[str] | None:
     return matches[0] if matches else None
 
 
-# ---- The box
+# ---- Boxed answers
 
 _BRACED = "\\boxed{"
 _SPACED = "\\boxed "
 NUMBER = r"[-+\u2212]?[0-9]+(?:,[0-9]{3})*+(?:\.[0-9]+)?+(?=[\s$.,;:!?)\]}*]|\\[)\]]|\Z)"
-"""In a box without braces."""
+r"""The pattern for the number in a box without braces, such as `\boxed 7`."""
 _ARGUMENT = r"\s*+(?:\{(?:[^{}]|\{(?:[^{}]|\{[^{}]*+\})*+\})*+\}|\[[^\]\n]*+\])"
 _COMMAND = (
     rf"[-+]?\\(?:[dt]?frac[ ]?[0-9]{{2}}|(?:[dt]?frac|sqrt|text|math[a-z]+|binom){_ARGUMENT}{{1,2}}+|(?:pi|infty)\b)"
 )
 _BOX = re.compile(rf"\\(?:boxed|fbox|framebox)(?:\s*+\{{|[ \t]*+({NUMBER}|{_COMMAND}))")
 _PREFIXES = {"\\": 1, "f": 2, "e": 6}
-"""How far before "box" a command begins, by the character before: \\boxed, \\fbox, \\framebox."""
+r"""Maps the character before "box" to the distance back to the backslash, for `\boxed`, `\fbox` and `\framebox`."""
 _BRACE = re.compile(r"[{}]")
 BRACE_OR_ESCAPE = re.compile(r"\\.|[{}]", re.DOTALL)
 _PLACEHOLDER = re.compile(
@@ -81,34 +81,35 @@ _BETWEEN = re.compile(
     r"(?:[ \t$,;&\u3001\uff0c]|\n(?!\s*\n)|\\[()\[\],;]|\\quad|\\(?:text|mathrm)\{[\s,]*(?:and|or)?[\s,]*\}"
     r"|(?:and|or)\b|[\u548c\u6216\u4e0e]|\\?[A-Za-z](?:_\{?\w\}?)?\s*=)*+"
 )
-"""What can stand between the boxes of one list: "$\\boxed{3}$, $x = \\boxed{5}$ and \\boxed{7}"."""
+r"""Matches the text allowed between the boxes of one list, as in `\boxed{3}, x = \boxed{5} and \boxed{7}`."""
 _JOINS = re.compile(r"[,;&\u3001\uff0c\u548c\u4e0e]|and|[$=}].*(?:or|\u6216)", re.DOTALL)
-"""What does stand there: an "or" between two bare boxes is as often a correction."""
+"""Matches the connector that a list of boxes requires. A bare "or" is not enough, as it often marks a correction."""
 _NAME = re.compile(r"\\?([A-Za-z]+)(?:_\{?\w\}?)?\s*=\s*\Z")
-"""The letter that a box is the value of."""
+"""Matches the variable assignment before a box, such as "x =", and captures the variable."""
 _CODE = re.compile(
     r"```[ \t]*(?:python|py|c\+\+|cpp|java|javascript|js|julia|matlab|r|sage|bash|sh)[0-9]?[ \t]*\n", re.I
 )
 _FENCE = "```"
 _MOST = 20
-"""Boxes of one list, and placeholders in a row."""
+"""The maximum number of boxes joined into one list, and of placeholder boxes skipped."""
 
 
 def extract_boxed(text: str, options: Options | None = None) -> str | None:
-    r"""Content of the last `\boxed{}` or `\fbox{}`, nested braces included; of all boxes of one list, parted by commas.
+    r"""Extract the content of the last `\boxed{}` or `\fbox{}`, including nested braces.
 
-    Only the last one counts: when it is empty or never closed the completion abstains, rather than vote with
-    an earlier draft. No boxes are a placeholder (`\boxed{answer}`, `\boxed{...}`) and what a program prints; the one
-    before them counts. Escaped braces (`\{`) do not nest. Without braces a box holds the number or the fraction, root
-    or text that follows it (`\boxed 7`, `\boxed\frac{1}{2}`); before anything else (`put it into \boxed form`) it is no
-    box.
+    - Adjacent boxes that form a list are joined with commas.
+    - If the last box is empty or never closed, the completion abstains instead of voting with an earlier draft.
+    - Placeholders such as `\boxed{answer}`, and boxes inside program code, are skipped.
+    - Escaped braces (`\{`) do not count towards nesting.
+    - A box without braces holds the number, fraction, root or text that follows, as in `\boxed 7`. In a phrase such as
+      `put it into \boxed form`, the command is ignored.
 
     Args:
-        text: one completion.
-        options: none are read.
+        text: The text of one completion.
+        options: Unused.
 
     Returns:
-        The content without surrounding whitespace; None when there is no box, or the last is empty or open.
+        The content without surrounding whitespace, or None if there is no usable box.
 
     Example:
         >>> extract_boxed(r"First \boxed{3}, no: \boxed{\frac{1}{2}}.")
@@ -138,7 +139,7 @@ def extract_boxed(text: str, options: Options | None = None) -> str | None:
 
 
 def _only_number(text: str) -> str | None:
-    """What most completions have, found without the rest: one box in the whole text, with digits in it."""
+    """Return the digits if the text has exactly one box and it holds only digits. This is the fast path."""
     start = text.find("box")
     if start < 1 or text.find("box", start + 3) >= 0 or not text.startswith(_BRACED, start - 1) or _FENCE in text:
         return None
@@ -148,7 +149,7 @@ def _only_number(text: str) -> str | None:
 
 
 def _with_list(text: str, start: int, last: str) -> str:
-    """The last box's content, behind those of the boxes that stand in one list with it."""
+    r"""Join the last box with any preceding boxes of the same list: `\boxed{3} and \boxed{5}` gives "3, 5"."""
     contents, names = [last], [_NAME.search(text, max(0, start - 20), start)]
     while last and len(contents) < _MOST and (before := _last_box(text, start)) is not None:
         between = text[before[1] : start]
@@ -158,19 +159,22 @@ def _with_list(text: str, start: int, last: str) -> str:
         contents.insert(0, _bare(before[2]))
         names.insert(0, _NAME.search(text, max(0, start - 20), start))
     letters = [name[1] for name in names if name]
-    if len(contents) > 1 and len(set(letters)) == len(contents):  # one value each, equal or not, by the letters' order
+    # Values of distinct variables form a tuple, sorted by variable name.
+    if len(contents) > 1 and len(set(letters)) == len(contents):
         return f"({', '.join(content for _, content in sorted(zip(letters, contents, strict=True)))})"
     return ", ".join(dict.fromkeys(contents))
 
 
 def _bare(content: str) -> str:
-    """Without braces around all of it, as a program's template leaves them."""
+    r"""Strip one pair of braces around the whole content, as left by a format string in `\boxed{{7}}`."""
     is_held = content.startswith("{") and closing_brace(BRACE_OR_ESCAPE, content, 1) == len(content) - 1
     return content[1:-1].strip() if is_held else content
 
 
 def _last_box(text: str, end: int) -> tuple[int, int, str | None] | None:
-    r"""(start, end, content) of the last `\boxed` or `\fbox` before `end` that is a box; content None: never closed."""
+    """Return (start, end, content) of the last box before `end`, or None. The content is None if the box is
+    unclosed.
+    """
     at = end
     while (at := text.rfind("box", 0, at)) > 0:
         start = at - _PREFIXES.get(text[at - 1], 0)
@@ -186,7 +190,7 @@ def _last_box(text: str, end: int) -> tuple[int, int, str | None] | None:
 
 
 def _without_programs(text: str) -> str:
-    """The text without code in a programming language, which may print a box; what it printed stays."""
+    """Remove fenced source code, which may contain a box in a print statement. Blocks of program output are kept."""
     parts, position = [], 0
     while code := _CODE.search(text, position):
         close = text.find(_FENCE, code.end())
@@ -196,19 +200,22 @@ def _without_programs(text: str) -> str:
 
 
 def extract_boxed_raw(text: str, options: Options | None = None) -> str | None:
-    r"""Content of the last `\boxed{}` as the official SRT code reads it, for the rule `srt_compat`.
+    r"""Extract the last `\boxed{}` exactly as the official SRT code does, for use with the `srt_compat` rule.
 
-    That is `last_boxed_only_string` with `remove_boxed` (`verl/utils/reward_score` of github.com/tajwarfahim/srt):
-    verbatim, surrounding whitespace kept, every brace counted though it be escaped. An empty box is the answer ""
-    (it votes there), which no other extractor returns. Where `\boxed` is followed by a blank anywhere, the answer is
-    the text after the last such place up to the next "$", whatever it is. `\fbox` is no box.
+    This reproduces the behavior of `last_boxed_only_string` and `remove_boxed` in `verl/utils/reward_score` of
+    github.com/tajwarfahim/srt:
+
+    - Whitespace is kept, and escaped braces count towards nesting.
+    - An empty box gives the answer "", which gets a vote. No other extractor returns "".
+    - If `\boxed` is followed by a space anywhere, the answer is the text from the last such place to the next "$".
+    - `\fbox` is not recognized.
 
     Args:
-        text: one completion.
-        options: none are read.
+        text: The text of one completion.
+        options: Unused.
 
     Returns:
-        The content as it stands; None when the last box is open, has no brace or there is none.
+        The unmodified content, or None if there is no box or the last one has no matching braces.
 
     Example:
         >>> extract_boxed_raw(r"\boxed{ 7 }"), extract_boxed_raw(r"\boxed{}"), extract_boxed_raw("7")
@@ -226,7 +233,7 @@ def extract_boxed_raw(text: str, options: Options | None = None) -> str | None:
 
 
 def closing_brace(pattern: re.Pattern[str], text: str, start: int) -> int:
-    """Where the brace that was opened before `start` closes; -1 when it never does."""
+    """Return the index of the brace that closes a group opened just before `start`, or -1 if it is never closed."""
     depth = 1
     for match in pattern.finditer(text, start):
         if match[0] == "{":

@@ -1,4 +1,4 @@
-"""Reads the last number of a completion, or the formula that it is a part of."""
+"""The `last_number` extractor, which returns the last number of a completion or the formula that contains it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NUMBER = re.compile(
 _BEFORE_BINARY_MINUS = re.compile(r"[0-9A-Za-z)\]}]")
 _MINUS = "-\u2212"
 _MOST = 300
-"""Characters of a formula to either side of its last number."""
+"""The maximum number of characters on each side of the last number that can belong to its formula."""
 _PLAIN = re.compile(rf"\\?[$\u20ac\u00a3\u00a5]?\s*([-+\u2212]?)\s*\\?\$?({NUMBER.pattern})")
 _UNIT = (
     r"(?:\s*(?:\\[,;! ]|~)*(?:\\?%|\^\s*\{?\\circ\}?[CF]?|\u00b0[CF]?"
@@ -31,42 +31,43 @@ _RELATION = re.compile(r"<|>|\\(?:le|ge|leq|geq|ne|neq|in|cup|lt|gt)(?![A-Za-z])
 _EQUALS = re.compile(r"=|\\approx(?![A-Za-z])|\u2248|\\implies|\\Rightarrow|\\to(?![A-Za-z])")
 _OPENING, _CLOSING = "([{", ")]}"
 _PADDING = ".,;&" + "".join(filter(str.isspace, map(chr, range(0x3001))))
-"""What may stand around a formula and is no part of it; U+3000 is the last blank of Unicode."""
+"""The punctuation and whitespace stripped from a formula. U+3000 is the highest whitespace character in Unicode."""
 _STOPS = frozenset("*`|\"'$<>\n\u3002\uff0c\uff1a")
 _LIST = re.compile(rf"(?:[-+\u2212]?(?:{NUMBER.pattern}),?\s+)+(?:and|or)\s+[-\u2212]?\Z")
-"""What stands before the last number of "2, 3 and 7"."""
+"""Matches the part of a list before its last number, such as "2, 3 and " in "2, 3 and 7"."""
 _OPERATOR = re.compile(r"[\w)}\]]\s*(?:[+*\u00d7\u00b7\u22c5\u00f7]|\\(?:cdot|times|div|pm))\s*\Z")
-"""Before the last number of a sum or product that nobody worked out."""
+"""Matches an operator before the last number, which means that the text ends in an unevaluated calculation."""
 _WORD = re.compile(r"(?<![\\A-Za-z])[A-Za-z]{2}")
 _GROUPS = re.compile(r"(?<![0-9.,/])[1-9][0-9]{0,2}(?:[ \u00a0\u202f'\u2019][0-9]{3})*[ \u00a0\u202f'\u2019]\Z")
-"""Thousands before the last three digits: "12 " of "12 500"."""
+"""Matches the thousands groups before the last three digits, such as "12 " in "12 500"."""
 _DECIMALS = re.compile(r"(?<![0-9.,])(?:[0-9]{1,3}(?:[. \u00a0\u202f][0-9]{3})+|[0-9]+),\Z")
-"""Before what follows a decimal comma."""
+"""Matches the integer part and the decimal comma of a number, such as "34," in "34,15"."""
 _WHOLES = re.compile(r"(?<![\w.,/^)])[-\u2212]?[0-9]{1,3} \Z")
-"""Before the fraction of a mixed number."""
+"""Matches the integer part of a mixed number, such as "2 " in "2 1/3"."""
 _FACTOR = re.compile(r"(?<![\w.,/^)])[-\u2212]?[0-9]+(?:\.[0-9]+)?\s*(?:[xX*\u00d7\u00b7\u22c5]|\\(?:times|cdot))\s*\Z")
-"""Before a power of ten."""
+"""Matches the factor before a power of ten, such as "3 x " in "3 x 10^8"."""
 _FRACTION = re.compile(r"([0-9]{1,9})/([0-9]{1,9})")
 _TAIL = re.compile(
     r"[\u00b2\u00b3\u00b9\u00bc-\u00be\u2070-\u2079\u2150-\u215e]+|[\u4e07\u842c\u4ebf\u5104\u5343\u767e]+"
 )
-"""What belongs to the number before it: an exponent, a fraction, "ten thousand" in Chinese."""
+"""Matches a suffix that is part of a number: a superscript, a Unicode fraction or a Chinese multiplier."""
 _DATE = re.compile(r"[0-9]+/[0-9]+/[0-9]+")
 
 
 def extract_last_number(text: str, options: Options | None = None) -> str | None:
-    r"""The last number in the text, with its sign and without thousands separators; where a formula ends in it, that.
+    r"""Extract the last number in the text, with its sign and without thousands separators.
 
-    So `\frac{3}{5}`, `3/5`, `2^{10}` and `[2, 5)` are read whole, and of an equation what its last side says. A minus
-    counts as a sign only where it cannot be an operator ("5-3" ends in 3, "is -3" in -3).
+    If the number is part of a formula such as `\frac{3}{5}`, `3/5`, `2^{10}` or `[2, 5)`, the whole formula is
+    returned. For an equation, its last side is returned. A minus counts as a sign only if it cannot be an operator, so
+    "5-3" gives "3" and "is -3" gives "-3".
 
     Args:
-        text: one completion.
-        options: none are read.
+        text: The text of one completion.
+        options: Unused.
 
     Returns:
-        The number as written otherwise ("7.50" stays "7.50", ".5" becomes "0.5"), or the formula; None when there is
-        none, and where a formula that ends in it is torn.
+        The number or formula. Trailing zeros are kept ("7.50"), and ".5" becomes "0.5". The result is None if there is
+            no number or its formula is incomplete.
 
     Example:
         >>> extract_last_number("So 12 + 1,188 = 1,200."), extract_last_number(r"Thus $p = \frac{3}{5}$.")
@@ -96,7 +97,9 @@ def extract_last_number(text: str, options: Options | None = None) -> str | None
 
 
 def _with_neighbours(text: str, last: re.Match[str]) -> str | None:
-    """The number with its thousands before, or its exponent or fraction behind, where these stand apart."""
+    """Extend the last match with adjacent parts of the same number, as in "12 500" or "3²". Return None if it has
+    none.
+    """
     start, end = last.span()
     if squared := _SQUARED_UNIT.search(text, max(0, start - 40), start):
         return signed(text, squared.start(), squared[1])
@@ -109,7 +112,7 @@ def _with_neighbours(text: str, last: re.Match[str]) -> str | None:
 
 
 def signed(text: str, start: int, digits: str) -> str:
-    """Digits that begin there, with their sign and without thousands separators."""
+    """Return `digits` without thousands separators, adding a minus if the text has a sign just before `start`."""
     return _sign(text, start) + _plain(digits)
 
 
@@ -126,7 +129,7 @@ def _sign(text: str, start: int) -> str:
 
 
 def _delimited(text: str, start: int, end: int) -> str | None:
-    """The math between delimiters that the number stands in."""
+    """Return the content of the math delimiters around `text[start:end]`, or None if there are none."""
     for opening, closing in MATH:
         close = text.find(closing, end, end + _MOST)
         begin = text.rfind(opening, max(0, start - _MOST), start) if close >= 0 else -1
@@ -138,7 +141,10 @@ def _delimited(text: str, start: int, end: int) -> str | None:
 
 
 def _formula_around(text: str, start: int, end: int) -> str | None:
-    """The formula without delimiters that the number stands in, as far as it has no blanks; "" if it is torn."""
+    """Return the undelimited formula around `text[start:end]`, such as "3/5".
+
+    The result is None if the number is not part of a formula, and "" if the formula is incomplete.
+    """
     if (several := _in_brackets(text, start, end)) is not None:
         return several
     run = _run(text, start, end)
@@ -155,7 +161,9 @@ def _formula_around(text: str, start: int, end: int) -> str | None:
 
 
 def _run(text: str, start: int, end: int) -> str:
-    """What hangs together with the number, up to a blank outside brackets, or a bracket that opened before."""
+    """Extend `text[start:end]` in both directions, up to whitespace outside brackets or an unmatched closing
+    bracket.
+    """
     left, depth = start, 0
     while left > max(0, start - _MOST):
         char = text[left - 1]
@@ -177,7 +185,7 @@ def _run(text: str, start: int, end: int) -> str:
 
 
 def _in_brackets(text: str, start: int, end: int) -> str | None:
-    r"""The tuple, interval or set that the number ends: "(2, 5)", "{1, 2}"; None where words stand in the brackets."""
+    """Return the tuple, interval or set around the number, such as "(2, 5)". Return None if it contains words."""
     left, depth, num_inside = start, 0, 0
     while depth >= 0:
         left -= 1
@@ -186,7 +194,7 @@ def _in_brackets(text: str, start: int, end: int) -> str | None:
         if text[left] in _CLOSING:
             depth += 1
         elif text[left] == "{" and not depth and text[left - 1 : left] not in ("", " ", "\\"):
-            num_inside += 1  # an argument of a command
+            num_inside += 1  # This brace opens the argument of a command.
         elif text[left] in _OPENING:
             depth -= 1
     right, depth = end, 1 + num_inside
@@ -200,7 +208,7 @@ def _in_brackets(text: str, start: int, end: int) -> str | None:
 
 
 def _side(formula: str) -> str | None:
-    """The answer of a formula: its last side, or all of it where it relates or is no equation."""
+    """Return the answer that a formula gives: the last side of an equation, or else the whole formula."""
     if "\\boxed" in formula or "\\fbox" in formula:
         return extract_boxed(formula)
     value = formula if _RELATION.search(formula) else _EQUALS.split(formula)[-1]

@@ -1,6 +1,7 @@
-"""Reads what is marked: in tags, in a field of a JSON object, or by the user's own regular expression.
+"""Extractors for explicitly marked answers: XML-style tags, a JSON field or a custom regular expression.
 
-The last two are no linear extractors: broken objects take quadratic time, and an expression may take for ever.
+The JSON and regex extractors run in worker processes with a timeout. Malformed JSON can take quadratic time, and a
+regular expression can take exponential time.
 """
 
 from __future__ import annotations
@@ -20,27 +21,23 @@ _OPEN, _CLOSE = "<answer>", "</answer>"
 
 
 class TagOptions(Options):
-    """Options of the tag extractor."""
+    """Options of the `answer_tags` extractor."""
 
     tag: Annotated[str, Field(pattern=r"^[A-Za-z_][A-Za-z0-9_.-]*$")] = "answer"
-    """Name of the tag, without angle brackets."""
+    """The name of the tag that encloses the answer, without angle brackets."""
 
 
 _ANSWER_TAG = TagOptions()
 
 
 def extract_answer_tags(text: str, options: TagOptions = _ANSWER_TAG) -> str | None:
-    """Content of the last closed `<answer>...</answer>`, or of another tag.
+    """Extract the content of the last closed `<answer>...</answer>`, or of the tag named in the options.
 
-    A tag that is opened and never closed does not count; of tags inside each other the innermost does. Tags are read
-    as they are written: without attributes, case matters.
-
-    Args:
-        text: one completion.
-        options: the tag's name.
+    An unclosed tag is ignored. If tags are nested, the innermost one is used. Tag names are case-sensitive, and
+    attributes are not supported.
 
     Returns:
-        The content without surrounding whitespace; None when nothing is closed, or the last one is empty.
+        The content without surrounding whitespace, or None if no tag is closed or the last one is empty.
 
     Example:
         >>> extract_answer_tags("<answer>4</answer> no: <answer> 5 </answer> or <answer>6")
@@ -52,7 +49,7 @@ def extract_answer_tags(text: str, options: TagOptions = _ANSWER_TAG) -> str | N
 
 
 def last_tag(text: str, options: TagOptions) -> str | None:
-    """The same of any text, thinking or not."""
+    """Return the content of the last closed tag, or None. Unlike `extract_answer_tags`, this also searches thinking."""
     opening, closing = f"<{options.tag}>", f"</{options.tag}>"
     start = text.rfind(opening, 0, max(0, text.rfind(closing)))
     if start < 0:
@@ -62,27 +59,23 @@ def last_tag(text: str, options: TagOptions) -> str | None:
 
 
 class ReasoningGymOptions(Options):
-    """Options of the reasoning-gym extractor."""
+    """Options of the `reasoning_gym` extractor."""
 
     fallback: Literal["abstain", "boxed", "last_number", "text"] = "abstain"
-    """Where a completion without a closed <answer> tag is read from; reasoning-gym itself abstains."""
+    """The extractor to use if a completion has no closed `<answer>` tag. `abstain` matches reasoning-gym's behavior."""
 
 
 _ABSTAIN = ReasoningGymOptions()
 
 
 def extract_reasoning_gym(text: str, options: ReasoningGymOptions = _ABSTAIN) -> str | None:
-    """Content of the last `<answer>...</answer>`, as reasoning-gym's own `extract_answer` reads it.
+    """Extract the content of the last `<answer>...</answer>`, as reasoning-gym's `extract_answer` does.
 
-    Tags pair from the left: an opening tag with the next closing one. Unlike reasoning-gym's regular expression
-    this takes linear time on unclosed tags, and an empty answer abstains.
-
-    Args:
-        text: one completion.
-        options: what to do without a closed tag.
+    Each opening tag is paired with the next closing tag. Unlike in reasoning-gym, unclosed tags take only linear time,
+    and an empty answer abstains.
 
     Returns:
-        The content without surrounding whitespace, or what the fallback finds.
+        The content without surrounding whitespace. If no tag is closed, this is the result of `options.fallback`.
 
     Example:
         >>> extract_reasoning_gym("<answer>4</answer> no: <answer> 5 </answer>")
@@ -99,7 +92,7 @@ def extract_reasoning_gym(text: str, options: ReasoningGymOptions = _ABSTAIN) ->
 
 
 def first_tags(text: str) -> tuple[str | None, bool]:
-    """Content of the last tag, paired from the left, and whether there is any."""
+    """Pair `<answer>` tags from left to right. Return the last pair's content and whether any pair was found."""
     found: str | None = None
     has_tag = False
     position = 0
@@ -113,7 +106,7 @@ def first_tags(text: str) -> tuple[str | None, bool]:
     return found, has_tag
 
 
-# ---- A field of a JSON object
+# ---- JSON fields
 
 _OBJECT = re.compile(r'\{\s*+"')
 _DECODER = json.JSONDecoder(strict=False)
@@ -121,27 +114,23 @@ _MISSING = object()
 
 
 class JsonFieldOptions(Options):
-    """Options of the JSON extractor."""
+    """Options of the `json_field` extractor."""
 
     field: Annotated[str, Field(pattern=r"^[^.]+(\.[^.]+)*$")] = "answer"
-    """Name of the field; dots reach into nested objects (`result.final`)."""
+    """The name of the field that holds the answer. Use dots for nested objects, as in `result.final`."""
 
 
 _ANSWER_FIELD = JsonFieldOptions()
 
 
 def extract_json_field(text: str, options: JsonFieldOptions = _ANSWER_FIELD) -> str | None:
-    """A field of the last JSON object in the text that has it, in a code fence or not.
+    """Extract a field from the last JSON object in the text that contains it. The object may be in a code fence.
 
-    Only outermost objects are looked at: the path leads from there. Line breaks inside strings are let pass.
-
-    Args:
-        text: one completion.
-        options: the field's path.
+    The path in `options.field` starts at an outermost object. Raw line breaks inside strings are accepted.
 
     Returns:
-        A string without surrounding whitespace; any other value as compact JSON with sorted keys. None when no
-        object has the field, or the last one that has it holds null or an empty string.
+        A string value without surrounding whitespace, or any other value as compact JSON with sorted keys. The result
+            is None if no object has the field, or if its last value is null or an empty string.
 
     Example:
         >>> extract_json_field('First {"answer": 6}, no: {"steps": [1], "answer": {"y": 2, "x": 1.5}}')
@@ -153,7 +142,9 @@ def extract_json_field(text: str, options: JsonFieldOptions = _ANSWER_FIELD) -> 
 
 
 def last_field(text: str, options: JsonFieldOptions) -> str | None:
-    """The same of any text, thinking or not."""
+    """Return the field of the last JSON object that has it. Unlike `extract_json_field`, this also searches
+    thinking.
+    """
     path = options.field.split(".")
     found: Any = None
     position = 0
@@ -184,24 +175,26 @@ def _as_answer(value: Any) -> str | None:
             value = json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
         except RecursionError:
             return None
-    # an escaped half of a surrogate pair is valid JSON, but no text that could be stored
+    # JSON allows an unpaired surrogate escape, but such text cannot be stored as UTF-8.
     return value.encode("utf-8", "replace").decode("utf-8").strip() or None
 
 
-# ---- A regular expression
+# ---- Regular expressions
 
 
 class RegexOptions(Options):
-    """Options of the regular-expression extractor."""
+    """Options of the `regex` extractor."""
 
     pattern: str = r"####\s*(.+)"
-    """A Python regular expression; flags stand in it, as `(?s)`. The default reads GSM8K's final lines."""
+    """A Python regular expression. Use inline flags such as `(?s)`. The default matches GSM8K's `#### 72` lines."""
     group: int | str | None = None
-    """Number or name of the group that is the answer, 0 for the whole match; None takes 1, or 0 without groups."""
+    """The number or name of the capture group that holds the answer, where 0 is the whole match. If unset, group 1 is
+    used, or the whole match if the pattern has no groups.
+    """
     occurrence: Literal["last", "first"] = "last"
-    """Which match counts."""
+    """Whether to use the last or the first match in the completion."""
     ignore_case: bool = False
-    """Whether capitals and small letters are the same."""
+    """Whether matching ignores letter case."""
 
     @field_validator("pattern")
     @classmethod
@@ -209,9 +202,11 @@ class RegexOptions(Options):
         try:
             re.compile(pattern)
         except re.error as error:
-            raise ValueError(f"not a regular expression: {error}, got {pattern!r}") from error
+            raise ValueError(f"The pattern is not a valid regular expression: {error}. Got {pattern!r}.") from error
         except (RecursionError, OverflowError) as error:
-            raise ValueError(f"too large a regular expression ({type(error).__name__})") from error
+            raise ValueError(
+                f"The regular expression is too large to compile ({type(error).__name__}). Simplify the pattern."
+            ) from error
         return pattern
 
     @field_validator("group")
@@ -221,10 +216,16 @@ class RegexOptions(Options):
             return group
         compiled = re.compile(info.data["pattern"])
         if isinstance(group, str) and group not in compiled.groupindex:
-            known = f"known: {', '.join(compiled.groupindex)}" if compiled.groupindex else "it names none"
-            raise ValueError(f"the pattern has no group called {group!r} ({known})")
+            known = (
+                f"Use one of its named groups: {', '.join(compiled.groupindex)}."
+                if compiled.groupindex
+                else "It has no named groups, so use a group number."
+            )
+            raise ValueError(f"The pattern has no group called {group!r}. {known}")
         if isinstance(group, int) and not 0 <= group <= compiled.groups:
-            raise ValueError(f"the pattern has {compiled.groups} groups (0 is the whole match), got {group}")
+            raise ValueError(
+                f"group must be between 0 (the whole match) and {compiled.groups} for this pattern, got {group}."
+            )
         return group
 
 
@@ -232,17 +233,12 @@ _GSM8K = RegexOptions()
 
 
 def extract_regex(text: str, options: RegexOptions = _GSM8K) -> str | None:
-    r"""The group of the last (or first) match of a regular expression.
+    r"""Extract a capture group from the last (or first) match of a regular expression.
 
-    Matches that are empty as a whole are passed over (`[0-9]*` matches nothing at every place); of the one that
-    counts an empty or missing group abstains.
-
-    Args:
-        text: one completion.
-        options: the pattern, its group and which match.
+    Empty matches are skipped, because a pattern such as `[0-9]*` matches the empty string everywhere.
 
     Returns:
-        The group without surrounding whitespace; None without a match or when the group is empty.
+        The group without surrounding whitespace, or None if there is no match or the group is empty or missing.
 
     Example:
         >>> extract_regex("48 + 24 = 72\n#### 72")

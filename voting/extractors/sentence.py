@@ -1,9 +1,8 @@
-"""Reads the quantity that a sentence tells: of "Ivan will spend $27 filling all 9 pots" it is 27.
+"""Heuristics that extract an answer from plain sentences: "Ivan will spend $27 filling all 9 pots" gives 27.
 
-A sentence names known quantities (the 9 pots) beside the one that it tells. In its pattern a mark stands for each, and
-the words around a mark say which it is; where they leave a choice, none is read.
-
-What surrounds an answer in plain words, read from phrases.toml, where every language has its own.
+A sentence often mentions given quantities (the 9 pots) as well as its result. Each quantity is replaced with the
+placeholder `MARK`, and the surrounding words determine which one is the result. If that is ambiguous, no answer is
+extracted. The phrases for all languages are in `phrases.toml`.
 """
 
 from __future__ import annotations
@@ -24,29 +23,29 @@ from quorum.voting.extractors.last_number import extract_last_number
 from quorum.voting.extractors.stated import is_inline_math
 
 MARK = "¤"
-"""Stands for a quantity."""
+"""The placeholder that replaces each quantity in a sentence."""
 _PHRASES: dict[str, list[str]] = tomllib.loads((files(__package__) / "phrases.toml").read_text("utf-8"))
 _WORDS = re.compile("«([^»]*)»")
 
 
 def phrase(name: str) -> str:
-    """A regular expression for any of the phrases of one kind, to be matched without regard to case."""
+    """Return a regular expression that matches any phrase of one entry in `phrases.toml`. Match it ignoring case."""
     alternatives = _WORDS.sub(lambda words: words_of(words[1]), "|".join(_PHRASES[name]))
     return "(?:" + alternatives.replace("\n", "") + ")"
 
 
 def words_of(text: str) -> str:
-    """Alternatives, one a word; an underscore is a blank in one."""
+    """Build a regular expression that matches any of the space-separated words. An underscore stands for a space."""
     return "(?:" + "|".join(text.split()).replace("_", " ") + ")"
 
 
 def phrases(name: str) -> re.Pattern[str]:
-    """The same, compiled."""
+    """Compile a case-insensitive pattern for one entry in `phrases.toml`."""
     return re.compile(phrase(name), re.IGNORECASE)
 
 
 _NEAR = 60
-"""Characters to either side of a mark that say what it is."""
+"""The number of characters on each side of a quantity that are used to classify it."""
 
 
 _DIGITS = (
@@ -65,7 +64,7 @@ _SPECIAL = "|".join(
         r"[A-Z]\s?[-+]\s?[0-9]+\b|\b[K-Z]\b(?= [a-z]{3})",
     )
 )
-"""Dates, tuples and intervals, "M + 1" and "M sisters"."""
+"""The pattern for values that are not plain numbers: dates, tuples, intervals and symbols such as "M + 1"."""
 _NUMBER = "|".join(
     (
         r"[0-9]{1,2}(?::[0-9]{2}){1,2}(?:\s?[AaPp]\.?[Mm]\b\.?)?|[0-9]{1,2}\s?[AaPp]\.?[Mm]\b|[0-9]{1,2}:[0-9]{1,2}",
@@ -75,7 +74,7 @@ _NUMBER = "|".join(
         _DIGITS,
     )
 )
-"""Times and ratios, powers of ten, fractions, roots and plain numbers."""
+"""The pattern for times, ratios, scientific notation, fractions, roots and plain numbers."""
 _SCALES = {
     "k": 1000, "dozen": 12, "thousand": 1000, "lakh": 10**5, "million": 10**6, "crore": 10**7, "billion": 10**9,
     "trillion": 10**12,
@@ -101,7 +100,7 @@ _VALUES = {word: number for number, word in enumerate(_SMALL)} | {
 _WORDED_RESULT = re.compile(
     rf"(?i)\b(?:is|are|equals?|makes?|gives?|total(?: of)?|to|leaves|has|have|get|gets) (?:{'|'.join(_VALUES)})\b"
 )
-"""A result in words beside other quantities in digits."""
+"""Matches a result that is spelled out as a word, such as "is twelve"."""
 _CHINESE = re.compile(
     "(?<![第二三四五六七八九十百千万])([两二三四五六七八九十])(?=[个個只天人张本块元岁次条支倍年名位])"
 )
@@ -112,20 +111,20 @@ _NUMBER_WORD = re.compile(
 _PLAIN_MATH = re.compile(
     r"\\[(\[]([^\\^_\n]*)\\[)\]]|\$\$([^\\^_$\n]*)\$\$|(?<![\w$])\$(?! )([^\\^_$\n]*[^\\^_$\n\s])\$(?![\d$])"
 )
-"""Math that reads the same without its delimiters."""
+"""Matches delimited math without LaTeX commands, exponents or indices. Its delimiters can safely be removed."""
 _OF_LETTERS = re.compile(r"(?:[0-9)]|\b)[a-z]\)? ?[-+*/] ?[0-9a-z(]|[0-9a-z)] ?[-+*/] ?[0-9(]*[a-z]\b|[<>≤≥]")
-"""On the last side of math: it is no number."""
+"""Matches algebra with variables, or an inequality. A formula that ends in either is not a plain number."""
 _UNREDUCED = re.compile(r"(= ?[0-9]+) / ([0-9]+)(?=[^0-9=]*\Z)")
-"""A fraction with blanks at the end of a calculation."""
+"""Matches a fraction with spaces at the end of a calculation, such as "= 3 / 4"."""
 _EMPHASIS = re.compile(r"\*\*|__")
 _EMPHASISED = re.compile(r"(?:\*\*|__)(?=\S)([^*_\n]+)(?:\*\*|__)")
 _SIDE = re.compile(
     r"=\s*((?:[-+*/^()0-9. ]|(?<![A-Za-z])[a-z](?![A-Za-z])){3,}[a-z0-9)])(?: ?[^\x00-\x7f]+){0,2}[. ]*\Z"
 )
-"""The last side of a formula that is written as plain text: "f'(x) = 3x^2 + 2x"."""
+"""Matches the last side of a formula in plain text, such as "3x^2 + 2x" in "f'(x) = 3x^2 + 2x"."""
 _TERM = re.compile(r"[0-9][a-z]|\^")
 _ROOTS = re.compile(r"\b([a-z]) ?=[^=]*,[^=]*\b\1 ?=|=[^=$]*\$, (?:and )?\$[^=$]*=")
-"""Of one letter or several."""
+"""Matches several solutions in one sentence, such as "x = 1, x = 2" or "$x = 1$, $y = 2$"."""
 _ROUNDED = re.compile(r"(?i),? (?:or|which is) (?:about|approximately|around|roughly) [^*]*\Z")
 _BRACKETS = re.compile(r"\s*\((?=[^()]*[A-Za-z=≈])[^()]*\)")
 _NOTHING_LEFT = phrases("nothing_left")
@@ -138,14 +137,14 @@ _ENDS_IN_IT = re.compile(
     rf"(?:[은는].*[^{MARK}]|^){MARK}(?:개|명|원|번|%)?[가이]? ?(?:됩니다|된다|입니다|이다)$"
     rf"|{MARK} (?:is|are|was|were) {MARK}$"
 )
-"""What the sentence says of the quantities before, or of what they belong to: "the year when it was 5 is 2011"."""
+"""Matches a clause whose last quantity is the result, such as "the year when it was 5 is 2011"."""
 _CONTRAST = re.compile(rf"{MARK}[^{MARK}]*,\s*(?:whereas|while)\b[^{MARK}]*{MARK}[^{MARK}]*$")
 _REASON = phrases("reason")
 _WHY = re.compile(
     rf"^[^{MARK}]+(?:,?\s(?:because|since|if|as (?:the|it|this|they|you|we))|,\s(?:with|by|who))\s[^{MARK}]*{MARK}"
     rf"|\bthe (?:most|least)\W*$|^(?i:since|because)\b[^{MARK},]+{MARK}[^{MARK}]*$"
 )
-"""Where quantities belong to something else that is the answer: "Maria has most, with 45"."""
+"""Matches a clause in which quantities only support a non-numeric answer, such as "Maria has most, with 45"."""
 _WHICH = re.compile(rf",\s*which (?:is|was|equals|makes|means|rounds to)\b(?! {MARK} (?:\w+ )?(?:more|less|fewer))")
 
 _CALCULATED = re.compile(
@@ -153,7 +152,7 @@ _CALCULATED = re.compile(
     rf"|reduced) by))\s*\(?{MARK})"
     rf"|{MARK}(?= of {MARK} (?:is|equals|gives)\b)"
 )
-"""A quantity that something is done to with the next one."""
+"""Matches a quantity that an arithmetic operator joins to the next quantity, such as the 3 in "3 times 4"."""
 _TASK = re.compile(
     r"(?i)\b(?:multipl\w+|divid\w+|subtract\w*|add(?:ing|ed|s)?(?! ¤ more)|between"
     r"|(?:sum|addition|product|difference|quotient) (?:of|between))\b"
@@ -167,7 +166,7 @@ _ORDER = phrases("order")
 _NAMED_BY = re.compile(
     rf"(?i)\W*the [^{MARK}]*\b(?:that|which|who)\b.*{MARK}[^{MARK}]*\b(?:is|are|was|were)\b [^{MARK}]+"
 )
-"""Where quantities only say which thing is meant: "the class that begins at 10 is a private one"."""
+"""Matches a clause in which quantities only identify the subject: "the class that begins at 10 is a private one"."""
 _AND = re.compile(r"(?: [\w'-]+){1,3},? and ")
 _ADVERB = phrases("adverb")
 _OF_ITS_OWN = phrases("known")
@@ -194,27 +193,27 @@ _MIXED = re.compile(
     rf"{MARK} (hours?|dollars?|feet|foot|weeks?|years?)(?: and|,)? {MARK} (minutes?|cents?|inch(?:es)?|days?|months?)"
     r"\b(?! (?:after|before|later|earlier|ago)\b)"
 )
-"""One quantity in two units."""
+"""Matches one amount written in two units, such as "2 hours and 10 minutes"."""
 _RATIO = re.compile(rf"(?i)ratio\b[^{MARK}]*{MARK} to {MARK}")
 
 
 @dataclass(frozen=True, slots=True)
 class Clause:
-    """Words with a mark for each quantity."""
+    """A piece of text with its quantities extracted. `pattern` is the text with `MARK` in place of each quantity."""
 
     pattern: str
     values: tuple[str, ...]
-    """As written otherwise, but without currency and thousands separators."""
+    """The quantities in order of appearance, without currency signs or thousands separators."""
 
     def part(self, start: int, end: int | None = None) -> Clause:
-        """What stands between two places of the pattern."""
+        """Return the clause for `pattern[start:end]`, with the quantities that occur in that slice."""
         pattern = self.pattern[start:end]
         first = self.pattern.count(MARK, 0, start)
         return Clause(pattern, self.values[first : first + pattern.count(MARK)])
 
     @property
     def operands(self) -> set[int]:
-        """Which quantities somebody calculates with."""
+        """The indices of the quantities that are inputs to a calculation, such as 3 and 4 in "3 + 4 = 7"."""
         found = {
             i + k for match in _CALCULATED.finditer(self.pattern) for i in [self.index(match.start())] for k in (0, 1)
         }
@@ -225,19 +224,22 @@ class Clause:
 
     @property
     def results(self) -> list[str]:
-        """What stands behind equals signs, worked out; the solution alone, where one is called so."""
+        """The quantities after an equals sign that are not used as operands, such as 7 in "3 + 4 = 7".
+
+        If the text explicitly calls some of them the solution, only those are returned.
+        """
         equals = list(_SOLVED.finditer(self.pattern)) or list(_EQUALS.finditer(self.pattern))
         places = [self.index(match.start(match.lastindex or 0)) for match in equals]
         operands = self.operands if places else ()
         return [self.values[place] for place in places if place not in operands]
 
     def index(self, place: int) -> int:
-        """How many quantities stand before a place of the pattern."""
+        """Return the number of quantities before the character position `place` in the pattern."""
         return self.pattern.count(MARK, 0, place)
 
 
 def read_clause(text: str) -> Clause:
-    """The pattern of a text, and its quantities."""
+    """Extract the quantities of a text: "Tom has $5" gives the pattern "Tom has ¤" and the values ("5",)."""
     values: list[str] = []
 
     def mark(found: re.Match[str]) -> str:
@@ -256,13 +258,13 @@ def _plain(quantity: str) -> str:
     sign = "-" if quantity[:3].strip("$€£¥₹\\ ")[:1] in ("-", "−") else ""
     number = _CURRENCY.sub("", quantity).strip("-− ")
     if scaled := _SCALED.fullmatch(number):
-        with suppress(InvalidOperation):  # 3,1415 million may be two things, and stays
+        with suppress(InvalidOperation):  # An ambiguous amount such as "3,1415 million" is left unchanged.
             return sign + format((Decimal(_ungrouped(scaled[1])) * _SCALES[scaled[2].lower()]).normalize(), "f")
     return sign + _ungrouped(number)
 
 
 def _ungrouped(number: str) -> str:
-    """Without separators between thousands, and with a decimal point; 1.250 may be either, and stays."""
+    """Remove thousands separators and convert a decimal comma to a point. The ambiguous "1.250" is unchanged."""
     if IN_GROUPS.fullmatch(number):
         return number.replace(",", "")
     if _IN_OTHER_GROUPS.fullmatch(number):
@@ -272,15 +274,15 @@ def _ungrouped(number: str) -> str:
 
 
 def told_by(sentence: str, text: str = "") -> str | None:
-    """The quantity that a sentence tells.
+    """Return the quantity that a sentence states as its result.
 
     Args:
-        sentence: without its end.
-        text: what it stands in: of several quantities the one that was calculated there last is told.
+        sentence: The sentence without its final punctuation.
+        text: The surrounding text. If the sentence has several candidates, the last result calculated there is chosen.
 
     Returns:
-        The quantity; several, parted by commas, where it tells several. "" where it leaves a choice, None where it
-        tells none.
+        The quantity, or a comma-separated list if the sentence states several. The result is "" if the sentence is
+            ambiguous, and None if it states no result.
 
     Example:
         >>> told_by("That makes 12 stickers for each of the 6 friends"), told_by("There are 9 hens and 4 ducks")
@@ -310,7 +312,10 @@ def told_by(sentence: str, text: str = "") -> str | None:
 
 
 def _clause_of(sentence: str) -> Clause:
-    """The clause that counts: in bold, outside brackets, with number words where these tell the result."""
+    """Return the part of a sentence that holds its result, as a `Clause`.
+
+    Bold text is preferred, and parenthetical remarks are ignored. Number words are converted if they state the result.
+    """
     spans = _EMPHASISED.findall(sentence)
     if word := next((span for span in spans if span.strip(" .").lower() in _VALUES), None):
         return read_clause(str(_VALUES[word.strip(" .").lower()]))
@@ -327,7 +332,10 @@ def _clause_of(sentence: str) -> Clause:
 
 
 def _told(clause: Clause, results: Collection[str]) -> str | None:
-    """The same of one clause."""
+    """Return the quantity that one clause states as its result, "" if that is ambiguous, or None if there is none.
+
+    `results` holds values calculated elsewhere in the text, which decide between several candidates.
+    """
     if (together := _together(clause)) is not None:
         return together
     if which := _WHICH.search(clause.pattern):
@@ -350,7 +358,9 @@ def _told(clause: Clause, results: Collection[str]) -> str | None:
 
 
 def _together(clause: Clause) -> str | None:
-    """Quantities that are told together: in two units, as a ratio, one for each of several things."""
+    """Combine quantities that form one answer: an amount in two units, a ratio, or one value for each of several
+    items.
+    """
     if mixed := _MIXED.search(clause.pattern):
         first, second = clause.part(mixed.start(), mixed.end()).values
         return f"{first}.{second:0>2}" if mixed[2].startswith("cent") else f"{first} {mixed[1]} {second} {mixed[2]}"
@@ -361,7 +371,7 @@ def _together(clause: Clause) -> str | None:
 
 
 def _joined(clause: Clause) -> Clause:
-    """With one mark for each row of quantities that nobody calculates with: "2, 3 and 7"."""
+    """Merge a list of quantities such as "2, 3 and 7" into a single value, unless they are inputs to a calculation."""
     operands = clause.operands
     rows = ((row, {clause.index(row.start()), clause.index(row.end()) - 1}) for row in _ROW.finditer(clause.pattern))
     row = next((row for row, ends in rows if not operands & ends), None)
@@ -373,7 +383,11 @@ def _joined(clause: Clause) -> Clause:
 
 
 def _new(clause: Clause, results: Collection[str]) -> str | None:
-    """The quantity that no word beside it calls known."""
+    """Return the quantity that a clause presents as new, not as given: 27 in "he spends 27 on the 9 pots".
+
+    If there are several candidates, one that is in `results` is chosen, and otherwise the result is "". If there are
+    none, the result is None.
+    """
     operands = clause.operands
     comes_to: list[str] = []
     new: list[str] = []
@@ -408,7 +422,7 @@ def _new(clause: Clause, results: Collection[str]) -> str | None:
 
 
 def _in_digits(text: str) -> str:
-    """With digits for English and Chinese number words, "one" excepted."""
+    """Replace English and Chinese number words with digits. "one" is left alone, because it is often a pronoun."""
 
     def digits(found: re.Match[str]) -> str:
         value = _VALUES[found[1].lower()] + _VALUES.get((found[2] or "zero").lower(), 0)
@@ -419,7 +433,7 @@ def _in_digits(text: str) -> str:
 
 
 def is_formula(text: str) -> bool:
-    """Whether it holds math that is more than a calculation with plain numbers."""
+    """Return whether the text contains math beyond arithmetic on plain numbers, such as LaTeX commands or variables."""
     text = _PLAIN_MATH.sub(lambda math: math[0] if _OF_LETTERS.search(math[0].rpartition("=")[2]) else "", text)
     if "\\" in text or "^" in _QUANTITY.sub("", text):
         return True
@@ -427,13 +441,13 @@ def is_formula(text: str) -> bool:
     return start >= 0 and (end := text.find("$", start + 1)) > 0 and is_inline_math(text, start, end)
 
 
-# ---- Reads who, which or what direction a sentence tells, where it tells no quantity.
+# ---- Non-numeric answers: a name, an object, a day or a direction
 
 _NAME = r"[A-Z][\w'-]*(?:(?:\.?| and) [A-Z][\w'-]*){0,3}"
 _THING = rf"(?-i:\"[^\"]{{1,40}}(?:\"|$)|(?:[Tt]he )?{_NAME}|[Tt]he [a-z'-]+(?: [a-z'-]+){{0,2}}|[a-z]+ \(?[A-Za-z]\)?)"
 _BESIDE_NAME = "(?:,? (?:not|with|compared|which has|who|at) .*)?"
 _GENERAL = re.compile(rf"(?i)(?:the )?{phrase('general')}\b")
-"""Stands for something else: no name."""
+"""Matches generic words such as "it" or "the answer", which are not names."""
 _DAY, _DIRECTED, _DEPENDS, _MOST_OF_ALL = map(phrases, ("day", "directed", "depends", "most_of_all"))
 _WHO = re.compile(rf"(?i)(?:^|, )({_THING}) {phrase('is_somebody')}")
 _IS_WHO = re.compile(rf"(?i){phrase('somebody_is')} ({_THING}){_BESIDE_NAME}$|{phrase('somebody_is_elsewhere')}")
@@ -442,12 +456,12 @@ _COMES_TO_NAME = re.compile(
     rf"|\b(?:is|was|were|are|be) (?:an? |the )?(?:\"[^\"0-9]+\"?|[A-Z][a-z][^0-9,]*(?<!['’]s)){_BESIDE_NAME}$"
     rf"|^(?:[^,]*, )?{_NAME} (?:is|was|has|had) (?:\w+ )?(?:the (?:most|least|\w+est)|first)\b"
 )
-"""Where quantities only lead to a direction, a day, or say which is meant: "the sector with 5% is Mining"."""
+"""Matches a sentence whose answer is a name although it has quantities, such as "the sector with 5% is Mining"."""
 _SAID_FIRST = re.compile(rf"(?i)^\W*{phrase('said_first')},? ")
 
 
 def named_by(sentence: str) -> str | None:
-    """Who, which or what direction a sentence tells; None where it tells no such thing.
+    """Return the name, object, day or direction that a sentence states as its result, or None.
 
     Example:
         >>> named_by("So, the toy in the middle is the green car"), named_by("Dana is sitting to the left of Alex")
@@ -467,22 +481,25 @@ def named_by(sentence: str) -> str | None:
 
 
 def _told_or_named(sentence: str, told: str | None) -> str | None:
-    """The name that a sentence tells, before a quantity only where it comes to it or its last "so" does; else that."""
+    """Choose between the quantity `told` and a name stated in the sentence.
+
+    The name wins if there is no quantity, if the sentence leads up to the name, or if its last "so" clause states it.
+    """
     if told and not _COMES_TO_NAME.search(sentence):
         last = _SO.split(sentence)[-1]
         sentence = "" if last == sentence or read_clause(last).values else last
     return named_by(sentence) or told
 
 
-# ---- Finds what a text without any mark of an answer comes to: in a line of its own, or its last sentence.
+# ---- Finding the result of a text without an answer marker, on a separate line or in the last sentences
 
 _MOST = 3000
-"""Characters at the end of a text that are read."""
+"""Only this many characters at the end of a text are read."""
 _SHORT = 100
-"""Characters of a line that can hold nothing but a value."""
+"""The maximum length, in characters, of a line that can count as holding only a value."""
 _MOST_PARTS = 8
 _MOST_BACK = 2
-"""Sentences from the end that may name somebody."""
+"""Only this many sentences at the end of a text are searched for a name."""
 _DISPLAY = re.compile(r"\\\[.*?\\\]|\$\$.*?\$\$|\\begin\{([a-z]+\*?)\}.*?\\end\{\1\}", re.DOTALL)
 _END_INSIDE = re.compile(r"[.,]\s*(?=(?:\\\]|\$\$)\Z)")
 _PROGRAM = re.compile(r"```[ \t]*(?!output|text|plain)[A-Za-z+]+[0-9]?[ \t]*\n(.*?)(?:```|\Z)", re.DOTALL)
@@ -493,13 +510,13 @@ _SENTENCE = re.compile(
 )
 _BULLET = re.compile(r"[#>\s]*(?:[-*+•]\s+|[*_]*[0-9]{1,2}[.)]\s+)?(?=\S)")
 _FIRST = re.compile(r"(?!1\.)([0-9]{1,2})\.\s+(?=[A-Z가-힣])")
-"""An answer that a sentence follows: no list begins so."""
+"""Matches a leading number before a sentence, as in "12. This is because". "1." is excluded, as it starts a list."""
 _ASIDE = re.compile(rf"(?im)(?:^|(?<=[.!?:] )|(?<=[^\x00-\x7f][.!?]))[\s>#*_(]*{phrase('aside')}")
 _WRONG = phrases("wrong")
 UNANSWERED = phrases("unanswered")
 _TORN = re.compile(rf"(?i){phrase('torn')}\Z")
 _ITEM = re.compile(r"[#* ]*[0-9]{1,2}[.)]|[^\n]*[0-9] [-+×/]")
-"""A last line that a list or a calculation breaks off in."""
+"""Matches a last line that breaks off in the middle of a numbered list or a calculation."""
 _GOES_ON = re.compile(r"[0-9],? (?:but|so|because|where|which) [^0-9]*[a-z]$")
 _WORDS_OF_A_HEADING = 7
 _CALCULATION = re.compile(rf"{MARK}\s*[-+*/x×÷·−–]\s*{MARK}\s*(?:=|is(?: equal to)?|equals)\s*{MARK}")
@@ -520,14 +537,12 @@ _PART = re.compile(r"[*_(\s]*([a-h])[*_]*[.)][*_)]*\s*(\S.*)")
 
 
 def concluded(text: str) -> str | None:
-    """The quantity that plain sentences come to.
-
-    Args:
-        text: a completion.
+    """Return the result of a completion that is written in plain sentences, without an answer marker.
 
     Returns:
-        The number without thousands separators and currency, with what belongs to it (%, AM, a fraction); several,
-        parted by commas, where the text tells several; None where it leaves a choice or tells none.
+        The number without thousands separators or currency, but with any percent sign, AM/PM or fraction. Several
+            results are joined with commas. A name is returned if the text concludes with one. The result is None if the
+            text is ambiguous or states no result.
 
     Example:
         >>> concluded("Each pot costs $3. In total, Ivan will spend $27 filling all 9 pots.")
@@ -554,7 +569,9 @@ def concluded(text: str) -> str | None:
 
 
 def _without_asides(text: str) -> str:
-    """What stands before the first aside that is behind a number, unless it finds a mistake."""
+    """Cut the text at the first explanation, check or sign-off that follows a number, unless a mistake is noted
+    later.
+    """
     number = re.search("[0-9]", text) or _NUMBER_WORD.search(text)
     if number is None or _WRONG.search(text, number.end()):
         return text
@@ -563,7 +580,10 @@ def _without_asides(text: str) -> str:
 
 
 def _is_torn(text: str) -> bool:
-    """Whether it breaks off: where something must follow, or in a sentence without an end while others have theirs."""
+    """Return whether the text appears to be cut off.
+
+    That is the case if it ends where something must follow, or if only its last sentence lacks final punctuation.
+    """
     text = text.rstrip(" \n$")
     if _TORN.search(text) or text.rfind("\\[") > text.rfind("\\]"):
         return True
@@ -583,7 +603,7 @@ def _is_torn(text: str) -> bool:
 
 
 def _worked_out(text: str) -> str | None:
-    """The result of a text that does nothing but one calculation."""
+    """Return the result if all quantities in the text belong to a single calculation: "3 + 4 = 7" gives "7"."""
     clause = read_clause(text)
     done = list(_CALCULATION.finditer(clause.pattern))
     quantities = {value for one in done for value in clause.part(*one.span()).values}
@@ -593,13 +613,13 @@ def _worked_out(text: str) -> str | None:
 
 
 def _printed(program: str) -> str | None:
-    """What a program says that its last line prints."""
+    """Return the output shown at the end of a program, such as 42 in "# Output: 42", or None."""
     printed = _PRINTED.search(program)
     return printed[1].strip() if printed else None
 
 
 def _of_lines(lines: list[str]) -> str | None:
-    """The values of lines that hold nothing else: a number, "a) 5" and "b) 7", a table's total."""
+    """Return the values of lines that hold only a result: a bare number, parts like "a) 5", or a table's total."""
     if lines[-1].startswith("|"):
         cell = lines[-1].strip("| ").rpartition("|")[2].strip(" *_$")
         has_total = any(line.startswith("|") and _TOTAL.search(line) for line in lines)
@@ -621,7 +641,7 @@ def _of_lines(lines: list[str]) -> str | None:
 
 
 def _alone(line: str) -> str | None:
-    """The value of a line that holds nothing else, but what is counted."""
+    """Return the value of a line that holds only a quantity and at most two words: "12 apples" gives "12"."""
     if len(line) > _SHORT:
         return None
     clause = read_clause(_BULLET.sub("", line, count=1).strip("*_`= "))
@@ -629,7 +649,7 @@ def _alone(line: str) -> str | None:
 
 
 def _sentences(lines: list[str]) -> list[str]:
-    """Without questions, and remarks at the end."""
+    """Split lines into sentences, dropping questions and any closing remarks."""
     sentences = [part for line in lines for part in _SENTENCE.split(_BULLET.sub("", line, count=1))]
     sentences = [
         part.strip(" .!。！।") for part in sentences if part.strip() and not part.rstrip().endswith(("?", "？"))
@@ -640,7 +660,7 @@ def _sentences(lines: list[str]) -> list[str]:
 
 
 def _of_sentences(lines: list[str], text: str) -> str | None:
-    """What the last sentence tells that tells anything; it stands in a text that may have the calculation."""
+    """Return the result stated by the last sentence that states one. `text` is the full text, used to break ties."""
     if (first := _FIRST.match(lines[0])) and not any(line.startswith(f"{int(first[1]) + 1}.") for line in lines):
         results = read_clause("\n".join(lines)).results
         if not results or first[1] in results:
@@ -665,9 +685,10 @@ def _of_sentences(lines: list[str], text: str) -> str | None:
 
 
 def _before_its_reason(first: Clause, last: Clause) -> str | None:
-    """The quantity of a first sentence, where the other one only names the two that it comes from.
+    """Return the quantity in `first` if the two quantities in `last` combine arithmetically to give it, or else None.
 
-    "" where nothing says that it is the result: "Tom has 20 apples. He eats 8 and keeps 12."
+    The result is "" (ambiguous) if nothing marks that quantity as a result: "Tom has 20 apples. He eats 8 and keeps
+    12."
     """
     if len(first.values) != 1 or len(last.values) != 2 or _RESULT.search(last.pattern):
         return None

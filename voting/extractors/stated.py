@@ -1,6 +1,6 @@
-"""Reads what a completion states: "The final answer is X.", "**Answer:** X", or the letter of a choice.
+"""Extractors for stated answers: "The final answer is X.", "**Answer:** X", or a multiple-choice letter.
 
-Of a statement the value is read, and not the sentence around it: from where it begins to its reason.
+Only the value is extracted. Any explanation after it in the same sentence is dropped.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ _BEFORE = re.compile(
     r"(?![A-Za-z])[ \t]*+[:,\uff1a]?)*+",
     re.IGNORECASE,
 )
-"""What stands between the words that announce an answer and the answer: rules, quotes, bullets, phrases."""
+"""Matches filler between an answer marker and the value: horizontal rules, quote marks, bullets and stock phrases."""
 _FENCE = re.compile(r"(```|~~~|`)(?:(?<=[`~]{3})[ \t]*+[\w+-]*+[ \t]*+\n)?+")
 _BLOCK_END = re.compile(rf"\\end{_BLOCK}")
 EMPHASIS = re.compile(r"[*_]{1,3}")
 _SHORTENED = r"(?<!\b[DMS]r)(?<!\b[MS]t)(?<!\bMs)(?<!\bMrs)(?<!\bvs)(?<!\bapprox)"
-"""Not behind a word that ends in a period itself."""
+"""Lookbehinds that prevent the period of an abbreviation, such as "Dr.", from ending a sentence."""
 _END = re.compile(rf"""\n|</|<\||{_SHORTENED}[.!?](?=[*_"'\u201d]*+(?:\s|\Z|<))|[\u3002\uff01\uff1b]""")
 _VALUE = r"[-+\u2212]?[$\\\d(\[{\u20ac\u00a3\u00a5]|\w\s*[=(<>]|\w\b(?!\s+\w{2})"
 _REASON = re.compile(
@@ -53,9 +53,12 @@ _REASON = re.compile(
     r"|\s+\((?!\s*(?:mod|\\|[-\d]))(?=[^()]*[^\W\d_]{2,})|[\uff0c\uff08](?=[^\W\d_]{2,}))",
     re.IGNORECASE,
 )
-"""Where a reason or an aside begins: behind any answer, or (`number`) behind a number, formula or letter only."""
+"""Matches the start of an explanation after the answer, such as ", since".
+
+The alternatives in the group `number` apply only after a number, a formula or a single letter.
+"""
 _MOST = 500
-"""Characters of a statement in which its reason is looked for."""
+"""Only this many characters of a statement are searched for the start of an explanation."""
 _IS_VALUE = re.compile(r"[0-9=\\$^\u221a\u03c0]|[A-Z]\Z|\(?[A-Z]\)\Z")
 _NOT_AN_ANSWER = re.compile(
     r"(?:\W*|(?:as )?(?:follows|above|below|shown.*|given (?:above|below).*|boxed.*)|the following.*)\Z",
@@ -64,17 +67,17 @@ _NOT_AN_ANSWER = re.compile(
 
 
 def read_value(text: str, start: int) -> str | None:
-    r"""The value that follows a place in the text.
+    r"""Return the value that follows an answer marker such as "the answer is".
 
-    It is looked for behind line breaks, rules, quotes, fences and environments, and ends with its sentence, its line or
-    block, or where a reason or an aside begins ("72, since ...", "72 (seventy-two)").
+    Line breaks, horizontal rules, quote marks, code fences and LaTeX environments before the value are skipped. The
+    value ends with its sentence, line or block, or where an explanation begins, as in "72, since ...".
 
     Args:
-        text: a completion.
-        start: behind the words that announce it.
+        text: The text of one completion.
+        start: The position just after the marker.
 
     Returns:
-        The value without math delimiters, emphasis and final punctuation around it; None when there is none.
+        The value without surrounding math delimiters, emphasis or final punctuation, or None if there is no value.
 
     Example:
         >>> read_value("is:\n```\n24\n```", 3), read_value("is $72$, which is even.", 2)
@@ -96,7 +99,7 @@ def read_value(text: str, start: int) -> str | None:
 
 
 def statement_at(text: str, start: int) -> str:
-    """The whole sentence or line that begins there, reasons and all."""
+    """Return the whole sentence or line after the answer marker that ends at `start`, including any explanation."""
     return _statement(text, _skipped(text, start))
 
 
@@ -106,12 +109,12 @@ def _skipped(text: str, start: int) -> int:
 
 
 def _statement(text: str, start: int) -> str:
-    """The same, but no further than a block of math that it stands in."""
+    """Return the sentence or line that begins at `start`, cut at the end of an enclosing LaTeX environment."""
     return _BLOCK_END.split(sentence_at(text, start, _END), maxsplit=1)[0]
 
 
 def sentence_at(text: str, start: int, end: re.Pattern[str]) -> str:
-    """The sentence or line that begins at `start`; math at its beginning is skipped as a whole."""
+    """Return the text from `start` to the next match of `end`. Matches inside a leading math expression are ignored."""
     position = start
     for opening, closing in MATH:
         if text.startswith(opening, start):
@@ -126,13 +129,13 @@ def sentence_at(text: str, start: int, end: re.Pattern[str]) -> str:
 
 
 def is_inline_math(text: str, start: int, end: int) -> bool:
-    """Whether two dollar signs are math and not amounts of money: those have a blank or a line's end between them."""
+    """Return whether the dollar signs at `start` and `end` delimit math ("$x$") and are not prices ("$5 and $6")."""
     between = text[start + 1 : end]
     return "\n" not in between and between.strip() == between != "" and not text[end + 1 : end + 2].isdigit()
 
 
 def _without_reason(statement: str) -> str:
-    """Up to the first reason or aside that stands outside math and brackets."""
+    """Cut a statement at the first explanation outside math and brackets: "72, since 8 * 9 = 72" gives "72"."""
     for reason in _REASON.finditer(statement, 0, _MOST):
         head = statement[: reason.start()].rstrip(_FINAL)
         if not head.strip(_LOOSE) or not _is_closed(head):
@@ -143,7 +146,9 @@ def _without_reason(statement: str) -> str:
 
 
 def _is_closed(head: str) -> bool:
-    """Whether math and brackets that begin in it end in it; a half-open interval closes too."""
+    """Return whether all math and brackets opened in the text are also closed. A half-open interval counts as
+    closed.
+    """
     opened = sum(map(head.count, "([{")) - sum(map(head.count, ")]}"))
     return opened <= 0 and (head.count("$") % 2 == 0 or "$$" not in head and not _has_open_math(head))
 
@@ -154,7 +159,7 @@ def _has_open_math(head: str) -> bool:
 
 
 def balanced(answer: str) -> str:
-    """A statement without the last brace or parenthesis when it was opened before the statement began."""
+    """Remove a trailing brace or parenthesis that has no opening partner in the answer: "7)" gives "7"."""
     if answer.endswith("}") and answer.count("}") > answer.count("{"):
         return answer[:-1]
     if answer.endswith(")") and answer.count(")") > answer.count("(") and "[" not in answer and "]" not in answer:
@@ -163,7 +168,7 @@ def balanced(answer: str) -> str:
 
 
 def bare(answer: str, loose: str = _LOOSE, final: str = _FINAL) -> str:
-    """A statement without final punctuation, emphasis and math delimiters around the whole of it."""
+    """Strip final punctuation, emphasis and math delimiters from around an answer: "**$7$**." gives "7"."""
     while True:
         shorter = answer.lstrip(loose).rstrip(final)
         for opening, closing in MATH:
@@ -176,38 +181,38 @@ def bare(answer: str, loose: str = _LOOSE, final: str = _FINAL) -> str:
         answer = shorter
 
 
-# ---- "The answer is ..."
+# ---- Answers stated as "The answer is ..."
 
 _IS = r"[\s*_]++(?i:is|(?:should|must|would) be)\b(?:[ \t*_]*+[:\uff1a])?|[ \t*_]*+[:\uff1a]"
 _STATES = rf"(?<![A-Za-z0-9].)(?i:nswer)(?:{_IS})"
 HEADING = r"[#*_ \t]*+(?i:final answer)[*_ \t\r]*+(?=\n\s*+(?!is\b))"
 _MARKER = re.compile(rf"a{_STATES}|A{_STATES}|\n{HEADING}")
-"""Each branch begins with a letter as it is: so much faster to search for than without regard to case."""
+"""Matches an answer marker. Each branch starts with a literal character, which is much faster than ignoring case."""
 _ELSEWHERE = re.compile(
     r"\u7b54(?!\u3048)\u6848?[*_ ]*(?:\u662f|\u4e3a|\u70ba)?[*_ ]*[:\uff1a]?|\u7b54\u3048[*_ ]*(?:\u306f|[:\uff1a])"
     r"|\ub2f5[*_ ]*(?:\uc740|[:\uff1a])|(?i:\u043e\u0442\u0432\u0435\u0442)[*_ ]*[:\u2014\u2013-]"
     r"|(?i:r\u00e9ponse)(?: finale)?[*_ ]*(?:est|:)"
 )
-"""The same in Chinese, Japanese, Korean, Russian and French."""
+"""Matches an answer marker in Chinese, Japanese, Korean, Russian or French."""
 
 
 def extract_final_answer(text: str, options: Options | None = None) -> str | None:
-    r"""The value behind the last "final answer is", "answer is" or "answer:", up to its reason or the sentence's end.
+    r"""Extract the value after the last "final answer is", "answer is" or "answer:".
 
-    Case, the article before, bold markers, a colon and line breaks after the words do not matter; a heading line
-    "Final Answer" counts as well, and so do the words for it in Chinese, Japanese, Korean, Russian and French. The
-    value may stand in a code fence, a quote, a list or an environment, behind a rule. What follows it is left out:
-    "72, since ...", "72 (seventy-two)", "$72$, which is even". The point of a decimal ends no sentence, an exclamation
-    mark does (a factorial stands in math: `$5!$`). Around the whole of it `$...$`, `$$...$$`, `\(...\)`, `\[...\]` and
-    emphasis are taken off, math at its start may reach over lines, and of a statement with a `\boxed{}` the box is the
-    answer. Only the last statement counts: when nothing follows it, the completion abstains.
+    - The marker can be in any case, in bold, or a "Final Answer" heading. Chinese, Japanese, Korean, Russian and French
+      markers are also recognized.
+    - The value can be inside a code fence, quote, list or LaTeX environment. Math at its start can span several lines.
+    - The value ends with its sentence or where an explanation begins, as in "72, since ..." or "72 (seventy-two)". A
+      decimal point does not end a sentence. An exclamation mark does, unless it is in math such as `$5!$`.
+    - If the statement contains a `\boxed{}`, the content of the box is the answer.
+    - Only the last marker counts. If nothing follows it, the completion abstains.
 
     Args:
-        text: one completion.
-        options: none are read.
+        text: The text of one completion.
+        options: Unused.
 
     Returns:
-        The value without surrounding whitespace and final punctuation; None when there is none.
+        The value without surrounding whitespace, math delimiters, emphasis or final punctuation, or None.
 
     Example:
         >>> extract_final_answer("The final answer is $x^2$. I hope it is correct.")
@@ -228,33 +233,36 @@ def extract_final_answer(text: str, options: Options | None = None) -> str | Non
     return read_value(text, marker.end())
 
 
-# ---- The letter of a choice
+# ---- Multiple-choice letters
 
 _OPEN = r"""(?:[\s*_"'(\[{$]|\\[(\[]|\\(?:text|mathrm|mathbf|rm|bf)[a-z]{0,2}\b|(?i:option|choice|letter)\b)*+"""
 _CLOSE = r"""(?:[\s*_"')\]}$.:!]|\\[)\]])*+"""
 _PUNCTUATION = r"""(?:[,;:!?)\]}$"<\u2013\u2014]|\.(?!\d)|\*(?!\w)|_(?![\w{])|'(?!\w)|\\[)\]\\]|\s*+\Z|[ \t\r]*+\n)"""
 _STATING = tuple((word[0], word[1:]) for lower in ("answer", "option", "choice") for word in (lower, lower.title()))
-"""The first letter apart and as it is: so much faster to search for than without regard to case."""
+"""Marker words, split into first letter and rest. A literal first letter is much faster than ignoring case."""
 _EACH = ("each", "every", "each answer")
-"""Before a word that states, all of six letters: "each option:" begins a discussion of them all."""
+"""Words that cancel a following marker: "each option:" introduces a discussion of all options.
+
+The lookbehind that uses them relies on every marker word having six letters.
+"""
 _AFTER_ARTICLE = r"(?:because|since|as|which|due|for|from)\b"
 _CHOICE_ELSEWHERE = ("\u7b54", "\u9009", "\u9078", "\ub2f5")
-"""Chinese, Japanese and Korean for "answer" and "choose"."""
+"""The characters for "answer" and "choose" in Chinese, Japanese and Korean."""
 _ARTICLES = "AI"
-"""Letters that are English words: followed by a further word they are no choice."""
+"""Letters that are also English words. They do not count as a choice if another word follows."""
 
 
 class ChoiceOptions(Options):
-    """Options of the multiple-choice extractor."""
+    """Options of the `choice` extractor."""
 
     letters: Annotated[str, Field(pattern="^[A-Z]{2,26}$")] = "ABCD"
-    """The letters that can be chosen, in capitals."""
+    """The valid option letters, in upper case."""
 
     @field_validator("letters")
     @classmethod
     def _check_letters(cls, letters: str) -> str:
         if len(set(letters)) < len(letters):
-            raise ValueError(f"every letter once, got {letters!r}")
+            raise ValueError(f"letters must not contain duplicates, got {letters!r}.")
         return letters
 
 
@@ -273,21 +281,21 @@ class _Patterns:
 
 
 def extract_choice(text: str, options: ChoiceOptions = _ABCD) -> str | None:
-    r"""The letter of a multiple-choice answer (as in GPQA), in upper case.
+    r"""Extract the letter of a multiple-choice answer, as used in GPQA.
 
-    Read in this order: the last `\boxed{}`, when it holds a letter (`C`, `\text{(C)}`, `C. Paris`); the last "answer
-    is", "answer:" (also "option", "choice") that a letter follows, then bold print at the end of the last line
-    (`**C**`, `**(C) Paris**`); a last line of nothing but a letter (`C`, `(C)`, `c.`), or that says "C is correct" or
-    "I choose C". The words for it in Chinese, Japanese and Korean count like "answer is". An "A" or "I" before a
-    further word is an English word, a small letter before a further word is none either, and where two letters are
-    named ("B and D", "(A, B)") or a list of them all begins ("each option: A) ...") none is chosen.
+    These formats are tried in order:
 
-    Args:
-        text: one completion.
-        options: the letters.
+    - The last box, if it starts with a letter: `C`, `\text{(C)}` or `C. Paris`.
+    - The last "answer is" or "answer:" that is followed by a letter. "option", "choice" and the Chinese, Japanese and
+      Korean equivalents also count.
+    - Bold text at the end of the last line: `**C**` or `**(C) Paris**`.
+    - A last line that holds only a letter, or that says "C is correct" or "I choose C".
+
+    "A", "I" and lower-case letters are not choices if another word follows. There is also no choice if two letters are
+    named ("B and D") or all options are being listed ("each option: A) ...").
 
     Returns:
-        One upper-case letter; None when none is chosen.
+        One upper-case letter from `options.letters`, or None.
 
     Example:
         >>> extract_choice("A is too small. The answer is (C).")
@@ -311,7 +319,7 @@ def extract_choice(text: str, options: ChoiceOptions = _ABCD) -> str | None:
 
 @lru_cache(maxsize=16)
 def choice_patterns(letters: str, states: str) -> _Patterns:
-    """What gives a letter, where `states` stands between a word like "answer" and it."""
+    """Compile the patterns that find one of `letters`. `states` matches the text between "answer" and the letter."""
     any_case = letters + letters.lower()
     articles = "".join(letter for letter in letters if letter in _ARTICLES)
     plain = "".join(letter for letter in letters if letter not in _ARTICLES)

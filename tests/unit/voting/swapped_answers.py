@@ -1,4 +1,4 @@
-"""What a worker process does to put one scorer of reasoning-gym to the test. Imported by name there."""
+"""Tests whether a reasoning-gym scorer can compare answers, by scoring each answer against those of other prompts."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SEED = 4000
 
 
 class Watched(dict[str, Any]):
-    """A dictionary that remembers being asked for what it does not have."""
+    """A dictionary that records whether a missing key was looked up."""
 
     was_asked = False
 
@@ -36,7 +36,7 @@ class Watched(dict[str, Any]):
 
 
 def verdict(task: str, seed: int = SEED) -> str:
-    """The word fair, or that of the reason why not: one of REASONS, or partial_score."""
+    """Classify a task's scorer as "fair", "partial_score" or one of the keys of `REASONS`."""
     answers = list(islice(different_answers(task, seed), 2))
     if len(answers) < 2:
         return "needs_metadata" if asks_for_more(task, '{"a": 1}') else "not_generated"
@@ -55,7 +55,7 @@ def verdict(task: str, seed: int = SEED) -> str:
 
 
 def different_answers(task: str, seed: int) -> Iterator[str]:
-    """Answers of the task's own entries, each once; the empty one is left out (it abstains), and so is no answer."""
+    """Yield the distinct, non-empty answers of a task's generated entries."""
     data_set, configuration = load_tasks()[task]
     entries = data_set(configuration(seed=seed, size=NUM_ENTRIES))
     seen = {None, ""}
@@ -67,7 +67,7 @@ def different_answers(task: str, seed: int) -> Iterator[str]:
 
 
 def asks_for_more(task: str, answer: str) -> bool:
-    """Whether the scorer looks for anything in the entry but the answer."""
+    """Return whether the scorer looks up anything in the entry other than the answer."""
     data_set, configuration = load_tasks()[task]
     metadata = Watched()
     entry = Watched(answer=answer, metadata=metadata)
@@ -79,7 +79,7 @@ def asks_for_more(task: str, answer: str) -> bool:
 
 
 def near_misses(answer: str) -> set[str]:
-    """Answers one slip away: the other sign, 2 percent off, the first or last word, line or item missing."""
+    """Return slightly wrong answers: the opposite sign, 2 percent off, or the first or last item missing."""
     made: set[str] = set()
     if re.fullmatch(r"-?[0-9]+(\.[0-9]+)?", answer) and Decimal(answer):
         made |= {answer[1:] if answer.startswith("-") else "-" + answer, str(Decimal(answer) * Decimal("1.02"))}

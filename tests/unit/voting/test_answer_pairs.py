@@ -1,4 +1,4 @@
-"""How often the mathematical equivalence disagrees with a careful reader, over a corpus of pairs of answers."""
+"""Compares the `math_verify` equivalence with a corpus of labelled answer pairs."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ _KNOWN = {
     (r"\textbf{(D)}\ 12", "12"),
     (r"17 \text{ (since } 17 \text{ is prime)}", "17"),
 }
-"""Judged wrongly, and known to be; all of them are equal for a reader. A change here is a change of behaviour."""
+"""Pairs that are labelled as equal but known to be judged unequal. Changing this set means changing behavior."""
 _NUMERALS = {("1011_2", "1011"), ("777_8", "777"), ("25_{6}", "25")}
-"""Equal by convention: who is asked for a numeral writes it with its base or without."""
+"""Pairs that Quorum treats as equal by convention, because a numeral can be written with or without its base."""
 _READER = {(row["first"], row["second"]): row["equal"] for row in rows("answer_pairs")}
-"""Whether a careful reader holds the two of a pair equal."""
+"""The expected verdict for each pair in the corpus."""
 
 
 def _verdicts(pairs: Sequence[tuple[str, str]]) -> list[bool]:
-    """Whether `math_verify` holds the two of each pair equal, from one worker."""
+    """Return whether `math_verify` finds each pair equal, using a single worker."""
     same: Any = make_equivalence(Plugin(name="math_verify"))
     keys = [(same.key(first), same.key(second)) for first, second in pairs]
     asked = [(one, two) for one, two in keys if one != two and is_comparable(one) and is_comparable(two)]

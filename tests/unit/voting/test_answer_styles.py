@@ -1,6 +1,7 @@
-"""An answer depends on what is answered, and not on how: every style of tests/data/answer_styles.jsonl, one a line.
+"""Tests that the extracted answer does not depend on the style in which a completion presents it.
 
-`{}` stands for the answer. tests/data/abstentions.txt lists who reads nothing in which style: it should get shorter.
+Each line of tests/data/answer_styles.jsonl is a template in which `{}` stands for the answer.
+tests/data/abstentions.txt lists the styles in which each extractor finds no answer. That list should only shrink.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ WRITTEN = {
     "matrices": [r"\begin{bmatrix}1 & 2\\3 & 4\end{bmatrix}", r"\begin{bmatrix}9 & 8\\7 & 4\end{bmatrix}"],
     "names and dates": ["Mt. Everest", "Mt. Fuji", "2023-05-01", "2023-05-02"],
 }
-"""Read differently by different extractors; a piece of one must not stand for all."""
+"""Answers that extractors may read differently. Different answers must still never give the same result."""
 READERS = sorted(
     name for name in EXTRACTORS if name not in VERBATIM | {"choice", "json_field"} and not name.endswith("_1")
 )
@@ -70,7 +71,7 @@ def test_one_answer_in_all_styles_is_one_answer(kind: str) -> None:
 
 def test_who_abstains_where_is_known() -> None:
     lines = []
-    for name in ("chain", "final_answer", "last_number"):  # the others look for a mark of their own
+    for name in ("chain", "final_answer", "last_number"):  # The other extractors need a specific marker.
         extract = make_extractor(Plugin(name=name))
         for style in STYLES:
             silent = [

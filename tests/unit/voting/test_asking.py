@@ -1,4 +1,4 @@
-"""What is asked of workers and what is remembered: a pool without processes counts the jobs."""
+"""Tests the scheduling and caching of worker jobs, using a fake pool that records them."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ DONE, SLOW, TIMED_OUT, EXPIRED = JobStatus.DONE, JobStatus.SLOW, JobStatus.TIMED
 
 
 class CountingPool:
-    """Answers at once by the subject's first letter: quick, slow or hanging, "e" is an error. Keeps what it was asked.
+    """A fake worker pool that records its jobs.
 
-    A slow job takes `slow_seconds` of wall time and a hanging one `hang_seconds`, in the slow lane alone.
+    The first letter of a job's subject sets its behavior: "q" is quick, "s" is slow, "h" hangs and "e" fails. In the
+    slow lane, a slow job takes `slow_seconds` and a hanging job takes `hang_seconds`.
     """
 
     def __init__(self, slow_seconds: float = 0.0, hang_seconds: float = 0.0) -> None:
@@ -59,12 +60,12 @@ class CountingPool:
 
 
 def asking(*subjects: str, function: str = "f", settings: tuple[Any, ...] = (), **options: Any) -> Steps[list[Any]]:
-    """Steps that ask once and return what they are told."""
+    """Yield one request for the given subjects and return its results."""
     return (yield Ask(function, tuple((subject,) for subject in subjects), settings, **options))
 
 
 def run(asker: Asker, *groups: Steps[Any], wall_seconds: float = 60.0) -> list[Any]:
-    """What the groups' steps return, all of them at once."""
+    """Run the generators of several groups concurrently and return their values."""
 
     async def all_of_them() -> list[Any]:
         return list(await asyncio.gather(*(asker.run(group, wall_seconds) for group in groups)))
@@ -163,7 +164,7 @@ def test_a_groups_wall_deadline_ends_it_alone_and_what_expired_is_tried_again() 
 
     started = time.monotonic()
     late, other = asyncio.run(two_groups())
-    assert time.monotonic() - started < 25, "and not the 30 s of what hangs"
+    assert time.monotonic() - started < 25, "the call must not wait for the 30 s job"
     assert statuses(late)[:2] == [EXPIRED, DONE]
     assert statuses(other) == [DONE, DONE]
     pool.seconds["h"] = 0.0

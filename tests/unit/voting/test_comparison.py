@@ -1,4 +1,4 @@
-"""Answers as people of many countries and trades write them: which are the same, and which are not."""
+"""Tests the comparison of answers that use international notation and units."""
 
 from __future__ import annotations
 

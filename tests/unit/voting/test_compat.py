@@ -1,7 +1,7 @@
-"""Agreement with the published SRT and TTRL implementations, against formulas of their own in this file.
+"""Compares the `srt_compat` and `ttrl_compat` rules with independent reference implementations in this file.
 
-Sources: "Can Large Reasoning Models Self-Train?" (arXiv 2505.21444), reward manager self_learning.py; TTRL
-(arXiv 2504.16084).
+The references follow the reward manager self_learning.py of "Can Large Reasoning Models Self-Train?" (arXiv
+2505.21444), and TTRL (arXiv 2504.16084).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from tests.builders import make_completion, make_group
 from tests.votes import RAW, answer_all, pool_of, section_of, tally_of
 
 Verify = Callable[[str, str], Any]
-"""(label or answer, text) -> whether they are equal."""
+"""A function that returns whether a label matches an answer or a response text."""
 
 
 def _last_box(text: str, options: Options) -> str | None:
@@ -38,14 +38,14 @@ def _last_box(text: str, options: Options) -> str | None:
 
 
 LAST_BOX = BoundExtractor("last_box", Options(), True, _last_box)
-"""The official extraction on texts without nested braces: the last box as it stands, an empty one included."""
+"""Mimics the official extraction for texts without nested braces: the last box verbatim, even if it is empty."""
 
 
-# ---- the formulas
+# ---- Reference implementations
 
 
 class Official(NamedTuple):
-    """What the official code makes of one prompt's responses; without labels there is no KL penalty."""
+    """The official SRT result for one prompt. If `labels` is empty, the KL penalty is masked out."""
 
     majority: str | None
     fraction: float
@@ -56,10 +56,10 @@ class Official(NamedTuple):
 def official_srt(
     answers: Sequence[str | None], texts: Sequence[str], verify: Verify, *, threshold: float = 0.0, soft: bool = False
 ) -> Official:
-    """Votes by equal strings among the parsed, rewards by a search in the whole response."""
+    """Vote by string equality among the parsed answers, and reward responses that `verify` matches with the label."""
     counts = Counter(answer for answer in answers if answer is not None)
     shares = {answer: number / sum(counts.values()) for answer, number in counts.items()}
-    majority = max(shares, key=lambda answer: shares[answer], default=None)  # the first of several
+    majority = max(shares, key=lambda answer: shares[answer], default=None)  # Ties go to the first answer.
     fraction = shares.get(majority, 0.0)
     labels = shares if soft else {majority: 1.0} if majority is not None and fraction >= threshold else {}
     rewards = [sum(weight * bool(verify(label, text)) for label, weight in labels.items()) for text in texts]
@@ -67,14 +67,15 @@ def official_srt(
 
 
 def officially_kept(fractions: Sequence[float], is_gold: Sequence[bool], keep: float) -> set[int]:
-    """Gold prompts first, then the others by majority fraction; int(N * keep) of them, equals in their order."""
+    """Return the `int(N * keep)` kept prompts: those with gold labels first, then by majority fraction and order."""
     ranked = sorted(range(len(fractions)), key=lambda i: -2.0 if is_gold[i] else -fractions[i])
     return set(ranked[: int(len(fractions) * keep)])
 
 
 def official_ttrl(answers: Sequence[str | None], verify: Verify) -> tuple[str | None, float, list[float]]:
-    """TTRL's label, its ratio and the rewards: the most common answer, the first of several, labels all; its ratio is
-    one of all rollouts."""
+    """Return TTRL's label, majority ratio and rewards. Ties go to the first answer, and the ratio counts all
+    rollouts.
+    """
     distinct = list(dict.fromkeys(answer for answer in answers if answer is not None))
     label = max(distinct, key=answers.count, default=None)
     if label is None:
@@ -83,7 +84,7 @@ def official_ttrl(answers: Sequence[str | None], verify: Verify) -> tuple[str | 
     return label, answers.count(label) / len(answers), rewards
 
 
-# ---- ours
+# ---- Helpers for running Quorum's rules
 
 
 def _section(rule: str, **fields: Any) -> VotingSection:
@@ -104,7 +105,7 @@ def _tallied(group: RolloutGroup) -> Tally:
 
 
 def _scored(groups: Sequence[RolloutGroup], section: VotingSection, verify: Verify) -> list[ScoredGroup]:
-    """The groups that stay in the batch, scored; `verify` answers what the rule asks of workers."""
+    """Score the groups that stay in the batch, using `verify` in place of worker processes."""
     tallies = [_tallied(group) for group in groups]
     decided = resolve(tallies, section)
     return [
@@ -115,7 +116,7 @@ def _scored(groups: Sequence[RolloutGroup], section: VotingSection, verify: Veri
 
 
 def _group(responses: Sequence[tuple[str | None, str, bool]], group_id: int = 0) -> RolloutGroup:
-    """Responses given as (content of the last box, prose before it, whether it was cut)."""
+    """Build a group from (content of the last box, text before it, whether it was truncated) for each response."""
     return make_group(
         [
             make_completion(
@@ -135,7 +136,7 @@ def _texts(group: RolloutGroup) -> list[str]:
 
 
 def _chance(seed: int) -> Verify:
-    """A relation that is neither symmetric nor transitive nor even reflexive, the same for the same arguments."""
+    """Return a deterministic pseudo-random relation that need not be reflexive, symmetric or transitive."""
 
     def verify(label: str, text: str) -> bool:
         return hashlib.blake2b(f"{seed}/{label}/{text}".encode(), digest_size=1).digest()[0] % 3 == 0
@@ -144,12 +145,12 @@ def _chance(seed: int) -> Verify:
 
 
 def _own_box(label: str, text: str) -> bool:
-    """Equality of strings: the label is what the response boxes."""
+    """Return whether the response's last box contains exactly the label."""
     return _last_box(text, Options()) == label
 
 
 def _mentioned(label: str, text: str) -> bool:
-    """The label stands anywhere in the response."""
+    """Return whether the label occurs as a word anywhere in the response."""
     return label.strip() in re.split(r"[\s{}]+", text)
 
 
@@ -225,7 +226,7 @@ def test_ttrl_compat_scores_like_ttrl(responses: Any, verify: Verify) -> None:
         assert paid == official_ttrl(answers, compare)
 
 
-# ---- their traps, by name
+# ---- Specific quirks of the original implementations
 
 
 def test_soft_labels_apply_whatever_the_threshold_margin_and_tie() -> None:
@@ -253,7 +254,7 @@ def test_what_is_not_judged_in_time_is_paid_nothing_and_counted() -> None:
     assert (failed.rewards.tolist(), failed.num_unjudged) == ([0] * 4, 4)
 
 
-# ---- with math-verify itself
+# ---- Tests with the real math-verify
 
 
 def _official_verify(label: str, text: str) -> bool:

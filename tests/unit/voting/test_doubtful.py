@@ -1,4 +1,4 @@
-"""Winners that are no answers, or pieces of one, are noticed without a reference."""
+"""Tests that misextracted winning answers are detected without ground truth."""
 
 from __future__ import annotations
 

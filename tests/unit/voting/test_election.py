@@ -1,4 +1,4 @@
-"""Who is elected by whose votes, what a step drops, and which completions are trained on."""
+"""Tests label selection, group filtering and the choice of completions to train on."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ BELOW_THRESHOLD, KEEP_FRACTION = EndState.BELOW_THRESHOLD, EndState.KEEP_FRACTIO
 
 
 def _with_agreement(size: int, k: int = 10, group_id: int = 0, **jury: Any) -> Tally:
-    """A group of k of which `size` agree on 7 and nobody else answers."""
+    """Return the tally of k completions, of which `size` answer 7 and the rest abstain."""
     return tally_of(["7"] * size + [None] * (k - size), group_id=group_id, **jury)
 
 
@@ -281,7 +281,7 @@ def test_chance_is_the_seeds_and_the_groups(choose: str) -> None:
 
 
 def test_completions_of_outlying_low_entropy_are_left_out_of_those_chosen() -> None:
-    """Sorted 0.1, 0.5, 1, 1, 2, 2: Q1 = 0.625, Q3 = 1.75, so Q1 - 0.5 * IQR = 0.0625 and Q1 - 0.25 * IQR = 0.34375."""
+    """The quartiles are 0.625 and 1.75, so the cutoff is 0.0625 at 0.5 IQR and 0.34375 at 0.25 IQR."""
     tally = replace(tally_of(["7"] * 6), entropies=(1.0, 0.1, 2.0, 0.5, 1.0, 2.0))
     assert not too_certain(tally, 0.5).any()
     assert np.flatnonzero(too_certain(tally, 0.25)).tolist() == [1]

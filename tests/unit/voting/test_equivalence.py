@@ -1,4 +1,4 @@
-"""Sameness of answers: exact after normalisation, by equal strings, by a user's function, mathematical in workers."""
+"""Tests the exact, custom and mathematical equivalences."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_case_counts_unless_told_otherwise() -> None:
     assert tally_of(["Paris", "PARIS."], equivalence=ignoring).sizes == (2,)
 
 
-# ---- a user's function, without workers
+# ---- Custom comparison functions, run without workers
 
 _USERS = Pairwise("module:function")
 
@@ -74,7 +74,7 @@ def test_a_comparison_that_fails_or_says_something_else_than_true_counts_as_uneq
         assert relation == Relation((ANSWERED, ANSWERED), frozenset(), int(isinstance(verdict, JobStatus)))
 
 
-# ---- mathematics, in workers
+# ---- math-verify in worker processes
 
 MATH = make_equivalence(Plugin(name="math_verify"))
 

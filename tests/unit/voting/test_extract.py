@@ -1,4 +1,4 @@
-"""The registry of extractors: chosen, bound, chained, called by workers, and linear where they say so."""
+"""Tests the extractor registry: option binding, chains, calls from workers and linear running time."""
 
 from __future__ import annotations
 
@@ -105,7 +105,10 @@ def test_an_empty_raw_box_is_no_answer_of_a_chain() -> None:
     [
         (["boxed", "last_numbr"], r"options\.of\.1: no plug-in is called 'last_numbr'; did you mean 'last_number'\?"),
         (["chain", {"name": "chain", "options": {"of": ["bxed"]}}], r"of\.1: .*'bxed'; did you mean 'boxed'"),
-        ([{"name": "regex", "options": {"pattern": "("}}], r"of\.0: regex\.options\.pattern: not a regular expression"),
+        (
+            [{"name": "regex", "options": {"pattern": "("}}],
+            r"of\.0: regex\.options\.pattern: .*not a valid regular expression",
+        ),
         ([{"name": "regex", "options": {"pattern_": "("}}], r"did you mean regex\.options\.pattern"),
         ([], r"options\.of: .*at least 1"),
         ([7], r"options\.of\.0"),

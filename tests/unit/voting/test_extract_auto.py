@@ -1,4 +1,4 @@
-"""The default extractor reads what a careful reader sees."""
+"""Tests the default extractor, `auto`, on completions in many formats."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from quorum.voting.extractors.auto import extract_auto
 
 PLAIN = Path(__file__).parents[2] / "data" / "plain_answers.jsonl"
-"""Lines of [completion, answer or null], made up in the ways of instruct models; model-labelled."""
+"""Model-labelled lines of [completion, answer or null], written in the style of instruct models."""
 
 
 def test_plain_answers_are_read_as_a_reader_does() -> None:
@@ -21,14 +21,14 @@ def test_plain_answers_are_read_as_a_reader_does() -> None:
 @pytest.mark.parametrize(
     ("text", "answer"),
     [
-        # Thoughts are no answer but for a mark at their end.
+        # A thinking block gives an answer only if it ends with an explicit marker.
         (r"<think>Perhaps \boxed{3}.</think>The answer is 7.", "7"),
         (r"<think>5 + 8 = 13, hence \boxed{13}.</think>", "13"),
         ("<think>\n6 + 9 = 15.\n\n**Answer: 15**", "15"),
         ("<think>Maybe the answer is 5? Let me check.", None),
         ("<|channel>thought\nMaybe A? No: it floats.<channel|>C", "C"),
         ("<think>Half of it is 22.\\end{think}\n<answer>22</answer>", "22"),
-        # Announced answers come first.
+        # Explicitly marked answers take priority.
         (r'{"reasoning": "\( k = 7 \), so the answer is 7", "answer": "a multiple of 7"}', "a multiple of 7"),
         ("The correct answer is option 3: Ann.\n\n<ANSWER>3</ANSWER>", "3"),
         ("So <answer>12", "12"),
@@ -40,21 +40,21 @@ def test_plain_answers_are_read_as_a_reader_does() -> None:
         (" 15\n\nQ: How many eggs are in 3 boxes of 8?\nA: 24\n\nQ:", "15"),
         ("So the answer is ] ).", "] )"),
         (r"\[ n^2 - 7 = 114 \quad \Rightarrow \quad n^2 = 12", None),
-        # A box in what a model asks itself afterwards is no answer.
+        # A box in a follow-up question that the model invents is ignored.
         ("The answer is 5.\n\nQuestion: What is 2 + 2?\nAnswer: \\boxed{4}", "5"),
         ("The answer is 5.</s> And then \\boxed{4}", "5"),
         ("The answer is 5.<|im_end|>\n<|im_start|>user\n2 + 2?<|im_end|>\n\\boxed{4}", "5"),
-        # Different shares of the same friends elect no number of friends.
+        # The result is extracted, not the given number of friends.
         ("That makes 12 stickers for each of the 6 friends.", "12"),
         ("Each of the 6 friends gets 15 stickers.", "15"),
-        # Characters that nobody expects change nothing.
+        # Unexpected characters do not break extraction.
         ("0¤", "0"),
         ("The total is 12 ¤.", "12"),
         ("It costs 3,1415 million.", "3,1415 million"),
         ("The answer is $..5", "$..5"),
         ("答案是)=9-3", ")=9-3"),
         ("\r\\alpha", "\\alpha"),
-        # Who, which and what direction are read.
+        # Names, objects and directions are extracted.
         ("So the toy on the left is the blue car.", "blue car"),
         ("Let us see who sits beside Ben. Therefore, Mia is sitting to the right of Ben.", "Mia"),
         ("After the second turn you are facing north.", "north"),
@@ -64,11 +64,11 @@ def test_plain_answers_are_read_as_a_reader_does() -> None:
         ("범인은 C입니다.", "C"),
         ("如果面向东，右转90度就是南方。", "南方"),
         ("The method is the same.", None),
-        # An announced answer may be replaced.
+        # A later correction replaces a stated answer.
         ("The answer is 8.\n\nWait, I forgot the 3 dogs. So there are 11 animals.", "11"),
         ("The answer is 8. Hmm, let me recount: 4 × 3 = 12. So it is 12.", "12"),
         ("The answer is 8. No, that is fine.", "8"),
-        # A text that breaks off gives its one calculation alone.
+        # A truncated text gives an answer only if it holds a single finished calculation.
         ("We need 3 boxes for the first day. For the second day, we look at the price", None),
         ("1. Each row has 6 seats.\n2. There are 4 rows.\n3.", None),
         ("First we take 40 - 12 = 28. Then we add the apples of the second day, 28 +", None),
@@ -76,7 +76,7 @@ def test_plain_answers_are_read_as_a_reader_does() -> None:
         ("The first shelf holds 9 books.\n\nNow, for the second shelf:\n- We", None),
         ("1. Count the chairs:\n\\[ 4 \\times 6 = 24 \\]\n\n2. Then, calculate the number of tables", None),
         ("He has 6 pens left, so he doesn't", None),
-        # What is said around an answer is none.
+        # Remarks around the answer are ignored.
         ("남은 사탕은 8개입니다.\n\n참고로, 처음에는 20개였습니다.", "8"),
         ("The trip takes 3 hours. This method works for any speed above 50 km/h.", "3"),
         ("### Conclusion\n\nIt is cheaper to take the bus.", None),
@@ -86,7 +86,7 @@ def test_plain_answers_are_read_as_a_reader_does() -> None:
         ("Yes, the house was built in 1912.", "Yes"),
         ("Answer: (A) wood (C) glass", None),
         ("每人得到12张贴纸。所以4个朋友一共有48张。", "48"),
-        # An announced answer is read without what is around it.
+        # Currency signs, labels and surrounding words are stripped from a stated answer.
         ("Final answer: $1,250", "1250"),
         ("**Final Answer:** $\\$75$", "75"),
         ("Resposta final: R$ 1.500", "1.500"),

@@ -1,4 +1,4 @@
-"""Boxes, tags and numbers are read as documented, and as the code that they follow."""
+"""Tests the box, tag and last-number extractors, and compares them with the implementations that they mimic."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_boxed_raw_keeps_what_the_official_code_keeps(text: str, answer: str | N
 
 
 def _official_reading(text: str) -> str | None:
-    """The documented behaviour of the official extraction, character by character."""
+    """Reproduce the documented behavior of the official extraction, character by character."""
     if "\\boxed " in text:
         return text.split("\\boxed ")[-1].split("$")[0]
     found = list(re.finditer(r"\\boxed", text))
@@ -188,7 +188,7 @@ def test_a_tag_is_given_by_its_name_alone(tag: str) -> None:
 
 @pytest.fixture(scope="module")
 def reasoning_gym_extraction() -> Any:
-    """`reasoning_gym.utils.extract_answer`; importing the package takes seconds."""
+    """Load only `reasoning_gym.utils.extract_answer`, because importing the whole package takes seconds."""
     package = importlib.util.find_spec("reasoning_gym")
     if package is None or package.origin is None:
         pytest.skip("reasoning-gym is not installed")

@@ -1,4 +1,4 @@
-"""Answers by the user's pattern and from JSON; wrong options say what is wrong."""
+"""Tests the regex and JSON extractors and the validation of their options."""
 
 from __future__ import annotations
 
@@ -39,10 +39,19 @@ def test_regex_reads_the_group_of_the_match_that_counts(options: dict[str, Any],
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"pattern": "(x"}, r"options\.pattern: not a regular expression: missing \).* position 0, got '\(x'"),
-        ({"pattern": "(?P<a>x)", "group": "b"}, r"options\.group: the pattern has no group called 'b' \(known: a\)"),
-        ({"pattern": "(x)", "group": "b"}, r"options\.group: .*it names none"),
-        ({"pattern": "(x)", "group": 2}, r"options\.group: the pattern has 1 groups \(0 is the whole match\), got 2"),
+        (
+            {"pattern": "(x"},
+            r"options\.pattern: The pattern is not a valid regular expression: missing \).* position 0\. Got '\(x'",
+        ),
+        (
+            {"pattern": "(?P<a>x)", "group": "b"},
+            r"options\.group: The pattern has no group called 'b'\. .*named groups: a",
+        ),
+        ({"pattern": "(x)", "group": "b"}, r"options\.group: .*no named groups"),
+        (
+            {"pattern": "(x)", "group": 2},
+            r"options\.group: group must be between 0 \(the whole match\) and 1 .*, got 2",
+        ),
         ({"pattern": "(x)", "group": -1}, r"options\.group: .*got -1"),
         ({"pattern": "(x", "group": 1}, r"options\.pattern"),
         ({"pattern_": "x"}, r"did you mean voting\.extractor\.options\.pattern"),

@@ -1,4 +1,4 @@
-"""Answers stated in words: the final answer of a sentence, the letter of a multiple choice."""
+"""Tests the extractors for stated final answers and multiple-choice letters."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ _LIST = "A) 1 eV is too small.\nB) 2 eV is too.\nC) 3 eV fits.\n\n"
         ("I compare them.\n\n (C).  \n", "C"),
         ("A", "A"),
         ("选项A错误；选项B错误；选项C正确；选项D错误", "C"),
-        # A list of all options chooses none of them.
+        # A list of all options is not a choice.
         (f"Let's analyze each option:\n\n{_LIST}Therefore, option C is correct.", "C"),
         (f"Let's analyze each option:\n\n{_LIST}**B) 2 eV**", "B"),
         (f"Let's look at every answer choice:\n{_LIST}**B) 2 eV**", "B"),

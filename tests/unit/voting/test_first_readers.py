@@ -1,4 +1,4 @@
-"""Runs that the first release began are read, compared and paid as it did, to the bit."""
+"""Tests that the legacy extractors and equivalences reproduce the first release exactly."""
 
 from __future__ import annotations
 

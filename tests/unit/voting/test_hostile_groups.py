@@ -1,4 +1,4 @@
-"""Thousands of hostile answers, group by group through the whole tally: nothing hangs, crashes or swells."""
+"""Tallies thousands of hostile answers and checks that nothing hangs, crashes or leaks memory."""
 
 from __future__ import annotations
 
@@ -62,6 +62,6 @@ def test_hostile_groups_stay_under_their_wall_deadline_and_leak_no_memory() -> N
         seconds = asyncio.run(tally_all())
         assert len(seconds) == -(-NUM_TEXTS // K)
         assert max(seconds) < 3 * GROUP_SECONDS
-        assert Outcome.TIMED_OUT in outcomes, "some of it does run into the deadline"
+        assert Outcome.TIMED_OUT in outcomes, "some answers must reach the timeout"
     finally:
         phases.stop()

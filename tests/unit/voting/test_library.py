@@ -1,4 +1,4 @@
-"""`vote` and `Voting`: hand-counted votes, in and outside an event loop, and no process left behind."""
+"""Tests `vote` and `Voting`: their results, their use inside an event loop and the cleanup of workers."""
 
 from __future__ import annotations
 
@@ -171,7 +171,7 @@ def test_one_tally_is_decided_by_several_rules_and_compared_by_judges_of_their_o
         soft = mine.decide([HALVES, SEVENS], tallies, variant(mine.section, "soft"))
         judged = mine.decide([HALVES, SEVENS], tallies, variant(mine.section, "ttrl_compat", {"tie": "first"}))
         assert mine.pids
-        with pytest.raises(ValueError, match="another equivalence"):
+        with pytest.raises(ValueError, match="a different equivalence"):
             mine.decide([HALVES, SEVENS], tallies, variant(mine.section, options={"equivalence": "raw"}))
     assert [one.pseudo_label for one in soft] == [None, "7"]
     assert soft[0].rewards.tolist() == pytest.approx([1 / 3] * 3)
@@ -200,7 +200,7 @@ def test_ctrl_c_ends_the_vote_and_its_worker_processes(threads: None, monkeypatc
             vote([[r"\boxed{(a+)+$}", rf"\boxed{{{'a' * 40}b}}"]], section)
     finally:
         timer.cancel()
-    assert time.monotonic() - started < 50, "and not the 60 s of CPU time that a job may take"
+    assert time.monotonic() - started < 50, "the call must not wait for the job's 60 s CPU limit"
     assert servers() == before
 
 
@@ -235,10 +235,10 @@ def test_closing_ends_the_worker_processes_though_a_user_s_function_blocks_the_l
 @pytest.mark.parametrize(
     ("groups", "message"),
     [
-        (SEVENS, r"group 0 is one text.*vote\(\[texts\]\)"),
-        (r"\boxed{7}", "put it into a list"),
-        (make_group([[1]]), "put it into a list"),
-        ([SEVENS, ["a", 7]], "group 1, completion 1: expected a text, got int"),
+        (SEVENS, r"Group 0 is a single string.*vote\(\[texts\]\)"),
+        (r"\boxed{7}", "Wrap it in a list"),
+        (make_group([[1]]), "Wrap it in a list"),
+        ([SEVENS, ["a", 7]], "Completion 1 of group 1 must be a string, got int"),
     ],
 )
 def test_what_is_no_list_of_groups_is_named(groups: object, message: str) -> None:

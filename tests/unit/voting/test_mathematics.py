@@ -1,4 +1,4 @@
-"""Mathematical answers without and with a parser: their spelling, their kind, their value, and when two are one."""
+"""Tests the normalization, parsing and comparison of mathematical answers."""
 
 from __future__ import annotations
 
@@ -212,7 +212,7 @@ _decimals = st.builds(_decimal, st.integers(-(10**9), 10**9), st.integers(1, 6))
 
 
 def _math_verify(first: str, second: str) -> bool:
-    """The verdict of math-verify as it is, in either direction."""
+    """Return whether math-verify itself finds two answers equal in either direction."""
     from math_verify import parse, verify
     from math_verify.parser import ExprExtractionConfig, LatexExtractionConfig
 
@@ -256,7 +256,7 @@ def test_small_numbers_must_agree_in_their_digits_and_not_only_be_small() -> Non
 
 
 _LIMIT = 1000
-"""Longer answers do not get as far as being read: the equivalence's default."""
+"""The default `max_answer_characters` of the equivalence. Longer answers are never parsed."""
 
 
 @pytest.mark.parametrize(

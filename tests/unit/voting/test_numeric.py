@@ -1,4 +1,4 @@
-"""Reading a whole answer as one number, and equality within a tolerance."""
+"""Tests parsing an answer as one number, and comparing numbers within a tolerance."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""All parts of a vote on one event loop, with users' own plug-ins, which may hang, raise and crash."""
+"""Tests `Phases` and `Voter` on one event loop, including custom plug-ins that hang, raise or crash."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from tests.votes import boxed_group, section_of
 from tests.worker_processes import is_running, left_after
 
 HANGING = r"\int \frac{1}{x^5+x+1} dx"
-"""Evaluating it never ends."""
+"""An expression whose evaluation never finishes."""
 ANSWERED, UNPARSED, TIMED_OUT, ERROR = Outcome.ANSWERED, Outcome.UNPARSED, Outcome.TIMED_OUT, Outcome.ERROR
 
 
 class Voted:
-    """Phases with their event loop, stopped at the end of a `with` block."""
+    """A context manager that owns a `Phases` object and its event loop."""
 
     def __init__(self, plugins: tuple[str, ...] = (), **fields: Any) -> None:
         self.loop = asyncio.new_event_loop()
@@ -89,7 +89,7 @@ def test_a_group_that_hangs_does_not_delay_the_others() -> None:
 
         tallies = math.loop.run_until_complete(tally_all())
     in_time = [group_id for group_id, at in finished.items() if finished[11] - at > 0.2]
-    assert len(in_time) >= 15, "a busy machine may put single others into the slow lane, too"
+    assert len(in_time) >= 15, "a busy machine may move a few other groups to the slow lane"
     assert {made.sizes for made in tallies if made.group_id != 11} == {(2, 1)}
     assert tallies[9].outcomes == (ANSWERED, TIMED_OUT, ANSWERED, ANSWERED)
 
@@ -105,7 +105,7 @@ def test_company_that_hangs_does_not_change_what_becomes_of_a_slow_sound_answer(
     assert {tally.outcomes for tally in others} == {(TIMED_OUT,)}
 
 
-# ---- the replica, without Ray
+# ---- The voting replica, without Ray
 
 
 def test_a_voter_tallies_and_rewards_without_ray_and_without_processes() -> None:
@@ -139,7 +139,7 @@ def test_a_jury_comes_as_groups_or_as_revealed_labels() -> None:
     assert asyncio.run(voter.tally_group(group)).jury == ()
 
 
-# ---- users' own plug-ins
+# ---- Custom plug-ins
 
 MODULE = """
 import os, time
@@ -234,7 +234,7 @@ def test_a_group_past_its_wall_deadline_has_timed_out_and_other_groups_go_on() -
         made.phases.pool.start()
         started = time.monotonic()
         sleeping, hanging, other = made.tally_at_once([_group(*each, group_id=i) for i, each in enumerate(texts)])
-        assert 2.0 <= time.monotonic() - started < 25, "and not the 30 s of CPU time that a job may take"
+        assert 2.0 <= time.monotonic() - started < 25, "the call must not wait for the job's 30 s CPU limit"
         assert sleeping.outcomes[0] is TIMED_OUT
         assert hanging.outcomes == (ANSWERED, TIMED_OUT)
         assert (other.outcomes, other.sizes) == ((ANSWERED, ANSWERED), (2,))

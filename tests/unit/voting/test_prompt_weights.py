@@ -1,4 +1,4 @@
-"""Gates on agreement, and groups weighed by their prompts' past, computed by hand."""
+"""Tests the agreement filter and the weighting of groups by prompt history against explicit expected values."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def _of_ten(size: int) -> list[str | None]:
     return [*["7"] * size, *[str(100 + i) for i in range(10 - size)]]
 
 
-# ---- gate
+# ---- The agreement filter (`voting.gate`)
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,9 @@ def test_a_tie_that_the_soft_rule_pays_does_not_slip_through_the_gate() -> None:
     assert _decided(tied, rule="soft", gate={"min_agreement": 0.6}).end_state is BELOW
     assert _decided(tied, rule="soft", gate={"min_agreement": 0.5}).end_state is None
     restrained = _decided(["1", "2", "3", "4"], rule="restrain", gate={"min_agreement": 0.6})
-    assert restrained.end_state is None and restrained.penalty, "it is trained on for having no majority"
+    assert restrained.end_state is None and restrained.penalty, (
+        "the penalty for lacking a majority must still be trained on"
+    )
 
 
 def test_a_revealed_label_passes_the_gate_and_a_vote_beside_it_does_not() -> None:
@@ -65,7 +67,7 @@ def test_a_revealed_label_passes_the_gate_and_a_vote_beside_it_does_not() -> Non
     assert (other.end_state, other.provenance) == (ABOVE, "majority")
 
 
-# ---- a table of the model that the run started from
+# ---- Weights from the initial model's label table
 
 
 def test_a_group_weighs_by_its_prompts_agreement_in_the_table() -> None:
@@ -76,7 +78,7 @@ def test_a_group_weighs_by_its_prompts_agreement_in_the_table() -> None:
     assert _decided(["7"], prompts=prompts).weight == 1.0
 
 
-# ---- flips
+# ---- Label flips
 
 FLIPS = {"window": 4, "threshold": 0.3, "discount": 0.5, "minority_share": 0.0, "skip_share": 0.0}
 
@@ -124,7 +126,7 @@ def test_a_prompt_is_locked_again_when_it_changed_once_does_not_any_more_and_mos
     assert is_relocked(PromptPast("7", (True, *still), (0.4, 0.4, 0.7, 0.8, 0.9)), section)
     assert not is_relocked(PromptPast("7", (False, *still), (0.4, 0.4, 0.7, 0.8, 0.9)), section), "never changed"
     assert not is_relocked(PromptPast("7", (True, False), (0.9,) * 3), section), "no full window yet"
-    assert not is_relocked(PromptPast("7", (True, False, True, False), (0.9,) * 5), section), "changes still"
+    assert not is_relocked(PromptPast("7", (True, False, True, False), (0.9,) * 5), section), "still flipping"
     assert not is_relocked(PromptPast("7", (True, *still), (0.9, 0.9, 0.7, 0.7, 0.7)), section), "not above 0.7"
 
 
@@ -153,7 +155,7 @@ def test_pasts_that_are_not_one_per_group_are_refused() -> None:
         resolve([tally_of(["7"])] * 2, section_of(), StepContext(0, (PromptPast(),)))
 
 
-# ---- answers of earlier visits
+# ---- Votes from earlier steps
 
 
 def test_what_a_prompt_was_answered_at_earlier_visits_votes_again() -> None:
@@ -162,7 +164,7 @@ def test_what_a_prompt_was_answered_at_earlier_visits_votes_again() -> None:
     assert made == tally_of(["9", "9", "9", "7", None], jury=["7"] * 4 + ["8"], provenance="remembered")
     decided = decide(made, labels="remembered")
     assert (decided.pseudo_label, decided.agreement, decided.provenance) == ("7", 0.5, "remembered")
-    assert recalled(made, past) == made, "a stored tally has its jury already"
+    assert recalled(made, past) == made, "recalling must not add the past votes twice"
     assert decide(recalled(tally, PromptPast()), labels="remembered").provenance == "majority"
 
 
@@ -176,4 +178,4 @@ def test_an_answer_that_is_lost_wins_without_anybody_to_be_paid() -> None:
 
 def test_earlier_answers_are_known_by_their_text_alone() -> None:
     assert check(section_of(labels="remembered")) == []
-    assert "use exact or raw" in check(section_of(labels="remembered", equivalence="numeric"))[0]
+    assert "Set voting.equivalence to exact or raw" in check(section_of(labels="remembered", equivalence="numeric"))[0]

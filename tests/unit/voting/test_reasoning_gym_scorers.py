@@ -1,4 +1,4 @@
-"""Scorers of reasoning-gym as an equivalence: what counts as the same, what never runs, which tasks are refused."""
+"""Tests reasoning-gym scorers as an equivalence, including that answers are never executed as code."""
 
 from __future__ import annotations
 
@@ -85,9 +85,11 @@ def test_an_unfair_task_is_refused_with_its_reason_and_the_way_out(task: str) ->
 
 def test_an_unknown_task_names_the_nearest() -> None:
     assert "did you mean 'chain_sum'?" in str(check_task("chain_sums"))
-    assert "the nearest is 'rubiks_cube', whose scorer cannot compare two answers" in str(check_task("rubiks_cub"))
+    assert "the closest name is 'rubiks_cube', whose scorer cannot compare two answers" in str(check_task("rubiks_cub"))
     for task in ("chain_sums", "rubiks_cub", "quite another thing", ""):
-        assert f"no task {task!r}" in str(check_task(task)) and "use equivalence exact" in str(check_task(task))
+        assert f"Unknown reasoning-gym task {task!r}" in str(check_task(task)) and "use equivalence exact" in str(
+            check_task(task)
+        )
 
 
 def test_checking_a_task_imports_neither_reasoning_gym_nor_sympy() -> None:

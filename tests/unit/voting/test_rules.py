@@ -1,4 +1,4 @@
-"""What a vote weighs and what agreement pays, rule by rule, computed by hand."""
+"""Tests the vote weights and rewards of each rule against explicit expected values."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ ANSWERS = st.lists(st.sampled_from(["7", "8", "9", "10", None]), min_size=1, max
 
 
 def _paid(tally: Tally, rule: str = "majority", options: Any = (), **fields: Any) -> tuple[Resolution, list[float]]:
-    """The resolution and the rewards of one tally; zeros where nothing is paid."""
+    """Return the vote result and rewards of one tally. The rewards are zeros if the group receives none."""
     section = section_of(rule={"name": rule, "options": dict(options)}, **fields)
     made, chosen = make_rule(section.rule)
     [decided] = resolve([tally], section)
@@ -253,7 +253,7 @@ def test_a_small_sigma_is_majority_voting_and_divides_by_nothing() -> None:
 
 @given(answers=SEVERAL_ANSWERS)
 def test_one_reward_does_what_the_sum_of_losses_over_all_answers_does(answers: list[Any]) -> None:
-    """sum_j w_j A(1[answer = j]) for the estimators that are linear, and for GRPO's with `standardize`."""
+    """Check `sum_j w_j * A(answer == j)` for the linear estimators, and for GRPO with `standardize`."""
     tally, options = tally_of(answers), RestrainOptions(kappa=0)
     everybody = np.ones(len(answers), dtype=bool)
     weights = answer_weights(count(tally, "own"), options)
@@ -269,7 +269,7 @@ def test_one_reward_does_what_the_sum_of_losses_over_all_answers_does(answers: l
 
 
 OF_32 = ["7"] * 12 + ["8"] * 8 + ["9"] * 2 + ["10"] * 3 + [None] * 7
-"""p = .375, .25, .0625, .09375; the margin of 7 is exactly .125."""
+"""The four answers have vote fractions 0.375, 0.25, 0.0625 and 0.09375, so the winner's margin is exactly 0.125."""
 
 
 def _entropies(of_nine: float, of_ten: float) -> list[float]:
@@ -330,7 +330,7 @@ def _sequence(text: str) -> Any:
 
 
 def test_similarity_is_the_cosine_of_n_gram_counts() -> None:
-    # Pairs of letters: abab = {ab: 2, ba: 1}, abb = {ab: 1, bb: 1}, zz = {zz: 1}; one letter is a unit of its own.
+    # The bigram counts are abab = {ab: 2, ba: 1}, abb = {ab: 1, bb: 1} and zz = {zz: 1}. "z" is one short n-gram.
     alike = similarities([_sequence(text) for text in ("abab", "abb", "zz", "", "z")], 2)
     assert alike[0].tolist() == pytest.approx([1.0, 2 / math.sqrt(5 * 2), 0.0, 0.0, 0.0])
     assert alike[3].tolist() == [0.0] * 5
@@ -339,7 +339,7 @@ def test_similarity_is_the_cosine_of_n_gram_counts() -> None:
 
 
 def test_rewards_lie_in_their_bands_by_novelty_within_each_side() -> None:
-    # Letters alone (n=1). The label's side: aa, aa, ab, with cos(aa, ab) = 1/sqrt(2) = s. The other: cc, cd, s apart.
+    # With n=1, the majority is aa, aa and ab, and cos(aa, ab) = s. The minority is cc and cd, also with cosine s.
     s = 1 / math.sqrt(2)
     twins, odd = 1 - (0.5 * (1 + s) / 2 + 0.5 * 1), 1 - (0.5 * s + 0.5 * s)
     assert odd > twins
@@ -348,7 +348,7 @@ def test_rewards_lie_in_their_bands_by_novelty_within_each_side() -> None:
 
 
 def test_the_greatest_similarity_is_to_anybody_who_answered_and_the_mean_to_ones_own_side() -> None:
-    # aab of the label's side stands near aaab of the other; bcd of the label's side near nobody else.
+    # In the majority, aab is similar to the minority's aaab, whereas bcd is not similar to any other text.
     texts, answers = ["aab", "bcd", "aaab"], ["7", "7", "8"]
     near, far = 6 + 1, 1
     own = 1 / math.sqrt(5 * 3)
@@ -358,7 +358,7 @@ def test_the_greatest_similarity_is_to_anybody_who_answered_and_the_mean_to_ones
     ]
     assert novelty[1] > novelty[0]
     assert _novelty_paid(texts, answers, n=1)[:2] == [0.5, 1.0]
-    # By the mean alone both are equally novel.
+    # If only the mean similarity counts, both are equally novel.
     assert _novelty_paid(texts, answers, n=1, mean_share=1.0)[:2] == [0.75, 0.75]
 
 

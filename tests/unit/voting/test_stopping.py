@@ -1,4 +1,4 @@
-"""When completions that only vote may stop: never too early, at the first moment that is sure, and without a trace."""
+"""Tests that vote-only completions stop as soon as the label is certain, and that stopping changes no reward."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def _label(answers: Sequence[str | None], **elect: Any) -> str | None:
 
 
 def _group(answers: Sequence[str | None], stopped: Sequence[int] = ()) -> RolloutGroup:
-    """A group in which some completions were stopped after they had begun to box something."""
+    """Build a group in which the completions at the indices `stopped` were aborted after writing a box."""
     return make_group(
         [
             make_completion(i, [1], text=r"\boxed{9}", finish_reason="abort")
@@ -77,7 +77,7 @@ def test_a_majority_is_decided_exactly_when_no_answers_to_come_can_change_it() -
 def test_once_decided_nothing_to_come_changes_the_label_or_the_rewards_of_those_finished(
     name: str, finished: list[Any], one: list[Any], random: Any, tie: str, denominator: str
 ) -> None:
-    """The completions to come stand anywhere in the group, and are compared with being stopped there."""
+    """Insert the remaining completions at random positions, and compare finishing them with stopping them."""
     k = len(finished) + len(one)
     section = section_of(rule=name, elect={"tie": tie, "denominator": denominator})
     if not _is_decided(finished, k, section):
@@ -141,7 +141,7 @@ def test_agreement_and_margin_are_what_is_left_if_all_that_were_stopped_had_disa
 )
 def test_rules_and_equivalences_that_cannot_tell_are_refused_by_name(fields: Any, words: list[str]) -> None:
     [problem] = stop_problems(section_of(**fields))
-    assert problem.startswith("rollout.stop_decided: ")
+    assert problem.startswith("rollout.stop_decided: not supported with ")
     assert all(word in problem for word in [*words, "stop_decided=false"])
 
 
@@ -157,7 +157,8 @@ def test_a_users_rule_has_its_own_say_when_a_vote_is_decided(monkeypatch: pytest
     rule = replace(VOTE_RULES["majority"].target, decided=lambda options: lambda counts, remaining: max(counts) >= 3)
     monkeypatch.setitem(VOTE_RULES, "first_to_three", Entry(rule))
     section = section_of(rule="first_to_three")
-    assert [_is_decided(["7"] * 3, k, section) for k in (5, 6)] == [True, False]  # not before half have finished
+    # More than half of the group must have finished.
+    assert [_is_decided(["7"] * 3, k, section) for k in (5, 6)] == [True, False]
     assert not _is_decided(["7", "7", "8", "8"], 5, section)
 
 

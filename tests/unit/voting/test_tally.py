@@ -1,4 +1,4 @@
-"""Clusters of answers, and the scored groups and receipts that are made of them."""
+"""Tests answer clustering, and the scored groups and summaries built from the clusters."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from tests.builders import make_completion, make_group
 from tests.votes import BOXED, EXACT, RAW, answer_all, boxed, boxed_group, section_of, tally_of
 
 SLOW_READER = BoundExtractor("slow_reader", Options(), False, lambda text, options: None)
-"""An extractor that is not known to be linear: it is run in workers."""
+"""An extractor that is not marked as linear and therefore runs in workers."""
 ANSWERED, UNPARSED, TRUNCATED, STOPPED = Outcome.ANSWERED, Outcome.UNPARSED, Outcome.TRUNCATED, Outcome.STOPPED
 
 
 class Paired(Exact):
-    """An exact equivalence with further, arbitrary pairs of equal keys: in general not transitive."""
+    """An exact equivalence with additional pairs of equal keys. It need not be transitive."""
 
     def __init__(self, equal: set[frozenset[str]], failed: set[str] | None = None) -> None:
         super().__init__(ExactOptions())
@@ -49,7 +49,7 @@ class Paired(Exact):
 
 
 def _by_completion(made: Tally) -> list[tuple[str | None, Outcome, int, str | None]]:
-    """What each completion got, free of the numbering of clusters: answer, outcome, size and name of its cluster."""
+    """Return (answer, outcome, cluster size, representative) per completion, independent of cluster numbering."""
     return [
         (answer, outcome, made.sizes[c] if c >= 0 else 0, made.representatives[c] if c >= 0 else None)
         for answer, outcome, c in zip(made.answers, made.outcomes, made.cluster, strict=True)

@@ -1,4 +1,4 @@
-"""A section changed by a rule and options: where each name goes, and what is said of a wrong one."""
+"""Tests `variant`: which setting each option name changes, and the errors for invalid names."""
 
 from __future__ import annotations
 
@@ -50,17 +50,17 @@ def test_a_field_can_be_named_alone_because_no_two_sections_share_one() -> None:
     ("rule", "options", "message"),
     [
         ("sofft", {}, "no plug-in is called 'sofft'; did you mean 'soft'?"),
-        ("majority", {"weightt": "one"}, "no option is called 'weightt'; did you mean weight?"),
+        ("majority", {"weightt": "one"}, "Unknown option 'weightt'; did you mean weight?"),
         ("majority", {"keep_fracton": 1}, "did you mean keep_fraction?"),
         ("majority", {"elect.tiee": "first"}, "did you mean elect.tie?"),
         ("majority", {"gate.max_agrement": 0.9}, "did you mean gate.max_agreement?"),
-        ("format_only", {"weight": "one"}, "rule format_only has no options"),
+        ("format_only", {"weight": "one"}, "Rule format_only has no options"),
         ("majority", {"weight": "two"}, "voting.rule.options.weight"),
         ("majority", {"tie": "second"}, "voting.elect.tie"),
         ("majority", {"equivalence.strct": 1, "equivalence": "math_verify"}, "did you mean .*options.strict?"),
         ("majority", {"extractor": 7}, "voting.extractor.name"),
-        ("majority", {"service.num_workers": 7}, "no option is called 'service.num_workers'"),
-        ("ttrl_compat", {"no_signal": "drop"}, "use no_signal=keep"),
+        ("majority", {"service.num_workers": 7}, "Unknown option 'service.num_workers'"),
+        ("ttrl_compat", {"no_signal": "drop"}, "Set voting.batch.no_signal=keep"),
     ],
 )
 def test_a_wrong_name_or_value_is_named(rule: str, options: dict[str, object], message: str) -> None:

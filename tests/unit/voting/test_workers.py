@@ -1,4 +1,4 @@
-"""Real worker processes, really killed: lanes, deadlines, crashes, memory, their server and its owner."""
+"""Tests the worker pool with real processes: lanes, timeouts, crashes, memory limits and cleanup."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ def test_what_is_open_at_the_callers_deadline_is_expired_and_its_slow_worker_is_
         started = time.monotonic()
         assert made.statuses("re:fullmatch", [CATASTROPHE] * 3, budget=Budget(0.2)) == [EXPIRED] * 3
         assert made.values("operator:add", [(1, 1)], budget=Budget(5.0)) == [2]
-        assert time.monotonic() - started < 15, "a job had 20 s of CPU time"
+        assert time.monotonic() - started < 15, "the call must not wait for the job's 20 s CPU limit"
         assert left_after([slow], 1) == []
 
 
@@ -132,7 +132,7 @@ def test_short_jobs_spend_their_callers_time_too(pool: Pool) -> None:
     budget = Budget(10.0)
     for _ in range(4):
         assert pool.statuses("time:sleep", [(0.05,)] * 2, budget=budget) == [DONE] * 2
-    assert 5.0 < budget.seconds <= 9.8, "two at a time, each time 0.05 s"
+    assert 5.0 < budget.seconds <= 9.8, "four rounds of two parallel 0.05 s jobs must cost at least 0.2 s"
 
 
 def test_a_caller_that_is_cancelled_leaves_its_workers_to_others() -> None:
@@ -268,7 +268,7 @@ def test_a_server_that_dies_again_and_again_is_an_error_and_the_pool_can_be_used
     monkeypatch.syspath_prepend(tmp_path)
     with pool_of(num_workers=2) as made:
         started = time.monotonic()
-        with pytest.raises(VotingError, match=r"worker server \(pid \d+\) is gone"):
+        with pytest.raises(VotingError, match=r"worker server \(pid \d+\) died"):
             made.run("murder:parent", [()])
         assert time.monotonic() - started < 100
         assert made.pids == []

@@ -1,7 +1,8 @@
-"""Readers of the first release, under names that end in _1: stored runs go on with them, and `ttrl_compat` has them.
+"""The legacy extractors of the first release, registered under names that end in `_1`.
 
-What they return never changes, traps included. `voting/extractors/` has those that new runs read with; whoever changes
-there what stands here too gives these a copy of it as it was.
+Resumed runs from that release and the `ttrl_compat` preset use them, so their results must never change, even where
+they are wrong. They share helpers with the current extractors. Before you change such a helper, copy its old version
+into this module.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from quorum.voting.extractors.stated import (
 
 
 def after_thinking(text: str) -> str:
-    """What follows the last `</think>`, or the whole text without one, drafts of an unfinished thought included."""
+    """Return the text after the last `</think>`, or the whole text if there is none, even if thinking is unfinished."""
     return text.rpartition("</think>")[2]
 
 
@@ -42,7 +43,7 @@ _BOX = re.compile(rf"\\(?:boxed|fbox)(?:\s*+\{{|[ \t]*+({NUMBER_IN_BOX}))")
 
 
 def extract_boxed(text: str, options: Options | None = None) -> str | None:
-    r"""Content of the last `\boxed{}` or `\fbox{}`; none when that is empty or never closed."""
+    r"""Extract the content of the last `\boxed{}` or `\fbox{}`. Return None if it is empty or never closed."""
     text = after_thinking(text)
     start = text.rfind(_BRACED) + len(_BRACED)
     if start < len(_BRACED) or text.rfind("box", start) >= 0:
@@ -61,7 +62,7 @@ def extract_boxed(text: str, options: Options | None = None) -> str | None:
 
 
 def _last_box(text: str) -> re.Match[str] | None:
-    r"""The last `\boxed` or `\fbox` that is a box."""
+    r"""Find the last `\boxed` or `\fbox` that is followed by a brace or a number."""
     at = len(text)
     while (at := text.rfind("box", 0, at)) > 0:
         start = at - 2 if text[at - 1] == "f" else at - 1
@@ -75,7 +76,7 @@ _ABCD = ChoiceOptions()
 
 
 def extract_choice(text: str, options: ChoiceOptions = _ABCD) -> str | None:
-    r"""The letter of a multiple-choice answer, from a box, behind "answer is", in bold, or alone on the last line."""
+    """Extract a multiple-choice letter from a box, after "answer is", or from the last line."""
     text = after_thinking(text)
     patterns = choice_patterns(options.letters, _STATES)
     boxed = extract_boxed(text)
@@ -88,7 +89,7 @@ def extract_choice(text: str, options: ChoiceOptions = _ABCD) -> str | None:
 
 
 def extract_last_number(text: str, options: Options | None = None) -> str | None:
-    """The last number in the text, with its sign and without thousands separators."""
+    """Extract the last number in the text, with its sign and without thousands separators."""
     text = after_thinking(text)
     last = last_match(NUMBER, text)
     return signed(text, last.start(), last[0]) if last else None
@@ -96,7 +97,7 @@ def extract_last_number(text: str, options: Options | None = None) -> str | None
 
 _ANSWER_IS = rf"(?<![A-Za-z0-9].)(?i:nswer)(?:{_STATES})"
 _MARKER = re.compile(rf"a{_ANSWER_IS}|A{_ANSWER_IS}|\n{HEADING}")
-"""Each branch begins with a letter as it is: so much faster to search for than without regard to case."""
+"""Matches an answer marker. Each branch starts with a literal character, which is much faster than ignoring case."""
 _SKIPPED = re.compile(r"(?:[\s}]|[*_]++(?=\s))*+")
 _END_OF_SENTENCE = re.compile(r"""\n|</|<\||[.!?](?=[*_"'\u201d]*+(?:\s|\Z|<))|\u3002""")
 _LOOSE = SPACE + "*_"
@@ -104,7 +105,7 @@ _FINAL = _LOOSE + ".,;:"
 
 
 def extract_final_answer(text: str, options: Options | None = None) -> str | None:
-    """What follows the last "final answer is", "answer is" or "answer:", up to the end of the sentence or line."""
+    """Extract the rest of the sentence or line after the last "final answer is", "answer is" or "answer:"."""
     text = "\n" + after_thinking(text)
     marker = last_match(_MARKER, text)
     skipped = _SKIPPED.match(text, marker.end()) if marker else None
@@ -124,17 +125,17 @@ _ANSWER_TAG, _ANSWER_FIELD, _ABSTAIN = TagOptions(), JsonFieldOptions(), Reasoni
 
 
 def extract_answer_tags(text: str, options: TagOptions = _ANSWER_TAG) -> str | None:
-    """Content of the last closed tag."""
+    """Extract the content of the last closed answer tag after the thinking block."""
     return last_tag(after_thinking(text), options)
 
 
 def extract_json_field(text: str, options: JsonFieldOptions = _ANSWER_FIELD) -> str | None:
-    """A field of the last JSON object that has it."""
+    """Extract a field from the last JSON object that contains it."""
     return last_field(after_thinking(text), options)
 
 
 def extract_reasoning_gym(text: str, options: ReasoningGymOptions = _ABSTAIN) -> str | None:
-    """Content of the last `<answer>...</answer>`, or what the fallback finds."""
+    """Extract the content of the last `<answer>...</answer>`, or use `options.fallback` if no tag is closed."""
     answer, has_tag = first_tags(text)
     if has_tag or options.fallback == "abstain":
         return answer

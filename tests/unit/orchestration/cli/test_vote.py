@@ -1,4 +1,4 @@
-"""`quorum vote`: three rules on a small run, with and without references, and one line for whatever is wrong."""
+"""Tests the output and error messages of `quorum vote`, with and without ground-truth answers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ GIVEN = [word for rule in RULES for word in ("--rule", rule)]
 
 @pytest.fixture
 def finished(tmp_path: Path) -> Path:
-    """A run of two steps: right by 3 of 4; wrong by 2 of 4 with one abstention; a tie."""
+    """Create a run with three groups: a correct 3-of-4 majority, a wrong 2-of-4 majority and a tie."""
     folder = tmp_path / "run"
     config = make_run(folder, references=["7", "8", "9"])
     close_step(folder, config, 0, {0: ["7", "7", "7", "3"], 1: ["1", "1", "8", None]}, Role.TRAIN)
@@ -50,7 +50,7 @@ def test_three_rules_stand_side_by_side_with_their_figures(finished: Path, capsy
     assert called(finished, *GIVEN) == 0
     text = capsys.readouterr().out
     assert "3 groups of 4 completions" in text and "extractor=last_number" in text
-    assert "3 prompts have a reference answer" in text
+    assert "3 prompts have a ground-truth answer" in text
     header = ["groups", "labelled", "kept", "agreement", "label acc.", "reward acc.", "abstained", "answers", "seconds"]
     assert [re.search(rf"^rule .*{re.escape(title)}", text, re.MULTILINE) is not None for title in header] == [True] * 9
     assert cells(text, RULES[0]) == ["3", "66.7%", "66.7%", "0.417", "50.0%", "62.5%", "8.3%", "2.00"]
@@ -71,7 +71,7 @@ def test_without_references_the_accuracies_are_dashes_and_the_votes_the_same(
     (tmp_path / "sums.jsonl").unlink()
     assert called(finished, *GIVEN, "--out", tmp_path / "without.parquet") == 0
     text = capsys.readouterr().out
-    assert re.search(r"no references: .*sums\.jsonl", text)
+    assert re.search(r"ground-truth answers could not be loaded: .*sums\.jsonl", text)
     for rule in RULES:
         before, after = cells(with_references, rule), cells(text, rule)
         assert after[4:6] == ["-", "-"] and after[:4] + after[6:] == before[:4] + before[6:]
@@ -93,7 +93,7 @@ def test_a_table_is_voted_on_with_the_answers_in_it(tmp_path: Path, capsys: pyte
     rule = "majority,extractor=last_number"
     assert called(table, "--rule", rule) == 0
     text = capsys.readouterr().out
-    assert "2 prompts have a reference answer; accuracies by equivalence exact" in text
+    assert "2 prompts have a ground-truth answer. Accuracies use the exact equivalence" in text
     assert cells(text, rule)[4] == "50.0%"
     assert called(table, "--rule", rule, "--grader", "math_verify") == 0
     assert cells(capsys.readouterr().out, rule)[4] == "100.0%"
@@ -109,10 +109,10 @@ def test_a_table_is_voted_on_with_the_answers_in_it(tmp_path: Path, capsys: pyte
         (["no_such_run"], 3, "no such file or run"),
         (["RUN", "--rule", "majorty"], 2, "--rule majorty: no plug-in is called 'majorty'; did you mean 'majority'?"),
         (["RUN", "--rule", "majority,min_agrement=1"], 2, "did you mean min_agreement?"),
-        (["RUN", "--answers", "nowhere.jsonl"], 3, "--answers nowhere.jsonl: no such file"),
+        (["RUN", "--answers", "nowhere.jsonl"], 3, "nowhere.jsonl given to --answers does not exist"),
         (["RUN", "--grader", "exactt"], 2, "did you mean 'exact'?"),
-        (["RUN", "--out", "no/such/folder/votes.parquet"], 2, "want a file in a directory that exists"),
-        (["RUN", "RUN"], 3, "is a directory: give one run, or files"),
+        (["RUN", "--out", "no/such/folder/votes.parquet"], 2, "--out must be a file in an existing directory"),
+        (["RUN", "RUN"], 3, "is a directory, but several paths were given"),
     ],
 )
 def test_what_is_wrong_is_one_line_and_nothing_is_voted_on(

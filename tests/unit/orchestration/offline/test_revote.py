@@ -1,4 +1,4 @@
-"""Stored rollouts and their references, rules as text, and votes by several rules beside figures made by hand."""
+"""Tests reading stored rollouts and ground truth, parsing `--rule` arguments and comparing rules."""
 
 from __future__ import annotations
 
@@ -148,10 +148,13 @@ def test_prompts_of_a_source_with_its_own_extractor_keep_it(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("rows", "message"),
     [
-        ([{"completion": ["x"]}], r"line 1: no column 'completions' \(it has completion\); did you mean 'completion'"),
-        ([ROWS[0], {"prompt_id": "c", "completions": []}], "line 2: completions must be a list of at least one text"),
-        ([{"completions": ["x", 7]}], "line 1: completions must be a list"),
-        ([{"completions": "x"}], "line 1: completions must be a list"),
+        (
+            [{"completion": ["x"]}],
+            r"line 1: no column 'completions' was found.* are: completion\. If 'completion' holds",
+        ),
+        ([ROWS[0], {"prompt_id": "c", "completions": []}], "line 2: completions must be a non-empty list of strings"),
+        ([{"completions": ["x", 7]}], "line 1: completions must be a non-empty list"),
+        ([{"completions": "x"}], "line 1: completions must be a non-empty list"),
         ([ROWS[0], {"completions": ["x"]}], "line 2: no column 'prompt_id'"),
         ([], "no rows"),
     ],
@@ -173,12 +176,12 @@ def test_what_is_no_rollout_is_named(tmp_path: Path) -> None:
     (empty / "groups").mkdir(parents=True)
     for paths, message in [
         ([tmp_path / "sample.jsonl"], r"no such file or run; did you mean .*samples\.jsonl\?"),
-        ([tmp_path], "no run directory: it has no groups/"),
-        ([empty], "no closed training step yet"),
-        ([run, closed], "is a directory: give one run, or files"),
-        ([closed, samples], r"samples\.jsonl is not a closed group file"),
-        ([broken], "not a readable Parquet file"),
-        ([running], "not closed"),
+        ([tmp_path], "not a run directory because it has no groups/"),
+        ([empty], "no finished training step yet"),
+        ([run, closed], "is a directory, but several paths were given"),
+        ([closed, samples], r"samples\.jsonl is not a group file"),
+        ([broken], "Cannot read .* as a Parquet file"),
+        ([running], "unfinished step"),
     ]:
         with pytest.raises(DataError, match=message):
             find_rollouts(paths)
@@ -196,7 +199,7 @@ def rollouts(*groups: list[str], steps: Sequence[int] = ()) -> list[Rollout]:
 
 
 def rows(found: Sequence[Rollout], *rules: str) -> list[list[dict[str, Any]]]:
-    """What each rule made of every group."""
+    """Apply each rule to the rollouts and return its result rows."""
     with Votes(parse_rules(rules, BASE)) as votes:
         votes.add(found)
         return [[row for part in votes.rows(rule) for row in part.to_pylist()] for rule in rules]
@@ -226,8 +229,8 @@ def test_values_are_yaml_and_commas_inside_brackets_and_quotes_belong_to_them() 
     ("text", "message"),
     [
         ("majorty", "--rule majorty: no plug-in is called 'majorty'; did you mean 'majority'?"),
-        ("min_agreement=0.5", "it starts with a name"),
-        ("", "it starts with a name"),
+        ("min_agreement=0.5", "must start with a name"),
+        ("", "must start with a name"),
         ("majority,", "expected option=value, got ''"),
         ("majority,tie", "expected option=value, got 'tie'"),
         ("majority,tie=first,tie=nobody", "tie is set twice"),
@@ -235,8 +238,8 @@ def test_values_are_yaml_and_commas_inside_brackets_and_quotes_belong_to_them() 
         ("majority,min_agreement=much", "voting.elect.min_agreement"),
         ("majority,min_agreement=[1", "not valid YAML"),
         ("majority,extractor=boxd", "did you mean 'boxed'?"),
-        ("majority,labels=teacher", "hold no answers of a jury"),
-        ("ttrl_compat,no_signal=drop", "use no_signal=keep"),
+        ("majority,labels=teacher", "contain no external votes"),
+        ("ttrl_compat,no_signal=drop", "Set voting.batch.no_signal=keep"),
         ("srt_compat,preset=srt_compt", "did you mean srt_compat?"),
     ],
 )
@@ -289,7 +292,7 @@ def test_tokens_are_read_only_where_a_weight_may_need_them(monkeypatch: pytest.M
         ("mine", True),
     ]:
         assert needs_tokens(parse_rules([text], BASE)) is is_needed, text
-    with pytest.raises(ConfigError, match="these groups are texts alone"):
+    with pytest.raises(ConfigError, match="these groups contain only text"):
         rows(rollouts(["7"]), "majority", "majority,weight=mean_logprob")
     group = make_group([make_completion(0, [1], text="7"), make_completion(1, [1, 1, 1, 1], text="3")])
     [[light]] = rows([Rollout(0, group)], "majority,weight=inverse_length")
