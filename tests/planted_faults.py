@@ -80,8 +80,8 @@ FAULTS = (
     Fault(
         "a draft is read instead of the answer",
         "voting/extractors/boxed.py",
-        "end = len(text)\n    for _ in range(_MOST):",
-        'end = text.find("}") + 1\n    for _ in range(_MOST):',
+        "end = len(text)\n    for _ in range(_MAX_BOXES):",
+        'end = text.find("}") + 1\n    for _ in range(_MAX_BOXES):',
         f"{_UNIT}/voting/test_extract_boxed.py",
     ),
     Fault(

@@ -87,7 +87,7 @@ Steps = Generator[Ask, list[JobResult], T]
 MAX_TIMEOUTS = 8
 """After this many timeouts in one group, the group's remaining slow jobs count as timed out without being run."""
 _CACHE_ENTRIES = 1 << 16
-_LOOK_SECONDS = 1.0
+_POLL_SECONDS = 1.0
 
 
 def finish(steps: Steps[T]) -> T:
@@ -149,36 +149,36 @@ class Asker:
             jobs = [(*ask.subjects[i], *ask.settings) for i in unknown]
             fresh = await self._pool.run(ask.function, jobs, lane=Lane.FAST, budget=budget)
             for i, result in zip(unknown, fresh, strict=True):
-                results[i] = self._remember(ask, Lane.FAST, keys[i], result)
+                results[i] = self._cache_result(ask, Lane.FAST, keys[i], result)
         answered = []
         for i, early in enumerate(results):
             assert early is not None
             is_slow = early.status is JobStatus.SLOW
-            result = await self._answer_slowly(ask, ask.subjects[i], keys[i], budget) if is_slow else early
+            result = await self._run_in_slow_lane(ask, ask.subjects[i], keys[i], budget) if is_slow else early
             budget.num_timeouts += result.is_late
             answered.append(result)
         return answered
 
-    async def _answer_slowly(self, ask: Ask, subject: tuple[Any, ...], key: Hashable, budget: Budget) -> JobResult:
+    async def _run_in_slow_lane(self, ask: Ask, subject: tuple[Any, ...], key: Hashable, budget: Budget) -> JobResult:
         if budget.num_timeouts >= MAX_TIMEOUTS:
             return JobResult(JobStatus.TIMED_OUT)
         if budget.seconds <= 0:
             return JobResult(JobStatus.EXPIRED)
         while (known := self._known.get((Lane.SLOW, key))) is None and key in self._in_flight:
             # Another group is already running this job. That group's time budget bounds this wait.
-            await asyncio.wait([self._in_flight[key]], timeout=_LOOK_SECONDS)
+            await asyncio.wait([self._in_flight[key]], timeout=_POLL_SECONDS)
         if known is not None:
             return known
         answered = self._in_flight[key] = asyncio.get_running_loop().create_future()
         try:
             job = (*subject, *ask.settings)
             [result] = await self._pool.run(ask.function, [job], lane=Lane.SLOW, budget=budget)
-            return self._remember(ask, Lane.SLOW, key, result)
+            return self._cache_result(ask, Lane.SLOW, key, result)
         finally:
             del self._in_flight[key]
             answered.set_result(None)
 
-    def _remember(self, ask: Ask, lane: Lane, key: Hashable, result: JobResult) -> JobResult:
+    def _cache_result(self, ask: Ask, lane: Lane, key: Hashable, result: JobResult) -> JobResult:
         if ask.is_remembered and result.status is not JobStatus.EXPIRED and not result.may_differ:
             self._known[lane, key] = result
             if len(self._known) > _CACHE_ENTRIES:

@@ -24,8 +24,8 @@ from quorum.voting.answers.comparison import has_unit
 from quorum.voting.answers.mathematics import is_comparable
 from quorum.voting.answers.numeric import numbers_equal, numeric_value
 from quorum.voting.answers.reasoning_gym_scorers import check_task
-from quorum.voting.answers.spelling import narrow
-from quorum.voting.answers.wording import normalize, skeleton
+from quorum.voting.answers.spelling import to_halfwidth
+from quorum.voting.answers.wording import layout_free_key, normalize
 from quorum.voting.asking import Ask, JobResult, JobStatus, Steps
 
 _PLAIN_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,14}")
@@ -119,7 +119,9 @@ class Numeric(Equivalence):
         values = [(i, numeric_value(key, percent=options.percent)) for i, key in enumerate(keys)]
         numbers = [(i, value) for i, value in values if value is not None]
         pairs = frozenset((i, j) for (i, one), (j, other) in combinations(numbers, 2) if are_equal(one, other))
-        return Relation((Outcome.ANSWERED,) * len(keys), pairs, apart=_NONE if self._is_first else differences(pairs))
+        return Relation(
+            (Outcome.ANSWERED,) * len(keys), pairs, apart=_NONE if self._is_first else conflicting_pairs(pairs)
+        )
         yield  # Makes this method a generator.
 
 
@@ -146,7 +148,7 @@ class ReasoningGym(Equivalence):
 
     def relate(self, keys: Sequence[str]) -> Steps[Relation]:
         function = "quorum.voting.answers.reasoning_gym_scorers:same_by_scorer"
-        found = yield from _related_by(function, keys, first=(self._options.task,))
+        found = yield from _compare_with_function(function, keys, first=(self._options.task,))
         return replace(found, apart=_NONE) if self._is_first else found
 
 
@@ -190,15 +192,15 @@ class MathVerify(Equivalence):
         """Compare the keys with math-verify. Keys that should not be evaluated are compared by their written form."""
         short = [i for i, key in enumerate(keys) if len(key) <= self._options.max_answer_characters]
         comparable = [i for i in short if is_comparable(keys[i])]
-        found = (yield from self._compared(keys, comparable)) if len(comparable) > 1 else _unrelated(keys)
+        found = (yield from self._compare_in_workers(keys, comparable)) if len(comparable) > 1 else _unrelated(keys)
         if self._is_first:
             return replace(found, apart=_NONE)
         forms: dict[str, list[int]] = {}
         for i in sorted({*short}.difference(comparable)):
-            forms.setdefault(skeleton(keys[i]), []).append(i)
+            forms.setdefault(layout_free_key(keys[i]), []).append(i)
         return replace(found, pairs=found.pairs.union(*(combinations(alike, 2) for alike in forms.values())))
 
-    def _compared(self, keys: Sequence[str], comparable: Sequence[int]) -> Steps[Relation]:
+    def _compare_in_workers(self, keys: Sequence[str], comparable: Sequence[int]) -> Steps[Relation]:
         options: MathVerifyOptions = self._options
         settings = (options.strict, options.float_rounding, options.numeric_precision)
         outcomes = [Outcome.ANSWERED] * len(keys)
@@ -250,10 +252,10 @@ class Pairwise(Equivalence):
         self.preload, self._function = (function.partition(":")[0],), function
 
     def relate(self, keys: Sequence[str]) -> Steps[Relation]:
-        return (yield from _related_by(self._function, keys, in_both_directions=True))
+        return (yield from _compare_with_function(self._function, keys, in_both_directions=True))
 
 
-def _related_by(
+def _compare_with_function(
     function: str, keys: Sequence[str], *, first: tuple[str, ...] = (), in_both_directions: bool = False
 ) -> Steps[Relation]:
     """Compare every pair of keys by calling `function(*first, one, other)` in workers.
@@ -307,7 +309,7 @@ def make_equivalence(plugin: Plugin) -> Equivalence:
 
 
 def _key(answer: str, is_first: bool, *, ignore_case: bool = False) -> str | None:
-    return normalize(answer if is_first else narrow(answer), ignore_case=ignore_case) or None
+    return normalize(answer if is_first else to_halfwidth(answer), ignore_case=ignore_case) or None
 
 
 def _unrelated(keys: Sequence[str]) -> Relation:
@@ -330,10 +332,10 @@ def _relation(
     judged = list(zip(pairs, results, strict=True))
     equal = frozenset(pair for pair, result in judged if result.value is True)
     undecided = frozenset(pair for pair, result in judged if outcome_of(result) is not Outcome.ANSWERED) - equal
-    return Relation(tuple(outcomes), equal, len(undecided), differences(equal, explains, undecided))
+    return Relation(tuple(outcomes), equal, len(undecided), conflicting_pairs(equal, explains, undecided))
 
 
-def differences(
+def conflicting_pairs(
     pairs: frozenset[tuple[int, int]],
     explains: Callable[[int], bool] = lambda _: False,
     undecided: frozenset[tuple[int, int]] = frozenset(),
@@ -348,13 +350,13 @@ def differences(
         undecided: The pairs whose comparison failed or timed out. They are never returned.
 
     Example:
-        >>> differences(frozenset({(0, 1), (1, 2)}))
+        >>> conflicting_pairs(frozenset({(0, 1), (1, 2)}))
         frozenset({(0, 2)})
     """
     equals = _neighbours(pairs)
-    apart = _joined_by_a_third(pairs) - undecided
+    apart = _indirectly_linked_pairs(pairs) - undecided
     explained = {pair for pair in apart if any(explains(k) for k in equals[pair[0]] & equals[pair[1]])}
-    return frozenset(_joined_by_a_third(pairs | explained) - undecided if explained else apart)
+    return frozenset(_indirectly_linked_pairs(pairs | explained) - undecided if explained else apart)
 
 
 def _neighbours(pairs: Set[tuple[int, int]]) -> dict[int, set[int]]:
@@ -365,7 +367,7 @@ def _neighbours(pairs: Set[tuple[int, int]]) -> dict[int, set[int]]:
     return found
 
 
-def _joined_by_a_third(pairs: Set[tuple[int, int]]) -> set[tuple[int, int]]:
+def _indirectly_linked_pairs(pairs: Set[tuple[int, int]]) -> set[tuple[int, int]]:
     """Return the pairs (i, j), with i < j, that are not in `pairs` but are both paired with some third index."""
     equals = _neighbours(pairs)
     others = (pair for pair in combinations(sorted(equals), 2) if pair not in pairs)

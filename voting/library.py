@@ -88,16 +88,16 @@ def variant(section: VotingSection, rule: str | None = None, options: Mapping[st
     name = tree["rule"]["name"]
     if name not in VOTE_RULES:
         raise ConfigError(unknown_name(name, VOTE_RULES))
-    places = _places(VOTE_RULES[name].options.model_fields)
+    places = _option_paths(VOTE_RULES[name].options.model_fields)
     problems = []
     for key, value in sorted((options or {}).items(), key=lambda item: item[0] not in PLUGINS):
         plugin, _, option = key.partition(".")
         if option and plugin in (*PLUGINS, "rule"):
-            tree = _with(tree, (plugin, "options", option), value)
+            tree = _set_path(tree, (plugin, "options", option), value)
         elif key in places:
-            tree = _with(tree, places[key], _plugin(value) if key in PLUGINS else value)
+            tree = _set_path(tree, places[key], _plugin(value) if key in PLUGINS else value)
         else:
-            problems.append(_unknown(key, name, places))
+            problems.append(_unknown_option_message(key, name, places))
     if problems:
         raise ConfigError(problems)
     try:
@@ -109,7 +109,7 @@ def variant(section: VotingSection, rule: str | None = None, options: Mapping[st
     return made
 
 
-def _places(own: Iterable[str]) -> dict[str, tuple[str, ...]]:
+def _option_paths(own: Iterable[str]) -> dict[str, tuple[str, ...]]:
     """Map each accepted option name to its path in the voting settings. `own` lists the rule's option names."""
     annotations: dict[str, Any] = {name: VotingSection.model_fields[name].annotation for name in (*SECTIONS, "gate")}
     fields = [(section, name) for section, annotation in annotations.items() for name in annotation.model_fields]
@@ -121,10 +121,10 @@ def _places(own: Iterable[str]) -> dict[str, tuple[str, ...]]:
     }
 
 
-def _with(tree: Mapping[str, Any], place: Sequence[str], value: Any) -> dict[str, Any]:
+def _set_path(tree: Mapping[str, Any], place: Sequence[str], value: Any) -> dict[str, Any]:
     """Return a copy of a nested mapping in which the entry at the path `place` is set to `value`."""
     name, *inner = place
-    return {**tree, name: _with(tree[name], inner, value) if inner else value}
+    return {**tree, name: _set_path(tree[name], inner, value) if inner else value}
 
 
 def _plugin(value: Any) -> dict[str, Any]:
@@ -133,7 +133,7 @@ def _plugin(value: Any) -> dict[str, Any]:
     return {"options": {}, **value} if isinstance(value, Mapping) else {"name": value, "options": {}}
 
 
-def _unknown(key: str, rule: str, places: Mapping[str, tuple[str, ...]]) -> str:
+def _unknown_option_message(key: str, rule: str, places: Mapping[str, tuple[str, ...]]) -> str:
     guess = nearest(key, [name for name in places if ("." in name) == ("." in key)])
     hint = f"; did you mean {guess}?" if guess else ""
     own = [name for name, place in places.items() if place[0] == "rule"]
@@ -148,7 +148,7 @@ STOP_SECONDS = 5.0
 """How long to wait for a cancelled coroutine to finish."""
 
 
-def run_aside(work: Coroutine[Any, Any, T], patience: float, progress: Callable[[], int] = lambda: 0) -> T:
+def run_in_thread(work: Coroutine[Any, Any, T], patience: float, progress: Callable[[], int] = lambda: 0) -> T:
     """Run a coroutine on a new event loop in a daemon thread, and return its result.
 
     The coroutine is cancelled if the caller is interrupted.
@@ -468,7 +468,7 @@ class Voting:
             return made
 
         service = self.section.service
-        return run_aside(
+        return run_in_thread(
             each(items, one, service.max_open_groups),
             START_SECONDS + 2 * service.group_seconds,
             lambda: self._num_done + self.pool.num_settled,

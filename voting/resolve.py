@@ -22,7 +22,7 @@ from quorum.types import EndState, Resolution, Tally
 from quorum.voting.election import MAJORITY, NOBODY, Ballots, lot
 from quorum.voting.equivalence import EQUIVALENCES, make_equivalence
 from quorum.voting.extract import EXTRACTORS
-from quorum.voting.rules import VOTE_RULES, make_rule, with_minority
+from quorum.voting.rules import VOTE_RULES, make_rule, mix_minority_rewards
 from quorum.voting.sources import LABEL_SOURCES, make_source
 from quorum.voting.subset import choose_trained
 
@@ -116,7 +116,7 @@ def winning_answers(answers: Sequence[str | None], cluster: Sequence[int], winne
     return {answer for answer, number in zip(answers, cluster, strict=True) if number == winner and answer is not None}
 
 
-REMEMBERED = 32
+MAX_STORED_ANSWERS = 32
 """The maximum number of distinct answers whose votes are stored per prompt. The most frequent ones are kept."""
 
 
@@ -124,7 +124,7 @@ def votes_with(past: Mapping[str, int], tally: Tally) -> dict[str, int]:
     """Add a group's answers to the past vote counts of its prompt, and keep the most frequent answers."""
     votes = Counter(past)
     votes.update(answer for answer in tally.answers if answer is not None)
-    return dict(sorted(votes.items(), key=lambda item: (-item[1], item[0]))[:REMEMBERED])
+    return dict(sorted(votes.items(), key=lambda item: (-item[1], item[0]))[:MAX_STORED_ANSWERS])
 
 
 def recalled(tally: Tally, past: PromptPast) -> Tally:
@@ -174,18 +174,18 @@ def resolve(tallies: Sequence[Tally], section: VotingSection, context: StepConte
             return decided if is_dropped else replace(decided, end_state=None, is_paid=False)
         # A given label is a single vote, so its agreement is always 1.
         if not (source.supply == "revealed" and tally.jury):
-            decided = _gated(decided, section.gate, context.step)
+            decided = _apply_gate(decided, section.gate, context.step)
         if decided.end_state is None:
-            decided = _weighed(decided, tally, ballots, section.prompts, past)
+            decided = _apply_prompt_weights(decided, tally, ballots, section.prompts, past)
             if section.batch.no_signal == "drop" and rule.pay is not None and not decided.penalty:
-                rewards = with_minority(rule.pay(tally, decided, ballots, options), tally, decided)
+                rewards = mix_minority_rewards(rule.pay(tally, decided, ballots, options), tally, decided)
                 if len(set(rewards[choose_trained(tally, section.train)].tolist())) < 2:
                     return replace(decided, end_state=EndState.NO_SIGNAL)
         return decided
 
     decided = [decide(tally, past) for tally, past in zip(tallies, pasts, strict=True)]
     if section.prompts.flips is not None:
-        decided = _without_relocked(decided, tallies, pasts, section.prompts.flips)
+        decided = _drop_relocked(decided, tallies, pasts, section.prompts.flips)
     return _keep_fraction(decided, section.batch.keep_fraction)
 
 
@@ -220,7 +220,7 @@ def recalls(section: VotingSection) -> bool:
     return make_source(section.labels)[0].supply == "past"
 
 
-def _gated(decided: Resolution, section: GateSection, step: int) -> Resolution:
+def _apply_gate(decided: Resolution, section: GateSection, step: int) -> Resolution:
     """Mark the group as dropped if its agreement is outside the range allowed by `voting.gate`.
 
     A group without a label passes if it is kept for a penalty or for negative labels. A tied group that receives
@@ -236,7 +236,7 @@ def _gated(decided: Resolution, section: GateSection, step: int) -> Resolution:
     return decided
 
 
-def _weighed(
+def _apply_prompt_weights(
     decided: Resolution, tally: Tally, ballots: Ballots, section: PromptSection, past: PromptPast
 ) -> Resolution:
     """Return the vote result with the prompt's loss weight and the rewards for minority answers filled in."""
@@ -250,11 +250,11 @@ def _weighed(
         if rate > flips.threshold:
             if decided.agreement > flips.confident:
                 weight *= 1.0 - flips.confident_discount
-            minority = _minority(ballots, decided.label_cluster, flips)
+            minority = _minority_rewards(ballots, decided.label_cluster, flips)
     return replace(decided, weight=weight, minority=minority)
 
 
-def _minority(ballots: Ballots, winner: int, section: FlipSection) -> tuple[float, ...]:
+def _minority_rewards(ballots: Ballots, winner: int, section: FlipSection) -> tuple[float, ...]:
     """Split `minority_share` among the losing clusters in proportion to their votes, and return the [C] amounts.
 
     Only clusters that reach `minority_votes` take part. The result is empty if there are none.
@@ -274,7 +274,7 @@ def _with_this_visit(decided: Resolution, tally: Tally, past: PromptPast) -> Pro
     return past.with_visit(has_flipped(decided.pseudo_label, past.label, answers), decided.agreement)
 
 
-def _without_relocked(
+def _drop_relocked(
     decided: Sequence[Resolution], tallies: Sequence[Tally], pasts: Sequence[PromptPast], section: FlipSection
 ) -> list[Resolution]:
     """Randomly drop groups whose label has become stable again after a flip.

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from quorum.configs.schema import VotingSection
 from quorum.types import Float32Array, Outcome, Resolution, RolloutGroup, ScoredGroup, ScoreReceipt, Tally
 from quorum.voting.asking import Steps
-from quorum.voting.rules import make_rule, with_minority
+from quorum.voting.rules import make_rule, mix_minority_rewards
 from quorum.voting.sources import make_source
 from quorum.voting.subset import choose_trained
 
@@ -41,7 +41,7 @@ def reward(group: RolloutGroup, tally: Tally, resolution: Resolution, section: V
         rewards = rule.pay(tally, resolution, source.ballots(tally), options)
         if rule.refine is not None:
             rewards = rule.refine(group, tally, resolution, rewards, options)
-    rewards = with_minority(rewards, tally, resolution)
+    rewards = mix_minority_rewards(rewards, tally, resolution)
     stopped = np.asarray([outcome is Outcome.STOPPED for outcome in tally.outcomes], dtype=np.bool_)
     return ScoredGroup(
         group=group,

@@ -68,7 +68,7 @@ class VoteRule:
     """
 
 
-def by_answer(tally: Tally, worth: Sequence[float], abstained: float = 0.0) -> Float32Array:
+def rewards_by_cluster(tally: Tally, worth: Sequence[float], abstained: float = 0.0) -> Float32Array:
     """Return [k] rewards by looking up each completion's cluster in `worth`. Abstentions get `abstained`."""
     return np.asarray([worth[number] if number >= 0 else abstained for number in tally.cluster], dtype=np.float32)
 
@@ -100,7 +100,7 @@ class NoveltyOptions(Options):
     """
 
 
-def pay_sign(tally: Tally, decided: Resolution, ballots: Ballots, options: NoveltyOptions) -> Float32Array:
+def sign_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: NoveltyOptions) -> Float32Array:
     """Return [k] rewards: 1 for completions in the winning cluster and -1 for all others."""
     return np.asarray([1.0 if number == decided.label_cluster else -1.0 for number in tally.cluster], dtype=np.float32)
 
@@ -126,7 +126,7 @@ def refine_by_novelty(
             place for place, index in enumerate(answered) if (tally.cluster[index] == decided.label_cluster) is is_label
         ]
         novelties = [_novelty(alike, place, side, options.mean_share) for place in side]
-        for place, novelty in zip(side, _spread(novelties), strict=True):
+        for place, novelty in zip(side, _rescale(novelties), strict=True):
             made[answered[place]] = (0.5 if is_label else -1.0) + 0.5 * novelty
     return made.astype(np.float32)
 
@@ -141,7 +141,7 @@ def similarities(sequences: Sequence[NDArray[np.uint64]], n: int) -> NDArray[np.
         >>> similarities(words, 2).round(3).tolist()[0]
         [1.0, 1.0, 0.5, 0.0]
     """
-    parts = [_grams(sequence, n) for sequence in sequences]
+    parts = [_hash_ngrams(sequence, n) for sequence in sequences]
     size = len(parts)
     dots = np.zeros((size, size))
     if not size:  # The label came from external votes, and no completion has an answer.
@@ -159,7 +159,7 @@ def similarities(sequences: Sequence[NDArray[np.uint64]], n: int) -> NDArray[np.
     return np.minimum(dots / np.outer(lengths, lengths), 1.0)
 
 
-def _grams(sequence: NDArray[np.uint64], n: int) -> NDArray[np.uint64]:
+def _hash_ngrams(sequence: NDArray[np.uint64], n: int) -> NDArray[np.uint64]:
     n = min(n, len(sequence))
     made = np.zeros(len(sequence) - n + 1 if n else 0, dtype=np.uint64)
     for place in range(n):
@@ -180,7 +180,7 @@ def _novelty(alike: NDArray[np.float64], place: int, side: Sequence[int], mean_s
     return float(1.0 - (mean_share * mean + (1.0 - mean_share) * max(anybody, default=0.0)))
 
 
-def _spread(novelties: Sequence[float]) -> list[float]:
+def _rescale(novelties: Sequence[float]) -> list[float]:
     """Rescale the values to [0, 1]. If they are all equal, return 0.5 for each."""
     low, high = min(novelties, default=0.0), max(novelties, default=0.0)
     if high - low <= _EQUAL:
@@ -314,7 +314,7 @@ def elect_restrained(tally: Tally, ballots: Ballots, section: ElectionSection, o
     return elect_shared(tally, ballots, section)
 
 
-def pay_restrained(tally: Tally, decided: Resolution, ballots: Ballots, options: RestrainOptions) -> Float32Array:
+def restrain_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: RestrainOptions) -> Float32Array:
     """Return [k] rewards: the weight of each completion's answer. Abstentions and penalized groups get 0.
 
     The paper sums one loss per pseudo-label. For an advantage estimator A that is linear in the rewards (rloo, dr_grpo,
@@ -325,11 +325,11 @@ def pay_restrained(tally: Tally, decided: Resolution, ballots: Ballots, options:
         return np.zeros(len(tally.cluster), dtype=np.float32)
     weights = answer_weights(ballots, options)
     if options.standardize:
-        weights = _over_deviation(weights, tally.sizes, len(tally.cluster))
-    return by_answer(tally, weights)
+        weights = _divide_by_std(weights, tally.sizes, len(tally.cluster))
+    return rewards_by_cluster(tally, weights)
 
 
-def _over_deviation(weights: Sequence[float], sizes: Sequence[int], k: int) -> tuple[float, ...]:
+def _divide_by_std(weights: Sequence[float], sizes: Sequence[int], k: int) -> tuple[float, ...]:
     """Divide each weight by the sample standard deviation of its answer's 0/1 rewards, as GRPO does.
 
     The result is 0 for an answer that all or none of the k completions gave.
@@ -416,7 +416,7 @@ def elect_selective(tally: Tally, ballots: Ballots, section: ElectionSection, op
     return decided
 
 
-def pay_selective(tally: Tally, decided: Resolution, ballots: Ballots, options: SelectiveOptions) -> Float32Array:
+def scrl_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: SelectiveOptions) -> Float32Array:
     """Return the [k] SCRL rewards, as defined by `SelectiveOptions.mode`. A completion without an answer gets -1."""
     negative = set(negative_labels(tally, ballots, decided.label_cluster, options))
     excess = excess_entropies(tally) or (0.0,) * len(tally.sizes)
@@ -429,7 +429,7 @@ def pay_selective(tally: Tally, decided: Resolution, ballots: Ballots, options: 
             share = votes / ballots.num_all
             base = share - options.tau_pos if is_label else share - options.tau_low if is_negative else 0.0
             worth.append(base - options.entropy_weight * excess[number])
-    return by_answer(tally, worth, abstained=-1.0)
+    return rewards_by_cluster(tally, worth, abstained=-1.0)
 
 
 # ---- Majority, soft and control rules, and the registry
@@ -482,7 +482,7 @@ def _weight(group: RolloutGroup, index: int, weight: Weight) -> float:
     return math.exp(-scores.entropies[index])
 
 
-def with_minority(rewards: Float32Array, tally: Tally, decided: Resolution) -> Float32Array:
+def mix_minority_rewards(rewards: Float32Array, tally: Tally, decided: Resolution) -> Float32Array:
     """Mix the [k] rewards with the amounts that `decided.minority` assigns to minority answers.
 
     If cluster c is assigned b_c, a completion in it earns `(1 - sum(b)) * reward + b_c`. For advantage estimators that
@@ -509,13 +509,13 @@ class SoftOptions(WeightOptions):
     """
 
 
-def pay_shares(tally: Tally, decided: Resolution, ballots: Ballots, options: SoftOptions) -> Float32Array:
+def soft_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: SoftOptions) -> Float32Array:
     """Return [k] rewards: the fraction of the votes that each completion's answer received. Abstentions get 0.
 
     If all k completions answer and have weight 1, the rewards sum to `sum(cluster_size ** 2) / k`.
     """
     denominator = ballots.num_parsed if options.denominator == "parsed" else ballots.num_all
-    return by_answer(tally, [votes / denominator for votes in ballots.votes])
+    return rewards_by_cluster(tally, [votes / denominator for votes in ballots.votes])
 
 
 class ResampledOptions(Options):
@@ -525,7 +525,7 @@ class ResampledOptions(Options):
     """The size of each subset, as a fraction of the group. A value of 1 gives a plain majority vote."""
 
 
-def pay_resampled(tally: Tally, decided: Resolution, ballots: Ballots, options: ResampledOptions) -> Float32Array:
+def resampled_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: ResampledOptions) -> Float32Array:
     """Return [k] rewards: the probability that a completion's answer wins in a random subset that contains it.
 
     The probability is computed exactly, and a tie counts as a loss. An answer with a narrow lead therefore earns only
@@ -533,18 +533,18 @@ def pay_resampled(tally: Tally, decided: Resolution, ballots: Ballots, options: 
     """
     votes = [round(number) for number in ballots.votes]
     num_all = round(ballots.num_all)
-    wins = _wins_in_parts(tuple(sorted(votes)), num_all, max(1, round(options.share * num_all)))
-    return by_answer(tally, [wins.get(number, 0.0) for number in votes])
+    wins = _subset_win_probabilities(tuple(sorted(votes)), num_all, max(1, round(options.share * num_all)))
+    return rewards_by_cluster(tally, [wins.get(number, 0.0) for number in votes])
 
 
 @lru_cache(maxsize=4096)
-def _wins_in_parts(votes: tuple[int, ...], num_all: int, size: int) -> dict[int, float]:
+def _subset_win_probabilities(votes: tuple[int, ...], num_all: int, size: int) -> dict[int, float]:
     """Map each nonzero vote count to the probability that an answer with that count wins a subset vote.
 
     The subset has `size` of the `num_all` voters and includes one fixed voter for that answer.
 
     Example:
-        >>> _wins_in_parts((1, 3), 4, 2)  # The second answer wins if the other voter is one of its two supporters.
+        >>> _subset_win_probabilities((1, 3), 4, 2)  # 2 of the 3 other voters support the larger answer.
         {1: 0.0, 3: 0.6666666666666666}
     """
     wins = {}
@@ -572,7 +572,7 @@ class RandomOptions(Options):
     """The random seed for the rewards. It is combined with the group ID and the completion index."""
 
 
-def pay_random(tally: Tally, decided: Resolution, ballots: Ballots, options: RandomOptions) -> Float32Array:
+def random_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: RandomOptions) -> Float32Array:
     """Return [k] rewards that are 1 with a fixed probability, regardless of the answer (arXiv 2506.10947)."""
     drawn = [
         int.from_bytes(lot(options.seed, tally.group_id, f"reward/{index}"), "big") / 2**64
@@ -581,12 +581,12 @@ def pay_random(tally: Tally, decided: Resolution, ballots: Ballots, options: Ran
     return np.asarray([value < options.probability for value in drawn], dtype=np.float32)
 
 
-def pay_format(tally: Tally, decided: Resolution, ballots: Ballots, options: Options) -> Float32Array:
+def format_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: Options) -> Float32Array:
     """Return [k] rewards: 1 for every completion that has an answer, and 0 for the others."""
     return np.asarray([number >= 0 for number in tally.cluster], dtype=np.float32)
 
 
-def pay_inverted(tally: Tally, decided: Resolution, ballots: Ballots, options: Options) -> Float32Array:
+def inverted_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: Options) -> Float32Array:
     """Return [k] rewards: 1 for every answer except the winning one. Abstentions get 0."""
     return np.asarray([number >= 0 and number != decided.label_cluster for number in tally.cluster], dtype=np.float32)
 
@@ -596,37 +596,41 @@ def elect_always(tally: Tally, ballots: Ballots, section: ElectionSection, optio
     return replace(elect(tally, ballots, section), end_state=None, is_paid=True)
 
 
-def _always(options: Options) -> Decided:
+def _early_stop_always(options: Options) -> Decided:
     return majority_decided
 
 
-def _with_equal_votes(options: WeightOptions) -> Decided | None:
+def _early_stop_if_unweighted(options: WeightOptions) -> Decided | None:
     return majority_decided if options.weight == "one" else None
 
 
-def _with_one_label(options: CompatOptions) -> Decided | None:
+def _early_stop_unless_soft(options: CompatOptions) -> Decided | None:
     return None if options.soft else majority_decided
 
 
 VOTE_RULES: Registry = {
     "majority": Entry(
-        VoteRule(pay_members, weigh, needs_scores=needs_scores, decided=_with_equal_votes), WeightOptions
+        VoteRule(pay_members, weigh, needs_scores=needs_scores, decided=_early_stop_if_unweighted), WeightOptions
     ),
-    "soft": Entry(VoteRule(pay_shares, weigh, elect_shared, needs_scores=needs_scores), SoftOptions),
-    "resampled": Entry(VoteRule(pay_resampled, elect=elect_shared), ResampledOptions),
-    "restrain": Entry(VoteRule(pay_restrained, elect=elect_restrained), RestrainOptions),
+    "soft": Entry(VoteRule(soft_rewards, weigh, elect_shared, needs_scores=needs_scores), SoftOptions),
+    "resampled": Entry(VoteRule(resampled_rewards, elect=elect_shared), ResampledOptions),
+    "restrain": Entry(VoteRule(restrain_rewards, elect=elect_restrained), RestrainOptions),
     "scrl": Entry(
-        VoteRule(pay_selective, elect=elect_selective, least=-1.0, needs_scores=needs_entropies), SelectiveOptions
+        VoteRule(scrl_rewards, elect=elect_selective, least=-1.0, needs_scores=needs_entropies), SelectiveOptions
     ),
-    "novelty": Entry(VoteRule(pay_sign, refine=refine_by_novelty, least=-1.0), NoveltyOptions),
-    "random": Entry(VoteRule(pay_random, elect=elect_always, is_control=True, decided=_always), RandomOptions),
-    "format_only": Entry(VoteRule(pay_format, elect=elect_always, is_control=True, decided=_always)),
-    "inverted": Entry(VoteRule(pay_inverted, is_control=True, decided=_always)),
+    "novelty": Entry(VoteRule(sign_rewards, refine=refine_by_novelty, least=-1.0), NoveltyOptions),
+    "random": Entry(
+        VoteRule(random_rewards, elect=elect_always, is_control=True, decided=_early_stop_always), RandomOptions
+    ),
+    "format_only": Entry(VoteRule(format_rewards, elect=elect_always, is_control=True, decided=_early_stop_always)),
+    "inverted": Entry(VoteRule(inverted_rewards, is_control=True, decided=_early_stop_always)),
     "srt_compat": Entry(
-        VoteRule(None, elect=elect_official, judge=judge_official, preload=_MATHEMATICS, decided=_with_one_label),
+        VoteRule(
+            None, elect=elect_official, judge=judge_official, preload=_MATHEMATICS, decided=_early_stop_unless_soft
+        ),
         CompatOptions,
     ),
-    "ttrl_compat": Entry(VoteRule(None, judge=judge_ttrl, preload=_MATHEMATICS, decided=_always)),
+    "ttrl_compat": Entry(VoteRule(None, judge=judge_ttrl, preload=_MATHEMATICS, decided=_early_stop_always)),
 }
 """The registry of vote rules. Each target is a `VoteRule` whose functions take the validated options last."""
 

@@ -98,14 +98,14 @@ class Replica:
     idle_since: float = field(default_factory=time.monotonic)
     _num_settled: int = 0
 
-    def greet(self, timeout: float) -> None:
+    def wait_until_ready(self, timeout: float) -> None:
         """Wait until the actor is ready and record its process IDs. Raise Ray's error if it fails or times out."""
         import ray
 
         self.pids = ray.get(self.ping, timeout=timeout)["pids"]
         self.idle_since = time.monotonic()
 
-    def has_moved(self) -> bool:
+    def has_made_progress(self) -> bool:
         """Return whether the replica's workers finished any job between the last two pings. This does not block."""
         import ray
 
@@ -206,7 +206,7 @@ class VotingService:
         `group_ref` and `jury_refs` are Ray references to groups. `what` describes the request in error messages.
         """
         arguments = (group_ref, extractor, scores, provenance, revealed, *jury_refs)
-        return self._admit(Ticket(what, "tally_group", arguments))
+        return self._enqueue(Ticket(what, "tally_group", arguments))
 
     def reward(self, decided: Sequence[tuple[Any, Tally, Resolution]]) -> list[Ticket]:
         """Queue requests to compute the rewards of a step's groups, split across the replicas.
@@ -219,7 +219,7 @@ class VotingService:
         for start in range(0, len(decided), size):
             refs, tallies, resolutions = zip(*decided[start : start + size], strict=True)
             what = f"the rewards of groups {tallies[0].group_id} to {tallies[-1].group_id}"
-            tickets.append(self._admit(Ticket(what, "reward_groups", (tallies, resolutions, *refs))))
+            tickets.append(self._enqueue(Ticket(what, "reward_groups", (tallies, resolutions, *refs))))
         return tickets
 
     def fetch(self, ticket: Ticket) -> Any:
@@ -245,7 +245,7 @@ class VotingService:
             name = "vote_seconds" if self.num_replicas else "start_seconds"
             limit = getattr(self._deadlines, name)
             waited = time.monotonic() - max(asked_at, self._last_answer, ticket.sent_at)
-            if waited > limit / 4 and any([one.has_moved() for one in self._replicas if one.pids]):
+            if waited > limit / 4 and any([one.has_made_progress() for one in self._replicas if one.pids]):
                 self._last_answer = time.monotonic()  # Workers are still finishing jobs, so the replica is only slow.
             elif waited > limit:
                 who = "No voting replica became available for"
@@ -262,8 +262,8 @@ class VotingService:
         if not self._replicas:
             raise VotingError("The voting service has been stopped. Start a new one before voting.")
         for replica in list(self._replicas):
-            self._look_at(replica)
-        self._hand_out()
+            self._collect_results(replica)
+        self._dispatch()
         self._scale()
 
     @property
@@ -300,7 +300,7 @@ class VotingService:
 
     # ---- Requests
 
-    def _admit(self, ticket: Ticket) -> Ticket:
+    def _enqueue(self, ticket: Ticket) -> Ticket:
         self._waiting.append(ticket)
         self.pump()
         return ticket
@@ -309,7 +309,7 @@ class VotingService:
         ready = [replica for replica in self._replicas if replica.pids]
         return min(ready, key=lambda replica: len(replica.tickets), default=None)
 
-    def _hand_out(self) -> None:
+    def _dispatch(self) -> None:
         while self._waiting:
             replica = self._least_busy()
             if replica is None or len(replica.tickets) >= self._section.service.max_open_groups:
@@ -320,10 +320,10 @@ class VotingService:
             ticket.replicas.append(replica.name)
             replica.tickets[ticket.ref] = ticket
 
-    def _look_at(self, replica: Replica) -> None:
+    def _collect_results(self, replica: Replica) -> None:
         import ray
 
-        if not replica.pids and not self._has_come_up(replica):
+        if not replica.pids and not self._check_startup(replica):
             return
         if not replica.tickets:
             return
@@ -337,7 +337,7 @@ class VotingService:
                 return
             except ray.exceptions.RayError as error:
                 what = f"Voting replica {replica.name} failed while computing {ticket.what}"
-                ticket.answer.set_exception(_translated(error, what))
+                ticket.answer.set_exception(_translate_ray_error(error, what))
             del replica.tickets[ref]
             self._last_answer = replica.idle_since = time.monotonic()
 
@@ -352,18 +352,18 @@ class VotingService:
         actor: Any = made.remote(self._section, self._plugins)
         self._replicas.append(Replica(name, actor, actor.ping.remote()))
 
-    def _has_come_up(self, replica: Replica) -> bool:
+    def _check_startup(self, replica: Replica) -> bool:
         import ray
 
         if not ray.wait([replica.ping], timeout=0)[0]:
             return False
         is_first = not self.num_replicas
         try:
-            replica.greet(self._deadlines.start_seconds)
+            replica.wait_until_ready(self._deadlines.start_seconds)
         except ray.exceptions.RayError as error:
             self._failed_starts += 1
             if self._failed_starts >= MAX_DEATHS:
-                raise _translated(error, f"Voting replica {replica.name} failed to start") from error
+                raise _translate_ray_error(error, f"Voting replica {replica.name} failed to start") from error
             self._handle_death(replica, error)
             return False
         self._failed_starts = 0
@@ -414,7 +414,7 @@ class VotingService:
         problems = []
         for replica in self._replicas:
             try:
-                replica.greet(max(0.1, deadline - time.monotonic()))
+                replica.wait_until_ready(max(0.1, deadline - time.monotonic()))
             except ray.exceptions.GetTimeoutError:
                 problems.append(f"{replica.name} was not scheduled or not ready within {timeout:g} s")
             except ray.exceptions.RayError as error:
@@ -426,6 +426,6 @@ class VotingService:
             )
 
 
-def _translated(error: Exception, what: str) -> Exception:
+def _translate_ray_error(error: Exception, what: str) -> Exception:
     cause = getattr(error, "cause", None)
     return cause if isinstance(cause, QuorumError) else VotingError(f"{what}: {last_line(cause or error)}")

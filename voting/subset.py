@@ -29,7 +29,7 @@ def choose_trained(tally: Tally, section: TrainSubsetSection) -> NDArray[np.bool
     """
     chosen = np.zeros(len(tally.cluster), dtype=np.bool_)
     whole = [index for index, outcome in enumerate(tally.outcomes) if outcome is not Outcome.STOPPED]
-    drawn = _in_order(tally.group_id, whole, section)
+    drawn = _selection_order(tally.group_id, whole, section)
     wanted = len(whole) if section.num_completions is None else min(section.num_completions, len(whole))
     if section.choose != "stratified" or wanted == len(whole):
         chosen[drawn[:wanted]] = True
@@ -40,10 +40,10 @@ def choose_trained(tally: Tally, section: TrainSubsetSection) -> NDArray[np.bool
         sizes = {number: len(members) for number, members in strata.items()}
         for number, quota in _quotas(tally, sizes, wanted).items():
             chosen[strata[number][:quota]] = True
-    return chosen if section.entropy_iqr is None else chosen & ~too_certain(tally, section.entropy_iqr)
+    return chosen if section.entropy_iqr is None else chosen & ~low_entropy_outliers(tally, section.entropy_iqr)
 
 
-def too_certain(tally: Tally, reach: float) -> NDArray[np.bool_]:
+def low_entropy_outliers(tally: Tally, reach: float) -> NDArray[np.bool_]:
     """Return a mask of the completions whose mean entropy is below `Q1 - reach * (Q3 - Q1)`.
 
     This is the filter of M-GRPO (arXiv 2512.13070). The quartiles are interpolated linearly over the group's
@@ -73,10 +73,10 @@ def vote_only_indices(group_id: int, k: int, section: TrainSubsetSection) -> tup
             "depends on the answers. Use another value of voting.train.choose."
         )
     wanted = k if section.num_completions is None else section.num_completions
-    return tuple(sorted(_in_order(group_id, range(k), section)[wanted:]))
+    return tuple(sorted(_selection_order(group_id, range(k), section)[wanted:]))
 
 
-def _in_order(group_id: int, indices: Sequence[int], section: TrainSubsetSection) -> Sequence[int]:
+def _selection_order(group_id: int, indices: Sequence[int], section: TrainSubsetSection) -> Sequence[int]:
     """Return the indices in selection order: unchanged for `choose="first"`, otherwise in a seeded random order."""
     if section.choose == "first":
         return indices
@@ -124,8 +124,9 @@ def stop_problems(section: VotingSection) -> list[str]:
         return list(error.problems)
     if rule.decided(options) is None:
         problems.append(
-            f"rollout.stop_decided: not supported with voting.rule={_named(section.rule)}, because every vote can "
-            "affect that rule's result. Use a rule that supports early stopping, such as majority with weight=one, "
+            f"rollout.stop_decided: not supported with voting.rule={_describe_plugin(section.rule)}, "
+            "because every vote can affect that rule's result. "
+            "Use a rule that supports early stopping, such as majority with weight=one, "
             "or set rollout.stop_decided=false."
         )
     if not equivalence.is_by_key:
@@ -165,6 +166,6 @@ def is_decided(
     return decided(list(Counter(key for key in keys if key is not None).values()), remaining)
 
 
-def _named(plugin: Plugin) -> str:
+def _describe_plugin(plugin: Plugin) -> str:
     options = ", ".join(f"{key}={value}" for key, value in plugin.options.items())
     return f"{plugin.name} with {options}" if options else plugin.name

@@ -148,7 +148,7 @@ def cluster(
     final = list(outcomes or [Outcome.ANSWERED] * len(keys))
     counts = Counter(key for key in keys if key is not None)
     distinct = sorted(counts)
-    relation = yield from _related(equivalence, distinct, counts)
+    relation = yield from _compare_keys(equivalence, distinct, counts)
     chosen = Counter(key for key in keys[k:] if key is not None) if jury_alone else counts
     ranked = {i for i, key in enumerate(distinct) if key in chosen} if jury_alone else set()
     roots = _components([chosen[key] or counts[key] for key in distinct], relation, ranked)
@@ -177,7 +177,7 @@ def cluster(
     )
 
 
-def _related(equivalence: Equivalence, distinct: Sequence[str], counts: Mapping[str, int]) -> Steps[Relation]:
+def _compare_keys(equivalence: Equivalence, distinct: Sequence[str], counts: Mapping[str, int]) -> Steps[Relation]:
     """Compare the distinct keys. If there are more than `MAX_COMPARED`, compare only the most frequent ones."""
     if equivalence.is_by_key or len(distinct) <= MAX_COMPARED:
         return (yield from equivalence.relate(distinct))

@@ -139,7 +139,7 @@ def _work(connection: socket.socket, memory_bytes: int) -> None:
         for arguments in jobs:
             status, value = _run(function, arguments, cpu_seconds)
             is_spent = status == MEMORY or _peak_bytes() - inherited_peak > memory_bytes // 2
-            connection.sendall(line_of([status, value, is_spent]))
+            connection.sendall(encode_line([status, value, is_spent]))
     os._exit(0)
 
 
@@ -147,7 +147,7 @@ def _run(function: str, arguments: list[Any], cpu_seconds: float) -> tuple[str, 
     signal.setitimer(signal.ITIMER_PROF, cpu_seconds)
     try:
         value = _function(function)(*arguments)
-        line_of(value)
+        encode_line(value)
         return DONE, value
     except MemoryError:
         return MEMORY, None
@@ -167,6 +167,6 @@ def _function(spec: str) -> Any:
     return getattr(importlib.import_module(module), name)
 
 
-def line_of(message: Any) -> bytes:
+def encode_line(message: Any) -> bytes:
     """Encode a message as a single newline-terminated line of JSON."""
     return json.dumps(message).encode() + b"\n"

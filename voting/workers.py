@@ -30,7 +30,7 @@ from typing import Any
 
 from quorum.errors import VotingError
 from quorum.voting.asking import Budget, JobResult, JobStatus, Lane
-from quorum.voting.worker_server import CONTROL, DONE, FORK, REAP, REPLY, line_of
+from quorum.voting.worker_server import CONTROL, DONE, FORK, REAP, REPLY, encode_line
 
 GIB = 1 << 30
 QUICK_SECONDS = 0.04
@@ -47,7 +47,7 @@ SEND_SECONDS = 10.0
 """The timeout for sending jobs to an idle worker, which reads them immediately unless it is suspended."""
 IDLE_SECONDS = 600.0
 """How long processes left running by `WorkerPool.keep` wait to be reused before they stop."""
-_LOOK_SECONDS = 0.1
+_POLL_SECONDS = 0.1
 _MAX_CHARGED_SECONDS = 0.2
 _MAX_RESTARTS_IN_A_ROW = 2
 _MAX_SENT_TOGETHER = 16
@@ -79,7 +79,7 @@ class Server:
         self.pid = self._process.pid
         try:
             self._control.settimeout(timeout)
-            self._answer()
+            self._read_reply()
         except OSError as error:
             self.stop(timeout=1.0)
             raise VotingError(
@@ -88,7 +88,7 @@ class Server:
             ) from error
         self._control.settimeout(CONTROL_SECONDS)
 
-    def _answer(self) -> int:
+    def _read_reply(self) -> int:
         data = self._control.recv(REPLY.size, socket.MSG_WAITALL)
         if len(data) < REPLY.size:
             raise ConnectionResetError("the process has exited")
@@ -100,7 +100,7 @@ class Server:
         with theirs:
             socket.send_fds(self._control, [CONTROL.pack(FORK, lane)], [theirs.fileno()])
         ours.setblocking(False)
-        worker = Worker(self._answer(), ours, self, lane)
+        worker = Worker(self._read_reply(), ours, self, lane)
         self.workers.append(worker)
         return worker
 
@@ -114,7 +114,7 @@ class Server:
             return None
         self.workers.remove(worker)
         self._control.sendall(CONTROL.pack(REAP, worker.pid))
-        return self._answer()
+        return self._read_reply()
 
     def stop(self, timeout: float) -> None:
         """Stop the server and all of its workers."""
@@ -144,7 +144,7 @@ class Worker:
     cpu_ticks_seen: int = 0
     next_look: asyncio.TimerHandle | None = None
 
-    def is_gone(self) -> bool:
+    def is_dead(self) -> bool:
         """Return whether this idle worker has died."""
         try:
             return not self.connection.recv(1, socket.MSG_PEEK)
@@ -288,8 +288,8 @@ class WorkerPool:
         is_ours = all(spec.startswith("quorum.") for spec in self._preload)
         is_warm = any(":" in spec for spec in self._preload)
         if self._server is not None and is_ours and is_warm:
-            kind = self._kind()
-            timer = threading.Timer(IDLE_SECONDS, _end_kept, (kind,))
+            kind = self._reuse_key()
+            timer = threading.Timer(IDLE_SECONDS, _stop_kept_server, (kind,))
             timer.daemon = True
             mine = (self._server, timer)
             if _kept.setdefault(kind, mine) is mine:  # Keep at most one server per configuration.
@@ -299,11 +299,11 @@ class WorkerPool:
 
     def take_kept(self) -> None:
         """Adopt the processes that an earlier pool with the same configuration left running, if there are any."""
-        if self._server is None and (found := _kept.pop(self._kind(), None)) is not None:
+        if self._server is None and (found := _kept.pop(self._reuse_key(), None)) is not None:
             self._server, timer = found
             timer.cancel()
 
-    def _kind(self) -> tuple[Any, ...]:
+    def _reuse_key(self) -> tuple[Any, ...]:
         """Return the key for reusing kept processes. It includes the PID, so a fork never adopts its parent's."""
         return os.getpid(), self._num_workers, self._memory_bytes, self._preload
 
@@ -337,13 +337,13 @@ class WorkerPool:
             self._suspects = {each: asyncio.Semaphore(1) for each in Lane}
         num_turns = min(self._num_workers, len(call.arguments)) if call.budget.seconds > 0 else 0
         try:
-            async with asyncio.TaskGroup() as group:  # `_look_at` cancels these tasks when the budget runs out.
+            async with asyncio.TaskGroup() as group:  # `_check_timeouts` cancels these tasks when the budget runs out.
                 call.tasks = [group.create_task(self._serve(call, lane, self._num_stops)) for _ in range(num_turns)]
         except BaseExceptionGroup as errors:
             raise errors.exceptions[0] from None
         return call.results
 
-    def _look_at(self, worker: Worker, call: Call) -> None:
+    def _check_timeouts(self, worker: Worker, call: Call) -> None:
         """Check whether the call's budget has run out or the worker is blocked, and schedule the next check.
 
         Neither condition triggers an event, so they must be polled. Only busy workers are polled, so queued calls cost
@@ -359,8 +359,8 @@ class WorkerPool:
                 worker.is_asleep = True
                 worker.connection.shutdown(socket.SHUT_RDWR)  # This ends the wait for the worker's next result.
                 return
-            self._renew(worker)
-        worker.next_look = asyncio.get_running_loop().call_later(_LOOK_SECONDS, self._look_at, worker, call)
+            self._reset_wall_deadline(worker)
+        worker.next_look = asyncio.get_running_loop().call_later(_POLL_SECONDS, self._check_timeouts, worker, call)
 
     async def _serve(self, call: Call, lane: Lane, num_stops: int) -> None:
         """Send the call's jobs to workers in batches until its queue is empty."""
@@ -374,7 +374,9 @@ class WorkerPool:
                 jobs = deque([call.queue.popleft()] if lane is Lane.SLOW else call.take(self._num_workers))
                 is_fit = False
                 call.charge(more_workers=1)
-                worker.next_look = asyncio.get_running_loop().call_later(_LOOK_SECONDS, self._look_at, worker, call)
+                worker.next_look = asyncio.get_running_loop().call_later(
+                    _POLL_SECONDS, self._check_timeouts, worker, call
+                )
                 try:
                     is_fit = await self._work(worker, call, jobs)
                 finally:
@@ -392,8 +394,8 @@ class WorkerPool:
         is_slow = worker.lane is Lane.SLOW
         cpu_seconds = self._cpu_seconds if is_slow else min(QUICK_SECONDS, self._cpu_seconds)
         worker.used_cpu()
-        self._renew(worker)
-        order = line_of([cpu_seconds, call.function, [call.arguments[job] for job in jobs]])
+        self._reset_wall_deadline(worker)
+        order = encode_line([cpu_seconds, call.function, [call.arguments[job] for job in jobs]])
         try:
             async with asyncio.timeout(SEND_SECONDS):
                 await loop.sock_sendall(worker.connection, order)
@@ -406,9 +408,9 @@ class WorkerPool:
             except OSError:
                 data = b""
             if not data:
-                self._bury(worker, call, jobs)
+                self._handle_worker_death(worker, call, jobs)
                 return False
-            self._renew(worker)
+            self._reset_wall_deadline(worker)
             received += data
             if b"\n" not in data:
                 continue
@@ -417,13 +419,13 @@ class WorkerPool:
                 status, value, is_spent = json.loads(line)
                 is_done = status == DONE
                 result = JobResult(JobStatus.DONE, value) if is_done else JobResult(JobStatus.ERROR, value or status)
-                self._settle(call, jobs.popleft(), result)
+                self._record_result(call, jobs.popleft(), result)
                 self._num_restarts = 0
                 if is_spent:
                     return False
         return True
 
-    def _bury(self, worker: Worker, call: Call, jobs: deque[int]) -> None:
+    def _handle_worker_death(self, worker: Worker, call: Call, jobs: deque[int]) -> None:
         """Handle a worker that died while running `jobs[0]`.
 
         If the job exceeded its time limit, record that result. After any other death, retry the job once.
@@ -434,18 +436,18 @@ class WorkerPool:
         call.is_suspect = True
         if worker.is_asleep or exit_code == -signal.SIGPROF:
             is_slow = worker.lane is Lane.SLOW
-            self._settle(call, jobs.popleft(), JobResult(JobStatus.TIMED_OUT if is_slow else JobStatus.SLOW))
+            self._record_result(call, jobs.popleft(), JobResult(JobStatus.TIMED_OUT if is_slow else JobStatus.SLOW))
         elif jobs[0] in call.tried:
             reason = f"the worker exited with code {exit_code}"
-            self._settle(call, jobs.popleft(), JobResult(JobStatus.ERROR, reason, may_differ=True))
+            self._record_result(call, jobs.popleft(), JobResult(JobStatus.ERROR, reason, may_differ=True))
         else:
             call.tried.add(jobs[0])
 
-    def _renew(self, worker: Worker) -> None:
+    def _reset_wall_deadline(self, worker: Worker) -> None:
         seconds = WALL_FACTOR * self._cpu_seconds if worker.lane is Lane.SLOW else QUICK_WALL_SECONDS
         worker.wall_deadline = time.monotonic() + seconds
 
-    def _settle(self, call: Call, job: int, result: JobResult) -> None:
+    def _record_result(self, call: Call, job: int, result: JobResult) -> None:
         self.num_settled += 1
         call.results[job] = result
 
@@ -458,7 +460,7 @@ class WorkerPool:
             try:
                 while worker := next((one for one in server.idle if one.lane is lane), None):
                     server.idle.remove(worker)
-                    if not worker.is_gone():
+                    if not worker.is_dead():
                         return worker
                     server.end(worker)
                 return server.fork(lane)
@@ -500,7 +502,7 @@ Every update is a single atomic dictionary operation, so no lock is needed.
 """
 
 
-def _end_kept(kind: tuple[Any, ...]) -> None:
+def _stop_kept_server(kind: tuple[Any, ...]) -> None:
     if (found := _kept.pop(kind, None)) is not None:
         found[0].stop(timeout=5.0)
 
@@ -508,4 +510,4 @@ def _end_kept(kind: tuple[Any, ...]) -> None:
 def end_all() -> None:
     """Stop all processes that `WorkerPool.keep` left running."""
     for kind in list(_kept):
-        _end_kept(kind)
+        _stop_kept_server(kind)

@@ -105,7 +105,7 @@ def vote(
     prompts with a ground-truth answer. Those answers are loaded after voting, from --answers, the table's answer column
     or the run's dataset. The last output line starts with RESULT and contains the same figures as JSON.
     """
-    _check_out(out)
+    _check_out_path(out)
     if answers is not None and not answers.is_file():
         raise DataError(f"The file {answers} given to --answers does not exist. Check the path.")
     _vote(rollouts, rule or [], answers, grader, out, plugin or [])
@@ -126,7 +126,7 @@ def _vote(
 
     began = time.perf_counter()
     stored = find_rollouts(paths)
-    _check_apart(out, [*paths, *stored.paths, *([answers] if answers else [])])
+    _check_out_is_not_an_input(out, [*paths, *stored.paths, *([answers] if answers else [])])
     plugins = tuple(dict.fromkeys([*stored.plugins, *modules]))
     import_plugins(plugins)
     base = stored.section
@@ -138,14 +138,14 @@ def _vote(
             votes.add(part)
         if not votes.num_groups:
             raise DataError(f"{paths[0]} contains no groups to vote on. Pass a run or file that has completions.")
-        tell(_what(paths, votes.num_groups, sorted(votes.sizes), base), flush=True)
+        tell(_describe_input(paths, votes.num_groups, sorted(votes.sizes), base), flush=True)
         if stored.config is not None and stored.config.voting.labels.name != base.labels.name:
             name = stored.config.voting.labels.name
             tell(f"Note: the run's label source ({name}) is not available offline, so each group uses its own vote.")
         if out is not None:
             votes.write(out)
             tell(f"Wrote the votes to {out}")
-        references, note = _references(stored, [*votes.asked], answers)
+        references, note = _load_ground_truth(stored, [*votes.asked], answers)
         by = (
             f" Accuracies use the {judged.equivalence.name} equivalence (change it with --grader)."
             if references
@@ -153,17 +153,17 @@ def _vote(
         )
         tell(note + by)
         figures = votes.measure(references, judge)
-    tell(_table(figures))
+    tell(_format_table(figures))
     values = {
         "num_groups": votes.num_groups,
         "num_references": 0 if references is None else len(references),
-        "rules": {name: {key: _rounded(value) for key, value in row.items()} for name, row in figures.items()},
+        "rules": {name: {key: _round_float(value) for key, value in row.items()} for name, row in figures.items()},
         "seconds": time.perf_counter() - began,
     }
     tell_result("vote", values)
 
 
-def _references(stored: Any, groups: Sequence[Any], answers: Path | None) -> tuple[Any, str]:
+def _load_ground_truth(stored: Any, groups: Sequence[Any], answers: Path | None) -> tuple[Any, str]:
     """Load the ground-truth answers, and return them (or None) together with a status line.
 
     An unreadable file is an error only if the user passed it with `--answers`.
@@ -182,7 +182,7 @@ def _references(stored: Any, groups: Sequence[Any], answers: Path | None) -> tup
     return found, f"{len(found):,} prompts have a ground-truth answer."
 
 
-def _what(paths: Sequence[Path], num_groups: int, sizes: Sequence[int], section: Any) -> str:
+def _describe_input(paths: Sequence[Path], num_groups: int, sizes: Sequence[int], section: Any) -> str:
     k = f"{sizes[0]}" if len(sizes) == 1 else f"{sizes[0]} to {sizes[-1]}"
     name = str(paths[0]) if len(paths) == 1 else f"{len(paths)} files"
     changed = [
@@ -197,7 +197,7 @@ def _what(paths: Sequence[Path], num_groups: int, sizes: Sequence[int], section:
     )
 
 
-def _table(figures: Mapping[str, Mapping[str, Any]]) -> str:
+def _format_table(figures: Mapping[str, Mapping[str, Any]]) -> str:
     rows = [("rule", *(heading for heading, _ in _COLUMNS.values()))]
     for name, row in figures.items():
         cells = ("-" if row[key] is None else form.format(row[key]) for key, (_, form) in _COLUMNS.items())
@@ -205,16 +205,16 @@ def _table(figures: Mapping[str, Mapping[str, Any]]) -> str:
     return table(rows, of_numbers=True)
 
 
-def _rounded(value: Any) -> Any:
+def _round_float(value: Any) -> Any:
     return round(value, 4) if isinstance(value, float) else value
 
 
-def _check_out(out: Path | None) -> None:
+def _check_out_path(out: Path | None) -> None:
     if out is not None and (out.is_dir() or not out.absolute().parent.is_dir()):
         raise ConfigError(f"--out must be a file in an existing directory, got {out}.")
 
 
-def _check_apart(out: Path | None, inputs: Sequence[Path]) -> None:
+def _check_out_is_not_an_input(out: Path | None, inputs: Sequence[Path]) -> None:
     """Raise `ConfigError` if the output path is an input file or lies inside an input directory."""
     if out is None:
         return

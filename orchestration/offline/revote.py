@@ -62,7 +62,7 @@ A step is never split across chunks.
 """
 
 
-class Asked(NamedTuple):
+class PromptKey(NamedTuple):
     """Identifies a prompt whose ground-truth answer must be looked up."""
 
     prompt_id: str
@@ -80,7 +80,7 @@ class Rollout(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
+class StoredRollouts:
     """The location of stored rollouts and the configuration of their run. The rollouts are read on demand."""
 
     paths: tuple[Path, ...]
@@ -132,7 +132,7 @@ class Stored:
                 for step, group in zip(rows["step"].to_pylist(), groups_of(rows), strict=True)
             )
 
-    def references(self, groups: Sequence[RolloutGroup | Asked], answers: Path | None = None) -> References:
+    def references(self, groups: Sequence[RolloutGroup | PromptKey], answers: Path | None = None) -> References:
         """Load the ground-truth answers for the groups' prompts. Call this only after voting.
 
         Args:
@@ -167,13 +167,13 @@ class Stored:
         return References(known)
 
 
-def find_rollouts(paths: Sequence[Path]) -> Stored:
+def find_rollouts(paths: Sequence[Path]) -> StoredRollouts:
     """Identify the kind of rollouts at the given paths, without reading the rollouts yet.
 
     The paths can be a run directory, a run name under `runs/`, group files of finished steps, or one Parquet or JSONL
     table. Anything else raises `DataError`.
     """
-    if len(paths) == 1 and (folder := _folder(paths[0])) is not None:
+    if len(paths) == 1 and (folder := _find_directory(paths[0])) is not None:
         return _find_run(folder)
     for path in paths:
         if path.is_dir():
@@ -182,28 +182,28 @@ def find_rollouts(paths: Sequence[Path]) -> Stored:
                 "files."
             )
         if not path.is_file():
-            raise DataError(_nothing_there(path))
+            raise DataError(_missing_path_message(path))
         if path.suffix == ".arrow":
             raise DataError(
                 f"{path} is the log of an unfinished step. Pass the .parquet group file of a finished step instead."
             )
     are_groups = [_is_group_file(path) for path in paths]
     if all(are_groups):
-        return Stored(tuple(paths), False, _config_beside(paths))
+        return StoredRollouts(tuple(paths), False, _find_run_config(paths))
     if len(paths) > 1:
         odd = paths[are_groups.index(False)]
         raise DataError(f"{odd} is not a group file of a run. Pass either a single table or only group files.")
-    return Stored((paths[0],), True, None)
+    return StoredRollouts((paths[0],), True, None)
 
 
-def _folder(path: Path) -> Path | None:
+def _find_directory(path: Path) -> Path | None:
     if path.is_dir():
         return path
     named = Path("runs") / path
     return named if not path.exists() and named.is_dir() else None
 
 
-def _find_run(folder: Path) -> Stored:
+def _find_run(folder: Path) -> StoredRollouts:
     if not (folder / "groups").is_dir():
         raise DataError(
             f"{folder} is not a run directory because it has no groups/ folder. To vote on files in it, pass their "
@@ -212,10 +212,10 @@ def _find_run(folder: Path) -> Stored:
     files = closed_files(folder, Role.TRAIN) or closed_files(folder, Role.LABEL)
     if not files:
         raise DataError(f"Run {folder} has no finished training step yet. Try again after its first step.")
-    return Stored(tuple(file.path for file in files.values()), False, read_config(folder))
+    return StoredRollouts(tuple(file.path for file in files.values()), False, read_config(folder))
 
 
-def _nothing_there(path: Path) -> str:
+def _missing_path_message(path: Path) -> str:
     folder = path.parent if path.parent.is_dir() else Path()
     near = nearest(path.name, sorted(entry.name for entry in folder.iterdir()))
     return f"{path}: no such file or run" + (f"; did you mean {folder / near}?" if near else "")
@@ -230,7 +230,7 @@ def _is_group_file(path: Path) -> bool:
         raise DataError(f"Cannot read {path} as a Parquet file: {error}") from error
 
 
-def _config_beside(paths: Sequence[Path]) -> RunConfig | None:
+def _find_run_config(paths: Sequence[Path]) -> RunConfig | None:
     """Return the run configuration if all files are in the `groups/` folder of one run, and None otherwise."""
     folders = {path.absolute().parent for path in paths}
     home = folders.pop()
@@ -238,7 +238,7 @@ def _config_beside(paths: Sequence[Path]) -> RunConfig | None:
     return read_config(home.parent) if is_run else None
 
 
-def _run_references(config: RunConfig, groups: Sequence[RolloutGroup | Asked]) -> References:
+def _run_references(config: RunConfig, groups: Sequence[RolloutGroup | PromptKey]) -> References:
     found: dict[str, tuple[str, ...]] = {}
     for is_held_out, sources in ((False, config.data.train), (True, config.evaluation.data)):
         asked = {group.prompt_id for group in groups if (group.role is Role.EVAL) == is_held_out}
@@ -257,10 +257,10 @@ def _table_source(path: Path) -> DataSource:
 def _table_groups(path: Path) -> Iterator[RolloutGroup]:
     source = _table_source(path)
     for number, row in enumerate(read_rows(source, frozenset([ID_COLUMN, TEXTS_COLUMN]))):
-        yield group_of_texts(number, _texts(row), row_key(row, source))
+        yield group_of_texts(number, _read_completions(row), row_key(row, source))
 
 
-def _texts(row: Row) -> list[str]:
+def _read_completions(row: Row) -> list[str]:
     value: Any = row.values.get(TEXTS_COLUMN)
     if value is None:
         near = nearest(TEXTS_COLUMN, row.columns)
@@ -327,7 +327,7 @@ def named_options(text: str) -> tuple[str, dict[str, Any]]:
     Raises:
         ConfigError: The text is malformed. The error lists every problem.
     """
-    name, *parts = [part.strip() for part in _split(text)]
+    name, *parts = [part.strip() for part in _split_at_commas(text)]
     if not name or "=" in name:
         raise ConfigError("the value must start with a name, as in majority,min_agreement=0.5")
     options: dict[str, Any] = {}
@@ -368,7 +368,7 @@ def _preset(name: str, base: VotingSection) -> VotingSection:
     return voting.model_copy(update={"labels": base.labels, "service": base.service})
 
 
-def _split(text: str) -> Iterator[str]:
+def _split_at_commas(text: str) -> Iterator[str]:
     """Split the text at commas that are outside brackets and quotes."""
     depth, quote, start = 0, "", 0
     for place, character in enumerate(text):
@@ -399,7 +399,7 @@ def needs_tokens(choices: Sequence[RuleChoice]) -> bool:
 
 # ---- Voting and measuring
 
-ROWS_AT_ONCE = 1024
+ROWS_PER_BATCH = 1024
 """The maximum number of rows per record batch in the temporary vote files."""
 _OUT = ("step", "branch", "group_id", "prompt_id", "pseudo_label", "agreement", "margin", "rewards", "end_state")
 OUT_SCHEMA = pa.schema([("rule", pa.string()), *(GROUP_SCHEMA.field(name) for name in _OUT)])
@@ -407,9 +407,9 @@ OUT_SCHEMA = pa.schema([("rule", pa.string()), *(GROUP_SCHEMA.field(name) for na
 
 For a dropped group, `rewards` is null and `end_state` gives the reason.
 """
-_OF_SCORES = ("data_source", "answers", "outcomes", "cluster", "sizes", "representatives", "completions")
+_SCORING_COLUMNS = ("data_source", "answers", "outcomes", "cluster", "sizes", "representatives", "completions")
 """The additional columns that `score_rows` reads. `completions` is stored as empty lists."""
-_KEPT_SCHEMA = pa.schema([GROUP_SCHEMA.field(name) for name in (*_OUT, *_OF_SCORES)])
+_TEMPORARY_SCHEMA = pa.schema([GROUP_SCHEMA.field(name) for name in (*_OUT, *_SCORING_COLUMNS)])
 
 
 def record_of(group: RolloutGroup, vote: VotedGroup, kept: EndState | None = None) -> StepRecord:
@@ -434,7 +434,7 @@ class Votes:
         self.num_groups = 0
         self.sizes: set[int] = set()
         """The distinct group sizes seen so far."""
-        self.asked: dict[Asked, None] = {}
+        self.asked: dict[PromptKey, None] = {}
         """The prompts seen so far, as an ordered set, for looking up their ground-truth answers."""
         self._seconds = {choice.text: 0.0 for choice in choices}
         """The time that each rule would take alone, including the extraction and clustering that rules share."""
@@ -443,13 +443,13 @@ class Votes:
         self._paths = {choice.text: folder / f"{number}.arrow" for number, choice in enumerate(choices)}
         options = pa.ipc.IpcWriteOptions(compression="zstd")
         self._writers = {
-            text: pa.ipc.new_file(str(path), _KEPT_SCHEMA, options=options) for text, path in self._paths.items()
+            text: pa.ipc.new_file(str(path), _TEMPORARY_SCHEMA, options=options) for text, path in self._paths.items()
         }
         by_reading: dict[str, list[RuleChoice]] = {}
         for choice in choices:
             reading = choice.section.model_dump_json(include=set(READING))
             by_reading.setdefault(f"{choice.has_extractor} {reading}", []).append(choice)
-        self._alike = [(self._open.enter_context(_voting(alike, plugins)), alike) for alike in by_reading.values()]
+        self._alike = [(self._open.enter_context(_make_voting(alike, plugins)), alike) for alike in by_reading.values()]
 
     def add(self, part: Sequence[Rollout]) -> None:
         """Apply every rule to a chunk of rollouts. Consecutive groups of the same step form one batch.
@@ -464,7 +464,7 @@ class Votes:
                 check_tokens(groups, choice.section.rule.name, make_rule(choice.section.rule)[1])
         self.num_groups += len(part)
         self.sizes |= {len(group.completions) for group in groups}
-        self.asked |= dict.fromkeys(Asked(group.prompt_id, group.role) for group in groups)
+        self.asked |= dict.fromkeys(PromptKey(group.prompt_id, group.role) for group in groups)
         for voting, alike in self._alike:
             began = time.perf_counter()
             own = None if alike[0].has_extractor else [one.extractor for one in part]
@@ -472,18 +472,18 @@ class Votes:
             reading_seconds = time.perf_counter() - began
             for choice in alike:
                 began = time.perf_counter()
-                votes = list(_decided(voting, part, tallies, choice.section))
+                votes = list(_decide_by_step(voting, part, tallies, choice.section))
                 self._seconds[choice.text] += reading_seconds + time.perf_counter() - began
-                self._keep(choice.text, part, votes)
+                self._store_votes(choice.text, part, votes)
 
-    def _keep(self, rule: str, part: Sequence[Rollout], votes: Sequence[VotedGroup]) -> None:
-        for start in range(0, len(part), ROWS_AT_ONCE):
-            some = part[start : start + ROWS_AT_ONCE]
+    def _store_votes(self, rule: str, part: Sequence[Rollout], votes: Sequence[VotedGroup]) -> None:
+        for start in range(0, len(part), ROWS_PER_BATCH):
+            some = part[start : start + ROWS_PER_BATCH]
             groups = [replace(one.group, completions=(), prompt_text="") for one in some]
-            records = list(map(record_of, groups, votes[start : start + ROWS_AT_ONCE]))
+            records = list(map(record_of, groups, votes[start : start + ROWS_PER_BATCH]))
             rows = to_batch(0, 0, groups, records).set_column(0, "step", pa.array([one.step for one in some]))
             with storage_errors(self._paths[rule]):
-                self._writers[rule].write_batch(rows.select(_KEPT_SCHEMA.names))
+                self._writers[rule].write_batch(rows.select(_TEMPORARY_SCHEMA.names))
 
     def rows(self, rule: str) -> Iterator[pa.Table]:
         """Yield the stored votes of one rule in batches. No groups can be added after this call."""
@@ -512,9 +512,9 @@ class Votes:
             - `agreement` and `distinct_answers`: means over groups, as in a run's `vote/*` metrics.
             - `label_accuracy` and `reward_accuracy`: as in a run's `audit/*` metrics, or None without ground truth.
         """
-        return {rule: self._measured(rule, references, grader) for rule in self._paths}
+        return {rule: self._measure_rule(rule, references, grader) for rule in self._paths}
 
-    def _measured(self, rule: str, references: References | None, grader: Grader) -> dict[str, float | int | None]:
+    def _measure_rule(self, rule: str, references: References | None, grader: Grader) -> dict[str, float | int | None]:
         sums: Counter[str] = Counter()
         for rows in self.rows(rule):
             for row in rows.drop_columns(["completions", "answers", "representatives", "rewards"]).to_pylist():
@@ -551,7 +551,7 @@ class Votes:
         self._open.close()
 
 
-def _voting(choices: Sequence[RuleChoice], plugins: Sequence[str]) -> Voting:
+def _make_voting(choices: Sequence[RuleChoice], plugins: Sequence[str]) -> Voting:
     """Create one `Voting` for rules that share the same extraction and equivalence settings."""
     host = next((choice for choice in choices if make_rule(choice.section.rule)[0].preload), choices[0])
     workers = default_section().service.num_workers
@@ -559,7 +559,7 @@ def _voting(choices: Sequence[RuleChoice], plugins: Sequence[str]) -> Voting:
     return Voting(host.section.model_copy(update={"service": service}), plugins=plugins)
 
 
-def _decided(
+def _decide_by_step(
     voting: Voting, part: Sequence[Rollout], tallies: Sequence[Tally], section: VotingSection
 ) -> Iterator[VotedGroup]:
     """Select labels and compute rewards. Consecutive groups of the same step form one batch."""

@@ -13,14 +13,14 @@ from typing import Any
 
 from quorum.voting.answers import mathematics
 from quorum.voting.answers.reading import Kind
-from quorum.voting.answers.wording import in_one_unit, otherwise, plainly
+from quorum.voting.answers.wording import alternative_reading, convert_to_base_unit, standardize_wording
 
 _BASED = re.compile(r"\(?([0-9]+)\)?\s*_\s*\{?([0-9]{1,2})\}?")
 _DEGREES = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*(?:\^\s*\{?\\circ\}?|\u00b0)")
 _PI = re.compile(r"\\pi|\u03c0|(?<![a-z])pi(?![a-z])")
 _ROOT = re.compile(r"\\sqrt|\u221a|sqrt|\^\{?-?\(?1/2")
 _HOUR = re.compile(r"([01]?[0-9])(:[0-5][0-9])?\s*(?:\\text\{\s*)?([AaPp])\.?\s*[Mm]\.?\s*\}?")
-_plain = lru_cache(maxsize=8192)(plainly)
+_plain = lru_cache(maxsize=8192)(standardize_wording)
 
 
 def check(answer: str, strict: bool, float_rounding: int, numeric_precision: int) -> bool:
@@ -47,14 +47,14 @@ def equal(first: str, second: str, strict: bool, float_rounding: int, numeric_pr
         numeric_precision: The number of significant digits used to evaluate expressions.
     """
     one, other = _plain(first), _plain(second)
-    if amounts := in_one_unit(one, other):
+    if amounts := convert_to_base_unit(one, other):
         return mathematics.equal(*amounts, strict, float_rounding, numeric_precision)
     if mathematics.equal(one, other, strict, float_rounding, numeric_precision):
         return True
-    for left, right in (*_by_convention(one, other), *_by_convention(other, one)):
+    for left, right in (*_alternative_pairs(one, other), *_alternative_pairs(other, one)):
         if mathematics.equal(left, right, strict, float_rounding, numeric_precision):
             return True
-    return bool(_ROOT.search(one) and _ROOT.search(other)) and _same_roots(one, other)
+    return bool(_ROOT.search(one) and _ROOT.search(other)) and _equal_with_positive_variables(one, other)
 
 
 def has_unit(answer: str) -> bool:
@@ -65,15 +65,15 @@ def has_unit(answer: str) -> bool:
         (True, True, False)
     """
     text = _plain(answer)
-    reading = mathematics.read_once(text)
+    reading = mathematics.read_cached(text)
     is_measured = bool(reading.unit) or (reading.number is not None and reading.number.is_percent)
-    return is_measured and otherwise(text) is None
+    return is_measured and alternative_reading(text) is None
 
 
-def _by_convention(one: str, other: str) -> Iterator[tuple[str, str]]:
+def _alternative_pairs(one: str, other: str) -> Iterator[tuple[str, str]]:
     if (based := _BASED.fullmatch(one)) and other.strip().isdigit():
         yield based[1], other
-    if (reading := otherwise(one)) is not None:
+    if (reading := alternative_reading(one)) is not None:
         yield reading, other
     if ":" in other and other[-1:].isdigit() and (hour := _HOUR.fullmatch(one)):
         yield f"{int(hour[1]) % 12 + 12 * (hour[3] in 'pP')}{hour[2] or ':00'}", other
@@ -81,9 +81,9 @@ def _by_convention(one: str, other: str) -> Iterator[tuple[str, str]]:
         yield _DEGREES.sub(r"\\frac{\1\\pi}{180}", one), other
 
 
-def _same_roots(one: str, other: str) -> bool:
+def _equal_with_positive_variables(one: str, other: str) -> bool:
     """Return whether two expressions are equal, assuming positive values for variables that a real root requires."""
-    if {mathematics.read_once(one).kind, mathematics.read_once(other).kind} != {Kind.EXPRESSION}:
+    if {mathematics.read_cached(one).kind, mathematics.read_cached(other).kind} != {Kind.EXPRESSION}:
         return False
     parsed = [mathematics.parsed(text) for text in (one, other)]
     if not all(parsed):
@@ -93,7 +93,7 @@ def _same_roots(one: str, other: str) -> bool:
     first, second = (found[0] for found in parsed)
     if not isinstance(first, Expr) or not isinstance(second, Expr):
         return False
-    letters = _positive_letters(first) | _positive_letters(second)
+    letters = _variables_under_even_roots(first) | _variables_under_even_roots(second)
     if not letters:
         return False
     positive = {letter: Dummy(letter.name, positive=True) for letter in sorted(letters, key=str)}
@@ -107,7 +107,7 @@ def _same_roots(one: str, other: str) -> bool:
         return False
 
 
-def _positive_letters(expression: Any) -> set[Any]:
+def _variables_under_even_roots(expression: Any) -> set[Any]:
     """Return the variables that appear with an odd exponent as a factor under an even root, such as x in sqrt(2x)."""
     from sympy import Pow, Rational
 
@@ -123,10 +123,10 @@ def _positive_letters(expression: Any) -> set[Any]:
 # ---- Detecting misextracted answers without ground truth. These checks are pure and run in linear time.
 
 _MARKUP = re.compile(r"[`~]{3}|<\w|\\begin\b(?!.*\\end\b)", re.DOTALL)
-_HOLDS_A_WHOLE = re.compile(r"(?:box|boxed|text[a-z]*|math[a-z]*|rm|bf|color\{\w+\}|\\|[\s($\[,:=]|\A)\{\s*\Z")
+_OPENS_COMPLETE_VALUE = re.compile(r"(?:box|boxed|text[a-z]*|math[a-z]*|rm|bf|color\{\w+\}|\\|[\s($\[,:=]|\A)\{\s*\Z")
 _BEFORE = re.compile(r"(?:[\^_]|(?<=[0-9)}])/|\\frac|\\sqrt)\s*\Z")
 _AFTER = re.compile(r"\s*(?:/[0-9({\\]|\^(?!\s*\{?\\circ)|_[0-9{])")
-_MOST = 50
+_MAX_OCCURRENCES = 50
 """The maximum number of occurrences of an answer to inspect, counted from the end of the completion."""
 
 
@@ -155,15 +155,15 @@ def is_doubtful(answer: str, text: str) -> bool:
     if is_no_answer(answer):
         return True
     places, end = 0, len(text)
-    while places < _MOST and (start := text.rfind(answer, 0, end)) >= 0:
-        if not _is_piece(text, start, start + len(answer)):
+    while places < _MAX_OCCURRENCES and (start := text.rfind(answer, 0, end)) >= 0:
+        if not _is_inside_expression(text, start, start + len(answer)):
             return False
         places, end = places + 1, start + len(answer) - 1
     return places > 0
 
 
-def _is_piece(text: str, start: int, end: int) -> bool:
+def _is_inside_expression(text: str, start: int, end: int) -> bool:
     before = text[max(0, start - 20) : start]
-    if before.rstrip().endswith("{") and not _HOLDS_A_WHOLE.search(before):
+    if before.rstrip().endswith("{") and not _OPENS_COMPLETE_VALUE.search(before):
         return True
     return _BEFORE.search(before) is not None or _AFTER.match(text, end) is not None

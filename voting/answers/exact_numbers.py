@@ -58,8 +58,8 @@ def read_number(text: str) -> Number | None:
         return Number(Fraction(int(text)), False)
     percent = _PERCENT.search(text)
     body = text[: percent.start()] if percent else text
-    body, is_negative = _unsigned(body)
-    read = _unsigned_number(body)
+    body, is_negative = _strip_sign(body)
+    read = _parse_unsigned(body)
     if read is None:
         return None
     value, is_decimal = read
@@ -86,17 +86,19 @@ def numbers_equal(first: Number, second: Number, float_rounding: int) -> bool:
     is_decimal = first.is_decimal or second.is_decimal
     if first.is_percent == second.is_percent:
         scale = 100 if first.is_percent else 1
-        return _close(first.value / scale, second.value / scale, is_decimal, float_rounding)
+        return _are_close(first.value / scale, second.value / scale, is_decimal, float_rounding)
     percent, plain = (first, second) if first.is_percent else (second, first)
-    if _close(percent.value / 100, plain.value, is_decimal, float_rounding):
+    if _are_close(percent.value / 100, plain.value, is_decimal, float_rounding):
         return True
     is_written_alike = percent.is_decimal or not plain.is_decimal
     return (
-        is_written_alike and abs(percent.value) >= 1 and _close(percent.value, plain.value, is_decimal, float_rounding)
+        is_written_alike
+        and abs(percent.value) >= 1
+        and _are_close(percent.value, plain.value, is_decimal, float_rounding)
     )
 
 
-def _close(first: Fraction, second: Fraction, is_decimal: bool, float_rounding: int) -> bool:
+def _are_close(first: Fraction, second: Fraction, is_decimal: bool, float_rounding: int) -> bool:
     if first == second:
         return True
     if not is_decimal or round(first, float_rounding) != round(second, float_rounding):
@@ -104,7 +106,7 @@ def _close(first: Fraction, second: Fraction, is_decimal: bool, float_rounding: 
     return bool((first - second) ** 2 * 10**float_rounding < max(first**2, second**2))
 
 
-def _unsigned(text: str) -> tuple[str, bool]:
+def _strip_sign(text: str) -> tuple[str, bool]:
     """Strip signs and outer parentheses, and return the rest and whether it is negated: "-(3)" gives ("3", True)."""
     is_negative = False
     while True:
@@ -117,7 +119,7 @@ def _unsigned(text: str) -> tuple[str, bool]:
             return text.strip(), is_negative
 
 
-def _unsigned_number(text: str) -> tuple[Fraction, bool] | None:
+def _parse_unsigned(text: str) -> tuple[Fraction, bool] | None:
     if _PLAIN.fullmatch(text):
         return Fraction(text), "." in text
     if match := _FRACTION.fullmatch(text):
@@ -127,17 +129,17 @@ def _unsigned_number(text: str) -> tuple[Fraction, bool] | None:
         whole, above, below = (int(group) for group in match.groups() if group)
         return (whole + Fraction(above, below), False) if below else None
     if match := _SCIENTIFIC.fullmatch(text):
-        return _scientific(*match.groups())
+        return _parse_scientific(*match.groups())
     if match := _REPEATING.fullmatch(text) or _ENDLESS.fullmatch(text):
-        return _repeating(*match.groups()), False
+        return _parse_repeating(*match.groups()), False
     if match := _TRUNCATED.fullmatch(text):
         return Fraction(match.group(1)), True
     if match := _BASED.fullmatch(text):
-        return _based(match.group(1), int(match.group(2) or match.group(3)))
+        return _parse_with_base(match.group(1), int(match.group(2) or match.group(3)))
     return None
 
 
-def _scientific(
+def _parse_scientific(
     mantissa: str | None, braced: str | None, bare: str | None, e_mantissa: str | None, e_power: str | None
 ) -> tuple[Fraction, bool] | None:
     digits = (mantissa or "1") if e_mantissa is None else e_mantissa
@@ -148,12 +150,12 @@ def _scientific(
     return value, "." in digits
 
 
-def _repeating(whole: str, fixed: str, block: str) -> Fraction:
+def _parse_repeating(whole: str, fixed: str, block: str) -> Fraction:
     scale = 10 ** len(fixed)
     return Fraction(int((whole + fixed) or 0), scale) + Fraction(int(block), scale * (10 ** len(block) - 1))
 
 
-def _based(digits: str, base: int) -> tuple[Fraction, bool] | None:
+def _parse_with_base(digits: str, base: int) -> tuple[Fraction, bool] | None:
     if not 2 <= base <= 36 or (len(digits) < 2 and not digits.isdigit()):
         return None
     try:

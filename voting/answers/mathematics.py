@@ -17,7 +17,7 @@ from quorum.voting.answers.reading import Kind, Reading, Rules, read, same
 # ---- Numeric fingerprints, which rule out unequal answers before math-verify runs its slow simplification
 
 FingerprintKind = Literal["value", "interval", "tuple", "set"]
-_PLACES = 2
+_NUM_SAMPLE_POINTS = 2
 """The number of sample points at which an expression with variables is evaluated."""
 _RELATIVE = 1e-6
 
@@ -100,8 +100,8 @@ def _is_special(expression: Any) -> bool:
 
 def _values(expression: Any, letters: tuple[str, ...]) -> tuple[complex, ...] | None:
     found = []
-    for place in range(_PLACES if letters else 1):
-        at = {symbol: _number_of(str(symbol), place) for symbol in expression.free_symbols}
+    for place in range(_NUM_SAMPLE_POINTS if letters else 1):
+        at = {symbol: _sample_value(str(symbol), place) for symbol in expression.free_symbols}
         try:
             found.append(complex((expression.subs(at) if at else expression).evalf(15)))
         except (TypeError, ValueError, ArithmeticError, AttributeError):
@@ -109,7 +109,7 @@ def _values(expression: Any, letters: tuple[str, ...]) -> tuple[complex, ...] | 
     return tuple(found) if all(abs(value) < float("inf") for value in found) else None
 
 
-def _number_of(letter: str, place: int) -> float:
+def _sample_value(letter: str, place: int) -> float:
     """Return a deterministic pseudo-random value in (1, 2) for a variable at the sample point `place`."""
     digest = hashlib.blake2b(f"{place}/{letter}".encode(), digest_size=4).digest()
     return 1 + (int.from_bytes(digest, "big") + 1) / (2**32 + 1)
@@ -227,7 +227,7 @@ def has_balanced_braces(answer: str) -> bool:
     return depth == 0
 
 
-def is_hopeless(answer: str) -> bool:
+def is_too_expensive(answer: str) -> bool:
     """Return whether parsing or evaluating an answer would probably exceed the worker's timeout.
 
     The check looks for deep nesting, thousands of digits, power towers, huge exponents, factorials and binomials,
@@ -235,9 +235,9 @@ def is_hopeless(answer: str) -> bool:
     judge correctness. Expensive answers that it misses are still bounded by the timeout.
 
     Example:
-        >>> [is_hopeless(a) for a in (r"10^{10^{10}}", "9^{9^{9^9}}", "100000!", "((" * 99, "1e999999999")]
+        >>> [is_too_expensive(a) for a in (r"10^{10^{10}}", "9^{9^{9^9}}", "100000!", "((" * 99, "1e999999999")]
         [True, True, True, True, True]
-        >>> [is_hopeless(a) for a in ("2^{3^2}", "e^{x^2}", "20!", "3^{2024}", "6.02e23", "(1, 2)")]
+        >>> [is_too_expensive(a) for a in ("2^{3^2}", "e^{x^2}", "20!", "3^{2024}", "6.02e23", "(1, 2)")]
         [False, False, False, False, False, False]
     """
     if len(answer) <= 64 and answer.isascii() and (answer.isdigit() or answer.isalpha()):
@@ -321,13 +321,13 @@ def is_comparable(answer: str) -> bool:
     r"""Return whether an answer is safe to parse. Other answers are compared only as text.
 
     This check is cheap on any input. It rejects unbalanced braces and answers that would probably time out (see
-    `is_hopeless`).
+    `is_too_expensive`).
 
     Example:
         >>> [is_comparable(answer) for answer in (r"\frac{1}{2}", "x y", "Paris", "}{", "10^{10^{10}}")]
         [True, True, True, False, False]
     """
-    return has_balanced_braces(answer) and not is_hopeless(answer)
+    return has_balanced_braces(answer) and not is_too_expensive(answer)
 
 
 def check(answer: str, strict: bool, float_rounding: int, numeric_precision: int) -> bool:
@@ -338,12 +338,12 @@ def check(answer: str, strict: bool, float_rounding: int, numeric_precision: int
     """
     if not is_comparable(answer):
         return False
-    reading = read_once(answer)
+    reading = read_cached(answer)
     if reading.kind is Kind.EXPRESSION and not parsed(reading.text):
         return False
     for expression in _expressions(reading):
         if parsed(expression.text) and _fingerprint(expression.text) is None:
-            _ask(expression.text, _PROBE, strict, float_rounding, numeric_precision)
+            _expressions_equal(expression.text, _PROBE, strict, float_rounding, numeric_precision)
     return True
 
 
@@ -360,8 +360,8 @@ def equal(first: str, second: str, strict: bool, float_rounding: int, numeric_pr
         float_rounding: The number of decimal places to which two numbers must agree.
         numeric_precision: The number of significant digits used to evaluate expressions.
     """
-    ask = partial(_ask, strict=strict, float_rounding=float_rounding, numeric_precision=numeric_precision)
-    return same(read_once(first), read_once(second), Rules(ask, strict, float_rounding))
+    ask = partial(_expressions_equal, strict=strict, float_rounding=float_rounding, numeric_precision=numeric_precision)
+    return same(read_cached(first), read_cached(second), Rules(ask, strict, float_rounding))
 
 
 _LISTED = r"""
@@ -381,13 +381,13 @@ def warm_up() -> None:
     for answer in _SAMPLES:
         parsed(answer)
     for answer in _SAMPLES[::9]:
-        _ask(answer, _PROBE, strict=True, float_rounding=6, numeric_precision=15)
+        _expressions_equal(answer, _PROBE, strict=True, float_rounding=6, numeric_precision=15)
     for first, second in (("(x+1)^2", "x^2+2x+1"), (r"2\sin x\cos x", r"\sin 2x"), ("2x+y=4", "2x-y=4")):
-        _ask(first, second, strict=True, float_rounding=6, numeric_precision=15)
+        _expressions_equal(first, second, strict=True, float_rounding=6, numeric_precision=15)
 
 
 @lru_cache(maxsize=8192)
-def read_once(answer: str) -> Reading:
+def read_cached(answer: str) -> Reading:
     """Parse an answer into a `Reading` and cache it. An answer that is unsafe to evaluate is treated as plain words."""
     return read(answer) if is_comparable(answer) else Reading(Kind.WORDS, answer)
 
@@ -398,7 +398,7 @@ def _expressions(reading: Reading) -> list[Reading]:
     return [expression for item in reading.items for expression in _expressions(item)]
 
 
-def _ask(first: str, second: str, strict: bool, float_rounding: int, numeric_precision: int) -> bool:
+def _expressions_equal(first: str, second: str, strict: bool, float_rounding: int, numeric_precision: int) -> bool:
     """Return whether two LaTeX expressions are equal. Cheap checks run first, then math-verify in both directions."""
     one, other = parsed(first), parsed(second)
     if not one or not other:
@@ -407,7 +407,7 @@ def _ask(first: str, second: str, strict: bool, float_rounding: int, numeric_pre
         return True
     if surely_differ(_fingerprint(first), _fingerprint(second), strict=strict, decimals=float_rounding):
         return False
-    if _expand_alike(one[0], other[0]):
+    if _expand_to_same(one[0], other[0]):
         return True
     if _are_distinct_constants(first, second):
         return False
@@ -447,7 +447,7 @@ def _fingerprint(latex: str) -> Fingerprint | None:
     return fingerprint(parsed(latex)[0])
 
 
-def _expand_alike(first: Any, second: Any) -> bool:
+def _expand_to_same(first: Any, second: Any) -> bool:
     """Return whether the difference of two expressions expands to 0. Expanding is faster than simplifying."""
     from sympy import Expr, Pow, expand
 

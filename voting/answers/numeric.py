@@ -20,14 +20,14 @@ MAX_CHARACTERS = 1000
 MAX_EXPONENT = 1000
 """Numbers with a larger absolute exponent are rejected. Arithmetic on 1e999999999 would need a billion digits."""
 
-_BLANK = "[ \u00a0\u2009\u202f]"
+_SPACE = "[ \u00a0\u2009\u202f]"
 _SIGN = "[+\\-\u2212]"
 _MARK_CHARACTERS = "%$\\ \u20ac\u00a3\u00a5"
 _CURRENCY = "\\\\?\\$|[\u20ac\u00a3\u00a5]"
 _COMMA = r"\{,\}|,\\!|,"
 
 
-def _grouped(name: str, separator: str) -> str:
+def _integer_pattern(name: str, separator: str) -> str:
     """Build a pattern for an integer that has either no thousands separators or the same one throughout."""
     thousands = rf"[1-9][0-9]{{0,2}}(?P<{name}>{separator})[0-9]{{3}}(?:(?P={name})[0-9]{{3}})*"
     return rf"(?:{thousands}|[0-9]+)"
@@ -35,19 +35,20 @@ def _grouped(name: str, separator: str) -> str:
 
 _HEAD = re.compile(rf"(?P<sign>{_SIGN}?)\s*(?P<currency>(?:{_CURRENCY})?)\s*(?P<inner>{_SIGN}?)\s*")
 _TAIL = re.compile(rf"\s*(?P<mark>\\?%|{_CURRENCY})")
-_INTEGER = _grouped("separator", rf"{_COMMA}|\\,|{_BLANK}")
+_INTEGER = _integer_pattern("separator", rf"{_COMMA}|\\,|{_SPACE}")
 _E = rf"[eE](?P<e>{_SIGN}?[0-9]+)"
 _TIMES = r"\s*(?:\\times|\\cdot|\*|x|" + "\u00d7" + r")\s*10\s*(?:\^|\*\*)\s*"
 _POWER = rf"{_TIMES}(?:\{{\s*(?P<braced>{_SIGN}?[0-9]+)\s*\}}|(?P<bare>{_SIGN}?[0-9]+))"
 _DECIMAL = re.compile(rf"(?P<whole>{_INTEGER})?(?P<point>\.(?P<part>[0-9]*))?(?:{_E}|{_POWER})?")
 _RATIO = re.compile(
-    rf"(?:(?P<whole>{_grouped('w', _COMMA)})\s+(?!0|[0-9]{{3}}\s*/))?"
-    rf"(?P<n>{_grouped('a', _COMMA)})\s*/\s*(?P<d>{_grouped('b', _COMMA)})"
+    rf"(?:(?P<whole>{_integer_pattern('w', _COMMA)})\s+(?!0|[0-9]{{3}}\s*/))?"
+    rf"(?P<n>{_integer_pattern('a', _COMMA)})\s*/\s*(?P<d>{_integer_pattern('b', _COMMA)})"
 )
 """Matches `1/2` and `1 1/2`. It rejects `1 200/3`, where the space could also be a thousands separator."""
 _FRAC = re.compile(
-    rf"(?:(?P<whole>{_grouped('w', _COMMA)})\s*)?\\[dt]?frac\s*"
-    rf"\{{\s*(?P<n>{_SIGN}?\s*{_grouped('a', _COMMA)})\s*\}}\s*\{{\s*(?P<d>{_SIGN}?\s*{_grouped('b', _COMMA)})\s*\}}"
+    rf"(?:(?P<whole>{_integer_pattern('w', _COMMA)})\s*)?\\[dt]?frac\s*"
+    rf"\{{\s*(?P<n>{_SIGN}?\s*{_integer_pattern('a', _COMMA)})\s*\}}"
+    rf"\s*\{{\s*(?P<d>{_SIGN}?\s*{_integer_pattern('b', _COMMA)})\s*\}}"
 )
 _NOT_OF_AN_INTEGER = re.compile(r"[^0-9\-]+")
 
@@ -80,7 +81,7 @@ def numeric_value(answer: str, *, percent: Literal["share", "number"] = "share")
     text = answer.strip()
     if len(text) > MAX_CHARACTERS:
         return None
-    text = _unwrapped(text)
+    text = _strip_math_delimiters(text)
     head = _HEAD.match(text)
     assert head is not None
     if head["sign"] and head["inner"]:
@@ -91,7 +92,7 @@ def numeric_value(answer: str, *, percent: Literal["share", "number"] = "share")
     if len(marks) > 1:
         return None
     shift = -2 if marks and marks[0].endswith("%") and percent == "share" else 0
-    return _magnitude(body, is_negative=(head["sign"] + head["inner"]) in ("-", "\u2212"), shift=shift)
+    return _parse_magnitude(body, is_negative=(head["sign"] + head["inner"]) in ("-", "\u2212"), shift=shift)
 
 
 def numbers_equal(a: Number, b: Number, *, relative_tolerance: float, absolute_tolerance: float) -> bool:
@@ -114,7 +115,7 @@ def numbers_equal(a: Number, b: Number, *, relative_tolerance: float, absolute_t
     return abs(one - other) <= allowed
 
 
-def _unwrapped(text: str) -> str:
+def _strip_math_delimiters(text: str) -> str:
     for left, right in MATH:
         inner = text[len(left) : len(text) - len(right)]
         if text == left + inner + right and inner and "$" not in inner.replace("\\$", ""):
@@ -122,7 +123,7 @@ def _unwrapped(text: str) -> str:
     return text
 
 
-def _magnitude(body: str, *, is_negative: bool, shift: int) -> Number | None:
+def _parse_magnitude(body: str, *, is_negative: bool, shift: int) -> Number | None:
     """Parse an unsigned decimal or fraction, apply the sign and multiply by `10 ** shift`. Return None on failure."""
     if match := _DECIMAL.fullmatch(body):
         return _decimal(match, is_negative, shift)

@@ -17,7 +17,15 @@ from enum import StrEnum
 from operator import attrgetter
 
 from quorum.voting.answers.exact_numbers import Number, numbers_equal, read_number
-from quorum.voting.answers.spelling import RELATIONS, SEPARATORS, bracketed, respell, split, top_level, trimmed
+from quorum.voting.answers.spelling import (
+    RELATIONS,
+    SEPARATORS,
+    respell,
+    split,
+    split_enclosing_brackets,
+    top_level,
+    trim_answer,
+)
 from quorum.voting.answers.units import split_unit, units_contradict
 
 # ---- Words and multiple-choice letters
@@ -116,11 +124,11 @@ def expression_latex(text: str) -> str:
     if "_" in text:
         text = _INDEXED_I.sub(r"\1\\iota ", text)  # An indexed i is a variable. The parser would drop the index.
     if "i" in text and not _INDEX.search(text):
-        text = _LETTERS.sub(_imaginary, text)
-    return _turned(text) if ">" in text or r"\ge" in text else text
+        text = _LETTERS.sub(_replace_imaginary_unit, text)
+    return _reverse_inequalities(text) if ">" in text or r"\ge" in text else text
 
 
-def _imaginary(match: re.Match[str]) -> str:
+def _replace_imaginary_unit(match: re.Match[str]) -> str:
     letters = match.group()
     if letters[0] == "\\" or len(letters) > 3:
         return letters
@@ -128,7 +136,7 @@ def _imaginary(match: re.Match[str]) -> str:
     return letters[:-1].replace("i", "I") + "(I)" if is_raised else letters.replace("i", "I")
 
 
-def _turned(text: str) -> str:
+def _reverse_inequalities(text: str) -> str:
     """Reverse a chain of "greater than" relations: `2 > x > 1` becomes `1 < x < 2`. Other text is unchanged."""
     relations = [found for found in top_level(text) if found[0] in RELATIONS or found[0] in (",", ";", "or", "and")]
     if not relations or any(token not in _TURNED for token, _, _ in relations):
@@ -229,19 +237,28 @@ def read(answer: str) -> Reading:
 
 
 def _read(text: str, level: int) -> Reading:
-    text = trimmed(text)
+    text = trim_answer(text)
     text = choice_letter(text) or text
     if is_words(text):
         return Reading(Kind.WORDS, words_key(text))
     if level:
-        for reader in (_residue, _list, _equation, _union, _plus_minus, _brackets, _matrix, _ratio):
+        for reader in (
+            _read_residue,
+            _read_list,
+            _read_equation,
+            _read_union,
+            _read_plus_minus,
+            _read_brackets,
+            _read_matrix,
+            _read_ratio,
+        ):
             found = reader(text, level - 1)
             if found is not None:
                 return found
-    return _value(text, level)
+    return _read_value(text, level)
 
 
-def _value(text: str, level: int) -> Reading:
+def _read_value(text: str, level: int) -> Reading:
     """Parse text that has no list or equation structure as a number, expression or words, with an optional unit."""
     number = read_number(text)
     if number is not None:
@@ -256,7 +273,7 @@ def _value(text: str, level: int) -> Reading:
     return Reading(Kind.EXPRESSION, expression_latex(text))
 
 
-def _residue(text: str, level: int) -> Reading | None:
+def _read_residue(text: str, level: int) -> Reading | None:
     match = _MODULUS.search(text)
     if match is None or not text[: match.start()].strip():
         return None
@@ -265,20 +282,20 @@ def _residue(text: str, level: int) -> Reading | None:
     return Reading(Kind.RESIDUE, text, (_read(value, level), _read(modulus, level)))
 
 
-def _list(text: str, level: int) -> Reading | None:
+def _read_list(text: str, level: int) -> Reading | None:
     parts = split(text, SEPARATORS)
     if not 2 <= len(parts) <= MAX_ITEMS:
         return None
-    return Reading(Kind.LIST, expression_latex(text), _members(parts, level))
+    return Reading(Kind.LIST, expression_latex(text), _read_members(parts, level))
 
 
-def _members(parts: list[str], level: int) -> tuple[Reading, ...]:
+def _read_members(parts: list[str], level: int) -> tuple[Reading, ...]:
     r"""Parse the elements of a list or set. An element with `\pm` becomes two elements."""
     items = [_read(part, level) for part in parts]
     return tuple(member for item in items for member in (item.items if item.kind is Kind.LIST else (item,)))
 
 
-def _equation(text: str, level: int) -> Reading | None:
+def _read_equation(text: str, level: int) -> Reading | None:
     relations = {token for token, _, _ in top_level(text) if token in RELATIONS}
     if relations not in ({"="}, {r"\in"}, {"=", r"\approx"}, {r"\approx"}):
         return None
@@ -304,14 +321,14 @@ def _is_named(left: str, right: str) -> bool:
     return _SUM_OF_NAMES.fullmatch(left) is not None and read_number(right) is not None
 
 
-def _union(text: str, level: int) -> Reading | None:
+def _read_union(text: str, level: int) -> Reading | None:
     parts = split(text, {r"\cup"})
     if not 2 <= len(parts) <= MAX_ITEMS:
         return None
     return Reading(Kind.UNION, expression_latex(text), tuple(_read(part, level) for part in parts))
 
 
-def _plus_minus(text: str, level: int) -> Reading | None:
+def _read_plus_minus(text: str, level: int) -> Reading | None:
     if not 1 <= len(_PLUS_MINUS.findall(text)) <= 4 or text.startswith(r"\{"):
         return None
     upper = _PLUS_MINUS.sub(lambda sign: "+" if sign.group(1) == "pm" else "-", text)
@@ -319,14 +336,14 @@ def _plus_minus(text: str, level: int) -> Reading | None:
     return Reading(Kind.LIST, expression_latex(text), (_read(upper, level), _read(lower, level)))
 
 
-def _brackets(text: str, level: int) -> Reading | None:
+def _read_brackets(text: str, level: int) -> Reading | None:
     point = _POINT.match(text)
-    group = bracketed(text[point.end() :] if point else text)
+    group = split_enclosing_brackets(text[point.end() :] if point else text)
     if group is None:
         return None
     opening, content, closing = group
     pair = opening + closing
-    if pair == r"\{\}" and (condition := _condition(content)):
+    if pair == r"\{\}" and (condition := _set_builder_condition(content)):
         return _read(condition, level)
     parts = split(content, {",", ";"})
     if not 1 <= len(parts) <= MAX_ITEMS or (point and len(parts) == 1):
@@ -336,7 +353,7 @@ def _brackets(text: str, level: int) -> Reading | None:
     items = tuple(_read(part, level) for part in parts)
     latex = expression_latex(text)
     if pair == r"\{\}":
-        return Reading(Kind.SET, latex, _members(parts, level))
+        return Reading(Kind.SET, latex, _read_members(parts, level))
     if pair == "[]" and all(part.startswith("[") for part in parts):
         return Reading(Kind.MATRIX, latex, tuple(Reading(Kind.TUPLE, "", row.items) for row in items))
     if pair in ("()", r"\langle\rangle") or (pair == "[]" and len(items) > 2):
@@ -344,7 +361,7 @@ def _brackets(text: str, level: int) -> Reading | None:
     return Reading(Kind.INTERVAL, latex, items, pair) if len(items) == 2 and pair in ("[]", "[)", "(]") else None
 
 
-def _condition(content: str) -> str | None:
+def _set_builder_condition(content: str) -> str | None:
     """Return the condition of set-builder notation: "x | x > 0" gives " x > 0". Return None for other text."""
     for token, begin, end in top_level(content):
         if token in (r"\mid", r"\vert", ":", "|"):
@@ -353,8 +370,8 @@ def _condition(content: str) -> str | None:
     return None
 
 
-def _matrix(text: str, level: int) -> Reading | None:
-    group = bracketed(text)
+def _read_matrix(text: str, level: int) -> Reading | None:
+    group = split_enclosing_brackets(text)
     match = _MATRIX.fullmatch(group[1] if group and group[0] in "([" else text)
     if match is None or r"\begin" in match.group(1):
         return None
@@ -368,7 +385,7 @@ def _matrix(text: str, level: int) -> Reading | None:
     return Reading(Kind.MATRIX, latex, tuple(Reading(Kind.TUPLE, "", tuple(row)) for row in cells))
 
 
-def _ratio(text: str, level: int) -> Reading | None:
+def _read_ratio(text: str, level: int) -> Reading | None:
     text = _TO.sub(":", text)
     if not _RATIO.fullmatch(text):
         return None
@@ -408,15 +425,15 @@ def same(first: Reading, second: Reading, rules: Rules) -> bool:
         return words_key(first.text) == words_key(second.text) and not first.unit and not second.unit
     if Kind.EQUATION in kinds:
         equation, other = (first, second) if first.kind is Kind.EQUATION else (second, first)
-        return _equation_and(equation, other, rules)
+        return _equals_equation(equation, other, rules)
     if Kind.RESIDUE in kinds:
         residue, other = (first, second) if first.kind is Kind.RESIDUE else (second, first)
         return same(residue.items[0], other, rules)
     if Kind.RATIO in kinds:
         ratio, other = (first, second) if first.kind is Kind.RATIO else (second, first)
-        return _ratio_and(ratio, other, rules)
+        return _equals_ratio(ratio, other, rules)
     if kinds <= _SETS | {Kind.MATRIX}:
-        return _structures(first, second, rules)
+        return _same_collection(first, second, rules)
     if kinds & (_SETS | {Kind.MATRIX}):
         other = second if first.kind in _SETS or first.kind is Kind.MATRIX else first
         is_set = other.kind is Kind.EXPRESSION and any(sign in other.text for sign in _SET_SIGNS)
@@ -452,24 +469,24 @@ def _same_kind(first: Reading, second: Reading, rules: Rules) -> bool:
     if first.kind is Kind.RESIDUE:
         return _same_residue(first, second, rules)
     if first.kind in _UNORDERED:
-        return _unordered(_distinct(first), _distinct(second), rules)
+        return _same_in_any_order(_distinct(first), _distinct(second), rules)
     if first.items:
-        return _ordered(first.items, second.items, rules)
+        return _same_in_order(first.items, second.items, rules)
     return _is_relation(first) == _is_relation(second) and rules.ask(first.text, second.text)
 
 
-def _structures(first: Reading, second: Reading, rules: Rules) -> bool:
+def _same_collection(first: Reading, second: Reading, rules: Rules) -> bool:
     """Compare two collections of different kinds, such as a list and a tuple."""
     kinds = {first.kind, second.kind}
     if Kind.MATRIX in kinds or (Kind.INTERVAL in kinds and Kind.UNION not in kinds):
         return False
     if kinds == {Kind.LIST, Kind.TUPLE}:
-        return _ordered(first.items, second.items, rules)
+        return _same_in_order(first.items, second.items, rules)
     if kinds == {Kind.SET, Kind.TUPLE}:
-        return not rules.strict and _unordered(first.items, second.items, rules)
+        return not rules.strict and _same_in_any_order(first.items, second.items, rules)
     if Kind.UNION in kinds and not kinds & {Kind.LIST}:
         return rules.ask(first.text, second.text)
-    return _unordered(_distinct(first), _distinct(second), rules)
+    return _same_in_any_order(_distinct(first), _distinct(second), rules)
 
 
 def _distinct(reading: Reading) -> Sequence[Reading]:
@@ -477,11 +494,11 @@ def _distinct(reading: Reading) -> Sequence[Reading]:
     return list({item.text: item for item in reading.items}.values()) if reading.kind is Kind.SET else reading.items
 
 
-def _ordered(first: Sequence[Reading], second: Sequence[Reading], rules: Rules) -> bool:
+def _same_in_order(first: Sequence[Reading], second: Sequence[Reading], rules: Rules) -> bool:
     return len(first) == len(second) and all(same(a, b, rules) for a, b in zip(first, second, strict=True))
 
 
-def _unordered(first: Sequence[Reading], second: Sequence[Reading], rules: Rules) -> bool:
+def _same_in_any_order(first: Sequence[Reading], second: Sequence[Reading], rules: Rules) -> bool:
     """Return whether two collections can be matched one to one in any order. Identical elements are paired first."""
     if len(first) != len(second):
         return False
@@ -501,14 +518,14 @@ def _unordered(first: Sequence[Reading], second: Sequence[Reading], rules: Rules
     return True
 
 
-def _equation_and(equation: Reading, other: Reading, rules: Rules) -> bool:
+def _equals_equation(equation: Reading, other: Reading, rules: Rules) -> bool:
     """Compare a named value ("x = 3") with another kind of answer. The name is ignored unless that is a relation."""
     if _is_relation(other):
         return rules.ask(equation.text, other.text)
     return same(equation.items[0], other, rules)
 
 
-def _ratio_and(ratio: Reading, other: Reading, rules: Rules) -> bool:
+def _equals_ratio(ratio: Reading, other: Reading, rules: Rules) -> bool:
     if len(ratio.items) != 2 or other.kind not in (Kind.NUMBER, Kind.EXPRESSION):
         return False
     above, below = (item.number for item in ratio.items)

@@ -70,7 +70,7 @@ REASONS = {
     "not_generated": "it has not been tested because no prompts could be generated",
 }
 """The explanation for each reason in `UNFAIR_TASKS`, worded to follow "because" in an error message."""
-_WAY_OUT = "use equivalence exact with extractor reasoning_gym."
+_ALTERNATIVE = "use equivalence exact with extractor reasoning_gym."
 
 
 def same_by_scorer(task: str, candidate: str, label: str) -> bool:
@@ -128,13 +128,13 @@ def check_task(task: str) -> str | None:
     if task in UNFAIR_TASKS:
         return (
             f"The scorer of {task!r} cannot compare two answers because {REASONS[UNFAIR_TASKS[task]]}. Instead, "
-            f"{_WAY_OUT}"
+            f"{_ALTERNATIVE}"
         )
     near = nearest(task, sorted(FAIR_TASKS | UNFAIR_TASKS.keys()), 0.5)
     hint = f"did you mean {near!r}? Otherwise, " if near and near in FAIR_TASKS else ""
     if near and not hint:
         hint = f"the closest name is {near!r}, whose scorer cannot compare two answers. Instead, "
-    return f"Unknown reasoning-gym task {task!r}; {hint}{_WAY_OUT}"
+    return f"Unknown reasoning-gym task {task!r}; {hint}{_ALTERNATIVE}"
 
 
 def warm_up() -> None:

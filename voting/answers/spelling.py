@@ -63,13 +63,13 @@ _LOWERED_RUN = re.compile("[\u2080-\u2089]+")
 _ROOT = re.compile("\u221a *(?:([0-9.]+|[A-Za-z])|(?=[({]))")
 
 
-def plain_characters(text: str) -> str:
+def unicode_to_latex(text: str) -> str:
     r"""Rewrite Unicode minus signs, spaces, roots, superscripts and similar symbols as ASCII LaTeX.
 
     Letters of other scripts and unknown characters are unchanged.
 
     Example:
-        >>> plain_characters("\u22122\u221a3"), plain_characters("x\u00b2 \u2264 \u00bd")
+        >>> unicode_to_latex("\u22122\u221a3"), unicode_to_latex("x\u00b2 \u2264 \u00bd")
         ('-2\\sqrt{3}', 'x^{2} \\le  \\frac{1}{2}')
     """
     if text.isascii():
@@ -177,26 +177,26 @@ def respell(answer: str) -> str:
         >>> respell("\\left( \\dfrac12,\\, 1{,}000 \\right)"), respell("\u22122\u221a3"), respell("x >= 7\u00b2")
         ('( \\frac{1}{2}, 1000 )', '-2\\sqrt{3}', 'x \\ge 7^{2}')
     """
-    text = _SPACE.sub(" ", plain_characters(answer)).strip()
+    text = _SPACE.sub(" ", unicode_to_latex(answer)).strip()
     if "**" in text or "`" in text:
-        text = _without_stars(text)
+        text = _strip_markdown(text)
     for pattern, replacement in _LAYOUT if "\\" in text or not text.isalnum() else ():
         text = pattern.sub(replacement, text)
-    text = _dollars(_FONT.sub(_font, text))
+    text = _normalize_dollars(_FONT.sub(_replace_font, text))
     for pattern, replacement in _WORDS_FOR_SIGNS:
         text = pattern.sub(replacement, text)
     text = _PI.sub(r"\\pi ", _FUNCTION.sub(r"\\\1", text))
     text = _ROOT_OF_PARENTHESES.sub(r"\\sqrt{\1}", text)
     text = _AFTER_DIGIT_IN_BRACES.sub(r"\1", _SINGLE_IN_BRACES.sub(r"\1", text))
-    text = _thousands(_SPACE.sub(" ", text).strip())
-    return trimmed(_PREFIX.sub("", text, count=1) if _PREFIX.match(text) else text)
+    text = _remove_thousands_separators(_SPACE.sub(" ", text).strip())
+    return trim_answer(_PREFIX.sub("", text, count=1) if _PREFIX.match(text) else text)
 
 
-def trimmed(text: str) -> str:
+def trim_answer(text: str) -> str:
     r"""Strip outer whitespace and braces, trailing punctuation or line breaks, and a leading `\approx`.
 
     Example:
-        >>> trimmed(r"{\frac{1}{2}}. "), trimmed("12\\\\"), trimmed(r"\approx 3")
+        >>> trim_answer(r"{\frac{1}{2}}. "), trim_answer("12\\\\"), trim_answer(r"\approx 3")
         ('\\frac{1}{2}', '12', '3')
     """
     while True:
@@ -223,7 +223,7 @@ def _is_one_group(text: str) -> bool:
     return False
 
 
-def _without_stars(text: str) -> str:
+def _strip_markdown(text: str) -> str:
     """Strip Markdown bold or code markers that enclose the whole text: "**7**" becomes "7"."""
     if text.startswith("`") and text.endswith("`") and len(text) > 2:
         return text.strip("` ")
@@ -231,7 +231,7 @@ def _without_stars(text: str) -> str:
     return inner.strip() if text.startswith("**") and text.endswith("**") and "**" not in inner else text
 
 
-def _dollars(text: str) -> str:
+def _normalize_dollars(text: str) -> str:
     """Remove dollar signs that delimit math, and escape a single one before a number as a currency sign."""
     if "$" not in text:
         return text
@@ -240,7 +240,7 @@ def _dollars(text: str) -> str:
     return _BARE_DOLLAR.sub(r"\\$", text) if is_price else bare
 
 
-def _font(match: re.Match[str]) -> str:
+def _replace_font(match: re.Match[str]) -> str:
     r"""Replace a font command by its content. Words and units are wrapped in `\text{}`, and symbols stay bare."""
     font, content = match.group(1), match.group(2).strip()
     if font in ("operatorname", "hat"):
@@ -253,7 +253,7 @@ def _font(match: re.Match[str]) -> str:
     return rf"\text{{{content}}}" if font not in _SYMBOL_FONTS and before in _CLOSES_A_NUMBER else content
 
 
-def _thousands(text: str) -> str:
+def _remove_thousands_separators(text: str) -> str:
     """Remove thousands separators: "1,000" becomes "1000" and "(1,000, 2)" becomes "(1000, 2)".
 
     In "(100,200)" the comma separates two values, so it stays.
@@ -297,11 +297,11 @@ _WIDTH = str.maketrans(
 )
 
 
-def narrow(text: str) -> str:
+def to_halfwidth(text: str) -> str:
     """Convert full-width letters, punctuation and non-Latin digits to their ASCII equivalents.
 
     Example:
-        >>> narrow("\uff08\uff14\uff0c\uff15\uff09"), narrow("25\uff05")
+        >>> to_halfwidth("\uff08\uff14\uff0c\uff15\uff09"), to_halfwidth("25\uff05")
         ('(4,5)', '25%')
     """
     return text if text.isascii() else _DIGIT.sub(lambda digit: str(int(digit[0])), text.translate(_WIDTH))
@@ -363,12 +363,16 @@ def split(text: str, tokens: Collection[str]) -> list[str]:
     return [part for part in (*parts, text[start:].strip()) if part]
 
 
-def bracketed(text: str) -> tuple[str, str, str] | None:
+def split_enclosing_brackets(text: str) -> tuple[str, str, str] | None:
     r"""Return (opening bracket, content, closing bracket) if one pair encloses the whole text, and None otherwise.
 
     Example:
-        >>> bracketed("[0, 1)"), bracketed("(1)(2)"), bracketed(r"\{1, 2\}")
-        (('[', '0, 1', ')'), None, ('\\{', '1, 2', '\\}'))
+        >>> split_enclosing_brackets("[0, 1)")
+        ('[', '0, 1', ')')
+        >>> split_enclosing_brackets("(1)(2)") is None
+        True
+        >>> split_enclosing_brackets(r"\{1, 2\}")
+        ('\\{', '1, 2', '\\}')
     """
     first = _TOKEN.match(text)
     if first is None or first.group() not in _OPENING - {r"\begin"}:

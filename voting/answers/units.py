@@ -2,7 +2,7 @@
 
 Two different known units conflict. Other words after a number conflict if they have no word in common: "12 apples" and
 "12 oranges" conflict, but "6 ways" and "6 different ways" do not. A missing unit conflicts with nothing. This module
-does not convert between units; `wording.in_one_unit` does that.
+does not convert between units; `wording.convert_to_base_unit` does that.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def split_unit(text: str) -> tuple[str, str]:
         >>> split_unit("2t"), split_unit("x + 2m"), split_unit(r"90^\circ")
         (('2t', ''), ('x + 2m', ''), ('90', 'degree'))
     """
-    text = _multiplied(text)
+    text = _expand_multiplier(text)
     prefix = _CURRENCY.match(text)
     if prefix:
         value = prefix.group(1) + prefix.group(3) + text[prefix.end() :]
@@ -89,11 +89,11 @@ def split_unit(text: str) -> tuple[str, str]:
     return _split_text(text) or _split_words(text) or (text, "")
 
 
-def unit_named(word: str) -> str:
+def canonical_unit(word: str) -> str:
     """Return the canonical name of a unit written in any supported language, or "" if the word is not a unit.
 
     Example:
-        >>> unit_named("Hours"), unit_named("Stunden"), unit_named("apples")
+        >>> canonical_unit("Hours"), canonical_unit("Stunden"), canonical_unit("apples")
         ('h', 'h', '')
     """
     lowered = word.lower()
@@ -114,7 +114,7 @@ def units_contradict(first: str, second: str) -> bool:
     return first[0] != UNKNOWN or set(first.split()) & set(second.split()) == {UNKNOWN}
 
 
-def _multiplied(text: str) -> str:
+def _expand_multiplier(text: str) -> str:
     r"""Expand a multiplier word: "3 million" becomes `3 \cdot 10^{6}`, and "2 dozen" becomes "24"."""
     match = _MULTIPLIER.search(text)
     number = None if match is None else read_number(text[: match.start()].lstrip("\\$ "))
@@ -134,7 +134,7 @@ def _split_text(text: str) -> tuple[str, str] | None:
         value, tail = text[: start.start()].rstrip(), text[start.start() :]
         if not value or _OPERATOR_END.search(value) or not _TEXT_TAIL.fullmatch(tail):
             continue
-        unit = _unit_of(re.sub(r"\\text|[{}]|\\cdot", " ", tail))
+        unit = _parse_unit(re.sub(r"\\text|[{}]|\\cdot", " ", tail))
         has_digit = any(letter.isdigit() for letter in value) or "\\" in value
         return (value, unit) if unit and (unit[0] != UNKNOWN or has_digit) else None
     return None
@@ -149,7 +149,7 @@ def _split_words(text: str) -> tuple[str, str] | None:
     if match is None:
         return None
     value, phrase = text[: match.end(1)], match.group(3).strip()
-    unit = _unit_of(phrase)
+    unit = _parse_unit(phrase)
     if not unit or _LETTERS.search(value):
         return None
     if not _TWO_LETTERS.search(phrase) and len(split(value, _SIGNS)) > 1:
@@ -162,7 +162,7 @@ def _split_words(text: str) -> tuple[str, str] | None:
     return (value, unit) if (match.group(2) and (is_number or not is_short)) or (is_number and not is_short) else None
 
 
-def _unit_of(phrase: str) -> str:
+def _parse_unit(phrase: str) -> str:
     """Return the canonical name of a unit phrase, other words prefixed with `UNKNOWN`, or "" if it cannot be a unit."""
     words = phrase.strip().replace(".", "")
     if words in _SINGLE:

@@ -2,7 +2,7 @@
 
 These pure text functions run before the answer is parsed. The parser in `reading` must keep its behavior for stored
 runs, so support for new notations belongs here. Unambiguous notation is rewritten. Ambiguous text such as "34,15" is
-left alone, and `otherwise` returns its second interpretation.
+left alone, and `alternative_reading` returns its second interpretation.
 
 Amounts can be converted between units, but a bare number is never converted: "3 hours" equals "180 minutes" and "3",
 but not "180".
@@ -17,15 +17,15 @@ from fractions import Fraction
 from functools import lru_cache
 
 from quorum.voting.answers.exact_numbers import read_number
-from quorum.voting.answers.mathematics import read_once
+from quorum.voting.answers.mathematics import read_cached
 from quorum.voting.answers.reading import Kind, Reading, has_words
-from quorum.voting.answers.spelling import MATH, narrow, respell, split
-from quorum.voting.answers.units import WORDS, unit_named
+from quorum.voting.answers.spelling import MATH, respell, split, to_halfwidth
+from quorum.voting.answers.units import WORDS, canonical_unit
 
 # ---- International number formats and rows of numbers
 
 _SIGN = "[-+\u2212]?"
-_COMPUTERS = re.compile(r"0(?:[xX][0-9A-Fa-f]{1,64}|[bB][01]{1,256})")
+_HEX_OR_BINARY = re.compile(r"0(?:[xX][0-9A-Fa-f]{1,64}|[bB][01]{1,256})")
 _GERMAN = re.compile(
     r"(?<![0-9.,])[0-9]{1,3}(?:\.[0-9]{3})+(?:,[0-9]+|(?<=\.[0-9]{3}\.[0-9]{3}))(?![0-9.,])"
     r"|(?<![0-9.,])[0-9]{1,3}(?:[ \u00a0\u202f][0-9]{3})+,[0-9]+(?![0-9.,])"
@@ -53,37 +53,53 @@ _OPENING, _CLOSING = ("(", "[", "{"), (")", "]", "\\")
 _SPACED_LETTER = re.compile(r"(?<=[0-9)}])\s+(?=[A-Za-z]\Z)")
 
 
-def plain_numerals(text: str) -> str:
+def normalize_numerals(text: str) -> str:
     """Convert numbers to English notation, and space-separated rows of numbers to tuples.
 
     Example:
-        >>> plain_numerals("1.234,50"), plain_numerals("1,25,000"), plain_numerals("71,00 Euro")
+        >>> normalize_numerals("1.234,50"), normalize_numerals("1,25,000"), normalize_numerals("71,00 Euro")
         ('1234.50', '125000', '71.00 Euro')
-        >>> plain_numerals("3 1 2"), plain_numerals("[3 1 2]"), plain_numerals("12 500"), plain_numerals("3,5")
-        ('(3, 1, 2)', '[3, 1, 2]', '12 500', '3,5')
+        >>> normalize_numerals("3 1 2")
+        '(3, 1, 2)'
+        >>> normalize_numerals("[3 1 2]")
+        '[3, 1, 2]'
+        >>> normalize_numerals("12 500")
+        '12 500'
+        >>> normalize_numerals("3,5")
+        '3,5'
     """
-    if _COMPUTERS.fullmatch(text):
+    if _HEX_OR_BINARY.fullmatch(text):
         return str(int(text, 0))
     text = _GERMAN.sub(lambda number: re.sub(r"[.\s]", "", number[0]).replace(",", "."), text)
     if "," in text:
         amount = _AMOUNT.fullmatch(text)
-        is_amount = amount is not None and (not amount["word"] or unit_named(amount["word"]) != "")
-        text = _COMMAS.sub(lambda number: _in_english(number[0], is_amount), text)
-    return _ROW.sub(_row, _INDIAN_WORDS.sub(lambda word: rf" \cdot 10^{{{5 if word[1] == 'lakh' else 7}}} ", text))
+        is_amount = amount is not None and (not amount["word"] or canonical_unit(amount["word"]) != "")
+        text = _COMMAS.sub(lambda number: _to_english_notation(number[0], is_amount), text)
+    return _ROW.sub(
+        _row_to_tuple, _INDIAN_WORDS.sub(lambda word: rf" \cdot 10^{{{5 if word[1] == 'lakh' else 7}}} ", text)
+    )
 
 
-def otherwise(text: str) -> str | None:
+def alternative_reading(text: str) -> str | None:
     """Return the second interpretation of an ambiguous answer, or None if it is unambiguous.
 
     Commas can mark a list or a number, spaces can mark thousands or a row, and a final letter can be a unit or a
     variable.
 
     Example:
-        >>> otherwise("34,15"), otherwise("1,25,300"), otherwise("100 200"), otherwise("2 L"), otherwise("1,234")
-        ('34.15', '125300', '(100, 200)', '2L', None)
+        >>> alternative_reading("34,15")
+        '34.15'
+        >>> alternative_reading("1,25,300")
+        '125300'
+        >>> alternative_reading("100 200")
+        '(100, 200)'
+        >>> alternative_reading("2 L")
+        '2L'
+        >>> alternative_reading("1,234") is None
+        True
     """
     if _LIST_OR_NUMBER.fullmatch(text):
-        other = _COMMAS.sub(lambda number: _in_english(number[0], True), text)
+        other = _COMMAS.sub(lambda number: _to_english_notation(number[0], True), text)
     elif " 0" not in text and _SPACED_THOUSANDS.fullmatch(text):
         other = f"({text.replace(' ', ', ')})"
     else:
@@ -91,7 +107,7 @@ def otherwise(text: str) -> str | None:
     return None if other == text else other
 
 
-def _in_english(number: str, is_amount: bool) -> str:
+def _to_english_notation(number: str, is_amount: bool) -> str:
     """Convert a number with Indian grouping or a decimal comma to English notation, unless it could be a list."""
     first, *rest = number.split(",")
     if _INDIAN.fullmatch(number):
@@ -101,7 +117,7 @@ def _in_english(number: str, is_amount: bool) -> str:
     return number
 
 
-def _row(match: re.Match[str]) -> str:
+def _row_to_tuple(match: re.Match[str]) -> str:
     entries = _BLANKS.sub(" ", match[1])
     if _SPACED_THOUSANDS.fullmatch(entries):
         return match[0]
@@ -130,12 +146,16 @@ _NOT_OF_A_NAME = re.compile(r"\\(?:text|mathrm)(?![A-Za-z])|[{}\s,.~]|\\|(?<!\w)
 _MARKS = {"'": "ft", "\u2032": "ft", "''": "in", '"': "in", "\u2033": "in"}
 
 
-def summed(text: str) -> str:
+def merge_compound_units(text: str) -> str:
     r"""Convert an amount written in several units to the smallest of them. Other text is unchanged.
 
     Example:
-        >>> summed("2 hours and 10 minutes"), summed("5'6\""), summed("3 apples and 2 pears")
-        ('130 \\text{ min}', '66 \\text{ in}', '3 apples and 2 pears')
+        >>> merge_compound_units("2 hours and 10 minutes")
+        '130 \\text{ min}'
+        >>> merge_compound_units("5'6\"")
+        '66 \\text{ in}'
+        >>> merge_compound_units("3 apples and 2 pears")
+        '3 apples and 2 pears'
     """
     if not text[:1].isdigit() or text[-1:].isdigit():
         return text
@@ -143,7 +163,7 @@ def summed(text: str) -> str:
     if not 5 <= len(parts) <= 9:
         return text
     names = [_NOT_OF_A_NAME.sub("", part) for part in parts[2::2]]
-    units = [_MARKS.get(name) or unit_named(name) for name in names]
+    units = [_MARKS.get(name) or canonical_unit(name) for name in names]
     if "m" in units and {"h", "s"} & set(units):
         units[units.index("m")] = "min"
     total, last = Fraction(0), ""
@@ -160,14 +180,18 @@ def summed(text: str) -> str:
     return rf"{total} \text{{ {last}}}"
 
 
-def in_one_unit(one: str, other: str) -> tuple[str, str] | None:
+def convert_to_base_unit(one: str, other: str) -> tuple[str, str] | None:
     """Convert two amounts in different but compatible units to their base unit, and return the bare values.
 
     Return None if the units are identical, incompatible or missing.
 
     Example:
-        >>> in_one_unit("3 hours", "180 minutes"), in_one_unit("3 hours", "3"), in_one_unit("3 hours", "5 km")
-        (('10800', '10800'), None, None)
+        >>> convert_to_base_unit("3 hours", "180 minutes")
+        ('10800', '10800')
+        >>> convert_to_base_unit("3 hours", "3") is None
+        True
+        >>> convert_to_base_unit("3 hours", "5 km") is None
+        True
     """
     first, second = _amount(one), _amount(other)
     if first is None or second is None or first.base != second.base or first.size == second.size:
@@ -194,17 +218,17 @@ def _amount(text: str) -> _Amount | None:
     if text.isdigit():
         return None
     if match := _PREFIXED.search(text):
-        value, size = read_once(text[: match.start()]), Fraction(10) ** _PREFIXES[match[1]]
+        value, size = read_cached(text[: match.start()]), Fraction(10) ** _PREFIXES[match[1]]
         units = [(match[2], 1), (match[3], -1)] if match[3] else [(match[2], 1)]
     else:
-        value, size = read_once(text), Fraction(1)
+        value, size = read_cached(text), Fraction(1)
         named = [name.partition("^") for name in value.unit.removeprefix("? ").split()]
         units = [(name, int(power or 1)) for name, _, power in named]
     if not units or value.kind not in (Kind.NUMBER, Kind.EXPRESSION):
         return None
     base: Counter[str] = Counter()
     for name, power in units:
-        unit = unit_named(name) or name
+        unit = canonical_unit(name) or name
         root, multiple = _SIZES.get(unit, (unit, Fraction(1)))
         base[root] += power
         size *= multiple**power
@@ -243,7 +267,7 @@ _POSITIVE_INFINITY = re.compile(r"(?<=[,\s])\+\s*\\infty")
 _TIMES_TEN = re.compile(r"(?<![A-Za-z0-9.])([0-9]+(?:\.[0-9]+)?)\s*[xX]\s*(?=10\s*[\^\u2070-\u207b\u00b9\u00b2\u00b3])")
 _CHOICE = re.compile(r"(?:\\text\{\s*)?\(?([A-J])\)?:\s+[^\s=][^=]*", re.DOTALL)
 """Matches a multiple-choice letter with its text, such as "C: Paris", but not a named curve, "C: x^2 + y^2 = 1"."""
-_WHOSE_DOLLAR = re.compile(r"\A([-+\u2212]?)\s*[A-Z]{1,2}(?=\\?\$\s*[-+\u2212]?[0-9])")
+_DOLLAR_COUNTRY = re.compile(r"\A([-+\u2212]?)\s*[A-Z]{1,2}(?=\\?\$\s*[-+\u2212]?[0-9])")
 _CURRENCY_CODE = re.compile(r"\A([-+\u2212]?)\s*(Rs|INR|USD|EUR|GBP|CHF)\b\.?\s*([-+\u2212]?[0-9].*)", re.DOTALL)
 _PRIMES = re.compile(r"(?<![A-Za-z\\])([A-Za-z])(?:('+)|\^\s*(?:\{((?:\s*\\prime)+)\s*\}|(\\prime)))(?![A-Za-z])")
 _PRIME = ("'", r"\prime")
@@ -260,7 +284,7 @@ _UNION = re.compile(r"(?<=[)\]])\s*U\s*(?=[(\[])")
 _SYNONYMS: dict[str, str] = WORDS["synonyms"]
 _TEXT = re.compile(r"\\(?:text|mathrm|textrm)\{([^{}]*)\}")
 _CONDITION = re.compile(r"[\s,;(]+(?:for|where|with|when)\s+(?=\S)", re.IGNORECASE)
-_SAYS_NOTHING = re.compile(
+_DOMAIN_CONDITION = re.compile(
     r"(?:(?<![A-Za-z])(?:any|all|every|each|some|arbitrary|real|complex|rational|positive|non-?negative|non-?zero"
     r"|natural|integers?|numbers?|constants?|values?|is|are|an|of|and|in|be|[A-Za-z])(?![A-Za-z])"
     r"|\\(?:in|mathbb|ge|quad)(?![A-Za-z])|[\s,.;(){}0>^+*\u2208\u211d\u2124])++"
@@ -283,16 +307,20 @@ _FILLER = re.compile(r"(?<![A-Za-z])(?:all|the)\s+", re.IGNORECASE)
 _BRACKETS_IN_BRACES = re.compile(r"\{\s*\(([^()]*)\)\s*\}")
 
 
-def plainly(answer: str) -> str:
+def standardize_wording(answer: str) -> str:
     r"""Rewrite an answer in standard notation, translating foreign units and removing side conditions and filler words.
 
     Example:
-        >>> plainly("36\u5e73\u65b9\u5398\u7c73"), plainly(r"2k, k \in \mathbb{Z}"), plainly("[0, oo)")
-        ('36\\text{ cm}^2', '2k', '[0, \\infty)')
+        >>> standardize_wording("36\u5e73\u65b9\u5398\u7c73")
+        '36\\text{ cm}^2'
+        >>> standardize_wording(r"2k, k \in \mathbb{Z}")
+        '2k'
+        >>> standardize_wording("[0, oo)")
+        '[0, \\infty)'
     """
-    text = narrow(answer)
+    text = to_halfwidth(answer)
     if not text.isascii():
-        text = _of_other_scripts(text)
+        text = _translate_other_scripts(text)
     elif text.isdigit() or text.isalpha():
         return _SYNONYMS.get(text.casefold(), text)
     if _DATE.fullmatch(date := _TEXT.sub(r"\1", text).strip()):
@@ -303,24 +331,24 @@ def plainly(answer: str) -> str:
     if words in _SYNONYMS:
         return _SYNONYMS[words]
     text = _TEXT_INFINITY.sub(r"\\infty ", text)
-    text = plain_numerals(summed(_with_currency_behind(text)))
+    text = normalize_numerals(merge_compound_units(_move_currency_after(text)))
     text = _UNION.sub(r" \\cup ", _NEGATIVE_POWER.sub(r"^{-\1}", text))
     text = _OR.sub(", ", _TIMES_TEN.sub(r"\1 \\times ", text))
     text = _POSITIVE_INFINITY.sub(r"\\infty", _INFINITY.sub(r"\\infty", text))
     text = _UNITS_AT_END.sub("", text).rstrip() or text
-    text = _without_condition(_without_numbering(text))
+    text = _remove_domain_condition(_remove_solution_indices(text))
     if "\\ne" in text or "\\mathbb" in text or "\u211d" in text or "\u2260" in text or "!=" in text or "real" in text:
-        text = _all_but(text) or text
+        text = _exclusions_to_intervals(text) or text
     if has_words(text):
         text = _FILLER.sub("", text) or text
-    return _with_plain_names(text) if "_" in text or any(sign in text for sign in _PRIME) else text
+    return _rewrite_variable_names(text) if "_" in text or any(sign in text for sign in _PRIME) else text
 
 
-def skeleton(answer: str) -> str:
+def layout_free_key(answer: str) -> str:
     r"""Return the comparison key for an answer that is unsafe to evaluate: its text without layout or extra brackets.
 
     Example:
-        >>> skeleton(r"5^{\left(5^5\right)}") == skeleton("5^{5^5}")
+        >>> layout_free_key(r"5^{\left(5^5\right)}") == layout_free_key("5^{5^5}")
         True
     """
     text = "".join(respell(answer).split())
@@ -329,32 +357,36 @@ def skeleton(answer: str) -> str:
     return text
 
 
-def _with_currency_behind(text: str) -> str:
+def _move_currency_after(text: str) -> str:
     """Move a currency code after the amount ("Rs. 45" means 45 Rs), and drop the country prefix in "US$45"."""
-    text = _WHOSE_DOLLAR.sub(r"\1", text).removesuffix("/-")
+    text = _DOLLAR_COUNTRY.sub(r"\1", text).removesuffix("/-")
     return _CURRENCY_CODE.sub(r"\1\3\\text{ \2}", text)
 
 
-def _with_plain_names(text: str) -> str:
+def _rewrite_variable_names(text: str) -> str:
     r"""Rewrite indexed and primed variables so that the parser reads them as variable names.
 
     The parser would otherwise treat e, E and `\gamma` as constants, even with an index.
 
     Example:
-        >>> _with_plain_names(r"v_{\text{max}}"), _with_plain_names("2E_{3}"), _with_plain_names("f''(x)")
-        ('v_{max}', '2\\omicron_{3}', 'f_{pp}(x)')
+        >>> _rewrite_variable_names(r"v_{\text{max}}")
+        'v_{max}'
+        >>> _rewrite_variable_names("2E_{3}")
+        '2\\omicron_{3}'
+        >>> _rewrite_variable_names("f''(x)")
+        'f_{pp}(x)'
     """
-    text = _PRIMES.sub(_primed, text)
+    text = _PRIMES.sub(_prime_to_index, text)
     text = _WORD_AS_INDEX.sub(r"_{\1\2}", text)
     return _CONSTANT_WITH_INDEX.sub(lambda found: found[1] + _LETTERS_FOR_CONSTANTS[found[2] or found[3]], text)
 
 
-def _primed(name: re.Match[str]) -> str:
+def _prime_to_index(name: re.Match[str]) -> str:
     order = max(name[0].count(sign) for sign in _PRIME)
     return rf"{name[1]}_{{{'p' * order if order > 1 else 'prime'}}}"
 
 
-def _of_other_scripts(text: str) -> str:
+def _translate_other_scripts(text: str) -> str:
     text = _ABOUT.sub("", text)
     if currency := _CURRENCY.search(text):
         text = text.replace(currency[1], "").strip() + rf"\text{{ {WORDS['currencies'][currency[1]]}}}"
@@ -366,33 +398,33 @@ def _of_other_scripts(text: str) -> str:
         if name.startswith(prefix):
             name, power = name.removeprefix(prefix), exponent
     times = ""
-    if not unit_named(name):
+    if not canonical_unit(name):
         for word, zeros in _TIMES.items():
             if name.startswith(word):
                 name, times = name.removeprefix(word).strip(" ."), rf" \cdot 10^{{{zeros}}}"
                 break
-    known = unit_named(name)
+    known = canonical_unit(name)
     tail = rf"\text{{ {known}}}" + (f"^{power}" if power > 1 else "") if known else ""
     return text[: unit.start()] + times + tail
 
 
-def _without_numbering(text: str) -> str:
+def _remove_solution_indices(text: str) -> str:
     """Remove the indices from numbered solutions: "x_1 = 3, x_2 = -1" becomes "x = 3, x = -1"."""
     names = _NUMBERED.findall(text)
     return _NUMBERED.sub(r"\1 =", text) if len(names) > 1 and len(set(names)) == 1 else text
 
 
-def _without_condition(text: str) -> str:
+def _remove_domain_condition(text: str) -> str:
     """Remove a trailing condition that only states a variable's domain: "2k for any integer k" becomes "2k"."""
     flat = _TEXT.sub(r" \1 ", text)
     condition = _CONDITION.search(flat)
-    if condition and flat[: condition.start()].strip(" ,;(") and _SAYS_NOTHING.fullmatch(flat, condition.end()):
+    if condition and flat[: condition.start()].strip(" ,;(") and _DOMAIN_CONDITION.fullmatch(flat, condition.end()):
         return flat[: condition.start()].strip()
     member = _MEMBER.search(text)
     return (text[: member.start()] or text) if member else text
 
 
-def _all_but(text: str) -> str | None:
+def _exclusions_to_intervals(text: str) -> str | None:
     """Rewrite "all real numbers except ..." in any notation as a union of intervals. Return None for other text."""
     flat = " ".join(_TEXT.sub(r" \1 ", respell(text)).split())
     match = _WITHOUT.fullmatch(flat)

@@ -10,19 +10,19 @@ import re
 from collections import deque
 
 from quorum.registry import Options
-from quorum.voting.answers.spelling import narrow
+from quorum.voting.answers.spelling import to_halfwidth
 from quorum.voting.extractors.boxed import extract_boxed, last_match
 from quorum.voting.extractors.sentence import (
     IMPOSSIBLE,
     IN_GROUPS,
     UNANSWERED,
-    concluded,
+    extract_conclusion,
     is_formula,
-    named_by,
     phrase,
     phrases,
     read_clause,
-    told_by,
+    stated_name,
+    stated_quantity,
 )
 from quorum.voting.extractors.stated import ChoiceOptions, extract_choice, read_value, statement_at
 
@@ -38,15 +38,17 @@ _CLOSED = re.compile(
 _MAY_THINK = ("<", "THINK]", "think▷", "\\end{think")
 _BOX = "\\boxed{"
 _ONLY_BOX = re.compile(r"\\boxed\{(-?[0-9]+(?:[./][0-9]+)?|[(\[][0-9]+, ?[0-9]+[)\]])\}[)\]$.\s\\]*")
-_MOST = 200_000
+_MAX_CHARACTERS = 200_000
 """Only this many characters at the end of a completion are read."""
-_NEAR = 800
+_WINDOW_CHARACTERS = 800
 """The size in characters of the window searched at the end of a thinking block, or around an unclear answer."""
 _END = re.compile(r"</s>|<eo[as]>|<\|(?:endoftext|im_end|eot_id|end_of_text|return)\|>")
-_ASKING = ("Question", "Problem", "Q", "Exercise", "User", "Human", "Instruction", "<|im_start|>user")
-_NEXT_QUESTION = re.compile(rf"(?m:^[#* \t]*+|\s###\s?)(?:{'|'.join(_ASKING[:-1])})\b[ \d]*[*]*\s*:|<\|im_start\|>user")
+_QUESTION_MARKERS = ("Question", "Problem", "Q", "Exercise", "User", "Human", "Instruction", "<|im_start|>user")
+_NEXT_QUESTION = re.compile(
+    rf"(?m:^[#* \t]*+|\s###\s?)(?:{'|'.join(_QUESTION_MARKERS[:-1])})\b[ \d]*[*]*\s*:|<\|im_start\|>user"
+)
 """Matches the start of a new question, which base models often invent after they have answered."""
-_BESIDE_BOX = ("</s>", "<eo", "<|", 'nswer"', "nswer>", *_ASKING)
+_FAST_PATH_BLOCKERS = ("</s>", "<eo", "<|", 'nswer"', "nswer>", *_QUESTION_MARKERS)
 """Substrings that disable the fast path for a single box: end markers, new questions and higher-priority formats."""
 
 _FIELD = re.compile(r'"(?:final[ _]?)?answer"\s*:\s*(?:"((?:[^"\\]|\\.)*)"|([^",}\n]+))', re.IGNORECASE)
@@ -99,7 +101,7 @@ _VERB = re.compile(r" (?:is|are|was|were|has|have|had|will|would|should|can|coul
 _DIGIT = re.compile("[0-9]")
 _OPENS = re.compile(r"(?:for|to|if|when|after|given|in|with|since) ", re.IGNORECASE)
 """Matches the start of an introductory clause, which comes before the actual answer."""
-_WORDS_OF_AN_ANSWER = 4
+_MAX_ANSWER_SPACES = 4
 """A value with more spaces than this is treated as a sentence."""
 
 _CHOICES = ChoiceOptions(letters="ABCDEFGHIJ")
@@ -177,26 +179,32 @@ def extract_auto(text: str, options: Options | None = None) -> str | None:
     """
     start = text.find(_BOX)
     only = _ONLY_BOX.fullmatch(text, start) if start >= 0 else None
-    if only and not any(sign in text for sign in _BESIDE_BOX):  # Fast path for the most common format.
+    if only and not any(sign in text for sign in _FAST_PATH_BLOCKERS):  # Fast path for the most common format.
         return only[1]
-    thoughts, said = _parted(_END.split(text[-_MOST:].replace('"""', ""), maxsplit=1)[0])
+    thoughts, said = _split_thinking(_END.split(text[-_MAX_CHARACTERS:].replace('"""', ""), maxsplit=1)[0])
     if thoughts and not any(map(str.isalnum, said)):
-        return _boxed(thoughts[-_NEAR:]) or _headed(thoughts[-_NEAR:]) or None
-    asks = any(word in said for word in _ASKING)  # This test is much faster than the regex search.
+        return _read_box(thoughts[-_WINDOW_CHARACTERS:]) or _read_answer_heading(thoughts[-_WINDOW_CHARACTERS:]) or None
+    asks = any(word in said for word in _QUESTION_MARKERS)  # This test is much faster than the regex search.
     starts = (question.start() for question in _NEXT_QUESTION.finditer(said)) if asks else ()
-    first = next((at for at in starts if any(map(str.isalnum, said[:at])) and not _is_behind_list(said, at)), None)
-    return (_read(said[:first]) if first else None) or _read(said)
+    first = next((at for at in starts if any(map(str.isalnum, said[:at])) and not _follows_bullet_list(said, at)), None)
+    return (_try_formats(said[:first]) if first else None) or _try_formats(said)
 
 
-def _is_behind_list(text: str, place: int) -> bool:
+def _follows_bullet_list(text: str, place: int) -> bool:
     """Return whether the line before `place` is a bullet point.
 
     A "Question:" after a list of facts restates the original problem, so it does not mark the end of the answer.
     """
-    return text[max(0, place - _NEAR) : place].rstrip().rpartition("\n")[2].lstrip().startswith(("- ", "* ", "• "))
+    return (
+        text[max(0, place - _WINDOW_CHARACTERS) : place]
+        .rstrip()
+        .rpartition("\n")[2]
+        .lstrip()
+        .startswith(("- ", "* ", "• "))
+    )
 
 
-def _parted(text: str) -> tuple[str, str]:
+def _split_thinking(text: str) -> tuple[str, str]:
     """Split a completion into (thinking, reply). If a thinking block is never closed, the reply is empty."""
     if not any(mark in text for mark in _MAY_THINK):
         return "", text
@@ -207,20 +215,33 @@ def _parted(text: str) -> tuple[str, str]:
     return _OPENED.sub("", text[: end[0].start()]) if end else "", text[closed:]
 
 
-def _read(text: str) -> str | None:
+def _try_formats(text: str) -> str | None:
     """Try each answer format in priority order and return the first result.
 
     A format that is present but ambiguous returns "", which stops the search and makes the completion abstain.
     """
-    forms = (_field, _tagged, _boxed, _behind_hashes, _stated, _chosen, _verdict, concluded, _alone)
-    return _without_groups(next((answer for form in forms if (answer := form(text)) is not None), "").strip()) or None
+    forms = (
+        _read_json_field,
+        _read_tags,
+        _read_box,
+        _read_gsm8k_line,
+        _read_stated,
+        _read_choice,
+        _read_yes_no,
+        extract_conclusion,
+        _read_whole_text,
+    )
+    return (
+        _remove_thousands_commas(next((answer for form in forms if (answer := form(text)) is not None), "").strip())
+        or None
+    )
 
 
-def _without_groups(answer: str) -> str:
+def _remove_thousands_commas(answer: str) -> str:
     return answer.replace(",", "") if "," in answer and IN_GROUPS.fullmatch(answer) else answer
 
 
-def _field(text: str) -> str | None:
+def _read_json_field(text: str) -> str | None:
     """Return the "answer" field of a JSON object, even if unescaped backslashes make the JSON invalid."""
     if '"' not in text or (last := last_match(_FIELD, text)) is None:
         return None
@@ -228,7 +249,7 @@ def _field(text: str) -> str | None:
     return value.replace('\\"', '"').replace("\\\\", "\\").strip().removesuffix("null")
 
 
-def _tagged(text: str) -> str | None:
+def _read_tags(text: str) -> str | None:
     tags = list(_TAG.finditer(text)) if any(sign in text for sign in _TAGGED) else []
     content = next(filter(None, tags[-1].groups()), "").strip() if tags else ""
     if calculated := _CALCULATED.fullmatch(content):
@@ -236,23 +257,23 @@ def _tagged(text: str) -> str | None:
     return (extract_boxed(content) or content) if content else None
 
 
-def _boxed(text: str) -> str | None:
+def _read_box(text: str) -> str | None:
     r"""Return the content of the last box, or a choice stated after it: `\boxed{12}. The answer is (C)` gives "C"."""
     last = text.rfind("box")
-    chosen = _stated(text[last:]) if last >= 0 and "nswer" in text[last:] else None
+    chosen = _read_stated(text[last:]) if last >= 0 and "nswer" in text[last:] else None
     return chosen if chosen and _LETTER_ALONE.fullmatch(chosen) else extract_boxed(text) if last >= 0 else None
 
 
-def _behind_hashes(text: str) -> str | None:
+def _read_gsm8k_line(text: str) -> str | None:
     """Return the value of a GSM8K-style "#### 72" line. A Markdown heading without a value gives None."""
     marked = last_match(_HASHES, text) if "####" in text else None
     if marked is None:
         return None
     value = marked[1].strip(" *.")
-    return letter[1].upper() if (letter := _LETTER.fullmatch(value)) else told_by(narrow(value)) or None
+    return letter[1].upper() if (letter := _LETTER.fullmatch(value)) else stated_quantity(to_halfwidth(value)) or None
 
 
-def _stated(text: str) -> str | None:
+def _read_stated(text: str) -> str | None:
     """Return the value after the last "answer is", "Answer:" or answer heading."""
     marker = last_match(_STATED, text)
     if marker and not text[marker.end() :].strip(" *_:\n"):  # The text was cut off while repeating the answer.
@@ -261,59 +282,59 @@ def _stated(text: str) -> str | None:
         return None
     if symbols := _SYMBOLS.match(text, marker.end()):
         return symbols[1]
-    if (back := _TAKEN_BACK.search(text, marker.end())) and (instead := concluded(text[back.end() :])):
+    if (back := _TAKEN_BACK.search(text, marker.end())) and (instead := extract_conclusion(text[back.end() :])):
         return instead
-    is_near = len(text) - marker.end() < _NEAR
-    if is_near and (block := _BLOCK.match(text, marker.end())) and (told := concluded(block[1])):
+    is_near = len(text) - marker.end() < _WINDOW_CHARACTERS
+    if is_near and (block := _BLOCK.match(text, marker.end())) and (told := extract_conclusion(block[1])):
         return told
     statement = statement_at(text, marker.end())
     if "\\boxed" in statement or "\\fbox" in statement:
         return extract_boxed(statement)
     if _LETTERS.match(statement.strip(" *")):
         return ""
-    if "，" in statement and ", " in (several := told_by(narrow(statement)) or ""):
+    if "，" in statement and ", " in (several := stated_quantity(to_halfwidth(statement)) or ""):
         return several
     value = _COPULA.sub("", read_value(text, marker.end()) or "").strip()
     if _OPENS.match(value) and _DIGIT.search(statement) and not _DIGIT.search(value):
         value = statement
-    return _brief(value, text) if value and not value.endswith("=") else None
+    return _shorten_value(value, text) if value and not value.endswith("=") else None
 
 
-def _headed(text: str) -> str | None:
+def _read_answer_heading(text: str) -> str | None:
     """Return the value of the last line that starts with "Answer:". Within thinking, "the answer is" is only a
     draft.
     """
     heading = last_match(_HEADED, text)
-    return _stated(text[heading.start() :]) if heading else None
+    return _read_stated(text[heading.start() :]) if heading else None
 
 
-def _brief(value: str, text: str) -> str:
+def _shorten_value(value: str, text: str) -> str:
     """Reduce a stated value to the answer itself: "B) Paris" gives "B", and "12 apples" gives "12"."""
-    if len(value) > _NEAR:
+    if len(value) > _WINDOW_CHARACTERS:
         return value
     if letter := _LETTER.fullmatch(value):
         return letter[1].upper()
     if verdict := _VERDICT.match(value):
         return (verdict[1] or verdict[2]).capitalize()
-    is_long = value.count(" ") > _WORDS_OF_AN_ANSWER
+    is_long = value.count(" ") > _MAX_ANSWER_SPACES
     if _DENIED.match(value) or (is_long and UNANSWERED.search(value)):
         return ""
     if IMPOSSIBLE.search(value):
         return "no solution"
-    value = _bare(value)
+    value = _strip_value(value)
     if ((value.isascii() or _SYMBOL.search(value)) and not _WORD.search(value)) or is_formula(value):
         results = read_clause(value).results if _EQUATION.fullmatch(value) else []
         return results[-1] if results else value
-    if told := told_by(narrow(value), narrow(text[-_NEAR:])):
+    if told := stated_quantity(to_halfwidth(value), to_halfwidth(text[-_WINDOW_CHARACTERS:])):
         return told
-    quantities = read_clause(narrow(value)).values
+    quantities = read_clause(to_halfwidth(value)).values
     if quantities and (is_long or not value.isascii()):
         return quantities[0] if len(quantities) == 1 else ""
-    named = named_by(value) if _VERB.search(value) else value
+    named = stated_name(value) if _VERB.search(value) else value
     return named or ("" if is_long else value)
 
 
-def _bare(value: str) -> str:
+def _strip_value(value: str) -> str:
     """Strip a value to its core: an amount without its currency, a sentence's only formula, or an equation's result."""
     if (money := _MONEY.fullmatch(value)) and (amounts := read_clause(money[1] or money[2]).values):
         return amounts[0]
@@ -324,7 +345,7 @@ def _bare(value: str) -> str:
     return side[1].strip() if side else value
 
 
-def _chosen(text: str) -> str | None:
+def _read_choice(text: str) -> str | None:
     """Return a multiple-choice letter that appears without "the answer is", for example in bold or on a line alone."""
     last_line = text[text.rstrip().rfind("\n") + 1 :].strip()
     if found := _CHOSEN.search(last_line):
@@ -340,13 +361,13 @@ def _chosen(text: str) -> str | None:
     return extract_choice(text, _CHOICES)
 
 
-def _verdict(text: str) -> str | None:
+def _read_yes_no(text: str) -> str | None:
     """Return the yes, no, true or false with which the text begins or concludes, or None."""
     found = _VERDICT.match(text) or last_match(_HENCE_VERDICT, text)
     return next(word for word in found.groups() if word).capitalize() if found else None
 
 
-def _alone(text: str) -> str | None:
+def _read_whole_text(text: str) -> str | None:
     """Return the whole text if it is just a word, a short phrase or a formula, and None otherwise."""
     answer = text.strip(" \n*_`\"'‘’“”.。")
     is_formula = (

@@ -90,7 +90,7 @@ _CODE = re.compile(
     r"```[ \t]*(?:python|py|c\+\+|cpp|java|javascript|js|julia|matlab|r|sage|bash|sh)[0-9]?[ \t]*\n", re.I
 )
 _FENCE = "```"
-_MOST = 20
+_MAX_BOXES = 20
 """The maximum number of boxes joined into one list, and of placeholder boxes skipped."""
 
 
@@ -123,9 +123,9 @@ def extract_boxed(text: str, options: Options | None = None) -> str | None:
     if (number := _only_number(text)) is not None:
         return number
     if _FENCE in text:
-        text = _without_programs(text)
+        text = _remove_code_blocks(text)
     end = len(text)
-    for _ in range(_MOST):
+    for _ in range(_MAX_BOXES):
         found = _last_box(text, end)
         if found is None:
             return None
@@ -133,7 +133,7 @@ def extract_boxed(text: str, options: Options | None = None) -> str | None:
         if content is None:
             return None
         if not _PLACEHOLDER.fullmatch(content):
-            return _with_list(text, start, _bare(content)) or None
+            return _join_box_list(text, start, _strip_outer_braces(content)) or None
         end = start
     return None
 
@@ -148,15 +148,15 @@ def _only_number(text: str) -> str | None:
     return content if end >= 0 and content.isdigit() and content.isascii() else None
 
 
-def _with_list(text: str, start: int, last: str) -> str:
+def _join_box_list(text: str, start: int, last: str) -> str:
     r"""Join the last box with any preceding boxes of the same list: `\boxed{3} and \boxed{5}` gives "3, 5"."""
     contents, names = [last], [_NAME.search(text, max(0, start - 20), start)]
-    while last and len(contents) < _MOST and (before := _last_box(text, start)) is not None:
+    while last and len(contents) < _MAX_BOXES and (before := _last_box(text, start)) is not None:
         between = text[before[1] : start]
         if not before[2] or not _BETWEEN.fullmatch(between) or not _JOINS.search(between):
             break
         start = before[0]
-        contents.insert(0, _bare(before[2]))
+        contents.insert(0, _strip_outer_braces(before[2]))
         names.insert(0, _NAME.search(text, max(0, start - 20), start))
     letters = [name[1] for name in names if name]
     # Values of distinct variables form a tuple, sorted by variable name.
@@ -165,7 +165,7 @@ def _with_list(text: str, start: int, last: str) -> str:
     return ", ".join(dict.fromkeys(contents))
 
 
-def _bare(content: str) -> str:
+def _strip_outer_braces(content: str) -> str:
     r"""Strip one pair of braces around the whole content, as left by a format string in `\boxed{{7}}`."""
     is_held = content.startswith("{") and closing_brace(BRACE_OR_ESCAPE, content, 1) == len(content) - 1
     return content[1:-1].strip() if is_held else content
@@ -189,7 +189,7 @@ def _last_box(text: str, end: int) -> tuple[int, int, str | None] | None:
     return None
 
 
-def _without_programs(text: str) -> str:
+def _remove_code_blocks(text: str) -> str:
     """Remove fenced source code, which may contain a box in a print statement. Blocks of program output are kept."""
     parts, position = [], 0
     while code := _CODE.search(text, position):

@@ -14,7 +14,7 @@ NUMBER = re.compile(
 )
 _BEFORE_BINARY_MINUS = re.compile(r"[0-9A-Za-z)\]}]")
 _MINUS = "-\u2212"
-_MOST = 300
+_MAX_FORMULA_CHARACTERS = 300
 """The maximum number of characters on each side of the last number that can belong to its formula."""
 _PLAIN = re.compile(rf"\\?[$\u20ac\u00a3\u00a5]?\s*([-+\u2212]?)\s*\\?\$?({NUMBER.pattern})")
 _UNIT = (
@@ -78,11 +78,11 @@ def extract_last_number(text: str, options: Options | None = None) -> str | None
     if last is None:
         return None
     start, end = last.span()
-    if (whole := _with_neighbours(text, last)) is not None:
+    if (whole := _extend_number(text, last)) is not None:
         return whole
-    near = text[max(0, start - _MOST) : end + _MOST]
-    if ("$" in near or "\\" in near) and (formula := _delimited(text, start, end)) is not None:
-        return _side(formula)
+    near = text[max(0, start - _MAX_FORMULA_CHARACTERS) : end + _MAX_FORMULA_CHARACTERS]
+    if ("$" in near or "\\" in near) and (formula := _enclosing_math(text, start, end)) is not None:
+        return _formula_result(formula)
     before = text[max(0, start - 60) : start]
     if _OPERATOR.search(before):
         return None
@@ -90,28 +90,28 @@ def extract_last_number(text: str, options: Options | None = None) -> str | None
         return before[others.start() :] + last[0]
     if text[start - 1 : start] not in ("", " ") or text[end : end + 1] not in ("", " ", ".", ",", "\n"):
         if (formula := _formula_around(text, start, end)) is not None:
-            return _side(formula)
+            return _formula_result(formula)
     if len(last[0]) < 3 and (units := _DECIMALS.search(text, max(0, start - 40), start)):
-        return signed(text, units.start(), re.sub(r"[^0-9]", "", units[0]) + f".{last[0]}")
-    return signed(text, start, last[0])
+        return format_signed(text, units.start(), re.sub(r"[^0-9]", "", units[0]) + f".{last[0]}")
+    return format_signed(text, start, last[0])
 
 
-def _with_neighbours(text: str, last: re.Match[str]) -> str | None:
+def _extend_number(text: str, last: re.Match[str]) -> str | None:
     """Extend the last match with adjacent parts of the same number, as in "12 500" or "3²". Return None if it has
     none.
     """
     start, end = last.span()
     if squared := _SQUARED_UNIT.search(text, max(0, start - 40), start):
-        return signed(text, squared.start(), squared[1])
+        return format_signed(text, squared.start(), squared[1])
     if (groups := _GROUPS.search(text, max(0, start - 40), start)) and re.match(r"[0-9]{3}(?![0-9,])", last[0]):
-        return signed(text, groups.start(), re.sub(r"[^0-9]", "", groups[0]) + last[0])
+        return format_signed(text, groups.start(), re.sub(r"[^0-9]", "", groups[0]) + last[0])
     if tail := _TAIL.match(text, end):
         factor = _FACTOR.search(text, max(0, start - 30), start) if last[0] == "10" else None
-        return factor[0] + last[0] + tail[0] if factor else signed(text, start, last[0]) + tail[0]
+        return factor[0] + last[0] + tail[0] if factor else format_signed(text, start, last[0]) + tail[0]
     return None
 
 
-def signed(text: str, start: int, digits: str) -> str:
+def format_signed(text: str, start: int, digits: str) -> str:
     """Return `digits` without thousands separators, adding a minus if the text has a sign just before `start`."""
     return _sign(text, start) + _plain(digits)
 
@@ -128,11 +128,11 @@ def _sign(text: str, start: int) -> str:
     return "" if before and _BEFORE_BINARY_MINUS.match(before) else "-"
 
 
-def _delimited(text: str, start: int, end: int) -> str | None:
+def _enclosing_math(text: str, start: int, end: int) -> str | None:
     """Return the content of the math delimiters around `text[start:end]`, or None if there are none."""
     for opening, closing in MATH:
-        close = text.find(closing, end, end + _MOST)
-        begin = text.rfind(opening, max(0, start - _MOST), start) if close >= 0 else -1
+        close = text.find(closing, end, end + _MAX_FORMULA_CHARACTERS)
+        begin = text.rfind(opening, max(0, start - _MAX_FORMULA_CHARACTERS), start) if close >= 0 else -1
         if begin < 0 or closing in text[begin + len(opening) : start]:
             continue
         if opening != "$" or is_inline_math(text, begin, close):
@@ -145,9 +145,9 @@ def _formula_around(text: str, start: int, end: int) -> str | None:
 
     The result is None if the number is not part of a formula, and "" if the formula is incomplete.
     """
-    if (several := _in_brackets(text, start, end)) is not None:
+    if (several := _enclosing_tuple(text, start, end)) is not None:
         return several
-    run = _run(text, start, end)
+    run = _contiguous_formula(text, start, end)
     if not _IS_FORMULA.search(run) or _DATE.fullmatch(run):
         return None
     if ("\\begin" in run) != ("\\end" in run):
@@ -160,12 +160,12 @@ def _formula_around(text: str, start: int, end: int) -> str | None:
     return "" if _OPERATOR.search(text, max(0, begin - 20), begin) else run
 
 
-def _run(text: str, start: int, end: int) -> str:
+def _contiguous_formula(text: str, start: int, end: int) -> str:
     """Extend `text[start:end]` in both directions, up to whitespace outside brackets or an unmatched closing
     bracket.
     """
     left, depth = start, 0
-    while left > max(0, start - _MOST):
+    while left > max(0, start - _MAX_FORMULA_CHARACTERS):
         char = text[left - 1]
         if char in _STOPS or (char.isspace() and depth <= 0):
             break
@@ -173,7 +173,7 @@ def _run(text: str, start: int, end: int) -> str:
         left -= 1
     right = end
     depth = sum(map(text[left:end].count, _OPENING)) - sum(map(text[left:end].count, _CLOSING))
-    while right < min(len(text), end + _MOST):
+    while right < min(len(text), end + _MAX_FORMULA_CHARACTERS):
         char = text[right]
         if char in _STOPS or (char.isspace() and depth <= 0):
             break
@@ -184,12 +184,12 @@ def _run(text: str, start: int, end: int) -> str:
     return text[left:right].rstrip(".,;:!?")
 
 
-def _in_brackets(text: str, start: int, end: int) -> str | None:
+def _enclosing_tuple(text: str, start: int, end: int) -> str | None:
     """Return the tuple, interval or set around the number, such as "(2, 5)". Return None if it contains words."""
     left, depth, num_inside = start, 0, 0
     while depth >= 0:
         left -= 1
-        if left < max(0, start - _MOST) or text[left] == "\n":
+        if left < max(0, start - _MAX_FORMULA_CHARACTERS) or text[left] == "\n":
             return None
         if text[left] in _CLOSING:
             depth += 1
@@ -199,7 +199,7 @@ def _in_brackets(text: str, start: int, end: int) -> str | None:
             depth -= 1
     right, depth = end, 1 + num_inside
     while depth:
-        if right >= min(len(text), end + _MOST):
+        if right >= min(len(text), end + _MAX_FORMULA_CHARACTERS):
             return None
         depth += (text[right] in _OPENING) - (text[right] in _CLOSING)
         right += 1
@@ -207,7 +207,7 @@ def _in_brackets(text: str, start: int, end: int) -> str | None:
     return found if "," in found and not _WORD.search(found) and not _PLAIN.fullmatch(found[1:-1]) else None
 
 
-def _side(formula: str) -> str | None:
+def _formula_result(formula: str) -> str | None:
     """Return the answer that a formula gives: the last side of an equation, or else the whole formula."""
     if "\\boxed" in formula or "\\fbox" in formula:
         return extract_boxed(formula)

@@ -18,7 +18,7 @@ from functools import lru_cache
 from importlib.resources import files
 from itertools import pairwise
 
-from quorum.voting.answers.spelling import narrow
+from quorum.voting.answers.spelling import to_halfwidth
 from quorum.voting.extractors.last_number import extract_last_number
 from quorum.voting.extractors.stated import is_inline_math
 
@@ -44,7 +44,7 @@ def phrases(name: str) -> re.Pattern[str]:
     return re.compile(phrase(name), re.IGNORECASE)
 
 
-_NEAR = 60
+_CONTEXT_CHARACTERS = 60
 """The number of characters on each side of a quantity that are used to classify it."""
 
 
@@ -133,7 +133,7 @@ IMPOSSIBLE = phrases("impossible")
 _SO = phrases("so")
 _OPENING = phrases("opening")
 _LABEL = re.compile(rf"\W*\w+ {MARK}:\s")
-_ENDS_IN_IT = re.compile(
+_ENDS_IN_RESULT = re.compile(
     rf"(?:[은는].*[^{MARK}]|^){MARK}(?:개|명|원|번|%)?[가이]? ?(?:됩니다|된다|입니다|이다)$"
     rf"|{MARK} (?:is|are|was|were) {MARK}$"
 )
@@ -169,7 +169,7 @@ _NAMED_BY = re.compile(
 """Matches a clause in which quantities only identify the subject: "the class that begins at 10 is a private one"."""
 _AND = re.compile(r"(?: [\w'-]+){1,3},? and ")
 _ADVERB = phrases("adverb")
-_OF_ITS_OWN = phrases("known")
+_KNOWN_QUANTITY = phrases("known")
 _DENIED = re.compile(r"(?i)(?:\bnot|n['’]t|\bwithout)(?: \w+){0,2} \W?$")
 _BESIDE = phrases("beside")
 _COMES_TO, _LEFT_OF_OTHERS = phrases("comes_to"), phrases("left_of_others")
@@ -259,11 +259,13 @@ def _plain(quantity: str) -> str:
     number = _CURRENCY.sub("", quantity).strip("-− ")
     if scaled := _SCALED.fullmatch(number):
         with suppress(InvalidOperation):  # An ambiguous amount such as "3,1415 million" is left unchanged.
-            return sign + format((Decimal(_ungrouped(scaled[1])) * _SCALES[scaled[2].lower()]).normalize(), "f")
-    return sign + _ungrouped(number)
+            return sign + format(
+                (Decimal(_normalize_separators(scaled[1])) * _SCALES[scaled[2].lower()]).normalize(), "f"
+            )
+    return sign + _normalize_separators(number)
 
 
-def _ungrouped(number: str) -> str:
+def _normalize_separators(number: str) -> str:
     """Remove thousands separators and convert a decimal comma to a point. The ambiguous "1.250" is unchanged."""
     if IN_GROUPS.fullmatch(number):
         return number.replace(",", "")
@@ -273,7 +275,7 @@ def _ungrouped(number: str) -> str:
     return "0" + number if number.startswith(".") else number
 
 
-def told_by(sentence: str, text: str = "") -> str | None:
+def stated_quantity(sentence: str, text: str = "") -> str | None:
     """Return the quantity that a sentence states as its result.
 
     Args:
@@ -285,9 +287,11 @@ def told_by(sentence: str, text: str = "") -> str | None:
             ambiguous, and None if it states no result.
 
     Example:
-        >>> told_by("That makes 12 stickers for each of the 6 friends"), told_by("There are 9 hens and 4 ducks")
-        ('12', '9, 4')
-        >>> told_by("He gives 12 to Ann and keeps 15"), told_by("We divide 12 by 4")
+        >>> stated_quantity("That makes 12 stickers for each of the 6 friends")
+        '12'
+        >>> stated_quantity("There are 9 hens and 4 ducks")
+        '9, 4'
+        >>> stated_quantity("He gives 12 to Ann and keeps 15"), stated_quantity("We divide 12 by 4")
         ('', None)
     """
     sentence = _ROUNDED.sub("", sentence)
@@ -296,7 +300,7 @@ def told_by(sentence: str, text: str = "") -> str | None:
         return side[1].strip()
     if is_formula(sentence):
         return "" if _ROOTS.search(sentence) else extract_last_number(sentence) or ""
-    clause = _clause_of(sentence)
+    clause = _result_clause(sentence)
     if not clause.values:
         return "0" if _NOTHING_LEFT.search(sentence) else None
     if IMPOSSIBLE.search(sentence):
@@ -305,13 +309,13 @@ def told_by(sentence: str, text: str = "") -> str | None:
         return None
     ends = [0, *(match.end() for match in _SO.finditer(clause.pattern)), len(clause.pattern)]
     parts = [part for start, end in reversed(list(pairwise(ends))) if (part := clause.part(start, end)).values]
-    told = next((told for part in parts if (told := _told(part, ())) is not None), None)
+    told = next((told for part in parts if (told := _clause_result(part, ())) is not None), None)
     if told == "" and text and (results := read_clause(text).results):
-        return next((told for part in parts if (told := _told(part, results[-1:])) is not None), None)
+        return next((told for part in parts if (told := _clause_result(part, results[-1:])) is not None), None)
     return told
 
 
-def _clause_of(sentence: str) -> Clause:
+def _result_clause(sentence: str) -> Clause:
     """Return the part of a sentence that holds its result, as a `Clause`.
 
     Bold text is preferred, and parenthetical remarks are ignored. Number words are converted if they state the result.
@@ -326,23 +330,23 @@ def _clause_of(sentence: str) -> Clause:
     clause = read_clause(outside if _QUANTITY.search(outside) else sentence)
     if clause.values and not _WORDED_RESULT.search(sentence):
         return clause
-    clause = read_clause(_in_digits(sentence))
+    clause = read_clause(_words_to_digits(sentence))
     is_told = not _SUBJECT.match(clause.pattern) or _RESULT.search(clause.pattern)
     return clause if is_told else Clause("", ())
 
 
-def _told(clause: Clause, results: Collection[str]) -> str | None:
+def _clause_result(clause: Clause, results: Collection[str]) -> str | None:
     """Return the quantity that one clause states as its result, "" if that is ambiguous, or None if there is none.
 
     `results` holds values calculated elsewhere in the text, which decide between several candidates.
     """
-    if (together := _together(clause)) is not None:
+    if (together := _combine_quantities(clause)) is not None:
         return together
     if which := _WHICH.search(clause.pattern):
         head, tail = clause.part(0, which.start()), clause.part(which.end())
         first, second = (tail, head) if len(head.values) > 1 else (head, tail)
-        return _new(first, results) or _new(second, results)
-    if _ENDS_IN_IT.search(clause.pattern):
+        return _new_quantity(first, results) or _new_quantity(second, results)
+    if _ENDS_IN_RESULT.search(clause.pattern):
         return clause.values[-1]
     if label := _LABEL.match(clause.pattern):
         clause = clause.part(label.end())
@@ -351,13 +355,15 @@ def _told(clause: Clause, results: Collection[str]) -> str | None:
     if _CONTRAST.search(clause.pattern):
         return ""
     reasons = (reason.start() for reason in _REASON.finditer(clause.pattern))
-    clause = _joined(clause.part(0, next((start for start in reasons if MARK in clause.pattern[:start]), None)))
+    clause = _merge_quantity_list(
+        clause.part(0, next((start for start in reasons if MARK in clause.pattern[:start]), None))
+    )
     if equal := clause.results:
         return equal[-1]
-    return "" if _WHY.search(clause.pattern) else _new(clause, results)
+    return "" if _WHY.search(clause.pattern) else _new_quantity(clause, results)
 
 
-def _together(clause: Clause) -> str | None:
+def _combine_quantities(clause: Clause) -> str | None:
     """Combine quantities that form one answer: an amount in two units, a ratio, or one value for each of several
     items.
     """
@@ -370,7 +376,7 @@ def _together(clause: Clause) -> str | None:
     return ", ".join(clause.values) if is_several else None
 
 
-def _joined(clause: Clause) -> Clause:
+def _merge_quantity_list(clause: Clause) -> Clause:
     """Merge a list of quantities such as "2, 3 and 7" into a single value, unless they are inputs to a calculation."""
     operands = clause.operands
     rows = ((row, {clause.index(row.start()), clause.index(row.end()) - 1}) for row in _ROW.finditer(clause.pattern))
@@ -382,7 +388,7 @@ def _joined(clause: Clause) -> Clause:
     return Clause(before.pattern + MARK + behind.pattern, values)
 
 
-def _new(clause: Clause, results: Collection[str]) -> str | None:
+def _new_quantity(clause: Clause, results: Collection[str]) -> str | None:
     """Return the quantity that a clause presents as new, not as given: 27 in "he spends 27 on the 9 pots".
 
     If there are several candidates, one that is in `results` is chosen, and otherwise the result is "". If there are
@@ -396,7 +402,10 @@ def _new(clause: Clause, results: Collection[str]) -> str | None:
     kind, end = new, 0
     for index, place in enumerate(match.start() for match in re.finditer(MARK, clause.pattern)):
         is_joined, end = _AND.fullmatch(clause.pattern, end, place) is not None, place + 1
-        before, behind = clause.pattern[max(0, place - _NEAR) : place], clause.pattern[place + 1 :][:_NEAR]
+        before, behind = (
+            clause.pattern[max(0, place - _CONTEXT_CHARACTERS) : place],
+            clause.pattern[place + 1 :][:_CONTEXT_CHARACTERS],
+        )
         is_label = behind.startswith(":") and not before.strip(" *")
         if index in operands or is_label or _NO_QUANTITY.match(behind) or _DENIED.search(before):
             continue
@@ -405,7 +414,7 @@ def _new(clause: Clause, results: Collection[str]) -> str | None:
             comes_to.append(clause.values[index])
             new.append(clause.values[index])
         elif not (is_joined and kind is known):
-            kind = known if _OF_ITS_OWN.search(before) else beside if _BESIDE.search(close) else new
+            kind = known if _KNOWN_QUANTITY.search(before) else beside if _BESIDE.search(close) else new
             kind.append(clause.values[index])
     if len(new) > 1 and len(equal := _EQUAL.findall(clause.pattern)) == 1:
         return clause.values[clause.index(clause.pattern.index(equal[0]) + len(equal[0]) - 1)]
@@ -421,7 +430,7 @@ def _new(clause: Clause, results: Collection[str]) -> str | None:
     return found[0] if found else None
 
 
-def _in_digits(text: str) -> str:
+def _words_to_digits(text: str) -> str:
     """Replace English and Chinese number words with digits. "one" is left alone, because it is often a pronoun."""
 
     def digits(found: re.Match[str]) -> str:
@@ -460,13 +469,15 @@ _COMES_TO_NAME = re.compile(
 _SAID_FIRST = re.compile(rf"(?i)^\W*{phrase('said_first')},? ")
 
 
-def named_by(sentence: str) -> str | None:
+def stated_name(sentence: str) -> str | None:
     """Return the name, object, day or direction that a sentence states as its result, or None.
 
     Example:
-        >>> named_by("So, the toy in the middle is the green car"), named_by("Dana is sitting to the left of Alex")
-        ('green car', 'Dana')
-        >>> named_by("Then the arrow is pointing down"), named_by("The method is the same")
+        >>> stated_name("So, the toy in the middle is the green car")
+        'green car'
+        >>> stated_name("Dana is sitting to the left of Alex")
+        'Dana'
+        >>> stated_name("Then the arrow is pointing down"), stated_name("The method is the same")
         ('down', None)
     """
     sentence = _SAID_FIRST.sub("", _EMPHASIS.sub("", sentence)).strip(" .!")
@@ -480,7 +491,7 @@ def named_by(sentence: str) -> str | None:
     return None
 
 
-def _told_or_named(sentence: str, told: str | None) -> str | None:
+def _choose_quantity_or_name(sentence: str, told: str | None) -> str | None:
     """Choose between the quantity `told` and a name stated in the sentence.
 
     The name wins if there is no quantity, if the sentence leads up to the name, or if its last "so" clause states it.
@@ -488,17 +499,17 @@ def _told_or_named(sentence: str, told: str | None) -> str | None:
     if told and not _COMES_TO_NAME.search(sentence):
         last = _SO.split(sentence)[-1]
         sentence = "" if last == sentence or read_clause(last).values else last
-    return named_by(sentence) or told
+    return stated_name(sentence) or told
 
 
 # ---- Finding the result of a text without an answer marker, on a separate line or in the last sentences
 
-_MOST = 3000
+_MAX_CHARACTERS = 3000
 """Only this many characters at the end of a text are read."""
-_SHORT = 100
+_MAX_VALUE_LINE_CHARACTERS = 100
 """The maximum length, in characters, of a line that can count as holding only a value."""
-_MOST_PARTS = 8
-_MOST_BACK = 2
+_MAX_PARTS = 8
+_MAX_NAME_SENTENCES = 2
 """Only this many sentences at the end of a text are searched for a name."""
 _DISPLAY = re.compile(r"\\\[.*?\\\]|\$\$.*?\$\$|\\begin\{([a-z]+\*?)\}.*?\\end\{\1\}", re.DOTALL)
 _END_INSIDE = re.compile(r"[.,]\s*(?=(?:\\\]|\$\$)\Z)")
@@ -514,10 +525,10 @@ _FIRST = re.compile(r"(?!1\.)([0-9]{1,2})\.\s+(?=[A-Z가-힣])")
 _ASIDE = re.compile(rf"(?im)(?:^|(?<=[.!?:] )|(?<=[^\x00-\x7f][.!?]))[\s>#*_(]*{phrase('aside')}")
 _WRONG = phrases("wrong")
 UNANSWERED = phrases("unanswered")
-_TORN = re.compile(rf"(?i){phrase('torn')}\Z")
+_CUT_OFF_ENDING = re.compile(rf"(?i){phrase('torn')}\Z")
 _ITEM = re.compile(r"[#* ]*[0-9]{1,2}[.)]|[^\n]*[0-9] [-+×/]")
 """Matches a last line that breaks off in the middle of a numbered list or a calculation."""
-_GOES_ON = re.compile(r"[0-9],? (?:but|so|because|where|which) [^0-9]*[a-z]$")
+_UNFINISHED_CLAUSE = re.compile(r"[0-9],? (?:but|so|because|where|which) [^0-9]*[a-z]$")
 _WORDS_OF_A_HEADING = 7
 _CALCULATION = re.compile(rf"{MARK}\s*[-+*/x×÷·−–]\s*{MARK}\s*(?:=|is(?: equal to)?|equals)\s*{MARK}")
 _QUANTITIES_OF_A_CALCULATION = 3
@@ -536,7 +547,7 @@ _NEXT_PART = re.compile(r"[,;]\s+(?=\(?[b-h][.)]\s)")
 _PART = re.compile(r"[*_(\s]*([a-h])[*_]*[.)][*_)]*\s*(\S.*)")
 
 
-def concluded(text: str) -> str | None:
+def extract_conclusion(text: str) -> str | None:
     """Return the result of a completion that is written in plain sentences, without an answer marker.
 
     Returns:
@@ -545,30 +556,32 @@ def concluded(text: str) -> str | None:
             text is ambiguous or states no result.
 
     Example:
-        >>> concluded("Each pot costs $3. In total, Ivan will spend $27 filling all 9 pots.")
+        >>> extract_conclusion("Each pot costs $3. In total, Ivan will spend $27 filling all 9 pots.")
         '27'
-        >>> concluded("He gives 12 to Ann and keeps 15.") is None
+        >>> extract_conclusion("He gives 12 to Ann and keeps 15.") is None
         True
     """
-    text = _DISPLAY.sub(lambda math: _END_INSIDE.sub("", math[0].replace("\n", " ")), narrow(text[-_MOST:]))
+    text = _DISPLAY.sub(
+        lambda math: _END_INSIDE.sub("", math[0].replace("\n", " ")), to_halfwidth(text[-_MAX_CHARACTERS:])
+    )
     programs = _PROGRAM.findall(text)
     whole = _PROGRAM.sub("\n", text)
-    said = _without_asides(whole)
-    if said is whole and _is_torn(text):
+    said = _remove_asides(whole)
+    if said is whole and _is_cut_off(text):
         if _WRONG.search(text):
             return None
         cut = max(map(text.rfind, ("\n", ". ")))
-        found = _worked_out(text[:cut])
+        found = _single_calculation_result(text[:cut])
         return None if found and re.search(rf"\b{re.escape(found)}(?: more)? ?[-+*/×÷ ]", text[cut:]) else found
     if asked := UNANSWERED.search(said):
-        return _worked_out(said[: asked.start()])
+        return _single_calculation_result(said[: asked.start()])
     last = _CONCLUSION.split(said, maxsplit=1)[-1]
     lines = [line.strip() for line in last.splitlines() if any(map(str.isalnum, line))]
-    found = (_of_lines(lines) or _of_sentences(lines, said)) if lines else None
-    return found or (_printed(programs[-1]) if programs else None)
+    found = (_result_from_lines(lines) or _result_from_sentences(lines, said)) if lines else None
+    return found or (_program_output(programs[-1]) if programs else None)
 
 
-def _without_asides(text: str) -> str:
+def _remove_asides(text: str) -> str:
     """Cut the text at the first explanation, check or sign-off that follows a number, unless a mistake is noted
     later.
     """
@@ -579,30 +592,30 @@ def _without_asides(text: str) -> str:
     return text[: aside.start()] if aside else text
 
 
-def _is_torn(text: str) -> bool:
+def _is_cut_off(text: str) -> bool:
     """Return whether the text appears to be cut off.
 
     That is the case if it ends where something must follow, or if only its last sentence lacks final punctuation.
     """
     text = text.rstrip(" \n$")
-    if _TORN.search(text) or text.rfind("\\[") > text.rfind("\\]"):
+    if _CUT_OFF_ENDING.search(text) or text.rfind("\\[") > text.rfind("\\]"):
         return True
     line = text[text.rfind("\n") + 1 :].strip()
     is_next = line.isdecimal() and f"\n{int(line) - 1}. " in text
     if is_next or (line != text and _ITEM.fullmatch(line)):
         return True
     last = re.split(r"[:|!?]|[.](?![0-9])", line)[-1]
-    is_unsaid = _CONCLUDES.match(last) is not None and not any(map(str.isdigit, last)) and not named_by(last)
-    if _GOES_ON.search(last) or (is_unsaid and last == line):
+    is_unsaid = _CONCLUDES.match(last) is not None and not any(map(str.isdigit, last)) and not stated_name(last)
+    if _UNFINISHED_CLAUSE.search(last) or (is_unsaid and last == line):
         return True
     has_digits = any(map(str.isdigit, last))
     has_words = _WORD.search(last) is not None if has_digits else any(map(str.isalpha, last))
-    needs_end = "=" not in last and has_words and not _alone(line)
+    needs_end = "=" not in last and has_words and not _lone_value(line)
     is_long = last.count(" ") > _WORDS_OF_A_HEADING and not has_digits
     return needs_end and (is_long or _ORDER.match(last) is not None or _ENDED.search(text) is not None)
 
 
-def _worked_out(text: str) -> str | None:
+def _single_calculation_result(text: str) -> str | None:
     """Return the result if all quantities in the text belong to a single calculation: "3 + 4 = 7" gives "7"."""
     clause = read_clause(text)
     done = list(_CALCULATION.finditer(clause.pattern))
@@ -612,43 +625,45 @@ def _worked_out(text: str) -> str | None:
     return clause.part(*done[-1].span()).values[-1]
 
 
-def _printed(program: str) -> str | None:
+def _program_output(program: str) -> str | None:
     """Return the output shown at the end of a program, such as 42 in "# Output: 42", or None."""
     printed = _PRINTED.search(program)
     return printed[1].strip() if printed else None
 
 
-def _of_lines(lines: list[str]) -> str | None:
+def _result_from_lines(lines: list[str]) -> str | None:
     """Return the values of lines that hold only a result: a bare number, parts like "a) 5", or a table's total."""
     if lines[-1].startswith("|"):
         cell = lines[-1].strip("| ").rpartition("|")[2].strip(" *_$")
         has_total = any(line.startswith("|") and _TOTAL.search(line) for line in lines)
         is_whole = lines[-1].endswith("|") and has_total
-        return (_alone(cell) or (cell if is_formula(cell) else None)) if is_whole else None
-    parts = [part for line in lines[-_MOST_PARTS:] for one in _NEXT_PART.split(line) if (part := _PART.match(one))]
+        return (_lone_value(cell) or (cell if is_formula(cell) else None)) if is_whole else None
+    parts = [part for line in lines[-_MAX_PARTS:] for one in _NEXT_PART.split(line) if (part := _PART.match(one))]
     if len(parts) > 1 and [part[1] for part in parts] == list("abcdefgh"[: len(parts)]):
-        values = [_alone(part[2]) for part in parts]
+        values = [_lone_value(part[2]) for part in parts]
         return ", ".join(filter(None, values)) if all(values) else None
-    labels = [read_clause(line) for line in lines[-_MOST_PARTS:] if ":" in line and len(line) <= _SHORT]
+    labels = [
+        read_clause(line) for line in lines[-_MAX_PARTS:] if ":" in line and len(line) <= _MAX_VALUE_LINE_CHARACTERS
+    ]
     labelled = [label for label in labels if _LABELLED.fullmatch(label.pattern)]
     if len(labelled) > 1 and len(labelled) >= len(lines) - 1 and labelled[-1] is labels[-1] and ":" in lines[-1]:
         has_total = _TOTAL.search(labelled[-1].pattern) is not None
         return ", ".join(label.values[0] for label in labelled[-has_total:])
-    bullets = [_alone(line) for line in lines[-_MOST_PARTS:] if line.startswith(("- ", "* ", "• "))]
-    if len(bullets) > 1 and all(bullets) and _alone(lines[-1]) == bullets[-1]:
+    bullets = [_lone_value(line) for line in lines[-_MAX_PARTS:] if line.startswith(("- ", "* ", "• "))]
+    if len(bullets) > 1 and all(bullets) and _lone_value(lines[-1]) == bullets[-1]:
         return ", ".join(filter(None, bullets))
-    return _alone(lines[-1]) or (_alone(lines[0]) if "=" not in lines[0] else None)
+    return _lone_value(lines[-1]) or (_lone_value(lines[0]) if "=" not in lines[0] else None)
 
 
-def _alone(line: str) -> str | None:
+def _lone_value(line: str) -> str | None:
     """Return the value of a line that holds only a quantity and at most two words: "12 apples" gives "12"."""
-    if len(line) > _SHORT:
+    if len(line) > _MAX_VALUE_LINE_CHARACTERS:
         return None
     clause = read_clause(_BULLET.sub("", line, count=1).strip("*_`= "))
     return ", ".join(clause.values) if _COUNTED.fullmatch(clause.pattern) else None
 
 
-def _sentences(lines: list[str]) -> list[str]:
+def _split_sentences(lines: list[str]) -> list[str]:
     """Split lines into sentences, dropping questions and any closing remarks."""
     sentences = [part for line in lines for part in _SENTENCE.split(_BULLET.sub("", line, count=1))]
     sentences = [
@@ -659,32 +674,36 @@ def _sentences(lines: list[str]) -> list[str]:
     return sentences
 
 
-def _of_sentences(lines: list[str], text: str) -> str | None:
+def _result_from_sentences(lines: list[str], text: str) -> str | None:
     """Return the result stated by the last sentence that states one. `text` is the full text, used to break ties."""
     if (first := _FIRST.match(lines[0])) and not any(line.startswith(f"{int(first[1]) + 1}.") for line in lines):
         results = read_clause("\n".join(lines)).results
         if not results or first[1] in results:
             return first[1]
         lines = [lines[0][first.end() :], *lines[1:]]
-    sentences = _sentences(lines)
+    sentences = _split_sentences(lines)
     if not sentences:
         return None
-    if "=" not in sentences[0] and (alone := _alone(sentences[0])):
+    if "=" not in sentences[0] and (alone := _lone_value(sentences[0])):
         return alone
-    if _MOST_OF_ALL.search(sentences[0]) and not read_clause(sentences[0]).values and (name := named_by(sentences[0])):
+    if (
+        _MOST_OF_ALL.search(sentences[0])
+        and not read_clause(sentences[0]).values
+        and (name := stated_name(sentences[0]))
+    ):
         return name
-    if len(sentences) == 2 and (answer := _before_its_reason(*map(read_clause, sentences))) is not None:
+    if len(sentences) == 2 and (answer := _result_before_explanation(*map(read_clause, sentences))) is not None:
         return answer or None
     for back, sentence in enumerate(reversed(sentences)):
-        told = told_by(sentence, text)
-        if back < _MOST_BACK:
-            told = _told_or_named(sentence, told)
+        told = stated_quantity(sentence, text)
+        if back < _MAX_NAME_SENTENCES:
+            told = _choose_quantity_or_name(sentence, told)
         if told is not None or _CONCLUDES.match(sentence):
             return told or None
     return None
 
 
-def _before_its_reason(first: Clause, last: Clause) -> str | None:
+def _result_before_explanation(first: Clause, last: Clause) -> str | None:
     """Return the quantity in `first` if the two quantities in `last` combine arithmetically to give it, or else None.
 
     The result is "" (ambiguous) if nothing marks that quantity as a result: "Tom has 20 apples. He eats 8 and keeps

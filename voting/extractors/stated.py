@@ -57,7 +57,7 @@ _REASON = re.compile(
 
 The alternatives in the group `number` apply only after a number, a formula or a single letter.
 """
-_MOST = 500
+_MAX_STATEMENT_CHARACTERS = 500
 """Only this many characters of a statement are searched for the start of an explanation."""
 _IS_VALUE = re.compile(r"[0-9=\\$^\u221a\u03c0]|[A-Z]\Z|\(?[A-Z]\)\Z")
 _NOT_AN_ANSWER = re.compile(
@@ -83,27 +83,27 @@ def read_value(text: str, start: int) -> str | None:
         >>> read_value("is:\n```\n24\n```", 3), read_value("is $72$, which is even.", 2)
         ('24', '72')
     """
-    position = _skipped(text, start)
+    position = _skip_filler(text, start)
     fence = _FENCE.match(text, position)
     if fence is not None:
         close = text.find(fence[1], fence.end())
         inside = text[fence.end() : close if close >= 0 else len(text)]
-        return bare(inside) or None
+        return strip_wrappers(inside) or None
     emphasis = EMPHASIS.match(text, position)
     if emphasis is None:
         statement = _statement(text, position)
     else:
         statement = _statement(text, emphasis.end()).replace(emphasis[0], "", 1)
-    value = bare(balanced(_without_reason(statement).rstrip(_FINAL)))
+    value = strip_wrappers(drop_unmatched_bracket(_remove_explanation(statement).rstrip(_FINAL)))
     return None if _NOT_AN_ANSWER.match(value) else value
 
 
 def statement_at(text: str, start: int) -> str:
     """Return the whole sentence or line after the answer marker that ends at `start`, including any explanation."""
-    return _statement(text, _skipped(text, start))
+    return _statement(text, _skip_filler(text, start))
 
 
-def _skipped(text: str, start: int) -> int:
+def _skip_filler(text: str, start: int) -> int:
     match = _BEFORE.match(text, start)
     return match.end() if match else start
 
@@ -134,9 +134,9 @@ def is_inline_math(text: str, start: int, end: int) -> bool:
     return "\n" not in between and between.strip() == between != "" and not text[end + 1 : end + 2].isdigit()
 
 
-def _without_reason(statement: str) -> str:
+def _remove_explanation(statement: str) -> str:
     """Cut a statement at the first explanation outside math and brackets: "72, since 8 * 9 = 72" gives "72"."""
-    for reason in _REASON.finditer(statement, 0, _MOST):
+    for reason in _REASON.finditer(statement, 0, _MAX_STATEMENT_CHARACTERS):
         head = statement[: reason.start()].rstrip(_FINAL)
         if not head.strip(_LOOSE) or not _is_closed(head):
             continue
@@ -158,7 +158,7 @@ def _has_open_math(head: str) -> bool:
     return not head[last + 1 : last + 2].isdigit()
 
 
-def balanced(answer: str) -> str:
+def drop_unmatched_bracket(answer: str) -> str:
     """Remove a trailing brace or parenthesis that has no opening partner in the answer: "7)" gives "7"."""
     if answer.endswith("}") and answer.count("}") > answer.count("{"):
         return answer[:-1]
@@ -167,7 +167,7 @@ def balanced(answer: str) -> str:
     return answer
 
 
-def bare(answer: str, loose: str = _LOOSE, final: str = _FINAL) -> str:
+def strip_wrappers(answer: str, loose: str = _LOOSE, final: str = _FINAL) -> str:
     """Strip final punctuation, emphasis and math delimiters from around an answer: "**$7$**." gives "7"."""
     while True:
         shorter = answer.lstrip(loose).rstrip(final)
@@ -334,11 +334,13 @@ def choice_patterns(letters: str, states: str) -> _Patterns:
     words = f"(?:{words})" + "".join(rf"(?<!(?i:{each}) \w{{6}})" for each in _EACH)
     one, two = (rf"[ \t*_]*+\n[\s*_(\[]*+{item}[).:]" for item in letters[:2])
     stated = rf"{words}(?:{states})(?!{one}[^\n]*+{two})"
-    mark, bare, with_text = r"(?:\*\*|__)", r"[)\].:]{0,2}", r"[)\].:]{1,2}[ \t][^*_]*+"
+    mark, strip_wrappers, with_text = r"(?:\*\*|__)", r"[)\].:]{0,2}", r"[)\].:]{1,2}[ \t][^*_]*+"
     return _Patterns(
         boxed=re.compile(_OPEN + letter),
         stated=re.compile(stated + "[\\s}]*+" + _OPEN + letter),
-        bold=re.compile(rf"{mark}(?<!and ..)(?<!or ..)(?<!, ..)[(\[]?([{letters}])(?:{bare}|{with_text}){mark}[.!]?\Z"),
+        bold=re.compile(
+            rf"{mark}(?<!and ..)(?<!or ..)(?<!, ..)[(\[]?([{letters}])(?:{strip_wrappers}|{with_text}){mark}[.!]?\Z"
+        ),
         alone=re.compile(rf"{_OPEN}([{any_case}]){_CLOSE}\Z"),
         correct=re.compile(
             rf"(?<!nor )(?i:option|choice)[\s*_(]++([{letters}])[\s*_)]++is (?:the )?(?:correct|right)\b"

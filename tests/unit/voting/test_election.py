@@ -20,7 +20,7 @@ from quorum.voting.asking import finish
 from quorum.voting.election import Ballots, Electorate, count, elect
 from quorum.voting.resolve import check, resolve
 from quorum.voting.sources import make_source
-from quorum.voting.subset import choose_trained, too_certain
+from quorum.voting.subset import choose_trained, low_entropy_outliers
 from quorum.voting.tally import cluster
 from tests.votes import RAW, decide, section_of, tally_of
 
@@ -283,8 +283,8 @@ def test_chance_is_the_seeds_and_the_groups(choose: str) -> None:
 def test_completions_of_outlying_low_entropy_are_left_out_of_those_chosen() -> None:
     """The quartiles are 0.625 and 1.75, so the cutoff is 0.0625 at 0.5 IQR and 0.34375 at 0.25 IQR."""
     tally = replace(tally_of(["7"] * 6), entropies=(1.0, 0.1, 2.0, 0.5, 1.0, 2.0))
-    assert not too_certain(tally, 0.5).any()
-    assert np.flatnonzero(too_certain(tally, 0.25)).tolist() == [1]
+    assert not low_entropy_outliers(tally, 0.5).any()
+    assert np.flatnonzero(low_entropy_outliers(tally, 0.25)).tolist() == [1]
     for num, expected in ((None, [0, 2, 3, 4, 5]), (3, [0, 2])):
         section = TrainSubsetSection(num_completions=num, entropy_iqr=0.25)
         assert np.flatnonzero(choose_trained(tally, section)).tolist() == expected
@@ -295,4 +295,4 @@ def test_completions_of_outlying_low_entropy_are_left_out_of_those_chosen() -> N
 def test_a_stopped_completion_has_no_part_in_the_quartiles() -> None:
     outcomes = (Outcome.ANSWERED,) * 4 + (Outcome.STOPPED,) * 4
     tally = replace(tally_of(["7"] * 8), outcomes=outcomes, entropies=(1.0, 1.0, 1.0, 0.9) + (0.0,) * 4)
-    assert np.flatnonzero(too_certain(tally, 0.75)).tolist() == [3]
+    assert np.flatnonzero(low_entropy_outliers(tally, 0.75)).tolist() == [3]

@@ -16,9 +16,17 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorum.voting.answers.exact_numbers import numbers_equal, read_number
-from quorum.voting.answers.mathematics import check, equal, is_comparable, is_hopeless, warm_up
+from quorum.voting.answers.mathematics import check, equal, is_comparable, is_too_expensive, warm_up
 from quorum.voting.answers.reading import Kind, Reading, Rules, expression_latex, read, same, words_key
-from quorum.voting.answers.spelling import SEPARATORS, bracketed, plain_characters, respell, split, top_level, trimmed
+from quorum.voting.answers.spelling import (
+    SEPARATORS,
+    respell,
+    split,
+    split_enclosing_brackets,
+    top_level,
+    trim_answer,
+    unicode_to_latex,
+)
 from quorum.voting.answers.units import split_unit, units_contradict
 from quorum.voting.answers.wording import normalize
 from tests.hostile import hostile_answers, labelled_answers
@@ -163,12 +171,12 @@ def test_other_commas_and_blanks_stay(spelled: str) -> None:
 
 @pytest.mark.parametrize(("typographic", "latex"), rows("answers/typographic"))
 def test_typographic_characters_become_latex(typographic: str, latex: str) -> None:
-    assert plain_characters(typographic) == latex
+    assert unicode_to_latex(typographic) == latex
 
 
 @given(st.text(alphabet="\\{}()[],.;$ 012ax^_-=", max_size=30))
 def test_trimming_is_idempotent(text: str) -> None:
-    assert trimmed(trimmed(text)) == trimmed(text)
+    assert trim_answer(trim_answer(text)) == trim_answer(text)
 
 
 @given(st.text(alphabet="\\{}()[],; 1a", max_size=30))
@@ -180,8 +188,8 @@ def test_splitting_loses_nothing_but_separators_and_blanks(text: str) -> None:
 def test_only_the_outermost_level_is_split() -> None:
     assert split(r"f(1, 2), \{3, 4\} and \frac{a,b}{c}", SEPARATORS) == ["f(1, 2)", r"\{3, 4\}", r"\frac{a,b}{c}"]
     assert top_level("(1, 2") == top_level("1), (2") == []
-    assert bracketed("(1)+(2)") is None
-    assert bracketed(r"\langle 1, 2 \rangle") == (r"\langle", "1, 2", r"\rangle")
+    assert split_enclosing_brackets("(1)+(2)") is None
+    assert split_enclosing_brackets(r"\langle 1, 2 \rangle") == (r"\langle", "1, 2", r"\rangle")
 
 
 @pytest.mark.parametrize(("text", "latex"), rows("answers/latex"))
@@ -277,14 +285,14 @@ def test_reading_raises_nothing_whatever_the_text() -> None:
 
 def test_what_would_burn_a_deadline_is_seen_before() -> None:
     burning = {"nested_brackets": "(" * 21, "towers": "9^{9^{9}}", "huge_numbers": "2^{1000000}", "digits": "1" * 1001}
-    assert all(is_hopeless(answer) for answer in burning.values())
+    assert all(is_too_expensive(answer) for answer in burning.values())
     refused = Counter(family for family, answer in labelled_answers(5000) if not is_comparable(answer))
     assert all(refused[family] > 100 for family in ("nested_brackets", "nested_commands", "towers", "huge_numbers"))
 
 
 @pytest.mark.parametrize("answer", rows("answers/ordinary"))
 def test_what_answers_look_like_is_not_refused(answer: str) -> None:
-    assert not is_hopeless(answer)
+    assert not is_too_expensive(answer)
 
 
 _PARSE = """

@@ -12,7 +12,7 @@ import re
 from quorum.registry import Options
 from quorum.voting.extractors.boxed import BRACE_OR_ESCAPE, closing_brace, last_match
 from quorum.voting.extractors.boxed import NUMBER as NUMBER_IN_BOX
-from quorum.voting.extractors.last_number import NUMBER, signed
+from quorum.voting.extractors.last_number import NUMBER, format_signed
 from quorum.voting.extractors.marked import (
     JsonFieldOptions,
     ReasoningGymOptions,
@@ -26,10 +26,10 @@ from quorum.voting.extractors.stated import (
     HEADING,
     SPACE,
     ChoiceOptions,
-    balanced,
-    bare,
     choice_patterns,
+    drop_unmatched_bracket,
     sentence_at,
+    strip_wrappers,
 )
 
 
@@ -92,7 +92,7 @@ def extract_last_number(text: str, options: Options | None = None) -> str | None
     """Extract the last number in the text, with its sign and without thousands separators."""
     text = after_thinking(text)
     last = last_match(NUMBER, text)
-    return signed(text, last.start(), last[0]) if last else None
+    return format_signed(text, last.start(), last[0]) if last else None
 
 
 _ANSWER_IS = rf"(?<![A-Za-z0-9].)(?i:nswer)(?:{_STATES})"
@@ -118,7 +118,7 @@ def extract_final_answer(text: str, options: Options | None = None) -> str | Non
         answer = sentence_at(text, emphasis.end(), _END_OF_SENTENCE).replace(emphasis[0], "", 1)
     if "\\boxed" in answer or "\\fbox" in answer:
         return extract_boxed(answer)
-    return bare(balanced(answer.rstrip(_FINAL)), _LOOSE, _FINAL) or None
+    return strip_wrappers(drop_unmatched_bracket(answer.rstrip(_FINAL)), _LOOSE, _FINAL) or None
 
 
 _ANSWER_TAG, _ANSWER_FIELD, _ABSTAIN = TagOptions(), JsonFieldOptions(), ReasoningGymOptions()

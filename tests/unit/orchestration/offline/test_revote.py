@@ -17,7 +17,7 @@ from quorum.errors import ConfigError, DataError
 from quorum.orchestration.offline.revote import (
     OUT_SCHEMA,
     Rollout,
-    Stored,
+    StoredRollouts,
     Votes,
     find_rollouts,
     needs_tokens,
@@ -47,7 +47,7 @@ def table(path: Path, rows: Sequence[dict[str, object]]) -> Path:
     return path
 
 
-def read(stored: Stored, *, with_tokens: bool = False) -> list[Rollout]:
+def read(stored: StoredRollouts, *, with_tokens: bool = False) -> list[Rollout]:
     return [one for part in stored.parts(with_tokens=with_tokens) for one in part]
 
 
