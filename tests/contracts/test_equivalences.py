@@ -59,7 +59,7 @@ def test_an_answer_equals_itself_and_no_other_number(equivalence: Equivalence, r
     assert made.representatives == ("7", "8")
 
 
-def test_the_order_of_answers_cannot_matter(equivalence: Equivalence, run: Callable[..., Tally]) -> None:
+def test_clustering_ignores_the_order_of_answers(equivalence: Equivalence, run: Callable[..., Tally]) -> None:
     def clusters(answers: Sequence[str | None]) -> set[tuple[tuple[str, ...], str]]:
         made = run(cluster(0, answers, equivalence))
         assert all(o is Outcome.ANSWERED for o, a in zip(made.outcomes, made.answers, strict=True) if a is not None)

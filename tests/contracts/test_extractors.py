@@ -87,7 +87,7 @@ def test_an_extractor_returns_a_stripped_answer_or_abstains(name: str, text: str
 
 @every_extractor
 @given(text=_TEXTS)
-def test_an_answer_can_be_stored_and_is_read_the_same_in_a_worker(name: str, text: str) -> None:
+def test_answer_is_valid_utf8_and_identical_in_a_worker(name: str, text: str) -> None:
     extract = make_extractor(Plugin(name=name))
     answer = extract(text)
     assert (answer or "").encode("utf-8").decode("utf-8") == (answer or "")
@@ -95,7 +95,7 @@ def test_an_answer_can_be_stored_and_is_read_the_same_in_a_worker(name: str, tex
 
 
 @every_extractor
-def test_nothing_is_no_answer(name: str) -> None:
+def test_blank_text_gives_no_answer(name: str) -> None:
     assert [make_extractor(Plugin(name=name))(text) for text in ("", " ", "\n\t")] == [None, None, None]
 
 
@@ -107,7 +107,7 @@ def test_the_last_answer_counts(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(set(EXTRACTORS) - _READ_THINKING_TOO))
-def test_a_draft_inside_the_thinking_is_no_answer(name: str) -> None:
+def test_draft_inside_a_thinking_block_is_ignored(name: str) -> None:
     draft, answer = ("B", "D") if name in _CHOICES else ("3", "8")
     thinking = f"<think>{_EVERY_FORM.format(draft)}</think>\n"
     extract = make_extractor(Plugin(name=name))

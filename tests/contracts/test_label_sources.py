@@ -35,7 +35,7 @@ def _decide(name: str, own: list[Any], jury: list[Any], provenance: str = "jury"
 
 
 @pytest.mark.parametrize("name", sorted(LABEL_SOURCES))
-def test_a_jury_votes_where_one_is_supplied(name: str) -> None:
+def test_external_votes_are_eligible_exactly_when_supplied(name: str) -> None:
     source = LABEL_SOURCES[name].target
     assert (source.electorate == "own") == (source.supply == "none")
     if source.needs_jury:
@@ -45,7 +45,7 @@ def test_a_jury_votes_where_one_is_supplied(name: str) -> None:
 @pytest.mark.parametrize("name", sorted(LABEL_SOURCES))
 @FEW
 @given(own=ANSWERS, jury=JURIES, tie=TIES)
-def test_the_label_is_the_most_common_answer_of_those_who_vote(
+def test_label_is_the_most_common_answer_of_the_eligible_voters(
     name: str, own: list[Any], jury: list[Any], tie: str
 ) -> None:
     backed = [answer if jury.count(answer) >= _source(name).min_backing else None for answer in own]
@@ -66,7 +66,7 @@ def test_the_label_is_the_most_common_answer_of_those_who_vote(
 @pytest.mark.parametrize("name", sorted(LABEL_SOURCES))
 @FEW
 @given(own=ANSWERS, jury=JURIES, tie=st.sampled_from(["nobody", "seeded"]), random=st.randoms())
-def test_the_order_of_voters_cannot_matter(name: str, own: list[Any], jury: list[Any], tie: str, random: Any) -> None:
+def test_results_ignore_the_order_of_voters(name: str, own: list[Any], jury: list[Any], tie: str, random: Any) -> None:
     one = _decide(name, own, jury, elect={"tie": tie})
     other = _decide(name, random.sample(own, len(own)), random.sample(jury, len(jury)), elect={"tie": tie})
     for field in ("pseudo_label", "agreement", "margin", "provenance", "end_state"):
@@ -76,7 +76,7 @@ def test_the_order_of_voters_cannot_matter(name: str, own: list[Any], jury: list
 @pytest.mark.parametrize("name", [name for name in sorted(LABEL_SOURCES) if _source(name).electorate == "jury"])
 @FEW
 @given(own=ANSWERS, changed=ANSWERS, jury=JURIES, tie=TIES)
-def test_where_a_jury_decides_the_group_cannot_change_its_own_label(
+def test_group_cannot_change_a_label_decided_by_external_votes(
     name: str, own: list[Any], changed: list[Any], jury: list[Any], tie: str
 ) -> None:
     one, other = (_decide(name, answers, jury, elect={"tie": tie}) for answers in (own, changed))

@@ -27,7 +27,7 @@ HELD = {
 """Maps each file and expression to the library class of the object that the expression holds."""
 
 
-def test_every_call_into_a_library_fits_the_installed_one() -> None:
+def test_library_calls_match_installed_signatures() -> None:
     fitting, problems = 0, []
     for path in sources("quorum", "configs", "data", "rollout", "voting", "learner", "orchestration"):
         name = path.relative_to(ROOT).as_posix()

@@ -53,7 +53,7 @@ def test_rewards_are_finite_and_bounded_and_abstentions_earn_the_least(
 @pytest.mark.parametrize("name", PLAIN)
 @FEW
 @given(answers=ANSWERS, random=st.randoms(), tie=st.sampled_from(["nobody", "seeded"]))
-def test_the_order_of_completions_cannot_matter(name: str, answers: list[Any], random: Any, tie: str) -> None:
+def test_results_ignore_the_order_of_completions(name: str, answers: list[Any], random: Any, tie: str) -> None:
     order = random.sample(range(len(answers)), len(answers))
     one, paid = _vote(name, answers, elect={"tie": tie})
     other, shuffled = _vote(name, [answers[i] for i in order], elect={"tie": tie})
@@ -66,9 +66,7 @@ def test_the_order_of_completions_cannot_matter(name: str, answers: list[Any], r
 @pytest.mark.parametrize("name", RULES)
 @FEW
 @given(answers=ANSWERS)
-def test_renaming_answers_renames_the_label_and_changes_no_reward_that_is_made_of_votes(
-    name: str, answers: list[Any]
-) -> None:
+def test_renaming_answers_renames_the_label_and_keeps_vote_based_rewards(name: str, answers: list[Any]) -> None:
     names = {"7": "9", "8": "12", "9": "7", None: None}
     one, paid = _vote(name, answers)
     other, renamed = _vote(name, [names[answer] for answer in answers])
@@ -81,7 +79,7 @@ def test_renaming_answers_renames_the_label_and_changes_no_reward_that_is_made_o
 
 
 @pytest.mark.parametrize("name", RULES)
-def test_a_clear_majority_is_elected_and_pays_most_unless_the_rule_is_a_control(name: str) -> None:
+def test_clear_majority_wins_and_earns_most_except_for_controls(name: str) -> None:
     decided, scored = _vote(name, ["7", "8", "7", "7", None])
     assert (decided.pseudo_label, decided.agreement) == ("7", 0.6)
     if not make_rule(Plugin(name=name))[0].is_control:
@@ -89,7 +87,7 @@ def test_a_clear_majority_is_elected_and_pays_most_unless_the_rule_is_a_control(
 
 
 @pytest.mark.parametrize("name", RULES)
-def test_nobody_is_elected_when_all_abstain(name: str) -> None:
+def test_no_label_when_all_completions_abstain(name: str) -> None:
     decided, scored = _vote(name, [None, None])
     assert (decided.pseudo_label, decided.label_cluster, decided.agreement) == (None, -1, 0.0)
     if name not in ("random", "format_only"):

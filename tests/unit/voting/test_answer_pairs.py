@@ -48,13 +48,13 @@ def verdicts() -> list[bool]:
     return _verdicts(list(_READER))
 
 
-def test_no_more_pairs_are_judged_wrongly_than_the_known_ones(verdicts: list[bool]) -> None:
+def test_only_known_pairs_are_misjudged(verdicts: list[bool]) -> None:
     wrong = {pair for pair, verdict in zip(_READER, verdicts, strict=True) if verdict != _READER[pair]}
     assert wrong == _KNOWN | _NUMERALS
 
 
 @pytest.mark.all
-def test_the_verdict_does_not_depend_on_the_order_of_the_two(verdicts: list[bool]) -> None:
+def test_comparison_is_symmetric(verdicts: list[bool]) -> None:
     other_way = _verdicts([(second, first) for first, second in _READER])
     judged = zip(_READER, verdicts, other_way, strict=True)
     assert [pair for pair, verdict, reverse in judged if verdict != reverse] == []

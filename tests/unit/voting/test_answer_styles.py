@@ -46,7 +46,7 @@ READERS = sorted(
 
 @pytest.mark.parametrize("kind", [*ANSWERS, *WRITTEN])
 @pytest.mark.parametrize("name", READERS)
-def test_different_answers_of_one_style_are_different_or_abstain(name: str, kind: str) -> None:
+def test_different_answers_in_one_style_stay_distinct_or_abstain(name: str, kind: str) -> None:
     extract = make_extractor(Plugin(name=name))
     merged = {}
     for style in STYLES:
@@ -57,7 +57,7 @@ def test_different_answers_of_one_style_are_different_or_abstain(name: str, kind
 
 
 @pytest.mark.parametrize("kind", ANSWERS)
-def test_one_answer_in_all_styles_is_one_answer(kind: str) -> None:
+def test_same_answer_is_extracted_from_every_style(kind: str) -> None:
     extractors = [make_extractor(Plugin(name=name)) for name in READERS]
     with Voting(variant(default_section(), None, {"equivalence": "math_verify"})) as voting:
         wrong = {}
@@ -69,7 +69,7 @@ def test_one_answer_in_all_styles_is_one_answer(kind: str) -> None:
     assert wrong == {}
 
 
-def test_who_abstains_where_is_known() -> None:
+def test_abstentions_match_the_recorded_list() -> None:
     lines = []
     for name in ("chain", "final_answer", "last_number"):  # The other extractors need a specific marker.
         extract = make_extractor(Plugin(name=name))

@@ -77,19 +77,19 @@ def statuses(results: list[JobResult]) -> list[JobStatus]:
     return [result.status for result in results]
 
 
-def test_steps_that_ask_need_workers() -> None:
+def test_finish_rejects_a_generator_that_needs_workers() -> None:
     with pytest.raises(ValueError, match="Phases"):
         finish(asking("q"))
 
 
-def test_every_subject_is_answered_in_order_by_one_call_with_the_settings_appended() -> None:
+def test_results_keep_job_order_and_settings_are_appended() -> None:
     pool = CountingPool()
     [results] = run(Asker(pool), asking("q2", "q1", "e", settings=(True, 6)))
     assert results == [JobResult(DONE, "q2"), JobResult(DONE, "q1"), JobResult(JobStatus.ERROR, "ValueError")]
     assert pool.asked == [(Lane.FAST, "f", (subject, True, 6)) for subject in ("q2", "q1", "e")]
 
 
-def test_what_another_group_asked_is_remembered() -> None:
+def test_results_are_cached_across_groups() -> None:
     pool = CountingPool()
     asker = Asker(pool)
     run(asker, asking("q1", "s1", "h1", "e1"))
@@ -100,7 +100,7 @@ def test_what_another_group_asked_is_remembered() -> None:
     assert len(pool.asked) == before == 6
 
 
-def test_questions_about_whole_texts_are_not_remembered() -> None:
+def test_results_are_not_cached_when_caching_is_off() -> None:
     pool = CountingPool()
     asker = Asker(pool)
     for _ in range(2):
@@ -108,7 +108,7 @@ def test_questions_about_whole_texts_are_not_remembered() -> None:
     assert (pool.num_asked(Lane.FAST), pool.num_asked(Lane.SLOW)) == (4, 2)
 
 
-def test_memory_is_bounded_and_forgets_the_oldest() -> None:
+def test_cache_is_bounded_and_evicts_the_oldest_entry() -> None:
     pool = CountingPool()
     asker = Asker(pool)
     run(asker, asking(*(f"q{i}" for i in range(70_000))))
@@ -118,7 +118,7 @@ def test_memory_is_bounded_and_forgets_the_oldest() -> None:
     assert len(pool.asked) == 70_001
 
 
-def test_two_groups_that_ask_the_same_slow_thing_at_once_pay_once() -> None:
+def test_concurrent_identical_slow_jobs_run_once() -> None:
     pool = CountingPool(slow_seconds=0.02, hang_seconds=0.02)
     subjects = ["s1", "h1", "s2", "h2"]
     groups = run(Asker(pool), *(asking(*subjects) for _ in range(5)))
@@ -126,7 +126,7 @@ def test_two_groups_that_ask_the_same_slow_thing_at_once_pay_once() -> None:
     assert pool.num_asked(Lane.SLOW) == 4
 
 
-def test_after_so_many_timeouts_the_rest_that_is_slow_is_not_tried_but_quick_things_are_answered() -> None:
+def test_timeout_limit_skips_slow_jobs_but_not_fast_ones() -> None:
     pool = CountingPool()
     hanging = [f"h{i}" for i in range(20)]
     [results] = run(Asker(pool), asking("s1", *hanging, "s2", "q1", "e1"))
@@ -144,7 +144,7 @@ _SUBJECTS = st.tuples(_MIXED, st.integers(0, 9), _MIXED).map(
 
 @settings(max_examples=50)
 @given(st.lists(_SUBJECTS, min_size=1, max_size=4), st.booleans())
-def test_what_a_group_is_told_does_not_depend_on_what_others_asked(groups: list[list[str]], at_once: bool) -> None:
+def test_results_of_a_group_do_not_depend_on_other_groups(groups: list[list[str]], at_once: bool) -> None:
     alone = [run(Asker(CountingPool()), asking(*subjects))[0] for subjects in groups]
     asker = Asker(CountingPool())
     if at_once:
@@ -153,7 +153,7 @@ def test_what_a_group_is_told_does_not_depend_on_what_others_asked(groups: list[
         assert [run(asker, asking(*subjects))[0] for subjects in groups] == alone
 
 
-def test_a_groups_wall_deadline_ends_it_alone_and_what_expired_is_tried_again() -> None:
+def test_time_budget_expires_one_group_and_expired_jobs_are_retried() -> None:
     pool = CountingPool(hang_seconds=30)
     asker = Asker(pool)
 
@@ -171,7 +171,7 @@ def test_a_groups_wall_deadline_ends_it_alone_and_what_expired_is_tried_again() 
     assert statuses(run(asker, asking("h1"))[0]) == [TIMED_OUT]
 
 
-def test_waiting_for_what_another_group_tries_costs_nothing_of_ones_own_time() -> None:
+def test_waiting_for_a_job_of_another_group_uses_no_budget() -> None:
     pool = CountingPool(slow_seconds=0.3)
     asker = Asker(pool)  # type: ignore[arg-type]
 
@@ -185,7 +185,7 @@ def test_waiting_for_what_another_group_tries_costs_nothing_of_ones_own_time() -
     assert [lane for lane, *_ in pool.asked].count(Lane.SLOW) == 1
 
 
-def test_a_pool_that_is_gone_is_an_error_for_everybody_who_waits() -> None:
+def test_pool_failure_reaches_every_waiting_group() -> None:
     pool = CountingPool(slow_seconds=0.01)
     pool.is_broken = True
     asker = Asker(pool)

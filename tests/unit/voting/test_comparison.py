@@ -39,10 +39,10 @@ APART = [
 
 
 @pytest.mark.parametrize(("one", "other"), SAME)
-def test_one_answer_in_two_ways_to_write_it(one: str, other: str) -> None:
+def test_equivalent_notations_are_equal(one: str, other: str) -> None:
     assert equal(one, other, True, 6, 15) and equal(other, one, True, 6, 15)
 
 
 @pytest.mark.parametrize("answers", APART, ids=" ".join)
-def test_answers_that_differ_in_a_sign_or_a_unit(answers: tuple[str, ...]) -> None:
+def test_answers_with_different_symbols_or_units_are_unequal(answers: tuple[str, ...]) -> None:
     assert not [pair for pair in itertools.permutations(answers, 2) if equal(*pair, True, 6, 15)]

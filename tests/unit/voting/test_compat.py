@@ -229,7 +229,7 @@ def test_ttrl_compat_scores_like_ttrl(responses: Any, verify: Verify) -> None:
 # ---- Specific quirks of the original implementations
 
 
-def test_soft_labels_apply_whatever_the_threshold_margin_and_tie() -> None:
+def test_soft_labels_ignore_threshold_margin_and_tie_settings() -> None:
     group = _group([("1", "", False), ("2", "", False), (None, "", False)])
     for elect in ({"min_agreement": 0.9}, {"min_margin": 0.5}, {"tie": "nobody"}):
         [scored] = _scored([group], _section("srt_compat", options={"soft": True}, elect=elect), _mentioned)
@@ -237,7 +237,7 @@ def test_soft_labels_apply_whatever_the_threshold_margin_and_tie() -> None:
         assert scored.kl_mask
 
 
-def test_what_is_not_judged_in_time_is_paid_nothing_and_counted() -> None:
+def test_failed_comparisons_earn_no_reward_and_are_counted() -> None:
     def late(label: str, text: str) -> Any:
         return JobStatus.TIMED_OUT if "slow" in text or label == "9" else label in text
 
@@ -274,7 +274,7 @@ _MATHEMATICAL = [
 ]
 
 
-def test_with_math_verify_srt_compat_pays_what_a_search_in_the_response_finds() -> None:
+def test_srt_compat_matches_official_rewards_with_math_verify() -> None:
     groups = [_group(responses, group_id=i) for i, responses in enumerate(_MATHEMATICAL)]
     with pool_of(cpu_seconds=5, preload=("quorum.voting.answers.mathematics:warm_up",)) as pool:
         asker = Asker(pool.workers)

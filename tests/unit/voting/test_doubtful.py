@@ -23,14 +23,14 @@ def alarms_of(group: list[str], extractor: str) -> list[str]:
     ("group", "extractor"),
     [(FENCES, "final_answer_1"), (FENCES, "chain_1"), (FRACTIONS, "last_number_1"), (FRACTIONS, "chain_1")],
 )
-def test_a_format_that_wins_the_vote_sounds_an_alarm(group: list[str], extractor: str) -> None:
+def test_misextracted_winner_raises_an_alarm(group: list[str], extractor: str) -> None:
     [said] = alarms_of(group, extractor)
     assert "vote/doubtful_share is 100.0%" in said
 
 
 @pytest.mark.parametrize("extractor", ["final_answer", "last_number", "chain"])
 @pytest.mark.parametrize("group", [FENCES, FRACTIONS], ids=["fences", "fractions"])
-def test_today_the_answer_wins(group: list[str], extractor: str) -> None:
+def test_current_extractors_find_the_answer_and_raise_no_alarm(group: list[str], extractor: str) -> None:
     [made] = vote([group], extractor=Plugin(name=extractor))
     assert made.pseudo_label in (None, "24", r"\frac{3}{5}")
     assert sum(made.rewards) <= 3 and alarms_of(group, extractor) == []

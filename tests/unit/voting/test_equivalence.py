@@ -23,7 +23,7 @@ ANSWERED, TIMED_OUT, ERROR = Outcome.ANSWERED, Outcome.TIMED_OUT, Outcome.ERROR
 
 
 @pytest.mark.parametrize(("raw", "normal"), rows("answers/normalised"))
-def test_normalisation_removes_what_does_not_change_the_meaning(raw: str, normal: str) -> None:
+def test_normalization_removes_only_formatting(raw: str, normal: str) -> None:
     assert normalize(raw) == normal
 
 
@@ -33,7 +33,7 @@ def test_normalisation_is_idempotent(text: str, ignore_case: bool) -> None:
     assert normalize(once, ignore_case=ignore_case) == once
 
 
-def test_case_counts_unless_told_otherwise() -> None:
+def test_comparison_is_case_sensitive_by_default() -> None:
     assert normalize("Paris") != normalize("paris")
     assert normalize("Paris", ignore_case=True) == normalize("paris", ignore_case=True)
     ignoring = make_equivalence(Plugin(name="exact", options={"ignore_case": True}))
@@ -49,12 +49,12 @@ def _related(keys: Sequence[str], verdict: Callable[[str, str], Any]) -> Relatio
     return answer_all(_USERS.relate(keys), verdict)
 
 
-def test_one_direction_is_enough() -> None:
+def test_match_in_either_direction_makes_answers_equivalent() -> None:
     assert _related(["a", "b", "c"], lambda one, other: one == other or (one, other) == ("c", "a")).pairs == {(0, 2)}
     assert _related(["a", "b", "c"], lambda one, other: (one, other) == ("a", "c")).pairs == {(0, 2)}
 
 
-def test_an_answer_that_fails_with_itself_abstains_and_is_compared_with_nobody() -> None:
+def test_answer_that_fails_self_comparison_abstains_and_is_not_compared() -> None:
     statuses = {"b": JobStatus.TIMED_OUT, "c": JobStatus.ERROR, "d": JobStatus.EXPIRED}
     asked: list[tuple[str, str]] = []
 
@@ -68,7 +68,7 @@ def test_an_answer_that_fails_with_itself_abstains_and_is_compared_with_nobody()
     assert {pair for pair in asked if pair[0] != pair[1]} == {("a", "e"), ("e", "a")}
 
 
-def test_a_comparison_that_fails_or_says_something_else_than_true_counts_as_unequal() -> None:
+def test_failed_or_non_true_comparison_counts_as_unequal() -> None:
     for verdict in (JobStatus.TIMED_OUT, JobStatus.ERROR, False, None, 1, "yes"):
         relation = _related(["a", "b"], lambda one, other, verdict=verdict: one == other or verdict)
         assert relation == Relation((ANSWERED, ANSWERED), frozenset(), int(isinstance(verdict, JobStatus)))
@@ -107,15 +107,15 @@ def test_hostile_answers_neither_crash_nor_win_by_accident(pool: Pool) -> None:
     assert max(made.sizes) == made.sizes[made.cluster[-1]] == 2
 
 
-def test_long_answers_equal_only_their_own_text_and_ask_nothing() -> None:
+def test_long_answers_are_compared_as_text_without_workers() -> None:
     short = make_equivalence(Plugin(name="math_verify", options={"max_answer_characters": 2}))
     assert finish(cluster(0, ["1/2", "0.5", "1/2"], short)).sizes == (2, 1)
 
 
-def test_one_distinct_answer_asks_nothing() -> None:
+def test_single_distinct_answer_needs_no_worker() -> None:
     assert finish(cluster(0, ["a", " a ", None, " "], _USERS)).answers == ("a", "a", None, None)
 
 
-def test_what_no_worker_should_see_is_refused_before() -> None:
+def test_is_comparable_rejects_dangerous_answers_and_accepts_ordinary_ones() -> None:
     assert not any(is_comparable(answer) for answer in ("}{", "{", "10^{10^{10}}", "(" * 99, "9" * 5000, "\x00"))
     assert all(is_comparable(answer) for answer in ("7", "xy", r"\frac{1}{2}", "x=3", "1,000", r"\{1\}", "listen"))

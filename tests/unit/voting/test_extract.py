@@ -47,7 +47,7 @@ def test_these_extractors_are_linear_by_default() -> None:
         *("final answer\n", "1,000,", "1", "9 ", "((((", "-", "\\", "{", "}", "$", "*.", "__C. ", " ", "\x00\u0663"),
     ],
 )
-def test_twice_the_text_takes_about_twice_the_time_and_a_megabyte_less_than_two_seconds(name: str, piece: str) -> None:
+def test_linear_extractors_scale_linearly_up_to_a_megabyte(name: str, piece: str) -> None:
     extract = make_extractor(Plugin(name=name))
     seconds = []
     for size in (_MEGABYTE // 2, _MEGABYTE):
@@ -95,7 +95,7 @@ def test_a_chain_takes_the_first_extractor_that_finds_an_answer(text: str, answe
     assert make_extractor(Plugin(name="chain"))(text) == answer
 
 
-def test_an_empty_raw_box_is_no_answer_of_a_chain() -> None:
+def test_chain_skips_an_empty_raw_box() -> None:
     assert make_extractor(Plugin(name="boxed_raw"))(r"7 \boxed{}") == ""
     assert make_extractor(Plugin(name="chain", options={"of": ["boxed_raw", "last_number"]}))(r"7 \boxed{}") == "7"
 
@@ -114,12 +114,12 @@ def test_an_empty_raw_box_is_no_answer_of_a_chain() -> None:
         ([7], r"options\.of\.0"),
     ],
 )
-def test_a_chain_of_what_does_not_exist_is_refused_and_the_nearest_named(of: list[object], message: str) -> None:
+def test_chain_rejects_invalid_members_and_suggests_names(of: list[object], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         make_extractor(Plugin(name="chain", options={"of": of}))
 
 
-def test_a_users_plain_entry_works_and_counts_as_not_linear(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_custom_extractor_works_and_is_not_linear_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(EXTRACTORS, "shout", Entry(extract_shout))
     monkeypatch.setitem(EXTRACTORS, "linear_shout", ExtractorEntry(extract_shout, is_linear=True))
     assert make_extractor(Plugin(name="shout"))("yes") == "YES"
@@ -128,7 +128,7 @@ def test_a_users_plain_entry_works_and_counts_as_not_linear(monkeypatch: pytest.
     assert make_extractor(Plugin(name="chain", options={"of": ["boxed", "shout"]})).is_linear is False
 
 
-def test_a_worker_reads_by_name_and_json_options_and_keeps_what_it_bound() -> None:
+def test_extract_with_takes_json_options_and_caches_extractors() -> None:
     options = {"of": [{"name": "regex", "options": {"pattern": "= (.)"}}, "text"]}
     assert extract_with("chain", options, "x = 7") == "7"
     started = time.process_time()
@@ -151,13 +151,13 @@ def test_a_worker_reads_by_name_and_json_options_and_keeps_what_it_bound() -> No
         ),
     ],
 )
-def test_the_examples_in_docstrings_are_true(module: str) -> None:
+def test_docstring_examples_pass(module: str) -> None:
     failed, attempted = doctest.testmod(importlib.import_module(module))
     assert (failed, attempted > 0) == (0, True)
 
 
 @pytest.mark.parametrize("blank", [" ", "\r", "\t", "\r\n", "\u00a0", "\u3000"])
-def test_no_blank_around_a_formula_is_part_of_the_answer(blank) -> None:
+def test_whitespace_around_a_formula_is_stripped(blank) -> None:
     extract = make_extractor(Plugin(name="last_number"))
     assert extract(f"0(\\A{blank}") == "0(\\A"
     assert extract(f"So $x ={blank}2^{{10}}{blank}.$") == "2^{10}"

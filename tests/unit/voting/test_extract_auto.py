@@ -13,7 +13,7 @@ PLAIN = Path(__file__).parents[2] / "data" / "plain_answers.jsonl"
 """Model-labelled lines of [completion, answer or null], written in the style of instruct models."""
 
 
-def test_plain_answers_are_read_as_a_reader_does() -> None:
+def test_plain_answers_match_their_labels() -> None:
     lines = [json.loads(line) for line in PLAIN.read_text("utf-8").splitlines()]
     assert {text: extract_auto(text) for text, _ in lines} == dict(lines)
 
@@ -103,5 +103,5 @@ def test_plain_answers_are_read_as_a_reader_does() -> None:
         ("Final answer: It cannot be determined from these 3 facts.", None),
     ],
 )
-def test_the_answer_is_what_a_careful_reader_takes_for_it(text: str, answer: str | None) -> None:
+def test_auto_extracts_the_intended_answer(text: str, answer: str | None) -> None:
     assert extract_auto(text) == answer

@@ -176,12 +176,12 @@ def test_answer_tags_reads_the_last_closed_tag(text: str, answer: str | None) ->
     assert extract_answer_tags(text) == answer
 
 
-def test_the_tag_can_be_another_one() -> None:
+def test_tag_name_is_configurable() -> None:
     assert extract_answer_tags("<answer>3</answer> <final>4</final>", TagOptions(tag="final")) == "4"
 
 
 @pytest.mark.parametrize("tag", ["<answer>", "", "a b", "answer\n"])
-def test_a_tag_is_given_by_its_name_alone(tag: str) -> None:
+def test_invalid_tag_names_are_rejected(tag: str) -> None:
     with pytest.raises(ValueError, match="tag"):
         TagOptions(tag=tag)
 
@@ -203,7 +203,7 @@ _PIECES = st.sampled_from(["<answer>", "</answer>", " ", "\n", "7", "x y", "<ans
 
 
 @given(text=st.lists(_PIECES, max_size=12).map("".join))
-def test_reasoning_gym_reads_what_reasoning_gym_reads(reasoning_gym_extraction: Any, text: str) -> None:
+def test_reasoning_gym_extractor_matches_the_library(reasoning_gym_extraction: Any, text: str) -> None:
     assert extract_reasoning_gym(text) == (reasoning_gym_extraction(text) or None)
 
 

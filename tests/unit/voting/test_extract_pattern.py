@@ -32,7 +32,9 @@ from quorum.voting.extractors.marked import JsonFieldOptions
         ({"pattern": "z"}, "no", None),
     ],
 )
-def test_regex_reads_the_group_of_the_match_that_counts(options: dict[str, Any], text: str, answer: str | None) -> None:
+def test_regex_extracts_the_configured_group_and_occurrence(
+    options: dict[str, Any], text: str, answer: str | None
+) -> None:
     assert make_extractor(Plugin(name="regex", options=options))(text) == answer
 
 
@@ -58,7 +60,7 @@ def test_regex_reads_the_group_of_the_match_that_counts(options: dict[str, Any],
         ({"occurrence": "second"}, r"options\.occurrence"),
     ],
 )
-def test_a_wrong_pattern_or_group_is_refused_and_named(options: dict[str, Any], message: str) -> None:
+def test_invalid_pattern_or_group_is_rejected_with_details(options: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         make_extractor(Plugin(name="regex", options=options))
 
@@ -92,13 +94,13 @@ def test_json_field_reads_the_last_outermost_object_that_has_the_field(text: str
     assert extract_json_field(text) == answer
 
 
-def test_a_dotted_field_reaches_into_objects() -> None:
+def test_dotted_field_selects_a_nested_value() -> None:
     options = JsonFieldOptions(field="result.final")
     assert extract_json_field('{"result": {"final": 7}, "final": 8}', options) == "7"
     assert extract_json_field('{"result": [7]} {"result": "final"}', options) is None
 
 
 @pytest.mark.parametrize("field", ["", ".", "a.", ".a", "a..b"])
-def test_a_field_has_no_empty_part(field: str) -> None:
+def test_field_path_with_an_empty_part_is_rejected(field: str) -> None:
     with pytest.raises(ValueError, match="field"):
         JsonFieldOptions(field=field)

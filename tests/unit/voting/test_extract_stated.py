@@ -148,7 +148,7 @@ def test_choice_abstains_where_no_letter_is_chosen(text: str) -> None:
     assert extract_choice(text) is None
 
 
-def test_the_letters_can_be_others_and_an_english_i_is_none_of_them() -> None:
+def test_letters_are_configurable_and_the_pronoun_i_is_not_a_choice() -> None:
     ten = ChoiceOptions(letters="ABCDEFGHIJ")
     assert extract_choice("The answer is (J).", ten) == "J"
     assert extract_choice("The answer is I.", ten) == "I"
@@ -157,7 +157,7 @@ def test_the_letters_can_be_others_and_an_english_i_is_none_of_them() -> None:
 
 
 @pytest.mark.parametrize("letters", ["", "A", "abcd", "A,B", "ABA", "A\u00c4"])
-def test_letters_are_capitals_and_each_stands_once(letters: str) -> None:
+def test_letters_must_be_distinct_capitals(letters: str) -> None:
     with pytest.raises(ValueError, match="letters"):
         ChoiceOptions(letters=letters)
 
@@ -166,7 +166,7 @@ _WORDS = st.sampled_from(["step", "the answer is", "Answer:", "7.", "**B**", "op
 
 
 @given(words=st.lists(_WORDS, min_size=1, max_size=12), filler=st.integers(min_value=0, max_value=120))
-def test_a_statement_is_found_however_far_before_the_end_it_stands(words: list[str], filler: int) -> None:
+def test_answer_is_found_at_any_distance_from_the_end(words: list[str], filler: int) -> None:
     text = " ".join(words) + " then" + " word" * filler
     pattern = re.compile(r"answer(?: is|:)|[0-9]+(?:,[0-9]{3})*", re.IGNORECASE)
     found, all_matches = last_match(pattern, text), list(pattern.finditer(text))

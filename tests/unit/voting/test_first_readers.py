@@ -17,11 +17,11 @@ from tests.first_readings import hashes
 HELD = json.loads((Path(__file__).parents[2] / "data/first_readings.json").read_text())
 
 
-def test_the_first_readers_read_as_they_did() -> None:
+def test_legacy_extractors_match_recorded_hashes() -> None:
     assert hashes(lambda name: make_extractor(Plugin(name=f"{name}_1")), equal) == HELD
 
 
-def test_every_reader_of_the_first_release_is_taken_by_its_name_of_then() -> None:
+def test_first_release_configs_map_to_legacy_names() -> None:
     tree = ["run.dir=r", "data.train.0.extractor=choice", "voting.equivalence=math_verify"]
     for name in sorted(EXTRACTORS):
         if f"{name}_1" in EXTRACTORS:
@@ -37,13 +37,13 @@ def test_every_reader_of_the_first_release_is_taken_by_its_name_of_then() -> Non
     assert as_begun(chain, 1, ["voting.extractor.name=chain"]).voting.extractor.name == "chain"
 
 
-def test_published_codes_are_reproduced_with_the_first_readers() -> None:
+def test_compat_presets_use_no_extractor_or_equivalence_that_has_changed() -> None:
     for preset in ("srt_compat", "ttrl_compat"):
         voting = load_run_config(preset).voting
         assert f"{voting.extractor.name}_1" not in EXTRACTORS and f"{voting.equivalence.name}_1" not in EQUIVALENCES
 
 
-def test_the_first_equivalence_joins_what_stands_between() -> None:
+def test_legacy_equivalence_merges_different_units_via_a_bare_number() -> None:
     for name, parts in (("math_verify_1", 1), ("math_verify", 2)):
         from quorum.voting import vote
 

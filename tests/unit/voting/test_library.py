@@ -50,7 +50,7 @@ def threads() -> Iterator[None]:
             assert not thread.is_alive()
 
 
-def test_a_vote_on_texts_is_the_hand_counted_one() -> None:
+def test_vote_on_texts_gives_expected_label_and_rewards() -> None:
     [made] = vote([SEVENS])
     assert made.answers == ("7", "7", "3", None)
     assert made.outcomes == (*[Outcome.ANSWERED] * 3, Outcome.UNPARSED)
@@ -61,7 +61,7 @@ def test_a_vote_on_texts_is_the_hand_counted_one() -> None:
     assert "pseudo_label='7'" in repr(made) and "agreement=0.5" in repr(made)
 
 
-def test_groups_keep_their_order_and_are_numbered_by_their_place() -> None:
+def test_groups_keep_their_order_and_are_numbered_by_position() -> None:
     texts = [[rf"\boxed{{{number}}}"] * 2 for number in range(300)]
     made = vote(texts)
     assert [one.group_id for one in made] == list(range(300))
@@ -80,7 +80,7 @@ def test_options_go_to_the_rule_to_the_election_and_to_the_batch() -> None:
     assert dropped.pseudo_label == "7" and dropped.rewards.tolist() == [0, 0, 0, 0]
 
 
-def test_a_section_is_taken_as_it_is_and_words_change_it() -> None:
+def test_keyword_arguments_override_the_section() -> None:
     section = VotingSection.model_validate({"extractor": "last_number", "elect": {"tie": "first"}})
     tied = ["I say 7", "I say 3"]
     assert vote([tied], section)[0].pseudo_label == "7"
@@ -88,7 +88,7 @@ def test_a_section_is_taken_as_it_is_and_words_change_it() -> None:
     assert vote([tied], section, extractor="boxed")[0].answers == (None, None)
 
 
-def test_groups_of_a_run_vote_with_their_truncations_and_weights() -> None:
+def test_rollout_groups_use_truncation_and_token_weights() -> None:
     completions = [
         make_completion(0, [1] * 8, text=r"\boxed{7}", logprobs=[-3.0] * 8),
         make_completion(1, [1] * 2, text=r"\boxed{3}", logprobs=[-0.1] * 2),
@@ -102,14 +102,14 @@ def test_groups_of_a_run_vote_with_their_truncations_and_weights() -> None:
         vote([SEVENS], weight="inverse_length")
 
 
-def test_a_jury_votes_with_the_group() -> None:
+def test_external_votes_are_pooled_with_the_group() -> None:
     [teacher] = as_groups([[r"\boxed{3}"] * 5])
     [made] = vote([SEVENS], labels="pooled_teacher", juries=[Jury("teacher", (teacher,))])
     assert (made.pseudo_label, made.resolution.provenance) == ("3", "teacher")
     assert made.rewards.tolist() == [0, 0, 1, 0]
 
 
-def test_worker_processes_compare_and_stay_warm_for_the_next_call(threads: None) -> None:
+def test_vote_reuses_worker_processes_across_calls(threads: None) -> None:
     end_all()
     before = servers()
     halves, sevens = vote([HALVES, SEVENS], equivalence="math_verify")
@@ -123,7 +123,7 @@ def test_worker_processes_compare_and_stay_warm_for_the_next_call(threads: None)
     assert left_after([*kept]) == []
 
 
-def test_warm_processes_end_after_a_while_and_with_a_process_that_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kept_workers_stop_when_idle_or_when_their_owner_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     end_all()
     monkeypatch.setattr(warm, "IDLE_SECONDS", 0.5)
     before = servers()
@@ -141,7 +141,7 @@ def test_warm_processes_end_after_a_while_and_with_a_process_that_is_killed(monk
     assert theirs and left_after(theirs) == []
 
 
-def test_it_works_where_an_event_loop_runs_already(threads: None) -> None:
+def test_voting_works_inside_a_running_event_loop(threads: None) -> None:
     async def cell() -> list[str | None]:
         with Voting(VALUES) as mine:
             return [made.pseudo_label for made in mine.vote([HALVES])]
@@ -164,7 +164,7 @@ def test_worker_processes_are_kept_between_calls_and_started_again_after_a_close
     assert left_after(again) == []
 
 
-def test_one_tally_is_decided_by_several_rules_and_compared_by_judges_of_their_own() -> None:
+def test_tallies_can_be_reused_with_other_rules() -> None:
     before = servers()
     with Voting() as mine:
         tallies = mine.tally([HALVES, SEVENS])
@@ -187,7 +187,7 @@ def test_pairs_are_compared_by_the_equivalence() -> None:
         assert (mine.key(" $7$ "), mine.key("")) == ("7", None)
 
 
-def test_ctrl_c_ends_the_vote_and_its_worker_processes(threads: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_stops_voting_and_its_workers(threads: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(EQUIVALENCES, "hostile", pairwise(re.findall))  # type: ignore[arg-type]
     section = VotingSection.model_validate({"equivalence": "hostile", "service": {"cpu_seconds": 60}})
     main = threading.main_thread().ident
@@ -204,7 +204,7 @@ def test_ctrl_c_ends_the_vote_and_its_worker_processes(threads: None, monkeypatc
     assert servers() == before
 
 
-def test_closing_ends_the_worker_processes_though_a_user_s_function_blocks_the_loop(
+def test_close_stops_workers_while_a_custom_rule_blocks_the_loop(
     threads: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     is_blocking = threading.Event()
@@ -241,7 +241,7 @@ def test_closing_ends_the_worker_processes_though_a_user_s_function_blocks_the_l
         ([SEVENS, ["a", 7]], "Completion 1 of group 1 must be a string, got int"),
     ],
 )
-def test_what_is_no_list_of_groups_is_named(groups: object, message: str) -> None:
+def test_malformed_groups_are_rejected_with_a_clear_message(groups: object, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         vote(groups)  # type: ignore[arg-type]
 
@@ -254,12 +254,12 @@ def test_what_is_no_list_of_groups_is_named(groups: object, message: str) -> Non
         ({"plugins": ["no_such_module"]}, "no_such_module"),
     ],
 )
-def test_wrong_words_are_errors_before_anything_starts(options: dict[str, object], message: str) -> None:
+def test_unknown_plugin_names_are_rejected(options: dict[str, object], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         vote([SEVENS], **options)  # type: ignore[arg-type]
 
 
-def test_work_without_progress_is_given_up_and_what_goes_on_is_not(threads: None) -> None:
+def test_run_aside_times_out_only_without_progress(threads: None) -> None:
     done = 0
 
     async def step(_: int) -> None:
@@ -273,7 +273,7 @@ def test_work_without_progress_is_given_up_and_what_goes_on_is_not(threads: None
     assert done == 6
 
 
-def test_importing_it_loads_no_heavy_library_and_a_submodule_loads_no_more_than_itself() -> None:
+def test_importing_voting_loads_no_heavy_libraries() -> None:
     code = f"""
 import sys
 import quorum.voting.workers
@@ -294,7 +294,7 @@ def test_every_exported_name_is_listed_and_an_unknown_one_is_an_attribute_error(
         voting.votes  # noqa: B018
 
 
-def test_what_asks_for_entropies_is_refused_for_texts_by_what_to_leave_out() -> None:
+def test_options_that_need_learner_data_are_rejected_for_text_groups() -> None:
     groups = [[r"\boxed{7}", r"\boxed{7}", r"\boxed{3}"]]
     with pytest.raises(ConfigError, match="tau_low=0"):
         vote(groups, rule="scrl")

@@ -42,13 +42,13 @@ def _warm() -> None:
 
 
 @pytest.mark.parametrize(("first", "second"), rows("answers/equal"))
-def test_one_answer_in_two_spellings_is_one(first: str, second: str) -> None:
+def test_different_spellings_of_one_answer_are_equal(first: str, second: str) -> None:
     assert equal(first, second, *_SETTINGS)
     assert equal(second, first, *_SETTINGS)
 
 
 @pytest.mark.parametrize(("first", "second"), rows("answers/different"))
-def test_two_answers_that_look_alike_are_two(first: str, second: str) -> None:
+def test_similar_looking_answers_are_unequal(first: str, second: str) -> None:
     assert not equal(first, second, *_SETTINGS)
     assert not equal(second, first, *_SETTINGS)
 
@@ -63,18 +63,18 @@ def test_listen_never_equals_silent(form: str, strict: bool) -> None:
     assert equal(form.format("listen"), form.format("listen"), strict, 6, 15)
 
 
-def test_sets_equal_tuples_where_strictness_is_off() -> None:
+def test_non_strict_mode_equates_sets_with_tuples_and_renamed_variables() -> None:
     assert equal(r"\{1,2\}", "(2,1)", False, 6, 15)
     assert equal("x+1", "y+1", False, 6, 15)
     assert not equal("x+1", "y+1", *_SETTINGS)
 
 
-def test_decimals_are_compared_to_the_places_asked_for() -> None:
+def test_decimals_are_compared_to_the_configured_places() -> None:
     assert equal("0.333", r"\frac{1}{3}", True, 3, 15)
     assert not equal("0.333", r"\frac{1}{3}", True, 4, 15)
 
 
-def test_what_cannot_be_read_equals_only_its_own_text() -> None:
+def test_unparsable_answer_equals_only_its_own_text() -> None:
     broken = r"\frac{1}{"
     assert not is_comparable(broken)
     assert not check(r"x \foo{} ^ ^", *_SETTINGS)
@@ -99,11 +99,11 @@ def _texts(reading: Reading) -> list[str]:
 
 
 @pytest.mark.parametrize(("answer", "kind"), rows("answers/kinds"))
-def test_the_kind_of_an_answer(answer: str, kind: str) -> None:
+def test_answers_are_classified_by_kind(answer: str, kind: str) -> None:
     assert read(answer).kind == kind
 
 
-def test_parts_are_read_in_turn() -> None:
+def test_nested_parts_are_parsed_recursively() -> None:
     assert _texts(read(r"(1,\ x=2, \{3,4\})")) == ["1", "x=2", r"\{3,4\}"]
     assert _texts(read(r"\{0, \pm 1\}")) == ["0", "+ 1", "- 1"]
     assert [_texts(row) for row in read(r"\begin{pmatrix}1&2\\3&4\end{pmatrix}").items] == [["1", "2"], ["3", "4"]]
@@ -117,11 +117,11 @@ def test_units_are_split_off(text: str, value: str, unit: str) -> None:
 
 
 @pytest.mark.parametrize("text", rows("answers/without_units"))
-def test_variables_and_conjunctions_are_no_units(text: str) -> None:
+def test_variables_and_conjunctions_are_not_units(text: str) -> None:
     assert split_unit(text) == (text, "")
 
 
-def test_only_two_units_of_one_sort_can_contradict() -> None:
+def test_known_and_unknown_units_conflict_only_within_their_kind() -> None:
     assert units_contradict("cm", "m") and units_contradict("cm", "cm^2") and units_contradict("? apple", "? orange")
     assert not any(units_contradict("cm", other) for other in ("", "cm", "? unit"))
     assert not units_contradict("? different way", "? way")
@@ -134,12 +134,12 @@ def test_words_are_compared_without_case_fonts_and_articles() -> None:
 
 
 @pytest.mark.parametrize(("first", "second"), rows("answers/equal_readings"))
-def test_readings_that_are_the_same(first: str, second: str) -> None:
+def test_equal_structures_match_without_the_latex_parser(first: str, second: str) -> None:
     assert _same(first, second) and _same(second, first)
 
 
 @pytest.mark.parametrize(("first", "second"), rows("answers/different_readings"))
-def test_readings_that_differ(first: str, second: str) -> None:
+def test_different_structures_differ_without_the_latex_parser(first: str, second: str) -> None:
     assert not _same(first, second) and not _same(second, first)
 
 
@@ -153,19 +153,19 @@ def test_structure_beyond_the_limits_is_an_expression() -> None:
 
 
 @pytest.mark.parametrize(("spelled", "plain"), rows("answers/spellings"))
-def test_layout_and_synonyms_go(spelled: str, plain: str) -> None:
+def test_respell_removes_layout_and_unifies_synonyms(spelled: str, plain: str) -> None:
     assert " ".join(respell(spelled).split()) == plain
 
 
 @pytest.mark.parametrize(("spelled", "plain"), rows("answers/thousands"))
-def test_separators_of_thousands_go(spelled: str, plain: str) -> None:
+def test_respell_removes_thousands_separators(spelled: str, plain: str) -> None:
     assert respell(spelled) == plain
 
 
 @pytest.mark.parametrize(
     "spelled", ["1,2,3", "(100,200)", "1,23", "12,34", "0,5", r"\{100,200\}", "1, 000", "2 10", "1,000,5"]
 )
-def test_other_commas_and_blanks_stay(spelled: str) -> None:
+def test_respell_keeps_other_commas_and_spaces(spelled: str) -> None:
     assert respell(spelled) == spelled
 
 
@@ -180,7 +180,7 @@ def test_trimming_is_idempotent(text: str) -> None:
 
 
 @given(st.text(alphabet="\\{}()[],; 1a", max_size=30))
-def test_splitting_loses_nothing_but_separators_and_blanks(text: str) -> None:
+def test_splitting_drops_only_separators_and_spaces(text: str) -> None:
     kept = "".join(split(text, SEPARATORS)).replace(" ", "").replace(",", "").replace(";", "")
     assert kept == text.replace(" ", "").replace(",", "").replace(";", "")
 
@@ -193,7 +193,7 @@ def test_only_the_outermost_level_is_split() -> None:
 
 
 @pytest.mark.parametrize(("text", "latex"), rows("answers/latex"))
-def test_what_the_parser_misreads_is_rewritten(text: str, latex: str) -> None:
+def test_expression_latex_rewrites_notation_that_the_parser_misreads(text: str, latex: str) -> None:
     assert expression_latex(text) == latex
 
 
@@ -243,7 +243,7 @@ def test_numbers_are_compared_as_math_verify_compares_them(first: str, second: s
 
 
 @pytest.mark.parametrize(("text", "value"), rows("answers/numbers"))
-def test_the_value_of_a_number(text: str, value: str) -> None:
+def test_read_number_returns_the_exact_value(text: str, value: str) -> None:
     number = read_number(text)
     assert number is not None and number.value == Fraction(value)
 
@@ -253,11 +253,11 @@ def test_the_value_of_a_number(text: str, value: str) -> None:
     ["", "-", ".", "x", "1+1", "1/0", r"\frac{1}{0}", r"2\frac{1}{0}", "12_1", "19_8", "A_{16}", "a_2", "1 2", "1e9999"]
     + ["\u0663", "\uff11", "1" * 2000, "2!", "(1", "1,000", "()", "\u00bd"],
 )
-def test_what_is_no_plain_number(text: str) -> None:
+def test_read_number_rejects_other_text(text: str) -> None:
     assert read_number(text) is None
 
 
-def test_small_numbers_must_agree_in_their_digits_and_not_only_be_small() -> None:
+def test_tiny_numbers_must_agree_in_significant_digits() -> None:
     assert not _ours("0.0000001", "0.0000002")
     assert not _ours(r"1.6 \times 10^{-19}", "0")
     assert _ours(r"1.6 \times 10^{-19}", "1.6e-19")
@@ -270,20 +270,20 @@ _LIMIT = 1000
 @pytest.mark.parametrize(
     "piece", ["(", "^{10", "1^", "^ ", "- ", "9", "x", r"\frac{", "!) ", "{}", r"\\", "^{1a", ")^2", "**"]
 )
-def test_a_megabyte_is_refused_or_let_through_in_linear_time(piece: str) -> None:
+def test_is_comparable_handles_a_megabyte_quickly(piece: str) -> None:
     started = time.process_time()
     is_comparable((piece * 1_000_000)[:1_000_000])
     assert time.process_time() - started < 10
 
 
-def test_reading_raises_nothing_whatever_the_text() -> None:
+def test_parsing_hostile_answers_never_raises() -> None:
     for answer in hostile_answers(2500, seed=3):
         key = normalize(answer)
         if len(key) <= _LIMIT and is_comparable(key):
             assert read(key) == read(key)
 
 
-def test_what_would_burn_a_deadline_is_seen_before() -> None:
+def test_expensive_answers_are_rejected_before_parsing() -> None:
     burning = {"nested_brackets": "(" * 21, "towers": "9^{9^{9}}", "huge_numbers": "2^{1000000}", "digits": "1" * 1001}
     assert all(is_too_expensive(answer) for answer in burning.values())
     refused = Counter(family for family, answer in labelled_answers(5000) if not is_comparable(answer))
@@ -291,7 +291,7 @@ def test_what_would_burn_a_deadline_is_seen_before() -> None:
 
 
 @pytest.mark.parametrize("answer", rows("answers/ordinary"))
-def test_what_answers_look_like_is_not_refused(answer: str) -> None:
+def test_ordinary_answers_are_not_rejected(answer: str) -> None:
     assert not is_too_expensive(answer)
 
 

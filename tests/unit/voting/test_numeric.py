@@ -26,12 +26,12 @@ def test_a_number_is_read_exactly(answer: str, value: int | str) -> None:
 
 
 @pytest.mark.parametrize("answer", rows("answers/not_numeric"))
-def test_anything_else_is_no_number(answer: str) -> None:
+def test_non_numeric_answers_give_none(answer: str) -> None:
     assert numeric_value(answer) is None
 
 
 @pytest.mark.parametrize("answer", ["50%", r"50\%", "50 %", r"$50\%$", "5e1%", r"\frac{100}{2}%"])
-def test_a_percent_is_a_share_or_a_number_as_asked(answer: str) -> None:
+def test_percent_option_selects_fraction_or_bare_number(answer: str) -> None:
     assert numeric_value(answer) == Fraction(1, 2)
     assert numeric_value(answer, percent="number") == 50
 
@@ -41,7 +41,7 @@ def test_a_mixed_percent_is_exact() -> None:
 
 
 @pytest.mark.parametrize("exponent", ["999999999", "-999999999", str(MAX_EXPONENT + 1), "9" * 900])
-def test_a_power_of_ten_out_of_bounds_is_no_number(exponent: str) -> None:
+def test_exponent_beyond_the_limit_gives_none(exponent: str) -> None:
     assert numeric_value(f"1e{exponent}") is None
     assert numeric_value(rf"1 \times 10^{{{exponent}}}") is None
 
@@ -57,7 +57,7 @@ def test_numbers_at_the_bounds_are_read_and_compared() -> None:
 
 
 @pytest.mark.parametrize("piece", ["7", "1,", "$", "-", " ", "1 ", "\\(", "1/", "{", r"\frac{", "%", "\u20ac"])
-def test_a_text_of_any_length_is_judged_at_once(piece: str) -> None:
+def test_long_texts_are_processed_quickly(piece: str) -> None:
     start = time.process_time()
     for text in (piece * (10**6 // len(piece)), piece * (MAX_CHARACTERS // len(piece)), "1" + piece * 300 + "x"):
         numeric_value(text)
@@ -65,7 +65,7 @@ def test_a_text_of_any_length_is_judged_at_once(piece: str) -> None:
 
 
 @given(texts)
-def test_reading_never_raises_and_what_is_read_equals_itself(text: str) -> None:
+def test_parsing_never_raises_and_equality_is_reflexive(text: str) -> None:
     for percent in ("share", "number"):
         value = numeric_value(text, percent=percent)
         assert value is None or numbers_equal(value, value, relative_tolerance=0, absolute_tolerance=0)
@@ -90,7 +90,7 @@ def test_equality_agrees_with_math_isclose(
 
 
 @pytest.mark.parametrize("tolerance", [-1e-9, math.inf, math.nan])
-def test_a_tolerance_that_makes_no_sense_is_refused(tolerance: float) -> None:
+def test_invalid_tolerance_is_rejected(tolerance: float) -> None:
     with pytest.raises(ValueError, match="finite and >= 0"):
         numbers_equal(Decimal(1), Decimal(1), relative_tolerance=tolerance, absolute_tolerance=0)
     with pytest.raises(ValueError, match="finite and >= 0"):

@@ -94,7 +94,7 @@ def test_a_group_that_hangs_does_not_delay_the_others() -> None:
     assert tallies[9].outcomes == (ANSWERED, TIMED_OUT, ANSWERED, ANSWERED)
 
 
-def test_company_that_hangs_does_not_change_what_becomes_of_a_slow_sound_answer() -> None:
+def test_hanging_groups_do_not_change_the_result_of_a_slow_valid_answer() -> None:
     extractor = {"name": "regex", "options": {"pattern": "(a+)+$", "group": 0}}
     slow = _group("a" * 20 + "b", "aa")
     hanging = [_group("a" * (40 + i) + "b", group_id=i) for i in range(1, 6)]
@@ -118,7 +118,7 @@ def test_a_voter_tallies_and_rewards_without_ray_and_without_processes() -> None
     assert asyncio.run(voter.ping()) == {"pids": [os.getpid()], "num_settled": 0}
 
 
-def test_a_voter_with_workers_starts_them_with_itself_and_closes_them() -> None:
+def test_voter_starts_and_stops_its_workers() -> None:
     voter = Voter(section_of(equivalence="math_verify"))
     _, *pids = asyncio.run(voter.ping())["pids"]
     assert len(pids) == 2 and all(map(is_running, pids))
@@ -126,7 +126,7 @@ def test_a_voter_with_workers_starts_them_with_itself_and_closes_them() -> None:
     assert left_after(pids, 3) == []
 
 
-def test_a_jury_comes_as_groups_or_as_revealed_labels() -> None:
+def test_external_votes_can_be_groups_or_given_labels() -> None:
     voter = Voter(section_of(labels="ground_truth"))
     label = RevealedLabel(prompt_id="p", answer="3", provenance="ground_truth")
     group = boxed_group(["7", "3"])
@@ -210,7 +210,7 @@ def sameness(plugins: None) -> Iterator[Voted]:
         yield made
 
 
-def test_a_users_extractor_reads_with_its_options(reader: Voted) -> None:
+def test_custom_extractor_receives_its_options(reader: Voted) -> None:
     group = _group("x = 7", "no # 8", "=", "y = 7 ")
     assert reader.tally(group).answers == ("7", "no # 8", None, "7")
     assert reader.tally(group, "boxed").answers == (None,) * 4
@@ -220,14 +220,14 @@ def test_a_users_extractor_reads_with_its_options(reader: Voted) -> None:
         Voted(USERS, extractor={"name": "users_reader", "options": {"sign": "!"}})
 
 
-def test_what_a_users_extractor_does_to_one_text_is_that_completions_outcome(reader: Voted) -> None:
+def test_custom_extractor_failure_affects_only_that_completion(reader: Voted) -> None:
     made = reader.tally(_group("= 7", "hang", "raise", "exit", "number", "=", "fill", "= 7", "= 3"))
     assert made.outcomes == (ANSWERED, TIMED_OUT, ERROR, ERROR, ERROR, UNPARSED, ERROR, ANSWERED, ANSWERED)
     assert made.answers == ("7", *[None] * 6, "7", "3")
     assert made.sizes == (2, 1)
 
 
-def test_a_group_past_its_wall_deadline_has_timed_out_and_other_groups_go_on() -> None:
+def test_group_over_its_time_budget_times_out_while_others_continue() -> None:
     service = {"group_seconds": 2.0, "cpu_seconds": 30.0, "num_workers": 2}
     texts = [("sleep", "= 7"), ("= 7", "hang"), ("= 3", "= 3")]
     with Voted(USERS, extractor="users_reader", service=service) as made:
@@ -241,14 +241,14 @@ def test_a_group_past_its_wall_deadline_has_timed_out_and_other_groups_go_on() -
         assert made.tally(_group("= 3")).answers == ("3",)
 
 
-def test_a_users_sameness_clusters_and_one_direction_is_enough(sameness: Voted) -> None:
+def test_custom_equivalence_clusters_on_a_match_in_either_direction(sameness: Voted) -> None:
     answers = ["Paris", "paris", "more", "less", "Rome", " Rome "]
     for order in (answers, answers[::-1]):
         made = sameness.tally(boxed_group(order))
         assert (made.cluster, made.outcomes) == ((0, 0, 1, 1, 2, 2), (ANSWERED,) * 6)
 
 
-def test_answers_that_a_users_sameness_fails_on_abstain_by_name_and_the_others_vote(sameness: Voted) -> None:
+def test_answers_that_break_a_custom_equivalence_abstain(sameness: Voted) -> None:
     made = sameness.tally(boxed_group(["7", "hang", "raise", "exit", "fill", "7", "8"]))
     assert made.outcomes == (ANSWERED, TIMED_OUT, ERROR, ERROR, ERROR, ANSWERED, ANSWERED)
     assert made.cluster == (0, -1, -1, -1, -1, 0, 1)

@@ -40,12 +40,12 @@ def test_only_groups_of_medium_agreement_are_trained_on_and_all_keep_their_label
     assert (decided.end_state, decided.pseudo_label, decided.agreement) == (end_state, "7", size / 10)
 
 
-def test_the_gate_moves_with_the_step() -> None:
+def test_gate_follows_its_schedule() -> None:
     gate = {"min_agreement": {"start": 0.2, "end": 0.6, "steps": 4}}
     assert [_decided(_of_ten(4), step=step, gate=gate).end_state for step in range(5)] == [None] * 3 + [BELOW] * 2
 
 
-def test_a_tie_that_the_soft_rule_pays_does_not_slip_through_the_gate() -> None:
+def test_gate_applies_to_ties_under_the_soft_rule() -> None:
     tied = ["7", "7", "3", "3"]
     assert _decided(tied, rule="soft", gate={"min_agreement": 0.6}).end_state is BELOW
     assert _decided(tied, rule="soft", gate={"min_agreement": 0.5}).end_state is None
@@ -55,7 +55,7 @@ def test_a_tie_that_the_soft_rule_pays_does_not_slip_through_the_gate() -> None:
     )
 
 
-def test_a_revealed_label_passes_the_gate_and_a_vote_beside_it_does_not() -> None:
+def test_gate_skips_ground_truth_labels_but_applies_to_votes() -> None:
     fields: dict[str, Any] = {
         "gate": {"max_agreement": 0.5},
         "labels": {"name": "ground_truth", "options": {"share": 0.5}},
@@ -70,7 +70,7 @@ def test_a_revealed_label_passes_the_gate_and_a_vote_beside_it_does_not() -> Non
 # ---- Weights from the initial model's label table
 
 
-def test_a_group_weighs_by_its_prompts_agreement_in_the_table() -> None:
+def test_group_weight_follows_agreement_in_the_table() -> None:
     prompts = {"table": "labels.parquet", "sigma": 0.25}
     weights = [_decided(["7"], PromptPast(base_agreement=share), prompts=prompts).weight for share in (1.0, 0.5, 0.0)]
     assert weights == pytest.approx([1.0, math.exp(-2.0), math.exp(-8.0)])
@@ -83,7 +83,7 @@ def test_a_group_weighs_by_its_prompts_agreement_in_the_table() -> None:
 FLIPS = {"window": 4, "threshold": 0.3, "discount": 0.5, "minority_share": 0.0, "skip_share": 0.0}
 
 
-def test_a_group_weighs_less_the_more_often_its_label_changed() -> None:
+def test_group_weight_falls_with_the_flip_rate() -> None:
     past = PromptPast("8", flips=(True, True, False, False, True), agreements=(0.5,) * 6)
     prompts = {"flips": FLIPS}
     assert _decided(["8", "8", "7", None], past, prompts=prompts).weight == 1 - 0.5 * 1 / 4, "F F T, and no flip now"
@@ -97,14 +97,14 @@ def test_an_earlier_spelling_of_the_label_is_no_flip() -> None:
     assert resolve([tally], section_of(prompts={"flips": FLIPS}), StepContext(0, (past,)))[0].weight == 1.0
 
 
-def test_flipping_at_high_agreement_weighs_still_less() -> None:
+def test_flips_at_high_agreement_lower_the_weight_further() -> None:
     past = PromptPast("8", flips=(True, True, True), agreements=(0.5,) * 4)
     prompts = {"flips": FLIPS | {"confident": 0.6, "confident_discount": 0.3}}
     assert _decided(["7", "7", "7", "8"], past, prompts=prompts).weight == pytest.approx(0.5 * 0.7)
     assert _decided(["7", "7", "8", None], past, prompts=prompts).weight == pytest.approx(0.5)
 
 
-def test_minority_answers_of_a_flipping_prompt_get_a_part_of_the_reward_by_their_votes() -> None:
+def test_minority_answers_of_a_flipping_prompt_share_part_of_the_reward() -> None:
     answers = ["7"] * 4 + ["8"] * 3 + ["9"] * 2 + ["10"] + [None] * 2
     prompts = {"flips": FLIPS | {"minority_share": 0.3, "minority_votes": 0.15}}
     tally = tally_of(answers)
@@ -120,7 +120,7 @@ def test_minority_answers_of_a_flipping_prompt_get_a_part_of_the_reward_by_their
         assert receipt_of(scored).weight == scored.weight == decided.weight
 
 
-def test_a_prompt_is_locked_again_when_it_changed_once_does_not_any_more_and_most_agree() -> None:
+def test_relocked_needs_a_past_flip_then_a_stable_window_with_high_agreement() -> None:
     section = FlipSection(window=3, threshold=0.3, locked=0.7)
     still = (False,) * 3
     assert is_relocked(PromptPast("7", (True, *still), (0.4, 0.4, 0.7, 0.8, 0.9)), section)
@@ -137,7 +137,7 @@ def _locked(num: int, **flips: Any) -> list[Resolution]:
     return resolve(tallies, section, StepContext(0, pasts))
 
 
-def test_relocked_prompts_are_skipped_by_lot_up_to_the_most_and_at_least_one_may_be() -> None:
+def test_relocked_prompts_are_skipped_randomly_up_to_the_limit() -> None:
     gone = [one.group_id for one in _locked(8, skip_share=1.0) if one.end_state is EndState.RELOCKED]
     assert gone == [0, 1], "a quarter of eight"
     assert sum(one.end_state is not None for one in _locked(2, skip_share=1.0)) == 1
@@ -150,7 +150,7 @@ def test_relocked_prompts_are_skipped_by_lot_up_to_the_most_and_at_least_one_may
     assert not any(one.end_state for one in _locked(8, skip_share=0.0))
 
 
-def test_pasts_that_are_not_one_per_group_are_refused() -> None:
+def test_wrong_number_of_prompt_histories_is_rejected() -> None:
     with pytest.raises(ValueError, match="2 tallies"):
         resolve([tally_of(["7"])] * 2, section_of(), StepContext(0, (PromptPast(),)))
 
@@ -158,7 +158,7 @@ def test_pasts_that_are_not_one_per_group_are_refused() -> None:
 # ---- Votes from earlier steps
 
 
-def test_what_a_prompt_was_answered_at_earlier_visits_votes_again() -> None:
+def test_past_answers_count_as_external_votes() -> None:
     tally, past = tally_of(["9", "9", "9", "7", None]), PromptPast(votes={"7": 4, "8": 1})
     made = recalled(tally, past)
     assert made == tally_of(["9", "9", "9", "7", None], jury=["7"] * 4 + ["8"], provenance="remembered")
@@ -168,7 +168,7 @@ def test_what_a_prompt_was_answered_at_earlier_visits_votes_again() -> None:
     assert decide(recalled(tally, PromptPast()), labels="remembered").provenance == "majority"
 
 
-def test_an_answer_that_is_lost_wins_without_anybody_to_be_paid() -> None:
+def test_past_answer_can_win_without_rewarding_any_completion() -> None:
     group = make_group([[1]] * 3)
     tally = recalled(tally_of(["9", "9", "8"]), PromptPast(votes={"7": 3}))
     decided = decide(tally, labels="remembered", batch={"no_signal": "keep"})
@@ -176,6 +176,6 @@ def test_an_answer_that_is_lost_wins_without_anybody_to_be_paid() -> None:
     assert not finish(reward(group, tally, decided, section_of(labels="remembered"))).rewards.any()
 
 
-def test_earlier_answers_are_known_by_their_text_alone() -> None:
+def test_remembered_labels_require_a_text_based_equivalence() -> None:
     assert check(section_of(labels="remembered")) == []
     assert "Set voting.equivalence to exact or raw" in check(section_of(labels="remembered", equivalence="numeric"))[0]

@@ -28,18 +28,18 @@ ROOT = Path(__file__).parents[3]
 
 
 @pytest.mark.parametrize(("task", "one", "other"), rows("answers/equal_by_scorer"))
-def test_another_way_to_write_an_answer_is_the_same_answer(task: str, one: str, other: str) -> None:
+def test_different_spellings_of_one_answer_are_equal(task: str, one: str, other: str) -> None:
     assert same_by_scorer(task, one, other)
     assert same_by_scorer(task, other, one)
 
 
 @pytest.mark.parametrize(("task", "one", "other"), rows("answers/different_by_scorer"))
-def test_what_differs_or_cannot_be_read_is_not_the_same(task: str, one: str, other: str) -> None:
+def test_different_or_unparsable_answers_are_unequal(task: str, one: str, other: str) -> None:
     assert not same_by_scorer(task, one, other)
     assert not same_by_scorer(task, other, one)
 
 
-def test_a_task_that_does_not_exist_is_an_error_and_not_a_difference() -> None:
+def test_unknown_task_raises_key_error() -> None:
     with pytest.raises(KeyError):
         same_by_scorer("chain_sums", "1", "1")
 
@@ -61,7 +61,7 @@ def test_an_expression_with_more_than_letters_and_operators_is_not_evaluated(tex
 @pytest.mark.parametrize(
     "task", ["ab", "chain_sum", "syllogism", "quantum_lock", "game_of_life_halting", "word_ladder", "boxnet"]
 )
-def test_the_swapped_answer_test_gives_a_task_the_place_it_has(task: str) -> None:
+def test_swapped_answer_test_reproduces_the_task_classification(task: str) -> None:
     assert verdict(task) == UNFAIR_TASKS.get(task, "fair")
 
 
@@ -76,14 +76,14 @@ def test_a_fair_task_passes_the_check() -> None:
 
 
 @pytest.mark.parametrize("task", sorted(UNFAIR_TASKS))
-def test_an_unfair_task_is_refused_with_its_reason_and_the_way_out(task: str) -> None:
+def test_unfair_task_is_rejected_with_reason_and_alternative(task: str) -> None:
     error = check_task(task)
     assert error is not None and "\n" not in error
     assert repr(task) in error and REASONS[UNFAIR_TASKS[task]] in error
     assert "exact" in error and "reasoning_gym" in error
 
 
-def test_an_unknown_task_names_the_nearest() -> None:
+def test_unknown_task_suggests_the_closest_name() -> None:
     assert "did you mean 'chain_sum'?" in str(check_task("chain_sums"))
     assert "the closest name is 'rubiks_cube', whose scorer cannot compare two answers" in str(check_task("rubiks_cub"))
     for task in ("chain_sums", "rubiks_cub", "quite another thing", ""):

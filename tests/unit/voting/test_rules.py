@@ -68,7 +68,7 @@ def _weights(group: RolloutGroup, weight: str, rule: str = "majority") -> tuple[
 
 
 @pytest.mark.parametrize("rule", ["majority", "soft"])
-def test_weights_are_what_their_names_say(rule: str) -> None:
+def test_vote_weights_match_their_formulas(rule: str) -> None:
     group = _group((2, -0.5), (4, -1.0), (0, 0.0))
     assert _weights(group, "one", rule) == ()
     assert _weights(group, "inverse_length", rule) == (0.5, 0.25, 0.0)
@@ -83,7 +83,7 @@ _COMPLETIONS = st.lists(
 
 
 @given(_COMPLETIONS, st.sampled_from(["mean_logprob", "inverse_length"]), st.sampled_from(["majority", "soft"]))
-def test_the_heaviest_answer_wins_by_hand_and_in_any_order(completions: Any, weight: str, rule: str) -> None:
+def test_answer_with_most_weight_wins_in_any_order(completions: Any, weight: str, rule: str) -> None:
     def vote(order: Sequence[int]) -> tuple[Resolution, dict[int, float]]:
         chosen = [completions[i] for i in order]
         weights = _weights(_group(*[(length, logprob) for _, length, logprob in chosen]), weight)
@@ -104,7 +104,7 @@ def test_the_heaviest_answer_wins_by_hand_and_in_any_order(completions: Any, wei
     assert rewards_backwards == rewards
 
 
-def test_scores_of_the_learner_weigh_votes_where_there_are_some() -> None:
+def test_learner_scores_set_vote_weights_when_present() -> None:
     group = make_group([[5, 6], [7], []])
     scores = GroupScores(entropies=(0.0, 1.0, 0.0), self_certainties=(2.0, 0.5, 0.0))
     for weight, expected in (("self_certainty", (2.0, 0.5, 0.0)), ("low_entropy", (1.0, math.exp(-1.0), 0.0))):
@@ -116,7 +116,7 @@ def test_scores_of_the_learner_weigh_votes_where_there_are_some() -> None:
     assert not rule.needs_scores(options)
 
 
-def test_a_label_that_no_completion_gave_pays_nobody() -> None:
+def test_label_that_no_completion_gave_rewards_none() -> None:
     made = tally_of(["7", "7", "3"], jury=["9", "9", "9", "3"], provenance="teacher")
     resolution, rewards = _paid(made, labels="teacher")
     assert (resolution.pseudo_label, resolution.provenance, resolution.is_paid) == ("9", "teacher", True)
@@ -124,7 +124,7 @@ def test_a_label_that_no_completion_gave_pays_nobody() -> None:
     assert rewards == [0, 0, 0]
 
 
-def test_soft_rewards_are_the_share_of_ones_own_answer() -> None:
+def test_soft_reward_is_the_vote_fraction_of_the_answer() -> None:
     answers = ["7", "7", "7", "3", None]
     assert _rewards(answers, "soft") == pytest.approx([0.75, 0.75, 0.75, 0.25, 0])
     assert _rewards(answers, "soft", {"denominator": "all"}) == pytest.approx([0.6, 0.6, 0.6, 0.2, 0])
@@ -132,7 +132,7 @@ def test_soft_rewards_are_the_share_of_ones_own_answer() -> None:
 
 @pytest.mark.parametrize("answers", ["aaabb-", "aabbccdd", "aaaaa", "ab", "a", "abc--", "aaaabbbcc---"])
 @pytest.mark.parametrize("share", [0.2, 0.5, 0.75, 1.0])
-def test_resampled_rewards_are_those_of_all_parts_of_the_group(answers: str, share: float) -> None:
+def test_resampled_rewards_match_enumeration_of_all_subsets(answers: str, share: float) -> None:
     size = max(1, round(share * len(answers)))
     parts = list(itertools.combinations(range(len(answers)), size))
 
@@ -148,7 +148,7 @@ def test_resampled_rewards_are_those_of_all_parts_of_the_group(answers: str, sha
     assert _rewards(given, "resampled", {"share": share}) == pytest.approx(expected)
 
 
-def test_a_tie_pays_soft_rewards_without_a_label() -> None:
+def test_tie_gives_soft_rewards_without_a_label() -> None:
     resolution, rewards = _paid(tally_of(["7", "3", "7", "3"]), "soft")
     assert (resolution.pseudo_label, resolution.end_state, resolution.is_paid) == (None, None, True)
     assert (resolution.agreement, resolution.margin) == (0.5, 0.0)
@@ -158,14 +158,14 @@ def test_a_tie_pays_soft_rewards_without_a_label() -> None:
         assert (below.end_state, nothing) == (EndState.BELOW_THRESHOLD, [0] * 4)
 
 
-def test_soft_rewards_by_a_jury_are_the_jurys_shares() -> None:
+def test_soft_rewards_use_the_fractions_of_external_votes() -> None:
     made = tally_of(["7", "3", "5", None], jury=["3", "3", "7", None], provenance="cross_view")
     resolution, rewards = _paid(made, "soft", labels="cross_view")
     assert (resolution.pseudo_label, resolution.agreement) == ("3", 0.5)
     assert rewards == pytest.approx([1 / 3, 2 / 3, 0, 0])
 
 
-def test_the_random_control_pays_by_seed_group_and_index_alone() -> None:
+def test_random_rewards_depend_only_on_seed_group_and_index() -> None:
     def pay(answers: list[str | None], group_id: int = 0, **options: Any) -> list[float]:
         return _paid(tally_of(answers, group_id=group_id), "random", options)[1]
 
@@ -178,7 +178,7 @@ def test_the_random_control_pays_by_seed_group_and_index_alone() -> None:
     assert len({tuple(rewards) for rewards in others}) == 3
 
 
-def test_whom_the_random_control_pays_has_nothing_to_do_with_who_is_trained_on() -> None:
+def test_random_rewards_are_independent_of_the_trained_subset() -> None:
     rewards = []
     for group_id in range(100):
         tally = tally_of([None] * 64, group_id=group_id)
@@ -197,12 +197,14 @@ def test_whom_the_random_control_pays_has_nothing_to_do_with_who_is_trained_on()
         ("inverted", ["7", "3"], [0, 0]),
     ],
 )
-def test_controls_pay_every_answer_or_all_but_the_winning_one(rule: str, answers: list[Any], paid: list[int]) -> None:
+def test_format_only_and_inverted_controls_give_expected_rewards(
+    rule: str, answers: list[Any], paid: list[int]
+) -> None:
     assert _rewards(answers, rule) == paid
 
 
 @given(ANSWERS)
-def test_controls_keep_the_vote_on_record(answers: list[Any]) -> None:
+def test_controls_still_record_the_vote_result(answers: list[Any]) -> None:
     voted = decide(tally_of(answers))
     for name in ("random", "format_only", "inverted"):
         made = decide(tally_of(answers), rule=name)
@@ -216,7 +218,7 @@ def _scored(answers: Sequence[str | None], entropies: Sequence[float], **fields:
     return replace(tally_of(answers, **fields), entropies=tuple(entropies))
 
 
-def test_every_answer_is_paid_its_gaussian_weight() -> None:
+def test_restrain_rewards_each_answer_with_its_gaussian_weight() -> None:
     decided, rewards = _paid(tally_of(["7", "7", "7", "8", None]), "restrain", {"sigma": 0.5, "kappa": 3})
     seven, eight = math.exp(-(0.4**2) / 0.5), math.exp(-(0.8**2) / 0.5)
     assert (decided.pseudo_label, decided.penalty, decided.end_state) == ("7", 0.0, None)
@@ -224,7 +226,7 @@ def test_every_answer_is_paid_its_gaussian_weight() -> None:
     assert rewards == pytest.approx(expected, abs=1e-7)
 
 
-def test_without_a_majority_worth_its_name_nothing_is_paid_and_the_group_is_penalised() -> None:
+def test_restrain_penalizes_a_group_below_kappa() -> None:
     decided, rewards = _paid(tally_of(["7", "7", "8", "9"]), "restrain", {"kappa": 3, "delta": 0.25})
     assert (decided.pseudo_label, decided.agreement, decided.penalty) == (None, 0.5, 0.25)
     assert (decided.end_state, decided.is_paid, rewards) == (None, True, [0.0] * 4)
@@ -236,23 +238,23 @@ def test_without_a_majority_worth_its_name_nothing_is_paid_and_the_group_is_pena
     assert unpenalised.end_state is EndState.NO_SIGNAL
 
 
-def test_a_revealed_label_is_one_vote_and_enough() -> None:
+def test_restrain_accepts_a_single_ground_truth_vote() -> None:
     tally = tally_of(["7", "7", "8", "9"], jury=["7"], provenance="ground_truth")
     decided, rewards = _paid(tally, "restrain", {"kappa": 3}, labels="ground_truth")
     assert (decided.pseudo_label, decided.penalty, rewards) == ("7", 0.0, [1.0, 1.0, 0.0, 0.0])
 
 
-def test_a_tie_at_the_top_pays_both_answers_and_has_no_label() -> None:
+def test_restrain_rewards_both_tied_answers_without_a_label() -> None:
     decided, rewards = _paid(tally_of(["7", "7", "8", "8"]), "restrain", {"kappa": 2})
     assert (decided.pseudo_label, decided.is_paid, rewards) == (None, True, [0.5] * 4)
 
 
-def test_a_small_sigma_is_majority_voting_and_divides_by_nothing() -> None:
+def test_restrain_with_small_sigma_is_majority_voting_without_division_by_zero() -> None:
     assert answer_weights(Ballots((3.0, 1.0), 100.0), RestrainOptions(sigma=0.005)) == pytest.approx((1.0, 0.0))
 
 
 @given(answers=SEVERAL_ANSWERS)
-def test_one_reward_does_what_the_sum_of_losses_over_all_answers_does(answers: list[Any]) -> None:
+def test_restrain_reward_equals_the_weighted_sum_of_per_label_advantages(answers: list[Any]) -> None:
     """Check `sum_j w_j * A(answer == j)` for the linear estimators, and for GRPO with `standardize`."""
     tally, options = tally_of(answers), RestrainOptions(kappa=0)
     everybody = np.ones(len(answers), dtype=bool)
@@ -276,13 +278,13 @@ def _entropies(of_nine: float, of_ten: float) -> list[float]:
     return [1.0] * 20 + [of_nine] * 2 + [of_ten] * 3 + [1.0] * 7
 
 
-def test_the_label_earns_one_uncertain_rare_answers_minus_one_and_unread_ones_minus_one() -> None:
+def test_scrl_rewards_the_label_and_penalizes_negative_labels_and_abstentions() -> None:
     decided, rewards = _paid(_scored(OF_32, _entropies(2.0, 0.5)), "scrl")
     assert (decided.pseudo_label, decided.agreement, decided.margin) == ("7", 0.375, 0.125)
     assert rewards == [1.0] * 12 + [0.0] * 8 + [-1.0] * 2 + [0.0] * 3 + [-1.0] * 7
 
 
-def test_below_the_thresholds_there_is_no_label_and_negative_labels_are_paid_all_the_same() -> None:
+def test_scrl_applies_negative_labels_even_without_a_positive_label() -> None:
     answers = ["7"] * 11 + ["8"] * 9 + OF_32[20:]
     decided, rewards = _paid(_scored(answers, _entropies(2.0, 2.0)), "scrl")
     assert (decided.pseudo_label, decided.is_paid, decided.end_state) == (None, True, None)
@@ -293,7 +295,7 @@ def test_below_the_thresholds_there_is_no_label_and_negative_labels_are_paid_all
     assert _paid(_scored(close, [1.0] * 32), "scrl")[0].end_state is EndState.BELOW_THRESHOLD
 
 
-def test_the_continuous_mode_pays_shares_less_excess_entropy() -> None:
+def test_scrl_continuous_mode_subtracts_excess_entropy() -> None:
     tally = _scored(["7", "7", "7", "8", "8", "9"], [1.0, 1.0, 1.0, 2.0, 2.0, 5.0])
     options = {"mode": "continuous", "tau_pos": 0.4, "tau_low": 0.2, "tau_margin": 0.1, "entropy_weight": 0.1}
     _, rewards = _paid(tally, "scrl", options)
@@ -306,7 +308,7 @@ def test_without_entropies_there_are_no_negative_labels() -> None:
     assert negative_labels(tally, count(tally, "own"), NOBODY, SelectiveOptions()) == ()
 
 
-def test_entropies_are_asked_for_only_where_something_depends_on_them() -> None:
+def test_scrl_requests_entropies_only_when_needed() -> None:
     for options, is_asked in (
         ({}, True),
         ({"tau_low": 0}, False),
@@ -338,7 +340,7 @@ def test_similarity_is_the_cosine_of_n_gram_counts() -> None:
     assert (alike == alike.T).all()
 
 
-def test_rewards_lie_in_their_bands_by_novelty_within_each_side() -> None:
+def test_novelty_scales_rewards_within_the_majority_and_minority_ranges() -> None:
     # With n=1, the majority is aa, aa and ab, and cos(aa, ab) = s. The minority is cc and cd, also with cosine s.
     s = 1 / math.sqrt(2)
     twins, odd = 1 - (0.5 * (1 + s) / 2 + 0.5 * 1), 1 - (0.5 * s + 0.5 * s)
@@ -347,7 +349,7 @@ def test_rewards_lie_in_their_bands_by_novelty_within_each_side() -> None:
     assert rewards == pytest.approx([0.5, 0.5, 1.0, -0.75, -0.75, -1.0])
 
 
-def test_the_greatest_similarity_is_to_anybody_who_answered_and_the_mean_to_ones_own_side() -> None:
+def test_novelty_uses_max_similarity_to_all_and_mean_similarity_to_own_side() -> None:
     # In the majority, aab is similar to the minority's aaab, whereas bcd is not similar to any other text.
     texts, answers = ["aab", "bcd", "aaab"], ["7", "7", "8"]
     near, far = 6 + 1, 1
@@ -362,6 +364,6 @@ def test_the_greatest_similarity_is_to_anybody_who_answered_and_the_mean_to_ones
     assert _novelty_paid(texts, answers, n=1, mean_share=1.0)[:2] == [0.75, 0.75]
 
 
-def test_tokens_can_be_the_units() -> None:
+def test_novelty_can_use_token_ngrams() -> None:
     texts, answers = ["abcd", "abce", "vwxyz"], ["7", "7", "7"]
     assert _novelty_paid(texts, answers, unit="tokens", n=2) == _novelty_paid(texts, answers, unit="characters", n=2)

@@ -56,7 +56,7 @@ def _is_decided(answers: Sequence[str | None], k: int, section: VotingSection) -
     return finish(is_decided([Finished(boxed(answer), "stop") for answer in answers], k, section, BOXED, EXACT))
 
 
-def test_a_majority_is_decided_exactly_when_no_answers_to_come_can_change_it() -> None:
+def test_majority_is_decided_exactly_when_remaining_votes_cannot_change_it() -> None:
     for num_finished, remaining in product(range(6), range(4)):
         new = [f"new {i}" for i in range(remaining)]
         for answers in combinations_with_replacement(["7", "8", "9", None], num_finished):
@@ -74,7 +74,7 @@ def test_a_majority_is_decided_exactly_when_no_answers_to_come_can_change_it() -
     tie=TIES,
     denominator=st.sampled_from(["all", "parsed"]),
 )
-def test_once_decided_nothing_to_come_changes_the_label_or_the_rewards_of_those_finished(
+def test_stopping_a_decided_vote_changes_neither_label_nor_finished_rewards(
     name: str, finished: list[Any], one: list[Any], random: Any, tie: str, denominator: str
 ) -> None:
     """Insert the remaining completions at random positions, and compare finishing them with stopping them."""
@@ -105,7 +105,7 @@ def test_every_vote_is_decided_in_the_end_and_stays_decided(answers: list[Any], 
     assert verdicts[-1]
 
 
-def test_completions_that_were_stopped_may_have_answered_anything() -> None:
+def test_stopped_completions_count_as_unknown_votes() -> None:
     finished = [Finished(boxed("7"), "stop")] * 3 + [Finished(boxed("7"), "abort")] * 3
     assert finish(is_decided(finished, 6, VotingSection(), BOXED, EXACT)) is False
     assert finish(is_decided([*finished, Finished(boxed("7"), "stop")], 7, VotingSection(), BOXED, EXACT)) is True
@@ -117,7 +117,7 @@ def test_completions_cut_at_the_limit_abstain_or_vote_by_setting() -> None:
     assert finish(is_decided(finished, 4, VotingSection(), BOXED, EXACT)) is False
 
 
-def test_agreement_and_margin_are_what_is_left_if_all_that_were_stopped_had_disagreed() -> None:
+def test_stopped_completions_count_as_disagreeing_in_agreement_and_margin() -> None:
     group = _group(["7"] * 5 + ["8"] + [None] * 2 + ["-"] * 2, stopped=[8, 9])
     made = finish(tally(group, BOXED, EXACT, truncated="vote"))
     assert made.num_stopped == 2
@@ -139,13 +139,13 @@ def test_agreement_and_margin_are_what_is_left_if_all_that_were_stopped_had_disa
         ({"equivalence": "numeric"}, ["voting.equivalence=numeric"]),
     ],
 )
-def test_rules_and_equivalences_that_cannot_tell_are_refused_by_name(fields: Any, words: list[str]) -> None:
+def test_rules_and_equivalences_without_early_stopping_are_rejected(fields: Any, words: list[str]) -> None:
     [problem] = stop_problems(section_of(**fields))
     assert problem.startswith("rollout.stop_decided: not supported with ")
     assert all(word in problem for word in [*words, "stop_decided=false"])
 
 
-def test_every_rule_says_whether_it_can_tell_and_a_users_equivalence_is_taken_not_to(
+def test_early_stopping_supports_only_listed_rules_and_no_custom_equivalence(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert sorted(name for name in VOTE_RULES if not stop_problems(section_of(rule=name))) == ABLE
@@ -153,7 +153,7 @@ def test_every_rule_says_whether_it_can_tell_and_a_users_equivalence_is_taken_no
     assert "same_value" in stop_problems(section_of(equivalence="same_value"))[0]
 
 
-def test_a_users_rule_has_its_own_say_when_a_vote_is_decided(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_custom_rule_can_define_when_a_vote_is_decided(monkeypatch: pytest.MonkeyPatch) -> None:
     rule = replace(VOTE_RULES["majority"].target, decided=lambda options: lambda counts, remaining: max(counts) >= 3)
     monkeypatch.setitem(VOTE_RULES, "first_to_three", Entry(rule))
     section = section_of(rule="first_to_three")
@@ -169,7 +169,7 @@ def test_a_users_rule_has_its_own_say_when_a_vote_is_decided(monkeypatch: pytest
     st.integers(0, 9),
     st.randoms(use_true_random=False),
 )
-def test_those_that_only_vote_are_those_that_the_train_mask_leaves_out(
+def test_vote_only_indices_complement_the_train_mask(
     k: int, num: int | None, choose: Any, seed: int, random: Any
 ) -> None:
     section = TrainSubsetSection(num_completions=num, choose=choose, seed=seed)
@@ -180,12 +180,12 @@ def test_those_that_only_vote_are_those_that_the_train_mask_leaves_out(
     assert tuple(np.flatnonzero(~choose_trained(made, section)).tolist()) == vote_only
 
 
-def test_whom_a_stratified_choice_leaves_out_is_not_known_before() -> None:
+def test_vote_only_indices_rejects_stratified_choice() -> None:
     with pytest.raises(ValueError, match="stratified"):
         vote_only_indices(0, 8, TrainSubsetSection(num_completions=4, choose="stratified"))
 
 
-def test_no_way_of_choosing_takes_a_completion_that_was_stopped() -> None:
+def test_stopped_completions_are_never_chosen_for_training() -> None:
     made = finish(tally(_group(["7"] * 8, stopped=[1, 2, 6]), BOXED, EXACT))
     for choose in ("first", "random", "stratified"):
         for num in (None, 3, 5, 8):
@@ -193,7 +193,7 @@ def test_no_way_of_choosing_takes_a_completion_that_was_stopped() -> None:
             assert (chosen[[1, 2, 6]].any(), chosen.sum()) == (False, min(num or 8, 5))
 
 
-def test_a_voter_says_when_a_group_is_decided() -> None:
+def test_voter_reports_when_a_group_is_decided() -> None:
     voter = Voter(VotingSection())
     seven = [(i, boxed("7"), "stop") for i in (5, 0, 3)]
     assert asyncio.run(voter.decided(seven, 7)) is False
@@ -202,7 +202,7 @@ def test_a_voter_says_when_a_group_is_decided() -> None:
     assert asyncio.run(voter.decided([*seven, (1, "it is 7", "stop")], 7, "boxed")) is False
 
 
-def test_where_an_answer_cannot_be_read_in_time_nothing_is_certain_before_the_end() -> None:
+def test_extraction_timeout_prevents_early_stopping() -> None:
     hanging = CATASTROPHE[1]
     section = section_of(
         extractor={"name": "regex", "options": {"pattern": r"(?:a+)+$|\d"}}, service={"cpu_seconds": 0.3}

@@ -61,7 +61,7 @@ _PAIRS = st.sets(st.frozensets(st.sampled_from("abcde"), min_size=2, max_size=2)
 
 
 @given(_ANSWERS, _PAIRS, st.sets(st.sampled_from("abcde"), max_size=2), st.integers(0, 4), st.randoms())
-def test_the_order_of_completions_and_jurors_cannot_matter(
+def test_clustering_ignores_the_order_of_completions_and_external_votes(
     answers: list[Any], equal: Any, failed: set[str], num_jurors: int, random: Any
 ) -> None:
     equivalence = Paired(equal, failed)
@@ -128,13 +128,13 @@ def test_truncated_completions_abstain_or_vote_by_setting(
     assert [answer is not None for answer in made.answers] == [o is ANSWERED for o in outcomes]
 
 
-def test_a_reader_that_fails_on_one_text_costs_that_completion_its_vote_alone() -> None:
+def test_extractor_error_makes_only_that_completion_abstain() -> None:
     frail = BoundExtractor("frail", Options(), True, lambda text, options: str(int(text)))
     made = finish(tally(make_group([[1]] * 3, texts=["7", "seven", "7"]), frail, EXACT))
     assert (made.outcomes, made.sizes) == ((ANSWERED, Outcome.ERROR, ANSWERED), (2,))
 
 
-def test_a_jury_is_clustered_with_the_group_and_names_its_provenance() -> None:
+def test_external_votes_are_clustered_with_the_group_and_keep_their_provenance() -> None:
     jury = Jury("teacher", (boxed_group(["3", "7", None, "9"], group_id=1), boxed_group(["9"], group_id=2)))
     made = finish(tally(boxed_group(["7", "7", "3"]), BOXED, EXACT, jury=jury))
     assert made.representatives == ("7", "3", "9")
@@ -144,14 +144,14 @@ def test_a_jury_is_clustered_with_the_group_and_names_its_provenance() -> None:
     assert (len(made.answers), len(made.outcomes)) == (3, 3)
 
 
-def test_a_juror_that_was_cut_abstains_and_a_revealed_label_is_one_juror_through_the_same_equivalence() -> None:
+def test_truncated_external_vote_abstains_and_given_label_is_normalized() -> None:
     cut = make_group([make_completion(0, [1], text=r"\boxed{7}", finish_reason="length")], group_id=1)
     revealed = RevealedLabel(prompt_id="p", answer=" $8$. ", provenance="table")
     made = finish(tally(boxed_group(["7"]), BOXED, EXACT, jury=Jury("table", (cut,), (revealed,))))
     assert (made.jury, made.representatives, made.sizes) == ((-1, 1), ("7", "8"), (1, 0))
 
 
-def test_a_groups_own_answers_cannot_join_two_answers_of_a_jury_that_decides_alone() -> None:
+def test_own_answers_cannot_merge_external_clusters_with_jury_alone() -> None:
     bridge = Paired({frozenset(("0.5", "half")), frozenset(("50", "half"))})
     jury = ["0.5", "50", "50"]
     together = finish(cluster(0, ["half", *jury], bridge, num_own=1))
@@ -165,24 +165,24 @@ WITHIN_ONE = Numeric(NumericOptions(relative_tolerance=0, absolute_tolerance=1))
 
 
 @pytest.mark.parametrize("own", ["1", "3", "9"])
-def test_a_groups_own_answers_do_not_choose_whom_a_juror_between_two_others_joins(own: str) -> None:
+def test_own_answers_do_not_affect_which_cluster_an_external_vote_joins(own: str) -> None:
     made = finish(cluster(0, [own] * 3 + ["1", "1", "2", "3", "3"], WITHIN_ONE, num_own=3, jury_alone=True))
     assert [made.representatives[number] for number in made.jury] == ["1", "1", "1", "3", "3"]
 
 
-def test_what_equals_the_jurys_label_joins_it_though_most_others_say_something_else_that_it_equals() -> None:
+def test_own_answer_prefers_an_external_cluster_to_a_larger_own_cluster() -> None:
     made = finish(cluster(0, ["3", "4", "4", "4", "2"], WITHIN_ONE, num_own=4, jury_alone=True))
     assert (made.cluster, made.jury) == ((0, 1, 1, 1), (0,))
 
 
-def test_a_groups_own_answers_do_not_choose_how_the_jurys_label_is_written() -> None:
+def test_own_answers_do_not_change_the_spelling_of_an_external_label() -> None:
     same = Paired({frozenset(("1/2", "0.5"))})
     answers = ["1/2", "1/2", "1/2", "0.5"]
     assert finish(cluster(0, answers, same, num_own=3)).representatives == ("1/2",)
     assert finish(cluster(0, answers, same, num_own=3, jury_alone=True)).representatives == ("0.5",)
 
 
-def test_equal_texts_are_read_once_and_in_an_order_of_their_own() -> None:
+def test_duplicate_texts_are_extracted_once_in_sorted_order() -> None:
     group = boxed_group(["9", "7", "9", "8"])
     asked = [subject[2] for subject in next(tally(group, SLOW_READER, EXACT)).subjects]
     assert asked == sorted({completion.text for completion in group.completions})
@@ -208,7 +208,7 @@ def _voted(*answers: str, group_id: int = 4) -> tuple[RolloutGroup, Tally, Resol
     return group, made, resolve([made], SECTION)[0]
 
 
-def test_all_vote_and_some_are_trained_on_as_the_receipt_says_in_scalars() -> None:
+def test_all_completions_vote_and_the_receipt_records_the_trained_subset() -> None:
     scored = finish(reward(*_voted("7", "3", "3", "7", "7"), section_of(train={"num_completions": 2})))
     receipt = receipt_of(scored)
     assert (receipt.group_id, receipt.prompt_tokens, receipt.completion_tokens) == (4, 3, (1, 2, 3, 4, 5))
@@ -227,7 +227,7 @@ def test_the_reward_hash_tells_rewards_and_masks_apart() -> None:
     assert reward_hash(np.ones(6, np.float32)[::2], all_on) == reward_hash(ones, all_on)
 
 
-def test_parts_of_different_groups_are_refused() -> None:
+def test_reward_rejects_inputs_from_different_groups() -> None:
     group, made, resolution = _voted("7", "3", "7")
     other_group, other_tally, _ = _voted("7", "3", "7", group_id=5)
     shorter, _, _ = _voted("7", "3")

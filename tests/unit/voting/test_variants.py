@@ -23,7 +23,7 @@ def test_a_named_rule_starts_from_its_defaults_and_keeps_the_rest() -> None:
     assert made.elect.tie == "first" and made.equivalence == BASE.equivalence
 
 
-def test_a_name_is_the_rule_s_option_first_and_with_a_dot_the_section_s() -> None:
+def test_plain_name_prefers_the_rule_option_and_dotted_name_selects_the_section() -> None:
     made = variant(VotingSection(), "soft", {"denominator": "all", "elect.denominator": "parsed"})
     assert made.rule.options == {"denominator": "all"}
     assert made.elect.denominator == "parsed"
@@ -32,7 +32,7 @@ def test_a_name_is_the_rule_s_option_first_and_with_a_dot_the_section_s() -> Non
     assert (drawn.rule.options, drawn.train.seed, drawn.train.num_completions) == ({"seed": 3}, 4, 2)
 
 
-def test_plug_ins_are_changed_by_name_and_by_option_in_whatever_order() -> None:
+def test_plugin_name_and_options_can_be_given_in_any_order() -> None:
     made = variant(BASE, options={"equivalence.strict": False, "equivalence": "math_verify", "truncated": "vote"})
     assert made.equivalence == Plugin(name="math_verify", options={"strict": False})
     assert (made.truncated, made.rule) == ("vote", BASE.rule)
@@ -41,7 +41,7 @@ def test_plug_ins_are_changed_by_name_and_by_option_in_whatever_order() -> None:
     assert variant(BASE, options={"rule.denominator": "parsed"}).rule.options == {"denominator": "parsed"}
 
 
-def test_a_field_can_be_named_alone_because_no_two_sections_share_one() -> None:
+def test_section_field_names_are_unique() -> None:
     names = [name for section in SECTIONS for name in type(getattr(BASE, section)).model_fields]
     assert len(names) == len(set(names))
 
@@ -63,11 +63,11 @@ def test_a_field_can_be_named_alone_because_no_two_sections_share_one() -> None:
         ("ttrl_compat", {"no_signal": "drop"}, "Set voting.batch.no_signal=keep"),
     ],
 )
-def test_a_wrong_name_or_value_is_named(rule: str, options: dict[str, object], message: str) -> None:
+def test_invalid_name_or_value_is_reported(rule: str, options: dict[str, object], message: str) -> None:
     with pytest.raises(ConfigError, match=message.replace("?", r"\?")):
         variant(VotingSection(), rule, options)
 
 
-def test_a_gate_is_named_with_a_dot_and_leaves_the_election_s_threshold_alone() -> None:
+def test_gate_and_election_thresholds_are_set_independently() -> None:
     made = variant(VotingSection(), "majority", {"min_agreement": 0.25, "gate.min_agreement": 0.5})
     assert (made.elect.min_agreement, made.gate.min_agreement.at(0), made.gate.max_agreement.at(0)) == (0.25, 0.5, 1.0)

@@ -57,7 +57,7 @@ def test_a_sleeping_job_is_ended_by_the_wall_limit() -> None:
         assert 0.4 < time.monotonic() - started < 50
 
 
-def test_sleeping_costs_no_cpu_time_so_the_deadline_waits(pool: Pool) -> None:
+def test_sleeping_does_not_count_towards_the_cpu_limit(pool: Pool) -> None:
     assert pool.statuses("time:sleep", [(0.4,)]) == [DONE]
 
 
@@ -89,7 +89,7 @@ def test_a_job_over_its_memory_limit_is_an_error_and_its_worker_is_replaced(pool
     assert set(pool.pids) != before
 
 
-def test_workers_keep_a_lower_memory_limit_that_the_pool_itself_is_under() -> None:
+def test_workers_respect_a_lower_inherited_memory_limit() -> None:
     script = (
         "import asyncio, resource\n"
         "from quorum.voting.workers import WorkerPool\n"
@@ -103,7 +103,7 @@ def test_workers_keep_a_lower_memory_limit_that_the_pool_itself_is_under() -> No
 
 
 @pytest.mark.parametrize("lane", list(Lane))
-def test_workers_killed_between_two_calls_cost_nothing(pool: Pool, lane: Lane) -> None:
+def test_workers_killed_between_calls_are_replaced_without_errors(pool: Pool, lane: Lane) -> None:
     pool.run("operator:add", [(1, 2)] * 4, lane=lane)
     workers = pool.pids[1:]
     for pid in workers:
@@ -112,7 +112,7 @@ def test_workers_killed_between_two_calls_cost_nothing(pool: Pool, lane: Lane) -
     assert pool.values("operator:add", [(1, 2)] * 40, lane=lane) == [3] * 40
 
 
-def test_what_is_open_at_the_callers_deadline_is_expired_and_its_slow_worker_is_free_at_once() -> None:
+def test_exhausted_budget_expires_pending_jobs_and_frees_the_worker() -> None:
     with pool_of(cpu_seconds=20) as made:
         made.run("operator:add", [(1, 1)])
         slow = made.pids[-1]
@@ -123,19 +123,19 @@ def test_what_is_open_at_the_callers_deadline_is_expired_and_its_slow_worker_is_
         assert left_after([slow], 1) == []
 
 
-def test_what_was_settled_before_the_deadline_stays(pool: Pool) -> None:
+def test_results_finished_before_the_budget_ran_out_are_kept(pool: Pool) -> None:
     jobs = [(0,), (60,)]
     assert pool.statuses("time:sleep", jobs, budget=Budget(0.4)) == [DONE, EXPIRED]
 
 
-def test_short_jobs_spend_their_callers_time_too(pool: Pool) -> None:
+def test_short_jobs_are_charged_to_the_budget(pool: Pool) -> None:
     budget = Budget(10.0)
     for _ in range(4):
         assert pool.statuses("time:sleep", [(0.05,)] * 2, budget=budget) == [DONE] * 2
     assert 5.0 < budget.seconds <= 9.8, "four rounds of two parallel 0.05 s jobs must cost at least 0.2 s"
 
 
-def test_a_caller_that_is_cancelled_leaves_its_workers_to_others() -> None:
+def test_cancelled_call_releases_its_workers() -> None:
     with pool_of(cpu_seconds=20) as made:
 
         async def give_up() -> list[JobResult]:
@@ -147,7 +147,7 @@ def test_a_caller_that_is_cancelled_leaves_its_workers_to_others() -> None:
         assert made.loop.run_until_complete(give_up()) == [JobResult(DONE, 3)]
 
 
-def test_one_pool_serves_one_event_loop_after_the_other() -> None:
+def test_pool_can_be_reused_across_event_loops() -> None:
     with pool_of(num_workers=2) as made:
         pids = set()
         for _ in range(3):
@@ -163,7 +163,7 @@ def test_impossible_limits_are_refused() -> None:
         Pool(cpu_seconds=0)
 
 
-def test_starting_twice_is_starting_once_and_stopping_leaves_no_process_behind() -> None:
+def test_start_is_idempotent_and_stop_leaves_no_process() -> None:
     with pool_of(num_workers=2, cpu_seconds=30) as made:
         assert made.pids == []
         made.workers.start(timeout=60)
@@ -175,7 +175,7 @@ def test_starting_twice_is_starting_once_and_stopping_leaves_no_process_behind()
             assert made.pids == left_after(pids, 1) == []
 
 
-def test_stopping_fails_the_calls_that_are_open() -> None:
+def test_stop_fails_pending_calls() -> None:
     with pool_of(cpu_seconds=30) as made:
 
         async def stop_meanwhile() -> None:
@@ -221,7 +221,7 @@ def test_server_and_workers_end_when_their_owner_dies(how: str) -> None:
         owner.communicate(timeout=10)
 
 
-def test_workers_run_neither_the_users_main_script_again_nor_what_lies_in_the_working_directory(tmp_path: Path) -> None:
+def test_workers_import_neither_the_main_script_nor_the_working_directory(tmp_path: Path) -> None:
     script, here = tmp_path / "main.py", tmp_path / "here"
     here.mkdir()
     (here / "types.py").write_text("raise ImportError('a file of the user')")
@@ -241,7 +241,7 @@ def test_workers_run_neither_the_users_main_script_again_nor_what_lies_in_the_wo
     assert run.stdout.split() == ["ran", "2"]
 
 
-def test_a_server_killed_while_calls_are_open_is_replaced_and_every_call_is_answered() -> None:
+def test_killed_server_is_replaced_and_pending_calls_finish() -> None:
     with pool_of(num_workers=2) as made:
 
         async def kill_meanwhile() -> list[list[JobResult]]:
@@ -259,7 +259,7 @@ def test_a_server_killed_while_calls_are_open_is_replaced_and_every_call_is_answ
             assert [result.value for result in results] == [i + n for i in range(200)]
 
 
-def test_a_server_that_dies_again_and_again_is_an_error_and_the_pool_can_be_used_afterwards(
+def test_repeated_server_deaths_raise_and_the_pool_stays_usable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "murder.py").write_text(
@@ -278,7 +278,7 @@ def test_a_server_that_dies_again_and_again_is_an_error_and_the_pool_can_be_used
 @pytest.mark.parametrize(
     ("preload", "message"), [("no_such_module", "did not start"), ("no_more_processes", "worker server")]
 )
-def test_a_server_that_cannot_start_or_fork_says_so_and_is_not_kept(
+def test_server_that_cannot_start_or_fork_raises_and_is_discarded(
     preload: str, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "no_more_processes.py").write_text(
@@ -293,7 +293,7 @@ def test_a_server_that_cannot_start_or_fork_says_so_and_is_not_kept(
 
 
 @given(st.integers(1, 200), st.integers(1, 8), st.sampled_from([0, 1, 9_000, 60_000, 1 << 17, 200_000]))
-def test_shares_cover_every_job_once_in_order_and_stay_small(num_jobs: int, num_workers: int, size: int) -> None:
+def test_batches_cover_every_job_once_in_order_and_stay_small(num_jobs: int, num_workers: int, size: int) -> None:
     call = Call("operator:len", [("x" * size, i) for i in range(num_jobs)])
     shares = []
     while call.queue:

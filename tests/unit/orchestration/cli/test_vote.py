@@ -46,7 +46,7 @@ def cells(text: str, rule: str) -> list[str]:
     return line.split()[1:-1]
 
 
-def test_three_rules_stand_side_by_side_with_their_figures(finished: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_output_compares_the_metrics_of_three_rules(finished: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert called(finished, *GIVEN) == 0
     text = capsys.readouterr().out
     assert "3 groups of 4 completions" in text and "extractor=last_number" in text
@@ -63,7 +63,7 @@ def test_three_rules_stand_side_by_side_with_their_figures(finished: Path, capsy
     assert fields["rules"]["majority"]["seconds"] < 30
 
 
-def test_without_references_the_accuracies_are_dashes_and_the_votes_the_same(
+def test_missing_ground_truth_hides_accuracies_but_does_not_change_votes(
     finished: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert called(finished, *GIVEN, "--out", tmp_path / "with.parquet") == 0
@@ -83,7 +83,7 @@ def test_without_references_the_accuracies_are_dashes_and_the_votes_the_same(
     assert not list(tmp_path.glob(".*tmp"))
 
 
-def test_a_table_is_voted_on_with_the_answers_in_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_table_input_uses_its_answer_column(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     rows = [
         {"prompt_id": "a", "completions": ["so 1/2", "0.5", "0.5", "3"], "answer": "1/2"},
         {"prompt_id": "b", "completions": ["8", "8", "8", "8"], "answer": "8"},
@@ -115,7 +115,7 @@ def test_a_table_is_voted_on_with_the_answers_in_it(tmp_path: Path, capsys: pyte
         (["RUN", "RUN"], 3, "is a directory, but several paths were given"),
     ],
 )
-def test_what_is_wrong_is_one_line_and_nothing_is_voted_on(
+def test_invalid_input_prints_a_one_line_error_and_no_output(
     finished: Path, words: list[str], code: int, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert called(*[str(finished) if word == "RUN" else word for word in words]) == code
@@ -124,7 +124,9 @@ def test_what_is_wrong_is_one_line_and_nothing_is_voted_on(
     assert captured.out == ""
 
 
-def test_answers_of_no_prompt_are_an_error(finished: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_answers_that_match_no_prompt_are_an_error(
+    finished: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     answers = tmp_path / "other.jsonl"
     answers.write_text('{"prompt_id": "x", "answer": "7"}\n')
     assert called(finished, "--answers", answers) == 3
@@ -132,7 +134,7 @@ def test_answers_of_no_prompt_are_an_error(finished: Path, tmp_path: Path, capsy
 
 
 @pytest.mark.parametrize("out", ["rows.jsonl", "answers.jsonl"])
-def test_what_is_read_is_never_written_over(tmp_path: Path, out: str) -> None:
+def test_output_never_overwrites_an_input(tmp_path: Path, out: str) -> None:
     rows, answers = tmp_path / "rows.jsonl", tmp_path / "answers.jsonl"
     rows.write_text('{"prompt_id": "a", "completions": ["\\\\boxed{1}", "\\\\boxed{1}"]}\n')
     answers.write_text('{"prompt_id": "a", "answer": "1"}\n')

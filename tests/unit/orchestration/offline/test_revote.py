@@ -55,7 +55,7 @@ def texts_of(rollouts: Sequence[Rollout]) -> list[list[str]]:
     return [[completion.text for completion in one.group.completions] for one in rollouts]
 
 
-def test_a_run_is_read_step_by_step_as_it_was_without_superseded_files(tmp_path: Path) -> None:
+def test_run_is_read_in_step_order_without_superseded_files(tmp_path: Path) -> None:
     run = tmp_path / "run"
     config = make_run(run)
     close_step(run, config, 1, {2: ["9", None]}, Role.TRAIN)
@@ -107,7 +107,7 @@ def test_a_table_is_read_in_the_order_of_its_rows(tmp_path: Path, name: str) -> 
     assert (references.get("b"), references.get("a"), len(references)) == ("7", "3", 2)
 
 
-def test_answers_of_a_file_go_by_prompt_id_by_row_or_by_the_run_s_data(tmp_path: Path) -> None:
+def test_answers_are_matched_by_prompt_id_row_order_or_run_data(tmp_path: Path) -> None:
     stored = find_rollouts([table(tmp_path / "samples.jsonl", ROWS)])
     groups = [one.group for one in read(stored)]
     by_id = table(tmp_path / "by_id.parquet", [{"prompt_id": "a", "answer": "4"}, {"prompt_id": "z", "answer": "0"}])
@@ -138,7 +138,7 @@ def test_answers_of_a_file_go_by_prompt_id_by_row_or_by_the_run_s_data(tmp_path:
         of_run.references(groups, by_row)
 
 
-def test_prompts_of_a_source_with_its_own_extractor_keep_it(tmp_path: Path) -> None:
+def test_prompts_keep_the_extractor_of_their_data_source(tmp_path: Path) -> None:
     run, data = tmp_path / "run", str(tmp_path / "sums.jsonl")
     config = make_run(run, data={"train": [{"path": data, "extractor": "reasoning_gym"}]})
     close_step(run, config, 0, {0: ["7"], 2: ["9"]}, Role.TRAIN)
@@ -159,12 +159,12 @@ def test_prompts_of_a_source_with_its_own_extractor_keep_it(tmp_path: Path) -> N
         ([], "no rows"),
     ],
 )
-def test_a_row_that_is_no_group_is_named(tmp_path: Path, rows: list[dict[str, object]], message: str) -> None:
+def test_invalid_row_is_reported_with_its_line(tmp_path: Path, rows: list[dict[str, object]], message: str) -> None:
     with pytest.raises(DataError, match=message):
         read(find_rollouts([table(tmp_path / "samples.jsonl", rows)]))
 
 
-def test_what_is_no_rollout_is_named(tmp_path: Path) -> None:
+def test_invalid_rollout_paths_are_rejected_with_a_clear_message(tmp_path: Path) -> None:
     run = tmp_path / "run"
     config = make_run(run)
     closed = close_step(run, config, 0, {0: ["7"]}, Role.TRAIN)
@@ -205,7 +205,7 @@ def rows(found: Sequence[Rollout], *rules: str) -> list[list[dict[str, Any]]]:
         return [[row for part in votes.rows(rule) for row in part.to_pylist()] for rule in rules]
 
 
-def test_a_rule_is_a_name_and_what_differs() -> None:
+def test_rule_text_overrides_the_base_settings() -> None:
     plain, full = parse_rules(
         ["majority", "soft, denominator=all ,min_agreement=0.5,equivalence=math_verify,equivalence.strict=false"], BASE
     )
@@ -243,13 +243,13 @@ def test_values_are_yaml_and_commas_inside_brackets_and_quotes_belong_to_them() 
         ("srt_compat,preset=srt_compt", "did you mean srt_compat?"),
     ],
 )
-def test_a_wrong_rule_is_quoted_with_the_nearest_right_one(text: str, message: str) -> None:
+def test_invalid_rule_error_quotes_the_argument_and_the_problem(text: str, message: str) -> None:
     with pytest.raises(ConfigError) as caught:
         parse_rules([text], BASE)
     assert message in str(caught.value) and str(caught.value).startswith(f"--rule {text}: ")
 
 
-def test_accuracies_are_the_hand_counted_ones_of_kept_groups_with_a_reference() -> None:
+def test_accuracies_cover_kept_groups_with_ground_truth() -> None:
     found = rollouts(["7", "7", "7", "3"], ["1", "1", "8", "none"], ["9", "9", "4", "4"], ["5", "5", "5", "5"])
     references = References({"0": "7", "1": "$8$", "2": "9"})
     rules = parse_rules(["majority", "majority,min_agreement=0.6", "soft,min_margin=0"], BASE)
@@ -263,7 +263,7 @@ def test_accuracies_are_the_hand_counted_ones_of_kept_groups_with_a_reference() 
     assert soft["reward_accuracy"] == pytest.approx((4 + 1 + 2) / 12)
 
 
-def test_a_prompt_s_own_extractor_reads_it_unless_the_rule_names_one() -> None:
+def test_per_prompt_extractor_applies_unless_the_rule_sets_one() -> None:
     found = rollouts([r"\boxed{7} of 9"], ["7 of 9"])
     found[0] = found[0]._replace(extractor="boxed")
     own, named = rows(found, "majority", "majority,extractor=last_number")
@@ -271,7 +271,7 @@ def test_a_prompt_s_own_extractor_reads_it_unless_the_rule_names_one() -> None:
     assert [row["answers"] for row in named] == [["9"], ["9"]]
 
 
-def test_rules_that_pay_by_a_comparison_of_their_own_pay_and_end_their_processes() -> None:
+def test_compat_rules_compute_rewards_and_stop_their_workers() -> None:
     before = servers()
     found = rollouts([r"\boxed{0.5}", r"\boxed{0.5}", r"\boxed{1/2}"])
     rules = ["srt_compat,extractor=boxed,equivalence=raw", "ttrl_compat,extractor=boxed", "majority,extractor=boxed"]
@@ -281,7 +281,7 @@ def test_rules_that_pay_by_a_comparison_of_their_own_pay_and_end_their_processes
     assert servers() == before
 
 
-def test_tokens_are_read_only_where_a_weight_may_need_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tokens_are_loaded_only_when_a_rule_may_need_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(VOTE_RULES, "mine", Entry(VoteRule(pay_members, lambda group, options: ())))
     for text, is_needed in [
         ("majority", False),
@@ -299,7 +299,7 @@ def test_tokens_are_read_only_where_a_weight_may_need_them(monkeypatch: pytest.M
     assert light["pseudo_label"] == "7"
 
 
-def test_votes_are_written_rule_by_rule_and_a_dropped_group_is_paid_nothing(tmp_path: Path) -> None:
+def test_output_lists_votes_by_rule_with_null_rewards_for_dropped_groups(tmp_path: Path) -> None:
     found = rollouts(["7", "7", "3"], ["1", "2", "2"], steps=[4, 5])
     with Votes(parse_rules(["majority", "majority,min_agreement=0.7"], BASE)) as votes:
         for one in found:
@@ -316,7 +316,7 @@ def test_votes_are_written_rule_by_rule_and_a_dropped_group_is_paid_nothing(tmp_
     assert dropped["agreement"] == pytest.approx(2 / 3) and dropped["margin"] == pytest.approx(1 / 3)
 
 
-def test_the_settings_of_another_run_are_taken_from_its_file(tmp_path: Path) -> None:
+def test_preset_option_loads_settings_from_another_run(tmp_path: Path) -> None:
     make_run(tmp_path / "run", voting={"rule": {"name": "soft", "options": {"denominator": "all"}}})
     path = tmp_path / "run/config.yaml"
     same, other = parse_rules([f"soft,preset={path}", f"majority,preset={path}"], BASE)
