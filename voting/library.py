@@ -53,8 +53,7 @@ T = TypeVar("T")
 SECTIONS = ("elect", "batch", "train")
 """The sections whose fields can be given without a prefix. For example, `min_agreement` means `elect.min_agreement`."""
 PLUGINS = ("extractor", "equivalence", "labels")
-"""The settings that select a plug-in, as in `equivalence=math_verify`. Options use a dot: `equivalence.strict=false`.
-"""
+"""The settings that select a plug-in (`equivalence=math_verify`). Options use a dot (`equivalence.strict=false`)."""
 
 
 def variant(section: VotingSection, rule: str | None = None, options: Mapping[str, Any] | None = None) -> VotingSection:
@@ -326,11 +325,11 @@ class Voting:
         """Extract answers, select pseudo-labels and compute rewards for a batch of groups.
 
         Args:
-            groups: [P] The groups, each with the k completions of one prompt.
-            juries: [P] The external votes for each group, if the label source uses them.
+            groups: The groups, each with the k completions of one prompt.
+            juries: The external votes for each group, if the label source uses them.
 
         Returns:
-            [P] One result per group, in input order.
+            One result per group, in input order.
 
         Raises:
             ConfigError: The rule needs token data, but the groups contain only text.
@@ -355,9 +354,9 @@ class Voting:
         """Run only the first voting phase: extract and cluster the answers. This raises the same errors as `vote`.
 
         Args:
-            groups: [P] The groups, each with the k completions of one prompt.
-            juries: [P] The external votes for each group, if the label source uses them.
-            extractors: [P] For each group, the name of an extractor to use instead of the configured one, or None.
+            groups: The groups, each with the k completions of one prompt.
+            juries: The external votes for each group, if the label source uses them.
+            extractors: For each group, the name of an extractor to use instead of the configured one, or None.
         """
         made = as_groups(groups)
         nothing = [None] * len(made)
@@ -374,8 +373,8 @@ class Voting:
         """Select pseudo-labels and compute rewards from existing tallies. The same tallies can serve several rules.
 
         Args:
-            groups: [P] The groups that were passed to `tally`.
-            tallies: [P] The result of `tally`.
+            groups: The groups that were passed to `tally`.
+            tallies: The result of `tally`.
             section: Settings with another rule or other thresholds. `extractor`, `equivalence` and `truncated` must be
                 unchanged.
             context: The training step, which schedules depend on, and the history of each group's prompt.
@@ -489,19 +488,19 @@ def vote(
     r"""Extract and cluster each group's answers, select a pseudo-label and reward the completions that match it.
 
     Args:
-        groups: [P] For each prompt, a list of completion texts or a `RolloutGroup`. All groups form one batch.
+        groups: For each prompt, a list of completion texts or a `RolloutGroup`. All groups form one batch.
         section: The voting settings, as in a run configuration. None uses the training defaults: the `auto` extractor,
             the `exact` equivalence and the `majority` rule.
         rule: The name of a vote rule. None keeps the rule in `section`.
         extractor: The name of an extractor, or a `Plugin` with options. None keeps the one in `section`.
         equivalence: The name of an equivalence, or a `Plugin` with options. None keeps the one in `section`.
         plugins: Modules that register custom plug-ins.
-        juries: [P] The external votes for each group, if the label source uses them.
+        juries: The external votes for each group, if the label source uses them.
         options: Options of the rule, fields of `voting.elect`, `voting.batch` or `voting.train`, or `truncated`. See
             `variant`. Pass a dotted name as `**{"equivalence.strict": False}`.
 
     Returns:
-        [P] One result per group, in input order.
+        One result per group, in input order.
 
     Raises:
         ConfigError: A name is unknown, a value is invalid or settings conflict.

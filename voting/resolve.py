@@ -69,7 +69,7 @@ class StepContext:
     step: int = 0
     """The number of completed training steps. Scheduled settings are evaluated at this step."""
     pasts: Sequence[PromptPast] = ()
-    """[P] The history of each group's prompt. An empty sequence means that no history is known."""
+    """The history of each group's prompt. An empty sequence means that no history is known."""
 
     def past(self, position: int) -> PromptPast:
         """Return the prompt history of the group at `position` in the batch."""
@@ -308,9 +308,10 @@ def is_relocked(past: PromptPast, section: FlipSection) -> bool:
 
 
 def _keep_fraction(decided: list[Resolution], fraction: float) -> list[Resolution]:
-    """Keep the `int(P * fraction)` labelled groups with the highest agreement, at least one, and drop the others.
+    """Keep the labelled groups with the highest agreement, and drop the others.
 
-    Groups with an external label are kept first, as in the official SRT code. Ties are broken by group order.
+    The limit is `int(len(decided) * fraction)` groups, but at least one. Groups with an external label are kept first,
+    as in the official SRT code. Ties are broken by group order.
     """
     if fraction == 1.0:
         return decided

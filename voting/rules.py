@@ -341,7 +341,10 @@ def _divide_by_std(weights: Sequence[float], sizes: Sequence[int], k: int) -> tu
 
 
 class SelectiveOptions(Options):
-    """Options of the `scrl` rule. The defaults come from the official scripts, which vote with 32 and train on 16."""
+    """Options of the `scrl` rule. The defaults come from the official SCRL scripts.
+
+    Those scripts vote with 32 completions per prompt and train on 16 of them.
+    """
 
     tau_pos: Share = 0.375
     """The minimum fraction of the votes that the pseudo-label needs."""

@@ -178,7 +178,7 @@ class Kind(StrEnum):
     EQUATION = "equation"
     """A name and its value, such as "x = 3". The name may be a sum if the value is a number, as in "m + n = 33"."""
     RESIDUE = "residue"
-    """A value and its modulus, such as "3 mod 7"."""
+    r"""A value and its modulus, such as `3 \pmod 7`."""
     RATIO = "ratio"
 
 
