@@ -98,7 +98,7 @@ def test_rollout_groups_use_truncation_and_token_weights() -> None:
     [made] = vote([group], rule="majority", weight="mean_logprob")
     assert (made.group_id, made.pseudo_label, made.outcomes[2]) == (41, "3", Outcome.TRUNCATED)
     assert vote([group], truncated="vote")[0].pseudo_label == "7"
-    with pytest.raises(ConfigError, match="tokens"):
+    with pytest.raises(ConfigError, match="needs token data"):
         vote([SEVENS], weight="inverse_length")
 
 
