@@ -124,16 +124,15 @@ def stop_problems(section: VotingSection) -> list[str]:
         return list(error.problems)
     if rule.decided(options) is None:
         problems.append(
-            f"rollout.stop_decided: not supported with voting.rule={_describe_plugin(section.rule)}, "
-            "because every vote can affect that rule's result. "
-            "Use a rule that supports early stopping, such as majority with weight=one, "
-            "or set rollout.stop_decided=false."
+            f"rollout.stop_decided: voting.rule={_describe_plugin(section.rule)} does not support early stopping, "
+            "because every vote can affect its result. Use a rule that does, such as majority with weight=one, or set "
+            "rollout.stop_decided=false."
         )
     if not equivalence.is_by_key:
         able = sorted(name for name, entry in EQUIVALENCES.items() if getattr(entry.target, "is_by_key", False))
         problems.append(
-            f"rollout.stop_decided: not supported with voting.equivalence={section.equivalence.name}, because a "
-            f"later answer could merge two clusters and change the winner. Use {' or '.join(able)}, or set "
+            f"rollout.stop_decided: voting.equivalence={section.equivalence.name} does not support early stopping, "
+            f"because a later answer could merge two clusters and change the winner. Use {' or '.join(able)}, or set "
             "rollout.stop_decided=false."
         )
     return problems

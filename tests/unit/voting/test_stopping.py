@@ -141,7 +141,7 @@ def test_stopped_completions_count_as_disagreeing_in_agreement_and_margin() -> N
 )
 def test_rules_and_equivalences_without_early_stopping_are_rejected(fields: Any, words: list[str]) -> None:
     [problem] = stop_problems(section_of(**fields))
-    assert problem.startswith("rollout.stop_decided: not supported with ")
+    assert problem.startswith("rollout.stop_decided: voting.")
     assert all(word in problem for word in [*words, "stop_decided=false"])
 
 
