@@ -17,12 +17,14 @@ from statistics import median
 from typing import Any
 from xml.etree import ElementTree
 
+from quorum.benchmarks.gpu_faults import train_through_faults
 from quorum.benchmarks.harness import Side, folder, learner_config
 from quorum.benchmarks.models import PROMPT_TOKENS, SHAPES, Work, make_request, save_model
 from quorum.benchmarks.results import Figures
-from quorum.configs.load import load_config
 from quorum.orchestration.cluster.machine import usable_cores
+from quorum.orchestration.driver.training import train
 from quorum.orchestration.planning.shape import ModelShape, make_shape
+from quorum.orchestration.watch.metrics import read_metrics
 
 ROOT = Path(__file__).resolve().parents[1]
 LIMIT_SECONDS = 480.0
@@ -74,32 +76,20 @@ def serve_stage(pipe: Connection, name: str, device: str, is_tiny: bool) -> None
 # ---- One whole run, sampler and learner sharing a device or spread over four, with what its steps measured.
 
 
-def run_of_demo(root: Path, device: str, is_tiny: bool, *, is_srt: bool = False, is_wide: bool = False) -> Figures:
-    """Train the demo's model: it shows that rollout, vote, update and sync work together. Every published tensor is
-    compared with the learner's."""
-    from quorum.orchestration import train
-    from quorum.orchestration.watch.metrics import read_metrics
-
-    words = demo_settings(device, is_tiny, is_wide) + (srt_learner() if is_srt else [])
-    train("demo", [f"run.dir={root / 'run'}", *words], live=False)
+def run_of_demo(root: Path, device: str, is_tiny: bool) -> Figures:
+    """Train the demo's model with a colocated sampler. Every transferred tensor is compared with the learner's."""
+    words = [f"cluster.device={device}", "sync.verify_every=1", "rollout.num_samplers=1", "learner.num_ranks=1"]
+    words += ["evaluation.data=[]", "report.tensorboard=false", "report.audit=false", f"run.dir={root / 'run'}"]
+    words += ["cluster.colocate=true", "rollout.dtype=bfloat16"] if device == "cuda" else []
+    small = ["run.num_steps=2", "rollout.prompts_per_step=8", "rollout.completions_per_prompt=4"]
+    train("demo", words + (small if is_tiny else ["run.num_steps=16"]), live=False)
     return step_figures(read_metrics(root / "run").to_pylist())
 
 
-def demo_settings(device: str, is_tiny: bool, is_wide: bool) -> list[str]:
-    """Wide: a sampler over two devices and two ranks of their own."""
-    found = [f"cluster.device={device}", "sync.verify_every=1", "rollout.num_samplers=1", "evaluation.data=[]"]
-    found += ["rollout.tensor_parallel_size=2", "learner.num_ranks=2"] if is_wide else ["learner.num_ranks=1"]
-    found += ["report.tensorboard=false", "report.audit=false", f"run.num_steps={2 if is_tiny else 16}"]
-    if device == "cuda":
-        found += [f"cluster.colocate={str(not is_wide).lower()}", "rollout.dtype=bfloat16"]
-    return found + (["rollout.prompts_per_step=8", "rollout.completions_per_prompt=4"] if is_tiny else [])
-
-
-def srt_learner() -> list[str]:
-    """The learner of the preset srt, with the demo's learning rate and number of ranks: its model is small."""
-    section = load_config("srt").learner.model_dump(exclude_unset=True, mode="json")
-    others = {name: value for name, value in section.items() if name not in ("learning_rate", "num_ranks")}
-    return [*(f"learner.{name}={json.dumps(value)}" for name, value in others.items()), "learner.precision=bfloat16"]
+def run_of_srt(root: Path, device: str, is_tiny: bool, *, is_wide: bool = False) -> Figures:
+    """Train the preset `srt` on the largest model that fits, through a save, a resume and a killed engine."""
+    faults = train_through_faults(root, device, is_tiny=is_tiny, is_wide=is_wide)
+    return {**faults, **step_figures(read_metrics(root / "run").to_pylist())}
 
 
 def step_figures(rows: Sequence[Mapping[str, Any]]) -> Figures:
@@ -299,19 +289,25 @@ def serve_vllm(pipe: Connection, settings: Any, requests: Sequence[Any]) -> None
 
 
 _TRAINS_WELL = ("logprob_gap_max <= 0.02", "num_checked_tensors >= 1")
+_SURVIVES = (
+    *_TRAINS_WELL,
+    *("gpu_fill >= 0.8", "steps_after_resume >= 1", "killed_samplers >= 1", "unplanned_restarts <= 0"),
+)
 _PASSES = ("failed <= 0", "passed >= 1")
 _SEVEN_B: dict[str, Any] = {"name": "qwen2.5-7b", "sequences": 16, "tokens": 4096}
 STAGES = {
     "srt-wide": Stage(
-        "the next stage with a sampler over two GPUs and two ranks on two others, weights by NCCL",
-        partial(run_of_demo, is_srt=True, is_wide=True),
-        _TRAINS_WELL,
+        "the srt stage with a sampler on two GPUs and two ranks on two others; its engine dies in an NCCL transfer",
+        partial(run_of_srt, is_wide=True),
+        _SURVIVES,
+        usual_seconds=420.0,
         min_gpus=4,
     ),
     "srt": Stage(
-        "the preset srt in small: its learner, the demo's model",
-        partial(run_of_demo, is_srt=True),
-        _TRAINS_WELL,
+        "the preset srt on the largest model that fits one GPU, with SIGTERM, a resume and a killed engine",
+        run_of_srt,
+        _SURVIVES,
+        usual_seconds=420.0,
     ),
     "tests": Stage(
         "whole runs on the device", partial(gpu_tests, file="test_run_on_gpu.py"), _PASSES, has_cpu_form=False

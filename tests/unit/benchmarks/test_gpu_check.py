@@ -13,10 +13,14 @@ from pathlib import Path
 
 import pytest
 
+from quorum.benchmarks import gpu_faults
 from quorum.benchmarks.gpu_check import code_hash
 from quorum.benchmarks.gpu_stages import ROOT, STAGES, Stage, is_met, step_figures, training_operations
+from quorum.configs.load import load_config
 from quorum.errors import DataError
-from quorum.orchestration.planning.shape import make_shape, model_sizes
+from quorum.orchestration.cluster.machine import Gpu
+from quorum.orchestration.planning.gpu_budget import sampler_memory
+from quorum.orchestration.planning.shape import PUBLISHED, make_shape, model_sizes
 from tests.worker_processes import left_after
 
 FAKE = """
@@ -177,6 +181,16 @@ def test_a_step_with_updates_whose_gap_was_not_measured_meets_no_bound(gap: dict
     assert step_figures([measured, {**times, "learn/num_updates": 1.0, **gap}])["logprob_gap_max"] == float("inf")
     assert step_figures([measured, {**times, "learn/num_updates": 0.0, **gap}])["logprob_gap_max"] == 0.01
     assert step_figures([])["logprob_gap_max"] == float("inf")
+
+
+@pytest.mark.parametrize(("mebibytes", "model"), [(81559, "qwen2.5-3b"), (24564, "qwen2.5-0.5b")])
+def test_srt_stage_fills_the_card_and_needs_the_learner_offloaded(mebibytes: int, model: str) -> None:
+    pytest.importorskip("transformers")
+    overrides = gpu_faults.settings("cuda", is_tiny=False, is_wide=False)
+    assert gpu_faults.largest_shape(overrides, Gpu("GPU", "1", f"{mebibytes} MiB"), 1) == model
+    total = mebibytes * 2**20
+    engine = sampler_memory(load_config("srt", overrides), make_shape(model, PUBLISHED[model]), device_bytes=total)
+    assert engine.offloads_learner and engine.limit_bytes >= 0.79 * total
 
 
 def test_the_page_lists_every_stage_in_order_with_its_bound() -> None:

@@ -1,0 +1,162 @@
+"""The `srt` stages of `make gpu-check`: a run that fills the GPU and goes through a save, a resume and a crash."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from quorum.benchmarks.models import SHAPES, prepare
+from quorum.benchmarks.results import Figures
+from quorum.configs.load import load_config
+from quorum.errors import Interrupted, ResourceError
+from quorum.orchestration.cluster.machine import Gpu, cuda_devices
+from quorum.orchestration.cluster.stack import Stack, StackRequest, own_stack
+from quorum.orchestration.driver.training import train
+from quorum.orchestration.planning.remedies import Hardware, what_is_too_large
+from quorum.orchestration.planning.shape import make_shape
+from quorum.orchestration.records.checkpoint import checkpoint_steps
+from quorum.orchestration.records.run_dir import read_info
+from quorum.rollout.handle import SamplerHandle
+from quorum.signals import StopSignals
+
+CANDIDATES = ("qwen2.5-7b", "qwen2.5-3b", "qwen2.5-1.5b", "qwen2.5-0.5b")
+"""Model shapes to try, the largest first."""
+NUM_STEPS = 3
+POLL_SECONDS = 0.005
+MEMORY_POLL_SECONDS = 1.0
+
+
+def settings(device: str, *, is_tiny: bool, is_wide: bool) -> list[str]:
+    """Return the overrides of the preset `srt` for one colocated GPU or, with `is_wide`, for four dedicated ones.
+
+    Completions are short, so that a step takes seconds. The KV cache is still sized for 1,024 sequences of 4,096
+    tokens, so it fills the GPU. A model with random weights repeats no answer, so the first answer wins ties.
+    """
+    width, prompts, k = 2 if is_wide else 1, *((4, 4) if is_tiny else (32, 32))
+    return [
+        *(f"cluster.device={device}", f"cluster.colocate={device == 'cuda' and not is_wide}"),
+        *("cluster.cpus_per_sampler=1", "cluster.cpus_per_rank=1", f"learner.num_ranks={width}"),
+        *("rollout.num_samplers=1", f"rollout.tensor_parallel_size={width}"),
+        *(f"rollout.prompts_per_step={prompts}", f"rollout.completions_per_prompt={k}"),
+        *("data.max_prompt_tokens=32", "data.prompt_suffix=", "rollout.max_completion_tokens=64"),
+        f"rollout.max_model_len={128 if is_tiny else 4096}",
+        *(
+            "voting.extractor=last_number",
+            "voting.equivalence=exact",
+            "voting.elect.tie=first",
+            "voting.truncated=vote",
+        ),
+        *(f"run.num_steps={NUM_STEPS}", "checkpoint.keep=1", "sync.verify_every=1", "deadlines.sync_seconds=60"),
+        *("report.tensorboard=false", "report.audit=false"),
+    ]
+
+
+def largest_shape(overrides: Sequence[str], gpu: Gpu, num_gpus: int) -> str:
+    """Return the largest of `CANDIDATES` that the planner accepts on these GPUs. Raises ResourceError if none fits."""
+    config = load_config("srt", overrides)
+    hardware = Hardware(gpus=num_gpus, gpu_bytes=gpu.num_bytes or 0.0, host_bytes=gpu.host_bytes or float("inf"))
+    for name in CANDIDATES:
+        if not (problems := what_is_too_large(config, make_shape(name, SHAPES[name]), hardware)):
+            return name
+    raise ResourceError(f"Even {CANDIDATES[-1]} does not fit on {gpu.name}. {' '.join(problems)}")
+
+
+@dataclass
+class Saboteur:
+    """Watches a run from a thread, and causes one fault as soon as a sampler is in the given state."""
+
+    is_due: Callable[[SamplerHandle], bool]
+    cause: Callable[[SamplerHandle], None]
+    num_lost_samplers: int = 0
+    _is_over: threading.Event = field(default_factory=threading.Event)
+
+    @contextmanager
+    def open_stack(self, request: StackRequest, signals: StopSignals) -> Iterator[Stack]:
+        """Start the run's actors, and watch them until the run ends."""
+        with own_stack(request, signals) as stack:
+            assert stack.pool is not None
+            threading.Thread(target=self._watch, args=(stack.pool.samplers,), daemon=True).start()
+            try:
+                yield stack
+            finally:
+                self._is_over.set()
+                self.num_lost_samplers = stack.pool.roster.num_lost
+
+    def _watch(self, samplers: list[SamplerHandle]) -> None:
+        while not self._is_over.wait(POLL_SECONDS):
+            if (sampler := next(filter(self.is_due, list(samplers)), None)) is not None:
+                self.cause(sampler)
+                return
+
+
+def _kill_engine(sampler: SamplerHandle) -> None:
+    """Kill the engine's processes and leave its Ray actor alive, as a CUDA error or an out-of-memory kill does."""
+    import psutil
+
+    assert sampler.info is not None
+    for process in psutil.Process(sampler.info.pid).children(recursive=True):
+        with suppress(psutil.NoSuchProcess):
+            process.kill()
+
+
+@contextmanager
+def _gpu_fill() -> Iterator[list[float]]:
+    """Yield a list to which the used fraction of the fullest GPU is appended every second."""
+    readings: list[float] = []
+    is_over = threading.Event()
+    query = ["nvidia-smi", "--query-gpu=memory.used,memory.total", "--format=csv,noheader,nounits"]
+
+    def watch() -> None:
+        while not is_over.wait(MEMORY_POLL_SECONDS):
+            rows = subprocess.run(query, capture_output=True, text=True, timeout=30, check=True).stdout.splitlines()
+            readings.append(max(float(used) / float(total) for used, total in (row.split(",") for row in rows)))
+
+    if cuda_devices():
+        threading.Thread(target=watch, daemon=True).start()
+    try:
+        yield readings
+    finally:
+        is_over.set()
+
+
+def train_through_faults(root: Path, device: str, *, is_tiny: bool, is_wide: bool) -> Figures:
+    """Train `root / "run"`: stop it with SIGTERM while it generates, resume it, and kill its engine.
+
+    The dedicated layout loses its engine during a weight transfer, and the colocated one during generation. A run
+    recovers from running out of memory by restarting a process, so the figures count all restarts.
+    """
+    overrides, run = settings(device, is_tiny=is_tiny, is_wide=is_wide), root / "run"
+    name = "tiny" if is_tiny else largest_shape(overrides, cuda_devices()[0], 4 if is_wide else 1)
+    overrides += [*prepare(root, SHAPES[name], 256, seed=0, ends=False, device=device), f"run.dir={run}"]
+    if device == "cuda":
+        import torch
+
+        torch.cuda.empty_cache()  # The model was created on the GPU.
+
+    def generates_after_first_step(sampler: SamplerHandle) -> bool:
+        return sampler.version >= 1 and not sampler.is_idle
+
+    def receives_after_first_step(sampler: SamplerHandle) -> bool:
+        return sampler.version >= 1 and sampler.is_in_transfer
+
+    stop = Saboteur(generates_after_first_step, lambda _: os.kill(os.getpid(), signal.SIGTERM))
+    crash = Saboteur(receives_after_first_step if is_wide else generates_after_first_step, _kill_engine)
+    with _gpu_fill() as fill:
+        with suppress(Interrupted):
+            train("srt", overrides, live=False, open_stack=stop.open_stack)
+        saved_steps = max(checkpoint_steps(run), default=0)
+        train(resume=run, live=False, open_stack=crash.open_stack)
+    learner_restarts = read_info(run).incarnation - 1  # The resume is the first new incarnation.
+    return {
+        "model": name,
+        "gpu_fill": max(fill, default=0.0),
+        "steps_after_resume": NUM_STEPS - saved_steps if saved_steps else 0,
+        "killed_samplers": crash.num_lost_samplers,
+        "unplanned_restarts": learner_restarts + stop.num_lost_samplers + max(0, crash.num_lost_samplers - 1),
+    }
