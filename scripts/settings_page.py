@@ -1,4 +1,4 @@
-"""Writes docs/settings.md from the configuration's own types, defaults and descriptions."""
+"""Writes docs/reference/settings.md from the configuration's own types, defaults and descriptions."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from quorum.configs.sections import Ramp  # noqa: E402
 from quorum.orchestration.planning.registries import registries  # noqa: E402
 from quorum.registry import Registry  # noqa: E402
 
-PAGE = ROOT / "docs/settings.md"
+PAGE = ROOT / "docs/reference/settings.md"
 TOP = """# Settings
 
 Every key of a configuration file, by its dotted name: `learner.learning_rate=1e-6` on the command line is

@@ -1,4 +1,4 @@
-"""Stores the curves of an experiment's finished runs in one small Parquet file (see docs/formats.md).
+"""Stores the curves of an experiment's finished runs in one small Parquet file (see docs/reference/formats.md).
 
 The file holds everything that the report needs. An experiment can therefore continue on another machine without the run
 directories, and new collapse detectors can be evaluated on the same runs.

@@ -106,7 +106,7 @@ class EvaluationResult:
     """The output directory, which holds the completions as Parquet files and the scores in `audit/eval.jsonl`."""
     seed: int
     scores: dict[float, dict[str, Any]] = field(default_factory=dict)
-    """The `audit/eval.jsonl` row for each sampling temperature. docs/formats.md describes its fields."""
+    """The `audit/eval.jsonl` row for each sampling temperature. docs/reference/formats.md describes its fields."""
 
 
 def evaluate(

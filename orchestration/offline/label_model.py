@@ -144,7 +144,7 @@ def _provenance(config: RunConfig) -> dict[str, str]:
 
 
 def write_labels(path: Path, rows: Sequence[dict[str, Any]], provenance: dict[str, str]) -> Path:
-    """Atomically write a label table (see docs/formats.md), with `provenance` as its Parquet metadata.
+    """Atomically write a label table (see docs/reference/formats.md), with `provenance` as its Parquet metadata.
 
     Raises:
         StorageError: the write failed.

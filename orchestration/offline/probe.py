@@ -20,7 +20,7 @@ from quorum.types import Role
 
 # ---- The verdict on whether self-training is likely to work, based on the trial's metrics.
 #
-# No labels are needed, because `eval/health` estimates accuracy without them (docs/guard.md). If ground truth is
+# No labels are needed, because `eval/health` estimates accuracy without them. If ground truth is
 # available, the verdict also checks that the majority vote is more accurate than a single completion.
 
 MIN_ANSWERED = 0.5
@@ -78,7 +78,7 @@ class Outlook:
         if self.collapse_step is not None:
             found.append(
                 f"The guard estimates that accuracy falls after {self.collapse_step} steps, and it may not recover. "
-                "Lower learner.learning_rate, or use a collapse mitigation (docs/voting.md)."
+                "Lower learner.learning_rate, or use a collapse mitigation (docs/reference/voting.md)."
             )
         elif self.gain < MIN_GAIN:
             found.append(

@@ -169,7 +169,7 @@ def check_names(names: Iterable[str]) -> None:
     for name in names:
         if name not in METRICS:
             near = nearest(name, METRICS)
-            hint = f"; did you mean {near}?" if near else ". See docs/metrics.md for the valid names."
+            hint = f"; did you mean {near}?" if near else ". See docs/reference/metrics.md for the valid names."
             raise ValueError(f"Metric {name!r} is not registered{hint}")
 
 
@@ -199,7 +199,7 @@ def read_metrics(run_dir: str | Path) -> pa.Table:
     return table.select([*known, *(name for name in table.column_names if name not in known)])
 
 
-# ---- Voting metrics of a step. docs/metrics.md defines each value.
+# ---- Voting metrics of a step. docs/reference/metrics.md defines each value.
 
 REVEALED = ("ground_truth", "table")
 """The label origins that count as supplied labels rather than voted ones (see `data.references`)."""

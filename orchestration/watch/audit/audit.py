@@ -102,7 +102,7 @@ class AuditProcess:
     def wait_for_row(
         self, step: int, role: Role, timeout: float, place: tuple[int, int] = (0, 0)
     ) -> dict[str, Any] | None:
-        """Wait like `wait_for`, but return the audit's complete result row. docs/formats.md lists its columns."""
+        """Wait like `wait_for`, but return the audit's complete result row (see docs/reference/formats.md)."""
         deadline, rows = time.monotonic() + timeout, self._rows[role]
         for passed in [other for other in rows if other[0] < step]:
             del rows[passed]

@@ -1,6 +1,6 @@
 """Scores prompts, training steps and evaluations against ground truth.
 
-Evaluations get avg@n, maj@n and pass@k with bootstrap intervals. docs/metrics.md defines each value.
+Evaluations get avg@n, maj@n and pass@k with bootstrap intervals. docs/reference/metrics.md defines each value.
 """
 
 from __future__ import annotations

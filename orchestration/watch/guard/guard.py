@@ -338,7 +338,7 @@ def _reading_against_best(level: float, metric: str, now: float, best: float, at
     return Reading(level, f"{metric} is {shown[0]}, compared with its best of {shown[1]} at step {at}", at, metric)
 
 
-# ---- The built-in detectors and their default thresholds. docs/guard.md explains what each one detects.
+# ---- The built-in detectors and their default thresholds (see docs/explanation/collapse-detection.md).
 
 
 def _detector_entry(

@@ -8,7 +8,7 @@ from tests.unit.docs.pages import read_page
 
 
 def test_the_page_is_what_the_configuration_says() -> None:
-    assert read_page("settings.md") == page(), "run: python scripts/settings_page.py"
+    assert read_page("reference/settings.md") == page(), "run: python scripts/settings_page.py"
 
 
 def test_every_option_says_what_it_is() -> None:

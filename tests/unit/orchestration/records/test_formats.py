@@ -1,4 +1,4 @@
-"""Tests that docs/formats.md lists every group file column and that docs/metrics.md defines every metric."""
+"""Tests that the reference pages list every column of a group file and define every metric."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 from quorum.orchestration.records.group_table import COMPLETION, GROUP_SCHEMA
 from quorum.orchestration.watch.metrics import METRICS
 
-DOCS = Path(__file__).parents[4] / "docs"
+DOCS = Path(__file__).parents[4] / "docs" / "reference"
 FORMATS, DEFINITIONS = ((DOCS / name).read_text() for name in ("formats.md", "metrics.md"))
 
 
