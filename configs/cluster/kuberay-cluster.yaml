@@ -1,47 +1,47 @@
-# A Ray cluster on Kubernetes for any number of runs (KubeRay 1.6 or newer, Ray 2.60): one group of workers per kind of
-# actor, each with a range of its own. docs/cluster.md says how to use it, and what to change: image, storage class,
-# GPUs. Of a worker, CPUs and GPUs must be whole multiples of what the plan of `quorum train --dry-run` says of a rank,
-# a sampler or a voter.
+# A long-lived Ray cluster for any number of runs. It needs KubeRay 1.6 or newer and Ray 2.60.
+# Learners, samplers and voting workers each have a worker group that scales independently.
+# Set the image and the resource amounts first; docs/cluster.md shows the commands. A worker's CPUs and GPUs should be
+# whole multiples of what `quorum train --dry-run` reports for one rank, sampler or voting worker.
 apiVersion: ray.io/v1
 kind: RayCluster
 metadata:
   name: quorum
 spec:
   rayVersion: "2.60.0"
-  # KubeRay makes a Secret "quorum" with the key auth_token, and gives it to every pod.
+  # KubeRay creates the Secret "quorum" with the key auth_token and passes the token to every pod.
   authOptions:
     mode: token
   enableInTreeAutoscaling: true
   autoscalerOptions:
     version: v2 # Version 1 ignores the groups' labels.
     upscalingMode: Default
-    # A run gives nodes back when it needs fewer samplers; a minute would be shorter than many a step.
+    # Idle pods are removed after this time. Ray's default of one minute is shorter than many training steps.
     idleTimeoutSeconds: 300
   headGroupSpec:
-    # No actor on the head: it holds Ray's own state, the dashboard and the drivers of submitted runs.
+    # The head runs Ray's control plane, the dashboard and the drivers of submitted runs, but no actors.
     rayStartParams:
       num-cpus: "0"
       dashboard-host: "0.0.0.0"
     template:
       metadata:
-        annotations: &stays # consolidating nodes would end every run
+        annotations: &stays # Node consolidation must not evict these pods.
           cluster-autoscaler.kubernetes.io/safe-to-evict: "false"
           karpenter.sh/do-not-disrupt: "true"
       spec:
-        # Longer than Ray's drain below: time for an update and a checkpoint.
+        # This must exceed Ray's drain timeout below, which allows for an update and a checkpoint.
         terminationGracePeriodSeconds: &grace 2550
         containers:
           - name: ray-head
             image: &image registry.example.com/quorum:VERSION
-            # Secrets come from here and from nowhere else: WANDB_API_KEY, HF_TOKEN, MLFLOW_TRACKING_TOKEN.
+            # This Secret provides WANDB_API_KEY, HF_TOKEN and MLFLOW_TRACKING_TOKEN.
             envFrom: &secrets
               - secretRef:
                   name: quorum-secrets
                   optional: true
-            # How long Ray keeps a node that was told to end while something runs on it.
+            # How long Ray keeps a terminating node alive while work still runs on it.
             env: &drain
               - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "2490"}
-            lifecycle: # a head that goes has its runs save and end
+            lifecycle: # Before the head terminates, its runs save a checkpoint and stop.
               preStop:
                 exec:
                   command: [python, -m, quorum.orchestration.jobs.farewell]
@@ -62,7 +62,7 @@ spec:
           - name: shm
             emptyDir: {medium: Memory, sizeLimit: 16Gi}
   workerGroupSpecs:
-    # Ranks stay for the whole run; a rank that is lost is started again from the last checkpoint.
+    # Use stable nodes for learners. If a rank is lost, all ranks restart from the last checkpoint.
     - groupName: learners
       labels: {quorum-role: learner}
       replicas: 1
@@ -85,7 +85,7 @@ spec:
                 requests: {cpu: "32", memory: 256Gi, nvidia.com/gpu: 4}
               volumeMounts: *mounts
           volumes: *volumes
-    # Samplers come and go: `quorum scale`, or rollout.autoscale; their pods may be preemptible.
+    # `quorum scale` and rollout.autoscale resize this group. Its pods may run on preemptible nodes.
     - groupName: samplers
       labels: {quorum-role: sampler}
       replicas: 2
@@ -108,7 +108,7 @@ spec:
                 requests: {cpu: "8", memory: 64Gi, nvidia.com/gpu: 2}
               volumeMounts: *mounts
           volumes: *volumes
-    # Voters need no GPU and no model.
+    # Voting workers need neither a GPU nor the model.
     - groupName: voters
       labels: {quorum-role: voter}
       replicas: 1

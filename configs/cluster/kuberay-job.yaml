@@ -1,14 +1,15 @@
-# One run with a cluster of its own that goes when the run ends (KubeRay 1.6 or newer). The supervisor resumes a driver
-# that dies. backoffLimit makes a new cluster when the job fails, as when the whole cluster is lost; the run goes on
-# from its last checkpoint there, since --resume starts afresh only what was never started. KubeRay does not see why a
-# job failed: a wrong configuration, or a run that its guard ended, is tried again too. 0 turns that off.
+# One run on a dedicated cluster, which is deleted when the run ends. It needs KubeRay 1.6 or newer.
+# The supervisor restarts a failed driver. If the whole job fails, for example because the cluster is lost, KubeRay
+# creates a new cluster up to backoffLimit times, and --resume continues from the last checkpoint.
+# KubeRay does not know why a job failed, so it also retries an invalid configuration or a run that the collapse guard
+# stopped. Set backoffLimit to 0 to disable these retries.
 apiVersion: ray.io/v1
 kind: RayJob
 metadata:
   name: quorum-run
 spec:
-  # The operator itself submits the job and asks how it stands, at port 8265 of the head, which network policies have to
-  # allow. In K8sJobMode a pod follows the log, and a healthy run is ended 30 s after that pod has.
+  # The operator submits and polls the job on port 8265 of the head, so network policies must allow that connection.
+  # K8sJobMode would follow the log from a separate pod, and end a healthy run 30 s after that pod ends.
   submissionMode: HTTPMode
   entrypoint: >-
     python -m quorum.orchestration.jobs.supervisor --run /shared/runs/my-run --retries 3 --resume --
@@ -17,12 +18,12 @@ spec:
     rollout.num_samplers=2 rollout.tensor_parallel_size=2 learner.num_ranks=4
     cluster.sampler_labels.quorum-role=sampler cluster.learner_labels.quorum-role=learner
     cluster.voter_labels.quorum-role=voter
-  # What `quorum status`, `logs` and `stop` know the run by.
+  # `quorum status`, `logs` and `stop` find the run by this metadata.
   metadata:
     quorum_name: my-run
     quorum_run: /shared/runs/my-run
-  # QUORUM_TRUSTED: a new cluster has no record that this job began the run, and so agreed to the models, data and code
-  # that it names.
+  # QUORUM_TRUSTED approves the models, data and code that the run's stored configuration names. A new cluster has no
+  # record that this job created the run, and would otherwise refuse to resume it.
   runtimeEnvYAML: |
     env_vars:
       RAY_JOB_STOP_WAIT_TIME_S: "2490"
@@ -45,11 +46,11 @@ spec:
         dashboard-host: "0.0.0.0"
       template:
         metadata:
-          annotations: &stays # consolidating nodes would end every run
+          annotations: &stays # Node consolidation must not evict these pods.
             cluster-autoscaler.kubernetes.io/safe-to-evict: "false"
             karpenter.sh/do-not-disrupt: "true"
         spec:
-          # Longer than Ray's drain below: time for an update and a checkpoint.
+          # This must exceed Ray's drain timeout below, which allows for an update and a checkpoint.
           terminationGracePeriodSeconds: &grace 2550
           containers:
             - name: ray-head
@@ -58,10 +59,10 @@ spec:
                 - secretRef:
                     name: quorum-secrets
                     optional: true
-              # How long Ray keeps a node that was told to end while something runs on it.
+              # How long Ray keeps a terminating node alive while work still runs on it.
               env: &drain
                 - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "2490"}
-              lifecycle: # a head that goes has its runs save and end
+              lifecycle: # Before the head terminates, its runs save a checkpoint and stop.
                 preStop:
                   exec:
                     command: [python, -m, quorum.orchestration.jobs.farewell]

@@ -1,10 +1,10 @@
-# What all pods of kuberay-cluster.yaml and kuberay-job.yaml share, made first and once: it outlives both.
+# The volume that all pods of kuberay-cluster.yaml and kuberay-job.yaml mount. Create it once; it outlives both.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: quorum-shared
 spec:
-  # Run directories and models: every pod writes there.
+  # Every pod writes to this volume, which holds the run directories and models.
   accessModes: [ReadWriteMany]
   storageClassName: nfs
   resources:

@@ -1,14 +1,14 @@
 #!/bin/bash
-# A run on Slurm: Ray's head and workers by srun, one per node, then `quorum submit`, whose exit code is the job's.
+# Run Quorum on Slurm: start one Ray node per Slurm node, submit the run and exit with its exit code.
 #
 #   sbatch --nodes=4 configs/cluster/slurm.sh my.yaml run.dir=/shared/runs/a rollout.num_samplers=8 learner.num_ranks=8
 #
-# The run directory, the model and this directory are on storage that all nodes share. A job that is requeued or
-# submitted again with the same arguments goes on from the last checkpoint. To end it with a checkpoint:
-# scancel --batch --signal=TERM JOB. Secrets (WANDB_API_KEY, HF_TOKEN) are taken from the environment of sbatch.
+# The run directory, the model and the current directory must be on storage that all nodes share. A job that is requeued
+# or submitted again with the same arguments resumes from the last checkpoint. To stop it with a checkpoint, run
+# `scancel --batch --signal=TERM JOB`. Secrets (WANDB_API_KEY, HF_TOKEN) come from the environment of sbatch.
 #
-# --mem=0 is all memory of the nodes, which --exclusive alone does not give. --no-kill: the job outlives a node that
-# fails, and the run replaces what was on it.
+# --mem=0 requests all memory of each node, which --exclusive alone does not. --no-kill keeps the job alive when a node
+# fails, so that the run can replace the actors that were on it.
 #SBATCH --job-name=quorum
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
@@ -32,12 +32,12 @@ for word in "$@"; do
   [[ $word == run.dir=* ]] && run_dir=${word#run.dir=}
 done
 if [[ $run_dir != /* ]]; then
-  echo "slurm.sh: give run.dir=/path/on/shared/storage, got '${run_dir}'" >&2
+  echo "slurm.sh: run.dir must be an absolute path, got '${run_dir}'. Pass run.dir=/path/on/shared/storage." >&2
   exit 2
 fi
 
 cpus=${SLURM_CPUS_PER_TASK:-1}
-# Since Slurm 22.05 srun does not take --cpus-per-task from the job: a step would have one CPU.
+# Since Slurm 22.05, srun does not inherit --cpus-per-task from the job, and each step would get one CPU.
 export SRUN_CPUS_PER_TASK=$cpus
 gpus=${SLURM_GPUS_ON_NODE:-0}
 port=${RAY_PORT:-$((20000 + SLURM_JOB_ID % 10000))}
@@ -46,7 +46,7 @@ mapfile -t nodes < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
 head=${nodes[0]}
 head_ip=$(srun --nodes=1 --ntasks=1 -w "$head" hostname --ip-address | awk '{print $1}')
 
-# Ray's token of this job alone, in a file that only this user reads; nothing secret is on a command line.
+# Each job gets a new Ray token. It is passed in a private file and never appears on a command line.
 token_dir=${QUORUM_TOKEN_DIR:-$HOME/.quorum}
 export RAY_AUTH_MODE=token RAY_AUTH_TOKEN_PATH="$token_dir/token-$SLURM_JOB_ID"
 # The subshell confines the strict umask, so that the run's files get the user's usual permissions.
@@ -96,23 +96,23 @@ wait_for_nodes() {
   done
 }
 
-# A worker that finds no head in Ray's list of nodes gives up for good.
+# A worker exits without retrying if the head is not yet in Ray's node list.
 wait_for_nodes 1
 for node in "${nodes[@]:1}"; do
   srun --nodes=1 --ntasks=1 --no-kill -w "$node" ray start --block --disable-usage-stats \
     --address="$head_ip:$port" --num-cpus="$cpus" --num-gpus="$gpus" &
   steps+=($!)
 done
-# Ray takes a run before its workers are there; it would be planned for the nodes that happened to be first.
+# Wait for all workers. Otherwise the run would be planned for only those nodes that have joined so far.
 wait_for_nodes "${#nodes[@]}"
 
 name="slurm-$SLURM_JOB_ID"
-# Slurm's warning before the time limit: stop with a checkpoint.
+# Slurm sends SIGTERM 15 minutes before the time limit. Use that time to stop with a checkpoint.
 trap 'quorum stop "$name" --address "$address" --wait 840' TERM
 quorum submit "$@" --resume --name "$name" --retries 3 --address "$address" &
 client=$!
 code=0
 wait "$client" || code=$?
-# A trapped signal ends the first wait; the client ends after the run has.
+# A trapped signal interrupts the first wait. Wait again, because the client exits only after the run has stopped.
 kill -0 "$client" 2> /dev/null && { code=0; wait "$client" || code=$?; }
 exit "$code"

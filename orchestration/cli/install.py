@@ -1,4 +1,4 @@
-"""`quorum install`: the pinned stack into the environment that has Quorum."""
+"""`quorum install`: install the pinned training dependencies into the current Python environment."""
 
 from __future__ import annotations
 
@@ -18,17 +18,22 @@ from quorum.terminal import tell
 
 
 def install(
-    stack: Annotated[str | None, typer.Argument(help="cpu or cuda; as the machine is.", show_default=False)] = None,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Change what is installed without asking.")] = False,
+    stack: Annotated[
+        str | None,
+        typer.Argument(
+            help="cpu or cuda. The default is cuda if the machine has an NVIDIA driver.", show_default=False
+        ),
+    ] = None,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Install without asking for confirmation.")] = False,
 ) -> None:
-    """Install vLLM, DeepSpeed, Ray and what they need, in the versions that Quorum is tested with.
+    """Install vLLM, DeepSpeed, Ray and their dependencies, in the versions that Quorum is tested with.
 
-    Says first which installed packages would change, and what would stop a run here all the same, and asks. It installs
-    into the environment of this command: take one of its own (python3 -m venv).
+    The command lists the installed packages that would change and any problems with this machine, then asks for
+    confirmation. It modifies the current Python environment, so use a dedicated one (python3 -m venv).
     """
     device = stack or ("cuda" if Path("/proc/driver/nvidia").is_dir() else "cpu")
     if device not in LOCKS:
-        raise ConfigError(f"no stack {device!r}; there are: {', '.join(LOCKS)}")
+        raise ConfigError(f"Unknown stack {device!r}. Choose one of: {', '.join(LOCKS)}.")
     if platform.machine() != "x86_64" or sys.platform != "linux" or not (3, 11) <= sys.version_info[:2] <= (3, 12):
         raise ResourceError(
             f"Training needs x86-64 Linux with Python 3.11 or 3.12, but this is {platform.machine()} {sys.platform} "
@@ -41,20 +46,22 @@ def install(
         return
     if not yes:
         if not sys.stdin.isatty():
-            raise ConfigError("nothing was changed: add --yes where nobody can be asked")
-        typer.confirm("Go on?", abort=True)
+            raise ConfigError("Nothing was installed, because there is no terminal to confirm on. Add --yes.")
+        typer.confirm("Continue?", abort=True)
     try:
         for step in stack_install.install(device):
             tell(step, flush=True)
     except InstallError as error:
-        raise ResourceError(f"{error}; see that the package index answers, then run it again") from error
-    tell("Done. `quorum doctor` says what this machine can run.")
+        raise ResourceError(
+            f"{error}. Check that the package index is reachable, then run the command again."
+        ) from error
+    tell("Done. Run `quorum doctor` to check this machine.")
 
 
 def described(device: str, found: list[Change]) -> list[str]:
-    """What would change, for people."""
+    """Return lines that describe the disk space and the package changes that the installation needs."""
     if not found:
-        return [f"The {device} stack is there, in every version."]
+        return [f"The {device} stack is already installed in the pinned versions."]
     changed = [f"  {one.name} {one.before} -> {one.after or 'none'}" for one in found if one.before is not None]
     free = shutil.disk_usage(sys.prefix).free / 1e9
     told = [
@@ -65,6 +72,6 @@ def described(device: str, found: list[Change]) -> list[str]:
 
 
 def stopping(device: str) -> list[str]:
-    """What would stop a run on this machine with the whole stack there, and what mends it."""
+    """Return lines that describe the problems that would prevent training even after the installation, with fixes."""
     found = missing(check_host("cuda" if device == "cuda" else "cpu", pins(device)["torch"]))
-    return ["What would stop a run here all the same:", *(f"  {check}" for check in found)] if found else []
+    return ["These problems would still prevent training:", *(f"  {check}" for check in found)] if found else []

@@ -1,4 +1,4 @@
-"""`quorum submit`: a run as a job of a Ray cluster."""
+"""Commands for runs that are Ray jobs: `quorum submit`, `logs`, `stop`, `status` and `resume`."""
 
 from __future__ import annotations
 
@@ -17,11 +17,16 @@ if TYPE_CHECKING:
     from quorum.orchestration.jobs.client import Job, Jobs, Submission
 
 Retries = Annotated[
-    int, typer.Option("--retries", min=0, help="How often a driver that died goes on from its last checkpoint.")
+    int, typer.Option("--retries", min=0, help="How many times to restart a failed driver from the same checkpoint.")
 ]
 NoWait = Annotated[bool, typer.Option("--no-wait", help="Return once the job is submitted.")]
 DriverCpus = Annotated[
-    float, typer.Option("--driver-cpus", min=0, help="For the driver: with any it may be on every node.")
+    float,
+    typer.Option(
+        "--driver-cpus",
+        min=0,
+        help="CPUs to reserve for the driver. With 0 it runs on the head node; otherwise on any node.",
+    ),
 ]
 Env = Annotated[
     list[str] | None,
@@ -44,27 +49,34 @@ NO_UPLOAD = "none"
 def submit(
     config: Annotated[str, typer.Argument(help="Preset name, or YAML file in the working directory.")],
     overrides: Annotated[
-        list[str] | None, typer.Argument(help="section.field=value; run.dir must be a path that all nodes share.")
+        list[str] | None,
+        typer.Argument(help="Overrides as section.field=value. run.dir must be an absolute path that all nodes share."),
     ] = None,
     address: Address = None,
-    name: Annotated[str | None, typer.Option("--name", help="Of the run; by default its directory's.")] = None,
+    name: Annotated[
+        str | None, typer.Option("--name", help="Name of the run. The default is the name of its directory.")
+    ] = None,
     retries: Retries = 3,
     no_wait: NoWait = False,
     working_dir: Annotated[
-        str, typer.Option("--working-dir", help="Uploaded for all nodes; `none` where they have everything.")
+        str, typer.Option("--working-dir", help="Directory to upload to all nodes, or `none` to upload nothing.")
     ] = ".",
     driver_cpus: DriverCpus = 0.0,
     resume: Annotated[
-        bool, typer.Option("--resume", help="Go on with the run in run.dir if there is one; CONFIG is not read then.")
+        bool,
+        typer.Option(
+            "--resume",
+            help="Continue the run in run.dir or run.copy_to if it exists, using its stored configuration.",
+        ),
     ] = False,
     env: Env = None,
     runtime_env: RuntimeEnvOption = None,
 ) -> None:
-    """Submit a run to a Ray cluster, show its log and end with its exit code. Ctrl-C leaves it running.
+    """Submit a run to a Ray cluster, print its log and exit with its exit code. Ctrl-C leaves the run going.
 
-    A driver that is killed or fails (exit codes 1 and 5) is resumed from the last checkpoint, from each at most
-    --retries times; a job that is lost with its node is submitted again while this command waits, as often. Ray's token
-    and all secrets come from the environment.
+    If the driver is killed or fails with exit code 1 or 5, it resumes from the last checkpoint, at most --retries times
+    per checkpoint. If the job's node is lost while this command waits, the job is submitted again, also at most
+    --retries times. Ray's token comes from your environment. Set all other secrets on the cluster's nodes.
     """
     from quorum.orchestration.jobs.client import Jobs, of_config, require_ray
     from quorum.orchestration.jobs.runtime_env import user_runtime_env
@@ -85,9 +97,9 @@ def submit(
 
 
 def _submit(jobs: Jobs, wanted: Submission, what: str, *, no_wait: bool) -> None:
-    """Ends with the run's exit code, unless nobody waits."""
+    """Submit a run. Unless `no_wait` is set, follow its log and exit with its exit code."""
     job = jobs.submit(wanted)
-    tell(f"submitted {job.id}; {what} {job.run}", flush=True)
+    tell(f"Submitted job {job.id}; {what} {job.run}", flush=True)
     if no_wait:
         tell(next_steps(job))
         return
@@ -103,54 +115,64 @@ def _pop_working_dir(runtime_env: dict[str, Any], option: str | None) -> str | N
 
 
 def uploaded(working_dir: str) -> Path | None:
-    """The directory that --working-dir means."""
+    """Convert the value of --working-dir to a directory, or to None if nothing should be uploaded."""
     if working_dir == NO_UPLOAD:
         return None
     if not Path(working_dir).is_dir():
-        raise ConfigError(f"--working-dir {working_dir} is no directory; give one, or `{NO_UPLOAD}` to upload nothing")
+        raise ConfigError(
+            f"--working-dir {working_dir} is not a directory. Give a directory, or `{NO_UPLOAD}` to upload nothing."
+        )
     return Path(working_dir)
 
 
 def followed(jobs: Jobs, job: Job, resubmit: Submission | None = None, *, order: str = "") -> int:
-    """Show a job's log to its end. Returns the run's exit code; 130 when Ctrl-C ended the showing. `order` is what the
-    job only has a live run do, in words."""
+    """Print a job's log until it ends. Return its exit code, or 130 if the user detaches with Ctrl-C.
+
+    Args:
+        jobs: The connection to the cluster.
+        job: The job to follow.
+        resubmit: The submission to send if the job is lost with its node.
+        order: A description of the request, if the job only passes a request such as scaling to a live run.
+    """
     from quorum.orchestration.jobs.client import follow
 
     try:
         ended = follow(jobs, job, show, resubmit=resubmit)
     except KeyboardInterrupt:
-        told = f" goes on.\n{next_steps(job)}"
+        told = f" is still running.\n{next_steps(job)}"
         if order:
-            told = f": {order} stands; see what became of it with `quorum logs {job.name} --follow`"
-        tell(f"\nrun {job.name}{told}", file=sys.stderr)
+            told = f": {order} remains in effect. Check it with `quorum logs {job.name} --follow`."
+        tell(f"\nRun {job.name}{told}", file=sys.stderr)
         return 130
     if not order:
-        tell(f"run {ended.name} {ended.end}, exit code {ended.exit_code}", flush=True)
+        tell(f"Run {ended.name} {ended.end} (exit code {ended.exit_code}).", flush=True)
     elif ended.exit_code:
-        tell(f"run {job.name}: {order} ended with exit code {ended.exit_code}", flush=True)
+        tell(f"Run {job.name}: {order} ended with exit code {ended.exit_code}.", flush=True)
     if ended.state == "failed" and ended.code is None:
         tell(ended.message, file=sys.stderr)
     return ended.exit_code
 
 
 def show(text: str) -> None:
-    """Print a part of a log as it comes."""
+    """Print a piece of a log immediately."""
     sys.stdout.write(text)
     sys.stdout.flush()
 
 
 def next_steps(job: Job) -> str:
-    """What to call to watch a run and to end it."""
+    """Return a hint with the commands that watch and stop the run."""
     name = job.name
-    return f"watch it: quorum logs {name} --follow; how it stands: quorum status {name}; end it: quorum stop {name}"
+    return f"Follow it with `quorum logs {name} --follow`, or stop it with `quorum stop {name}`."
 
 
 def logs(
-    name: Annotated[str, typer.Argument(help="A submitted run.")],
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on until it ends, with its exit code.")] = False,
+    name: Annotated[str, typer.Argument(help="Name of a submitted run.")],
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Keep printing until the run ends, then exit with its exit code.")
+    ] = False,
     address: Address = None,
 ) -> None:
-    """Print the log of a run's last submission: its driver's output and what became of drivers that died."""
+    """Print the log of a run's last submission, including the driver's output and any restarts."""
     from quorum.orchestration.jobs.client import Jobs
 
     jobs = Jobs(address)
@@ -161,45 +183,47 @@ def logs(
 
 
 def stop(
-    name: Annotated[str, typer.Argument(help="A submitted run.")],
+    name: Annotated[str, typer.Argument(help="Name of a submitted run.")],
     wait: Annotated[
-        float, typer.Option("--wait", min=0, metavar="SECONDS", help="How long to wait until it has ended.")
+        float, typer.Option("--wait", min=0, metavar="SECONDS", help="How long to wait for the run to stop.")
     ] = 600.0,
     address: Address = None,
 ) -> None:
-    """End a submitted run: its driver finishes the update it is in, saves a checkpoint and ends; it is not retried.
+    """Stop a submitted run. It finishes the current update, saves a checkpoint and is not retried.
 
-    `quorum resume` goes on with it. Exit code 4 when it has not ended in time: the order stands.
+    Continue it later with `quorum resume`. If the run is still stopping after --wait, this command exits with code 4
+    and the stop request remains in effect.
     """
     from quorum.orchestration.jobs.client import Jobs
 
     jobs = Jobs(address)
     job = jobs.of_name(name)[-1]
     if not job.is_live:
-        tell(f"run {name} {job.end} already (exit code {job.exit_code})")
+        tell(f"Nothing to stop: run {name} {job.end} (exit code {job.exit_code}).")
         return
     jobs.stop(job.id)
     began = time.monotonic()
     while (job := jobs.job(job.id)).is_live:
         if time.monotonic() - began > wait:
             raise ResourceError(
-                f"run {name} has not ended {wait:g} s after it was told to; the order stands, Ray kills it in the "
-                f"end: see `quorum logs {name}`"
+                f"Run {name} is still stopping after {wait:g} s. Ray will kill it when the grace period ends. See "
+                f"`quorum logs {name}`."
             )
         time.sleep(LOOK_SECONDS)
-    tell(f"run {name} {job.end} after {time.monotonic() - began:.1f} s; go on with it: quorum resume {name}")
+    tell(f"Run {name} {job.end} after {time.monotonic() - began:.1f} s. Continue it with `quorum resume {name}`.")
 
 
 def status(
-    name: Annotated[str | None, typer.Argument(help="A submitted run; left out: all.")] = None, address: Address = None
+    name: Annotated[str | None, typer.Argument(help="Name of a submitted run. Omit it to list all runs.")] = None,
+    address: Address = None,
 ) -> None:
-    """Show how submitted runs stand: state, age, submissions, steps done and directory; of one run every submission."""
+    """Show the state, age, completed steps and directory of all submitted runs, or every submission of one run."""
     from quorum.orchestration.jobs.client import Jobs
 
     jobs = Jobs(address)
     if name is None:
         latest = sorted({job.name: job for job in jobs.all()}.values(), key=lambda job: job.name)
-        tell(submissions(latest) if latest else f"nothing submitted to {jobs.address}")
+        tell(submissions(latest) if latest else f"No runs have been submitted to {jobs.address}.")
         return
     found = jobs.of_name(name)
     tell(submissions(found))
@@ -208,7 +232,7 @@ def status(
 
 
 def submissions(jobs: list[Job]) -> str:
-    """A line for each submission; the run's steps stand at its last one."""
+    """Format a table with one row per submission. Only a run's last submission shows the completed steps."""
     last = {job.name: job.number for job in sorted(jobs, key=lambda job: job.number)}
     rows = [("name", "state", "since", "submission", "code", "steps", "run directory")]
     for job in jobs:
@@ -220,7 +244,7 @@ def submissions(jobs: list[Job]) -> str:
 
 
 def age(job: Job) -> str:
-    """Since it was submitted, or since it ended."""
+    """Format the time since the job ended, or since it was submitted if it is still live."""
     seconds = max(0.0, time.time() - (job.ended or job.started))
     for unit, size in (("d", 86400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * size:
@@ -229,7 +253,7 @@ def age(job: Job) -> str:
 
 
 def steps_done(run: str) -> int | None:
-    """As its metrics say; None where the run directory is not seen from here, or has none yet."""
+    """Return the number of completed steps, or None if the run has no metrics that this machine can read."""
     from quorum.orchestration.cli.top import last_values
 
     try:
@@ -240,36 +264,40 @@ def steps_done(run: str) -> int | None:
 
 
 def details(job: Job) -> list[str]:
-    """What the table has no room for: node, why it ended, how to go on."""
-    lines = [f"job {job.id} on node {job.node[:8]}" if job.node else f"job {job.id}: not placed yet"]
+    """Return the lines below the status table: the job's node, its failure message and how to resume it."""
+    lines = [
+        f"job {job.id} on node {job.node[:8]}" if job.node else f"job {job.id} has not been scheduled on a node yet"
+    ]
     if job.state == "failed":
         lines.append(job.message.strip().splitlines()[-1][:300] if job.message.strip() else "no message")
     if job.state in ("failed", "stopped"):
-        lines.append(f"go on with it: quorum resume {job.name}")
+        lines.append(f"Continue it with `quorum resume {job.name}`.")
     return lines
 
 
 def resume(
-    name: Annotated[str, typer.Argument(help="A submitted run that is over: stopped, failed, or lost with its node.")],
+    name: Annotated[str, typer.Argument(help="Name of a submitted run that was stopped, failed or lost its node.")],
     overrides: Annotated[
-        list[str] | None, typer.Argument(help="section.field=value; operational fields, as for `train --resume`.")
+        list[str] | None,
+        typer.Argument(help="Overrides as section.field=value, limited to those that `train --resume` accepts."),
     ] = None,
     address: Address = None,
     retries: Retries = 3,
     no_wait: NoWait = False,
     working_dir: Annotated[
-        str | None, typer.Option("--working-dir", help="Uploaded for all nodes; `none` where they have everything.")
+        str | None, typer.Option("--working-dir", help="Directory to upload to all nodes, or `none` to upload nothing.")
     ] = None,
     driver_cpus: DriverCpus = 0.0,
     env: Env = None,
     runtime_env: RuntimeEnvOption = None,
 ) -> None:
-    """Submit a run again, from its last checkpoint; the groups finished since then are taken from its log.
+    """Resume a submitted run from its last checkpoint. Groups generated since then are reused from the run's log.
 
-    Where a directory was uploaded for it, the current one is uploaded if it holds the run's CONFIG file; otherwise say
-    which with --working-dir. Where none was, none is.
+    If the run was submitted with an upload, the current directory is uploaded again, provided that it contains the
+    run's CONFIG file. Otherwise, choose a directory with --working-dir. The earlier --env and --runtime-env still
+    apply.
 
-    A cluster that was started anew knows no names: `quorum submit CONFIG run.dir=... --resume` goes on there.
+    A new cluster knows no run names. There, use `quorum submit CONFIG run.dir=... --resume`.
     """
     from quorum.orchestration.jobs.client import Jobs, directory_to_upload, of_job
     from quorum.orchestration.jobs.runtime_env import user_runtime_env
@@ -283,5 +311,5 @@ def resume(
     wanted = of_job(
         before, overrides or [], retries=retries, working_dir=chosen, driver_cpus=driver_cpus, runtime_env=environment
     )
-    tell(f"uploads {chosen.resolve()}" if chosen is not None else "uploads nothing", flush=True)
-    _submit(jobs, wanted, "goes on with", no_wait=no_wait)
+    tell(f"Uploading {chosen.resolve()}" if chosen is not None else "Uploading nothing.", flush=True)
+    _submit(jobs, wanted, "resuming", no_wait=no_wait)

@@ -1,4 +1,4 @@
-"""`quorum train`: start a run, or continue one."""
+"""`quorum train`: start or resume a training run."""
 
 from __future__ import annotations
 
@@ -21,35 +21,41 @@ if TYPE_CHECKING:
 def train(
     config: Annotated[
         str | None,
-        typer.Argument(help="Preset name (demo, srt) or YAML file. --resume needs none, nor do settings that say all."),
+        typer.Argument(
+            help="Preset name (demo, srt) or YAML file. Optional with --resume, or when overrides set every required "
+            "setting."
+        ),
     ] = None,
     overrides: Annotated[
         list[str] | None,
-        typer.Argument(help="section.field=value, e.g. learner.learning_rate=1e-6 data.train.0.path=p.jsonl"),
+        typer.Argument(
+            help="Overrides as section.field=value, such as learner.learning_rate=1e-6 data.train.0.path=p.jsonl"
+        ),
     ] = None,
     resume: Annotated[
         str | None,
         typer.Option(
             "--resume",
             metavar="RUN",
-            help="Go on with this run: path, name under runs/, or URL of its copy (run.copy_to). Overrides may follow.",
+            help="Resume a run, given as a path, a name under runs/ or the URL of its copy (run.copy_to). Overrides "
+            "may follow.",
         ),
     ] = None,
     dry_run: Annotated[
         bool,
         typer.Option(
-            "--dry-run", help="Check everything, print resolved configuration and resource plan, start nothing."
+            "--dry-run", help="Run the checks and print the resolved configuration and resource plan, without training."
         ),
     ] = False,
 ) -> None:
-    """Train a model on unlabeled prompts: it answers k times, the majority is the label, agreement the reward.
+    """Train a model on unlabeled prompts by rewarding the completions that agree with the majority answer.
 
-    Writes a run directory (run.dir): groups as Parquet, metrics, checkpoints, audit, model/ and report.html.
-    Ends with what happened, in words, and a RESULT line. Ctrl-C or SIGTERM saves a checkpoint first.
+    The run directory (run.dir) receives the rollouts as Parquet, metrics, checkpoints, audit results, model/ and
+    report.html. The command ends with a summary and a RESULT line. Ctrl-C and SIGTERM save a checkpoint before exiting.
     """
     words = list(overrides or [])
     if config is not None and "=" in config and not Path(config).is_file():
-        # Behind --resume RUN, and where settings say all, there is no CONFIG argument.
+        # CONFIG is optional, so the first positional argument may already be an override.
         words, config = [config, *words], None
     if resume is not None:
         with nothing_begun():
@@ -58,7 +64,7 @@ def train(
         with nothing_begun():
             _print_plan(config, words, resume)
         return
-    if sys.stderr.isatty():  # the first words of a run take a while
+    if sys.stderr.isatty():  # The imports and checks delay the run's first output.
         say("checking configuration, model and data")
     with nothing_begun():
         from quorum.orchestration.driver.training import train as run_training

@@ -1,9 +1,10 @@
-"""The process that copies a run into a store beside training, and the driver's handle on it.
+"""The background process that copies a run to a remote store (`run.copy_to`), and the driver's handle on it.
 
-    python -m quorum.orchestration.driver.copying RUN_DIR URL            copy what is there now, then end
-    python -m quorum.orchestration.driver.copying RUN_DIR URL --follow   go on until stdin says "finish" or closes
+    python -m quorum.orchestration.driver.copying RUN_DIR URL            copy the current files and exit
+    python -m quorum.orchestration.driver.copying RUN_DIR URL --follow   copy until stdin says "finish" or closes
 
-A store that is gone ends nothing: the run is told once, and copying is tried again until it works.
+A store outage does not interrupt training. It is logged once, and copying is retried until it works. Only an incomplete
+final upload fails the run.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ _LOG = logging.getLogger(__name__)
 COMMAND = "python -m quorum.orchestration.driver.copying"
 FINISH = b"finish\n"
 ROUND_SECONDS = 20.0
-"""Between two looks for something new."""
+"""Time between two scans for new files."""
 RETRY_SECONDS = 2.0
-"""After a failure; doubled each time up to ROUND_SECONDS."""
+"""Delay after a failure. It doubles with each further failure, up to `ROUND_SECONDS`."""
 PROGRESS = "progress "
 """Prefix of the lines by which the process tells the driver how many more bytes it has sent."""
 PROGRESS_SECONDS = 0.1
@@ -46,14 +47,14 @@ MAX_FINAL_RESTARTS = 3
 PENDING_FILE = ".upload-pending"
 """This file exists in the run directory from the start of copying until the final upload is complete."""
 LOG_FILE = "copying.log"
-"""In the run directory: what the process said besides, normally nothing."""
+"""The file in the run directory that receives the process's standard error. It is normally empty."""
 
 
 class CopyProcess:
-    """A running copy of a run. It ends with the driver, which closes its stdin; killed, it is started again."""
+    """Handle on the copying process. The process is restarted if it dies, and it exits when the driver does."""
 
     def __init__(self, run: Path, url: str) -> None:
-        """Start it; does not wait for it. Raises StorageError where its log cannot be written."""
+        """Start the process without waiting for it. Raise StorageError if its log file cannot be written."""
         self._run, self._words = run, [str(run), url]
         self._is_finishing, self._is_over = threading.Event(), threading.Event()
         self._is_complete = False
@@ -194,21 +195,21 @@ def copying(config: RunConfig, run: Path, phase: Callable[[str, str], None]) -> 
 
 
 def follow(mirror: Mirror, url: str, finish: threading.Event) -> None:
-    """Copy round after round until one that began after `finish` is done. Tells each failure's beginning and end."""
+    """Copy repeatedly, until a round that started after `finish` was set succeeds. Report each outage and recovery."""
     wait, is_failing = RETRY_SECONDS, False
     while True:
         is_last = finish.is_set()
         try:
             mirror.copy()
-        except Exception as error:  # noqa: BLE001 - whatever a store's library raises, the run goes on
+        except Exception as error:  # noqa: BLE001 - Storage libraries raise arbitrary exception types.
             if not is_failing:
-                _tell(f"copying to {url} fails and is tried again, the run goes on: {first_line(error)}")
+                _tell(f"Copying to {url} failed and will be retried: {first_line(error)}")
             is_failing = True
             time.sleep(RETRY_SECONDS if is_last else wait)
             wait = min(2 * wait, ROUND_SECONDS)
             continue
         if is_failing:
-            _tell(f"copying to {url} works again")
+            _tell(f"Copying to {url} works again.")
         wait, is_failing = RETRY_SECONDS, False
         if is_last:
             return
@@ -216,7 +217,7 @@ def follow(mirror: Mirror, url: str, finish: threading.Event) -> None:
 
 
 def _tell(text: str) -> None:
-    """To the driver."""
+    """Send a line to the driver."""
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
 
@@ -235,15 +236,15 @@ class _ProgressReporter:
 
 
 def _await_order(finish: threading.Event, mirror: Mirror) -> None:
-    """Set `finish` when the driver says so; end at once when it is gone, for its successor copies too."""
-    while os.read(sys.stdin.fileno(), len(FINISH)):  # no buffer: its lock would be held when the process ends
+    """Set `finish` when the driver requests it. Exit if the driver dies, because its successor will copy too."""
+    while os.read(sys.stdin.fileno(), len(FINISH)):  # Unbuffered, because a buffer's lock would be held at exit.
         mirror.forget_failures()
         finish.set()
     os._exit(1)
 
 
 def main(arguments: list[str]) -> int:
-    """Be the copying process; returns the exit code."""
+    """Run the copying process and return its exit code."""
     flags, words = [a for a in arguments if a.startswith("-")], [a for a in arguments if not a.startswith("-")]
     if len(words) != 2 or set(flags) - {"--follow"}:
         sys.stderr.write(f"usage: {COMMAND} RUN_DIR URL [--follow]\n")

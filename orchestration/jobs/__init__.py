@@ -1,1 +1,1 @@
-"""Runs as jobs of a Ray cluster: submitted, watched, stopped and resumed by name, retried when their driver fails."""
+"""Submit runs as Ray jobs, then watch, stop and resume them by name. A job restarts its driver after a failure."""

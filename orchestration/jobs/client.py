@@ -1,6 +1,6 @@
-"""Runs submitted to Ray's job server: what is sent, how a run stands, and following it to its end.
+"""Client for Ray's job server: build a run's submission, query its state and follow its log.
 
-Every call is bounded, every failure says what to do.
+Every call to the server has a timeout.
 """
 
 from __future__ import annotations
@@ -32,23 +32,23 @@ from quorum.orchestration.jobs.upload_checks import HOW_TO_EXCLUDE, NOT_UPLOADED
 from quorum.orchestration.planning.registries import load_run_config
 from quorum.orchestration.records.run_dir import COMMIT, commit, resolve_run
 
-# ---- Names of submitted runs: what they may look like, and the ids of their submissions.
+# ---- Names of submitted runs
 
 _ALLOWED = re.compile(r"[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?")
 
 
 def check_name(name: str) -> str:
-    """`name`, when it can be one: it becomes part of ids and of URLs. Raises ConfigError."""
+    """Return `name` if it is safe to use in job IDs and URLs. Raise ConfigError otherwise."""
     if not _ALLOWED.fullmatch(name):
         raise ConfigError(
-            f"{name!r} cannot be the name of a run: use at most 63 lower-case letters, digits, '.', '_' and '-', "
-            "first and last a letter or a digit (--name NAME)"
+            f"{name!r} is not a valid run name. Pass --name NAME with at most 63 lower-case letters, digits, '.', '_' "
+            "and '-', starting and ending with a letter or digit."
         )
     return name
 
 
 def name_of_dir(run_dir: str) -> str:
-    """A name made of the last part of a run directory; the caller checks it."""
+    """Derive a run name from the last component of a run directory. The caller validates it with `check_name`."""
     return re.sub(r"[^a-z0-9._-]+", "-", run_dir.rstrip("/").rpartition("/")[2].lower()).strip("-._")
 
 
@@ -56,12 +56,13 @@ def name_of_dir(run_dir: str) -> str:
 
 T = TypeVar("T")
 CALL_SECONDS, SUBMIT_SECONDS = 30.0, 600.0
-"""For an answer, and for a working directory to be uploaded."""
+"""Timeouts for an ordinary request and for a submission, which includes uploading the working directory."""
 ADDRESS_VARIABLES = ("RAY_API_SERVER_ADDRESS", "RAY_ADDRESS")
 NAME, RUN, WORDS, NUMBER = "quorum_name", "quorum_run", "quorum_words", "quorum_number"
 DEADLINES, CHANGES = "quorum_deadlines", "quorum_changes"
-"""Keys of a job's metadata: name, run directory, `train`'s words as JSON, number of the submission, and as JSON the
-deadlines in seconds that a driver told to stop may use up, and `Submission.changes`."""
+"""Keys in a job's metadata. They hold the run name, the run directory, the arguments of `quorum train` as JSON, the
+submission number, `Submission.deadlines` as JSON and `Submission.changes` as JSON.
+"""
 RUNTIME_ENV = "quorum_runtime_env"
 """Metadata key for `Submission.runtime_env`, stored as JSON so that `quorum resume` can send it again."""
 ENDED = ("succeeded", "failed", "stopped")
@@ -69,46 +70,46 @@ SUPERVISOR = ("python", "-m", "quorum.orchestration.jobs.supervisor")
 _LOST = ("JOB_SUPERVISOR_ACTOR_DIED", "JOB_SUPERVISOR_ACTOR_UNKNOWN_FAILURE")
 _KILLED = 137
 _RAY_LINES = re.compile(r"^.* job_manager\.py:\d+ -- (Runtime env is setting up|Running entrypoint).*(\n|\Z)", re.M)
-"""Ray's own at the head of each log: they say nothing of the run."""
+"""Matches the lines that Ray itself writes at the start of every job log."""
 _SERVER_ERROR = re.compile(r"[^:]*status code 5\d\d")
 _TOO_LARGE = re.compile(r"[^:]*status code 413")
 
 
 @dataclass(frozen=True, slots=True)
 class Submission:
-    """What is sent to the cluster for one run."""
+    """Everything that is sent to the cluster to start or resume one run."""
 
     name: str
     run: str
-    """Run directory, absolute."""
+    """The absolute path of the run directory."""
     words: tuple[str, ...]
-    """CONFIG and overrides of `train`."""
+    """The CONFIG argument and the overrides for `quorum train`."""
     retries: int
-    """How often a driver that died is started again by the job itself."""
+    """How many times the job restarts a failed driver from the same checkpoint."""
     working_dir: str | None
-    """Uploaded for driver and actors; None: the nodes have Quorum and the configuration."""
+    """The directory to upload for the driver and the actors. None means that the nodes already have everything."""
     resume: bool = False
-    """The run may have been started before; the overrides among `words` change how it goes on."""
+    """Whether to continue the run if it exists. The overrides in `words` then apply to the resumed run."""
     again: bool = False
-    """It was submitted before with these words, which count only if it never began."""
+    """Whether the run was submitted with the same `words` before. They then apply only if the run never started."""
     overrides: tuple[str, ...] = ()
-    """For the resumed run."""
+    """Additional overrides that apply to every driver of this job, including resumed ones."""
     env: Mapping[str, str] = field(default_factory=dict)
     deadlines: Mapping[str, float] = field(default_factory=dict)
-    """That the time to stop was made of, in seconds; for `Job.deadlines`."""
+    """The timeouts, in seconds, from which the job's grace period for stopping was computed."""
     driver_cpus: float = 0.0
-    """That the supervisor takes of a node: with any it may be placed on every node, with none it is on the head."""
+    """CPUs to reserve for the driver. With 0, Ray runs it on the head. Otherwise Ray may choose any node."""
     runtime_env: Mapping[str, Any] = field(default_factory=dict)
     """The user's Ray runtime environment. Its variables take precedence over `env`."""
 
     @property
     def changes(self) -> tuple[str, ...]:
-        """Overrides that a run which was started before has only from this submission."""
+        """The overrides that this submission adds to an existing run's stored configuration."""
         return (*(overrides_of(self.words) if self.resume else ()), *self.overrides)
 
     @property
     def entrypoint(self) -> str:
-        """The shell command that supervises the run."""
+        """The shell command that starts the run's supervisor."""
         sets = [f"--set={override}" for override in self.overrides]
         known = ["--resume"] if self.resume else ["--again"] if self.again else []
         options = ["--run", self.run, "--name", self.name, "--retries", str(self.retries), *known, *sets]
@@ -117,7 +118,7 @@ class Submission:
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One submission of a run, as Ray tells it."""
+    """The state of one submission, as reported by Ray."""
 
     id: str
     name: str
@@ -125,21 +126,21 @@ class Job:
     words: tuple[str, ...]
     number: int
     state: str
-    """pending, running, succeeded, failed or stopped"""
+    """One of pending, running, succeeded, failed and stopped."""
     message: str
     error: str
-    """Ray's kind of error; empty without one."""
+    """Ray's error type, or an empty string if there is none."""
     code: int | None
-    """Exit code of the entry point."""
+    """The entry point's exit code, or None if it has not exited."""
     started: float
-    """Unix time in seconds."""
+    """The Unix time of the submission, in seconds."""
     ended: float | None
     node: str
-    """Id of the node that the driver is on; empty before it starts."""
+    """The ID of the driver's node, or an empty string before the driver starts."""
     sent_env: Mapping[str, Any]
     """The runtime environment as Ray holds it, with URIs in place of the uploaded directories."""
     deadlines: Mapping[str, float]
-    """Of the run, in seconds, those that `quorum stop` waits for; empty where they were not sent."""
+    """See `Submission.deadlines`. It is empty for jobs that `quorum submit` did not create."""
     changes: tuple[str, ...] = ()
     """See `Submission.changes`."""
     runtime_env: Mapping[str, Any] = field(default_factory=dict)
@@ -156,17 +157,17 @@ class Job:
 
     @property
     def end(self) -> str:
-        """How it ended, to be put after the run's name: "has failed"."""
+        """A phrase such as "has failed" that says how the job ended. It follows the run's name in messages."""
         return "was stopped" if self.state == "stopped" else f"has {self.state}"
 
     @property
     def is_lost(self) -> bool:
-        """Whether supervisor and driver are gone with their node, or were killed together."""
+        """Whether the supervisor itself was killed or lost with its node, so that nothing will restart the driver."""
         return self.state == "failed" and (self.error in _LOST or self.code in (_KILLED, -9))
 
     @property
     def exit_code(self) -> int:
-        """Of the run, as `quorum train` would have given it: 143 after `stop`, 5 when it was lost."""
+        """The exit code that `quorum train` would have returned. It is 143 for a stopped job and 5 if Ray has none."""
         if self.state == "stopped":
             return 143
         if self.code is not None and self.code >= 0:
@@ -175,11 +176,15 @@ class Job:
 
 
 class Jobs:
-    """The submitted runs of a cluster."""
+    """A connection to one cluster's job server, for managing the runs submitted there."""
 
     def __init__(self, address: str | None = None) -> None:
-        """Connect to a dashboard, http://HOST:8265; None takes RAY_API_SERVER_ADDRESS or RAY_ADDRESS. Raises
-        ConfigError without any address, ResourceError where nobody answers or Ray's token is missing or wrong."""
+        """Connect to the job server at http://HOST:8265. None selects RAY_API_SERVER_ADDRESS or RAY_ADDRESS.
+
+        Raises:
+            ConfigError: No address was given or found in the environment.
+            ResourceError: Ray is not installed, the server is unreachable, or Ray's token is missing or wrong.
+        """
         self.address = _address(address)
         require_ray()
         use_token()
@@ -187,7 +192,7 @@ class Jobs:
             self._client = self._ask(lambda: _client(self.address))
 
     def submit(self, wanted: Submission) -> Job:
-        """Start a run. Raises ConfigError when one of the same name or in the same directory is not over."""
+        """Submit a run. Raise ConfigError if a run with the same name or directory is still pending or running."""
         before = self.all()
         for job in before:
             if job.name == wanted.name or job.run == wanted.run:
@@ -197,7 +202,7 @@ class Jobs:
         metadata |= {DEADLINES: json.dumps(dict(wanted.deadlines)), CHANGES: json.dumps(wanted.changes)}
         metadata[RUNTIME_ENV] = json.dumps(dict(wanted.runtime_env))
         return self._send(
-            f"quorum-{wanted.name}-{number}",  # Ray takes each id once: of two clients that submit it at once one fails
+            f"quorum-{wanted.name}-{number}",  # IDs are unique, so only one of two simultaneous clients succeeds.
             wanted.entrypoint,
             metadata,
             working_dir=wanted.working_dir,
@@ -206,18 +211,18 @@ class Jobs:
         )
 
     def require_over(self, job: Job) -> None:
-        """Raise ConfigError where a submission is not over."""
+        """Raise ConfigError if the job is still pending or running."""
         if job.is_live:
             raise ConfigError(
-                f"run {job.name!r} is {job.state} at {self.address} (run directory {job.run}): follow it with "
-                f"`quorum logs {job.name} --follow`, end it with `quorum stop {job.name}`, or choose another "
-                "--name and run.dir"
+                f"Run {job.name!r} is {job.state} at {self.address}, in the directory {job.run}. Follow it with "
+                f"`quorum logs {job.name} --follow`, stop it with `quorum stop {job.name}`, or choose another --name "
+                "and run.dir."
             )
 
     def run_command(self, job: Job, entrypoint: str, label: str) -> Job:
-        """Start a command of `quorum` on the cluster beside a live run, with the run's own code.
+        """Start a shell command as a separate job, with the same code and runtime environment as the live `job`.
 
-        It is in no list; what is returned has the run's name all the same.
+        The new job has `label` in its ID, and `all` does not list it. The result carries the run's name and directory.
         """
         new_id = f"{job.id}-{label}-{os.urandom(4).hex()}"
         sent = self._send(new_id, entrypoint, {}, working_dir=job.working_dir, runtime_env=job.sent_env, cpus=0)
@@ -267,51 +272,54 @@ class Jobs:
         return self.job(new_id)
 
     def all(self) -> list[Job]:
-        """Submissions of runs, oldest first; other jobs of the cluster are left out."""
+        """Return the submissions of all Quorum runs, oldest first. The cluster's other jobs are omitted."""
         found = [_job(details) for details in self._ask(self._client.list_jobs)]
         return sorted((job for job in found if job.name), key=lambda job: (job.started, job.number))
 
     def of_name(self, name: str) -> list[Job]:
-        """Submissions of one run, oldest first. Raises ConfigError with the nearest names when there are none."""
+        """Return one run's submissions, oldest first. Raise ConfigError with similar names if there are none."""
         every = self.all()
         found = sorted((job for job in every if job.name == name), key=lambda job: job.number)
         if not found:
             names = sorted({job.name for job in every})
             if not names:
                 raise ConfigError(
-                    f"no run {name!r} at {self.address}: nothing was submitted there with `quorum submit`"
+                    f"There is no run {name!r} at {self.address}: nothing was submitted there with `quorum submit`."
                 )
             near = ", ".join(difflib.get_close_matches(name, names, 3, 0.4) or names[:3])
-            raise ConfigError(f"no run {name!r} at {self.address}; did you mean {near}? `quorum status` lists all")
+            raise ConfigError(
+                f"There is no run {name!r} at {self.address}. Did you mean {near}? `quorum status` lists all runs."
+            )
         return found
 
     def job(self, job_id: str) -> Job:
-        """How a submission stands."""
+        """Return the current state of a submission."""
         return _job(self._ask(lambda: self._client.get_job_info(job_id)))
 
     def log(self, job_id: str) -> str:
-        """All that a submission has written so far. ResourceError too while its node is not reached."""
+        """Return a submission's whole log. Raise ResourceError if the server or the job's node is unreachable."""
         return _RAY_LINES.sub("", str(self._ask(lambda: self._client.get_job_logs(job_id))))
 
     def stop(self, job_id: str) -> bool:
-        """Have a submission end; does not wait. Returns whether it was running."""
+        """Ask Ray to stop a submission, without waiting. Return whether it was running."""
         return bool(self._ask(lambda: self._client.stop_job(job_id)))
 
     def _ask(self, call: Callable[[], T], seconds: float = CALL_SECONDS) -> T:
         import ray.exceptions
 
         try:
-            return run_within(seconds, call, "an answer of Ray's job server")
+            return run_within(seconds, call, "a response from Ray's job server")
         except ray.exceptions.AuthenticationError as exc:
             raise ResourceError(
-                f"Ray's job server at {self.address} asks for its token ({first_line(exc)}): set RAY_AUTH_MODE=token "
-                "and RAY_AUTH_TOKEN_PATH (a file) or RAY_AUTH_TOKEN in the environment, by default ~/.ray/auth_token"
+                f"Ray's job server at {self.address} requires a valid token ({first_line(exc)}). Set "
+                "RAY_AUTH_MODE=token, and provide the token in ~/.ray/auth_token, in the file that "
+                "RAY_AUTH_TOKEN_PATH names, or in RAY_AUTH_TOKEN."
             ) from exc
         except (ConnectionError, OSError, TimeoutError) as exc:
             raise ResourceError(
-                f"Ray's job server at {self.address} is not reached ({first_line(exc)[:300]}): give --address "
-                "http://HEAD:8265 of a Ray with its dashboard (`ray start --head`), through `kubectl port-forward "
-                "service/NAME-head-svc 8265` on Kubernetes"
+                f"Cannot reach Ray's job server at {self.address} ({first_line(exc)[:300]}). Pass --address "
+                "http://HEAD:8265 for a head node that runs the dashboard. On Kubernetes, first run `kubectl "
+                "port-forward service/NAME-head-svc 8265`."
             ) from exc
         except (RuntimeError, ValueError) as exc:
             raise _refused(self.address, exc) from exc
@@ -329,32 +337,33 @@ def require_ray() -> None:
 def _refused(address: str, exc: Exception) -> Exception:
     text = " ".join(str(exc).split())
     if "already exists" in text:
-        return ConfigError(f"the same run was submitted to {address} at the same time; `quorum status` shows it")
+        return ConfigError(f"Another client submitted the same run to {address} just now. See `quorum status`.")
     if _TOO_LARGE.match(text):
         return ConfigError(
-            f"the working directory is larger than {address}, or a proxy before it, takes ({text[:200]}). "
+            f"The working directory is too large for {address} or a proxy in front of it ({text[:200]}). "
             f"{HOW_TO_EXCLUDE}"
         )
     if _SERVER_ERROR.match(text):
         return ResourceError(
-            f"Ray's job server at {address} failed ({text[:600]}): try again; if it stays so, see dashboard.log in "
-            "/tmp/ray/session_latest/logs of the head node"
+            f"Ray's job server at {address} failed ({text[:600]}). Try again. If the error persists, see "
+            "/tmp/ray/session_latest/logs/dashboard.log on the head node."
         )
-    return DataError(f"Ray's job server at {address} refused: {text[:600]}")
+    return DataError(f"Ray's job server at {address} refused the request: {text[:600]}")
 
 
 def _address(given: str | None) -> str:
     found = given or next((value for name in ADDRESS_VARIABLES if (value := os.environ.get(name))), "")
     if not found:
         raise ConfigError(
-            "no cluster to ask: give --address http://HEAD:8265, or set RAY_ADDRESS; `quorum train` needs none"
+            "No cluster address was given. Pass --address http://HEAD:8265 or set RAY_ADDRESS. To train on this "
+            "machine, use `quorum train`."
         )
     return found if "://" in found or found == "auto" or not given else f"http://{found}"
 
 
 @contextmanager
 def _without_variables(is_given: bool) -> Iterator[None]:
-    """Ray lets its variables overrule an address that was given; a command line means what it says."""
+    """Hide Ray's address variables if an address was given explicitly, because Ray would prefer the variables."""
     taken = {name: os.environ.pop(name) for name in ADDRESS_VARIABLES if is_given and name in os.environ}
     try:
         yield
@@ -366,7 +375,7 @@ def _client(address: str) -> Any:
     from ray.job_submission import JobSubmissionClient
 
     for name in ("ray.dashboard.modules.dashboard_sdk", "ray._private.runtime_env"):
-        logging.getLogger(name).setLevel(logging.ERROR)  # ten lines on what was packed and left out
+        logging.getLogger(name).setLevel(logging.ERROR)  # Hide Ray's notes about packing the upload.
     return JobSubmissionClient(address)
 
 
@@ -392,14 +401,16 @@ def _job(details: Any) -> Job:
     )
 
 
-# ---- What a run's submission consists of, checked before anything is sent.
+# ---- Building and validating submissions
 
 STOP_DEADLINES = ("learn_seconds", "save_seconds", "stop_seconds")
-"""That a driver told to stop may use up. The first bounds a micro-batch and not the update that it finishes, the second
-a disk's silence and not the checkpoint: what is allowed for both is a guess, and what takes longer is cut off and done
-again."""
+"""The timeouts that add up to the grace period of a stopping driver.
+
+The sum is an estimate. `learn_seconds` limits one micro-batch and `save_seconds` limits a stall, so a whole update and
+checkpoint can take longer. Work that is cut off is repeated after a resume.
+"""
 STOP_SPARE_SECONDS = 60
-"""Beyond them, before Ray kills the driver."""
+"""Extra time on top of those timeouts before Ray kills the driver."""
 
 
 def of_config(
@@ -413,23 +424,27 @@ def of_config(
     resume: bool = False,
     runtime_env: Mapping[str, Any] | None = None,
 ) -> Submission:
-    """The submission of a new run.
+    """Build and validate the submission of a run from its configuration.
 
     Args:
-        config: preset name or YAML file; a file must be in the working directory, or absolute without one.
-        name: of the run; None takes the last part of run.dir.
-        working_dir: uploaded to every node; None uploads nothing.
-        retries, driver_cpus: see `Submission`.
-        resume: go on with the run that the directory holds, if any, with these overrides and its own configuration.
+        config: A preset name or YAML file. A file must be inside `working_dir`, or have an absolute path if nothing is
+            uploaded.
+        overrides: Entries of the form `section.field=value`.
+        name: The run's name. None derives it from run.dir.
+        retries: See `Submission.retries`.
+        working_dir: The directory to upload to every node, or None to upload nothing.
+        driver_cpus: See `Submission.driver_cpus`.
+        resume: Continue the run in run.dir if there is one, with its stored configuration and these overrides.
+        runtime_env: The user's Ray runtime environment.
 
     Raises:
-        ConfigError: the configuration, the name or a path cannot be used on a cluster, or a value holds a secret.
+        ConfigError: The configuration, the name or a path cannot be used on a cluster, or a value contains a secret.
     """
     resolved = load_run_config(config, overrides)
     check_run_dir(resolved.run.dir)
     words = [_checked_config_name(resolved, config, working_dir, runtime_env or {}), *overrides]
     if resolved.cluster.address == "local":
-        words.append("cluster.address=auto")  # a job's driver belongs to the cluster that it was submitted to
+        words.append("cluster.address=auto")  # Use the cluster that runs the job.
     refuse_secrets({"configuration": resolved.model_dump(mode="json"), "command line": words, "--name": name or ""})
     deadlines = _stop_deadlines(resolved.deadlines)
     return Submission(
@@ -455,12 +470,13 @@ def of_job(
     driver_cpus: float,
     runtime_env: Mapping[str, Any] | None = None,
 ) -> Submission:
-    """The submission that goes on with the run of an earlier one; see `of_config`.
+    """Build the submission that resumes the run of an earlier job. The arguments are those of `of_config`.
 
-    Overrides are checked against the schema; against the run's own configuration its driver does it.
+    `runtime_env` is merged into the earlier job's. The overrides are checked only against the schema here, because the
+    client may not see the run directory. The driver checks them against the stored configuration.
     """
     if not job.node or job.code in (DataError.exit_code, ResourceError.exit_code):
-        overrides = [*job.changes, *overrides]  # its driver never came to write them into the run's configuration
+        overrides = [*job.changes, *overrides]  # The earlier driver ended before storing its overrides.
     refuse_secrets({"command line": list(overrides)})
     check_overrides(overrides)
     deadlines = _deadlines_of_job(job, overrides)
@@ -472,7 +488,7 @@ def of_job(
         again=True,
         overrides=tuple(overrides),
         working_dir=None if working_dir is None else str(working_dir),
-        env=_environment(deadlines, working_dir) | {TRUSTED: EVERYTHING},  # a job of that name began the run
+        env=_environment(deadlines, working_dir) | {TRUSTED: EVERYTHING},  # An earlier job created this run.
         runtime_env=merge_runtime_envs(job.runtime_env, runtime_env or {}),
         deadlines=deadlines,
         driver_cpus=driver_cpus,
@@ -480,33 +496,34 @@ def of_job(
 
 
 def directory_to_upload(job: Job) -> Path | None:
-    """What to upload for the run of an earlier submission where the user does not say; None uploads nothing.
+    """Choose the directory to upload when a run is resumed without --working-dir. None means no upload.
 
     Raises:
-        ConfigError: a directory was uploaded then, and the current one is not that: it would run other code.
+        ConfigError: The earlier job had an upload, and the current directory lacks its configuration file. Uploading it
+            could run different code.
     """
     if not job.working_dir:
         return None
     if job.words and Path(job.words[0]).is_file():
         return Path()
     raise ConfigError(
-        f"run {job.name!r} was submitted with a directory that was uploaded, and the current one does not hold its "
-        f"configuration file ({job.words[0] if job.words else 'unknown'}): give --working-dir DIRECTORY to upload, or "
-        "--working-dir none where the nodes have everything"
+        f"Run {job.name!r} was submitted with an uploaded directory, but the current directory does not contain its "
+        f"configuration file ({job.words[0] if job.words else 'unknown'}). Pass --working-dir DIRECTORY, or "
+        "--working-dir none if the nodes have everything."
     )
 
 
 def check_run_dir(run_dir: str) -> None:
-    """A submitted run's directory is a path that means the same on every node. Raises ConfigError."""
+    """Raise ConfigError unless `run_dir` is an absolute path, which can refer to the same directory on every node."""
     if "://" in run_dir:
         raise ConfigError(
-            f"run.dir is {run_dir}: object stores cannot hold a run, which needs locks and renames; give a path "
-            "mounted on all nodes (NFS, Lustre, a ReadWriteMany volume)"
+            f"run.dir is {run_dir}, but object stores lack the locks and renames that a run needs. Use a path that is "
+            "mounted on all nodes (NFS, Lustre, a ReadWriteMany volume), and set run.copy_to for a copy in the store."
         )
     if not run_dir.startswith("/"):
         raise ConfigError(
-            f"run.dir is {run_dir}: a submitted run's directory must be a path mounted on all nodes, written in full "
-            "(run.dir=/shared/runs/NAME): a relative one would be in the job's temporary copy of the working directory"
+            f"run.dir is {run_dir}, a relative path, which would lie in the job's temporary copy of the working "
+            "directory. Use an absolute path that is mounted on all nodes, such as run.dir=/shared/runs/NAME."
         )
 
 
@@ -515,7 +532,7 @@ def _stop_deadlines(deadlines: DeadlineSection) -> dict[str, float]:
 
 
 def _deadlines_of_job(job: Job, overrides: Sequence[str]) -> dict[str, float]:
-    """Those of the run, which the client may not see: as they were submitted, then overridden."""
+    """Return the stop timeouts from the job's metadata, with the overrides applied."""
     tree: dict[str, Any] = {"deadlines": dict(job.deadlines)}
     for word in overrides:
         apply_override(tree, word)
@@ -523,8 +540,7 @@ def _deadlines_of_job(job: Job, overrides: Sequence[str]) -> dict[str, float]:
 
 
 def _environment(deadlines: Mapping[str, float], working_dir: Path | None) -> dict[str, str]:
-    """How long Ray lets a driver that was told to stop finish its update, save, and end its actors; and which source
-    was uploaded."""
+    """Return the variables that set the job's grace period for stopping and identify the uploaded commit."""
     wait = {"RAY_JOB_STOP_WAIT_TIME_S": str(int(sum(deadlines.values()) + STOP_SPARE_SECONDS))}
     return wait if working_dir is None else wait | {COMMIT: commit()}
 
@@ -554,7 +570,7 @@ def _checked_config_name(
 
 
 def _config_on_the_cluster(config: str, working_dir: Path | None) -> str:
-    """CONFIG as the driver is to be told: presets by name, files below the working directory relative to it."""
+    """Return CONFIG as the driver needs it: a preset name, a path relative to the upload, or an absolute path."""
     path = Path(config)
     if config in preset_names() and not path.is_file():
         return config
@@ -562,43 +578,47 @@ def _config_on_the_cluster(config: str, working_dir: Path | None) -> str:
         if path.is_absolute():
             return config
         raise ConfigError(
-            f"{config}: without a working directory the nodes read the configuration themselves; give its full path on "
-            "storage that they share, or a preset's name"
+            f"{config} is a relative path, but no working directory is uploaded. Give the file's absolute path on "
+            "storage that the nodes share, or a preset name."
         )
     try:
         return str(path.resolve().relative_to(working_dir.resolve()))
     except ValueError as exc:
         raise ConfigError(
-            f"{config} is not in the working directory {working_dir} that is uploaded: move it there, or give "
-            "--working-dir"
+            f"{config} is outside the uploaded working directory {working_dir}. Move it there, or choose another "
+            "directory with --working-dir."
         ) from exc
 
 
-# ---- Following a run to its end: its log as it grows, and a new submission when its node is lost.
+# ---- Following a job's log, and resubmitting a job whose node was lost
 
 LOOK_SECONDS = 1.0
 SHARE_OF_TIME = 0.1
-"""Of it at most is spent on reading the log, which comes whole each time: a long log is read less often."""
+"""The largest fraction of time spent on fetching the log. Ray returns it whole, so a long log is fetched less often."""
 SILENT_SECONDS = 300.0
-"""Without any answer of the cluster before the client gives up; the job may go on."""
+"""How long the cluster may be unreachable before the client gives up. The job itself may keep running."""
 Write = Callable[[str], None]
 
 
 class Line:
-    """Questions to a cluster that may be silent for a while."""
+    """Sends repeated requests to a cluster and tolerates outages of up to `SILENT_SECONDS`."""
 
     def __init__(self, way_on: str) -> None:
-        """`way_on` is said to whoever gives up: what may go on, and how to see it."""
+        """Start the outage timer. `way_on` is advice for the user, appended to the error if the cluster stays down."""
         self._way_on, self._heard = way_on, time.monotonic()
 
     def ask(self, question: Callable[[], T]) -> T | None:
-        """The answer; None without one. Raises ResourceError after `SILENT_SECONDS` without any."""
+        """Call `question` and return its result, or None if the cluster is unreachable.
+
+        Raises:
+            ResourceError: No call has succeeded for `SILENT_SECONDS`.
+        """
         try:
             answer = question()
         except ResourceError as exc:
             if time.monotonic() - self._heard > SILENT_SECONDS:
                 raise ResourceError(
-                    f"the cluster has been silent for {SILENT_SECONDS:g} s ({exc}); {self._way_on}"
+                    f"The cluster has been unreachable for {SILENT_SECONDS:g} s ({exc}); {self._way_on}"
                 ) from exc
             return None
         self._heard = time.monotonic()
@@ -606,14 +626,16 @@ class Line:
 
 
 def follow(jobs: Jobs, job: Job, write: Write, *, resubmit: Submission | None = None) -> Job:
-    """Write a submission's log, as it comes, until it ends. One that is lost with its node is submitted again as
-    `resubmit`, at most `retries` times.
+    """Pass a job's log to `write` as it grows, until the job ends.
+
+    If the job is lost with its node and `resubmit` is given, that submission is sent and followed instead. This happens
+    at most `resubmit.retries` times.
 
     Returns:
-        The last submission, as it ended.
+        The final state of the last job.
 
     Raises:
-        ResourceError: the cluster was silent for `SILENT_SECONDS`; what runs there may go on.
+        ResourceError: The cluster was unreachable for `SILENT_SECONDS`. The job may still be running.
     """
     num_left = resubmit.retries if resubmit is not None else 0
     while True:
@@ -623,8 +645,8 @@ def follow(jobs: Jobs, job: Job, write: Write, *, resubmit: Submission | None = 
         num_left -= 1
         job = _submit_again(jobs, ended, replace(resubmit, again=True))
         write(
-            f"quorum: job {ended.id} was lost ({_reason(ended)}); submitted again as {job.id}, from the last "
-            f"checkpoint of {job.run}; {num_left} more times if needed\n"
+            f"quorum: job {ended.id} was lost ({_reason(ended)}) and was submitted again as {job.id}. It resumes from "
+            f"the last checkpoint in {job.run}. Resubmissions left: {num_left}.\n"
         )
 
 
@@ -650,9 +672,12 @@ def run_command_as_job(
 
 
 def _submit_again(jobs: Jobs, lost: Job, wanted: Submission) -> Job:
-    """A submission after `lost`: made now, or found where the answer to it, or somebody else's, got lost. Raises
-    ResourceError."""
-    line = Line(f"job {lost.id} was lost ({_reason(lost)}); go on with its run: `quorum resume {lost.name}`")
+    """Submit `wanted` in place of a lost job, and return the new job.
+
+    If the run already has a later submission, return that one. Another client may have sent it, or the response to an
+    earlier attempt may have been lost. Raise ResourceError if the cluster stays unreachable.
+    """
+    line = Line(f"job {lost.id} was lost ({_reason(lost)}). Continue with `quorum resume {lost.name}`.")
 
     def later() -> Job:
         known = [job for job in jobs.all() if job.name == lost.name and job.number > lost.number]
@@ -664,15 +689,15 @@ def _submit_again(jobs: Jobs, lost: Job, wanted: Submission) -> Job:
 
 
 def _to_the_end(jobs: Jobs, job: Job, write: Write) -> Job:
-    """Write what its log gets longer by, until it is over; returns how it ended."""
+    """Pass new log text to `write` until the job ends, and return the job's final state."""
     command = f"quorum logs {job.name}" if job.name else f"ray job logs {job.id}"
-    line = Line(f"job {job.id} may go on: `{command} --follow`")
+    line = Line(f"job {job.id} may still be running. Check it with `{command} --follow`.")
     num_seen, next_look = 0, 0.0
     while True:
         now = line.ask(lambda: jobs.job(job.id))
         began = time.monotonic()
         if began >= next_look or (now is not None and not now.is_live):
-            with suppress(QuorumError):  # the node that has it is gone, or slow: how the job stands is asked for above
+            with suppress(QuorumError):  # The log's node may be gone or slow. The job's state decides when to stop.
                 text = jobs.log(job.id)
                 write(text[num_seen:])
                 num_seen = max(num_seen, len(text))
@@ -686,27 +711,26 @@ def _reason(job: Job) -> str:
     return job.error or f"exit code {job.code}"
 
 
-# ---- Which run is meant by a word: a directory of this machine, or the name of a submitted run.
+# ---- Resolving a RUN argument to a local directory or a submitted run
 
 
 def run_directory(run: str) -> Path:
-    """Directory of a run of this machine, or of a submitted one (`submitted_run`) where it is seen from here. Raises
-    DataError where it is not."""
+    """Return the directory of a local or submitted run. Raise DataError if this machine cannot see it."""
     found = submitted_run(run, None)
     return resolve_run(run if found is None else found[1].run)
 
 
 def submitted_run(run: str, address: str | None) -> tuple[Jobs, Job] | None:
-    """The last submission that has the name `run`; None where it is a run of this machine.
+    """Look up `run` on a cluster. Return the connection and the run's last submission, or None for a local run.
 
     Args:
-        run: a path, a name under runs/, or the name of a submitted run.
-        address: of the cluster it was submitted to; when given, `run` is a name there. None: a run of this machine
-            comes first, then the cluster that the environment names, if it names any.
+        run: A path, a name under runs/, or the name of a submitted run.
+        address: The job server's address. If it is given, `run` is looked up only there. Otherwise a local run takes
+            precedence over the cluster named in the environment.
 
     Raises:
-        ConfigError, DataError: there is no such run, or no cluster to ask.
-        ResourceError: the cluster is not reached.
+        ConfigError, DataError: The run does not exist, or no cluster address is known.
+        ResourceError: The cluster is unreachable.
     """
     if address is None:
         try:
@@ -720,4 +744,4 @@ def submitted_run(run: str, address: str | None) -> tuple[Jobs, Job] | None:
     try:
         return jobs, jobs.of_name(run)[-1]
     except ConfigError as exc:
-        raise ConfigError(f"{exc}; nor is it a run directory here") from exc
+        raise ConfigError(f"{exc} This machine has no run directory with that name either.") from exc

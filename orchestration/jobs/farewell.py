@@ -1,9 +1,9 @@
-"""Last call of a node that is about to go: the runs whose drivers it holds are told to save a checkpoint and end.
+"""Ask every submitted run whose driver is on this node to save a checkpoint and stop.
 
     python -m quorum.orchestration.jobs.farewell
 
-For the `preStop` hook of a head's pod. It does not wait: Ray keeps a node that was told to end until nothing runs on it
-any more, for at most RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S. Standard library alone, like the supervisor.
+This is the `preStop` hook of the Kubernetes head pod. It does not wait, because Ray keeps a terminating node alive
+until its work ends or RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S expires. It uses only the standard library.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ SUPERVISOR = "quorum.orchestration.jobs.supervisor"
 
 
 def supervisors() -> list[int]:
-    """Processes of this machine that supervise a run; the shells that started them are not among them."""
+    """Return the process IDs of the job supervisors on this machine, excluding the shells that started them."""
     found = []
     for entry in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # it has ended, or is another user's
+        with suppress(OSError):  # The process has ended or belongs to another user.
             words = (entry / "cmdline").read_bytes().split(b"\0")
             if (b"-m", SUPERVISOR.encode()) in pairwise(words):
                 found.append(int(entry.name))
@@ -30,12 +30,12 @@ def supervisors() -> list[int]:
 
 
 def main() -> int:
-    """Tell all of them, and how many there were."""
+    """Send SIGTERM to every supervisor, and print how many there were."""
     told = supervisors()
     for pid in told:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)
-    sys.stderr.write(f"quorum: {len(told)} runs were told to save and end\n")
+    sys.stderr.write(f"quorum: asked {len(told)} runs to save a checkpoint and stop\n")
     return 0
 
 

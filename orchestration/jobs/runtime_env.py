@@ -32,7 +32,7 @@ def user_runtime_env(source: str | None, variables: Sequence[str] = ()) -> dict[
         raise ConfigError('--runtime-env: env_vars must map names to strings. Quote numbers, as in NAME: "1".')
     if env_vars := from_file | dict(_parse_variable(entry) for entry in variables):
         runtime_env["env_vars"] = env_vars
-    # Everybody who can list the cluster's jobs can read their runtime environments.
+    # Any client of the job server can read a job's runtime environment.
     for environment in (os.environ, env_vars):
         refuse_secrets({"runtime_env": runtime_env}, environment)
     if runtime_env:

@@ -1,11 +1,15 @@
-"""Entry point of a submitted run: drives it in a child process, and resumes it when the driver dies.
+"""Entry point of a submitted run: start the driver as a child process, and resume it after a failure.
 
     python -m quorum.orchestration.jobs.supervisor --run DIR --retries K [--resume | --again] -- CONFIG [overrides]
 
-Standard library alone, so that it stays up where the driver runs out of memory. It ends with the driver's exit code,
-5 instead of 137 for one that was killed however often it was started: 137 is left to mean that the supervisor was.
-The driver never outlives it: the kernel kills it with the supervisor. Ray's `stop` signals every process below its own
-at once; the first signal from anybody else is passed on, so that the driver gets exactly one and saves a checkpoint.
+The supervisor imports no third-party package, so it is small enough to survive when the driver runs out of memory. If
+the supervisor dies, the kernel kills the driver too.
+
+It exits with the driver's exit code. If the last driver was killed, it exits with 5, because 137 tells the client that
+the supervisor itself was killed.
+
+The driver must receive exactly one stop signal, because a second one skips the checkpoint. Ray's job stop signals the
+whole process tree, so the supervisor does not forward that signal. It forwards the first signal from anybody else.
 """
 
 from __future__ import annotations
@@ -24,41 +28,48 @@ from quorum.machine import SUBMITTED_AS
 from quorum.terminal import as_word
 
 RETRIED = (1, 5)
-"""Exit codes of a driver that a resume may cure: something unforeseen, a stage that failed."""
+"""Driver exit codes that a resume may fix: an unexpected error and a failed stage."""
 NO_RESOURCES = 4
-"""Cured by waiting only where the resources were there before: after a node was lost."""
+"""Exit code for missing resources. It is retried only if the run had them before, as after the loss of a node."""
 KEPT_FAILING = 5
-"""Exit code for a driver that was killed each time."""
+"""The supervisor's exit code when no retry is left and the last driver was killed."""
 FIRST_WAIT_SECONDS, LONGEST_WAIT_SECONDS = 2.0, 60.0
-"""Between attempts; doubled each time. The longest at once after NO_RESOURCES: a file server keeps the lock of a node
-that is gone for some 90 s, and nodes that replace it take minutes."""
+"""The delay between attempts starts at the first value and doubles up to the second.
+
+After `NO_RESOURCES` the longest delay is always used. A file server holds a lost node's lock for about 90 s, and
+replacement nodes take minutes to start.
+"""
 PATIENCE_SECONDS = 3600.0
-"""For lost resources to come back; attempts that end for the lack of them are not counted meanwhile."""
+"""How long to wait for lost resources to return. During this time, attempts that lack them do not use up retries."""
 LOOK_SECONDS = 0.2
 _STOPPING = (signal.SIGTERM, signal.SIGINT)
 _PR_SET_PDEATHSIG = 1
 
 
 def should_retry(code: int, had_resources: bool) -> bool:
-    """Whether another attempt may get further after an exit code, or minus a signal as of `subprocess`; `had_resources`
-    says that an earlier attempt, or an earlier job of the run, was placed."""
+    """Return whether another attempt could succeed.
+
+    Args:
+        code: The child's return code. As in `subprocess`, a negative value is the signal that ended it.
+        had_resources: Whether an earlier attempt or job of this run obtained its resources.
+    """
     if code < 0:
         return -code not in _STOPPING
     return code in RETRIED or (code == NO_RESOURCES and had_resources)
 
 
 def exit_code(code: int) -> int:
-    """An exit code as a shell has it: 128 + signal where one ended the process."""
+    """Convert a `subprocess` return code to a shell exit code, which is 128 plus the signal for a killed process."""
     return 128 - code if code < 0 else code
 
 
 def overrides_of(arguments: Sequence[str]) -> list[str]:
-    """Of the words of `train`, what a run that was started before takes over: its directory stays."""
+    """Return the overrides among the arguments of `quorum train` that apply to a resumed run: all except run.dir."""
     return [word for word in arguments[1:] if word.partition("=")[0].strip() != "run.dir"]
 
 
 class Supervisor:
-    """Makes attempts at one run until one ends for good."""
+    """Restarts one run's driver until it succeeds, is stopped or has no retries left."""
 
     def __init__(
         self,
@@ -69,51 +80,57 @@ class Supervisor:
         name: str = "",
         fetch_command: Sequence[str] = (),
     ) -> None:
-        """`command` starts a driver, given the words of `train`; `overrides` are for resumed runs.
+        """Prepare to supervise a run, without starting it.
 
-        `name` is what the run was submitted as; empty where nobody can resume it by a name.
-        `fetch_command` restores a missing run directory from its remote copy, given the directory and those words.
+        Args:
+            run: The run directory.
+            retries: How many times to restart the driver from the same checkpoint.
+            command: The command that starts a driver. The arguments of `quorum train` are appended.
+            overrides: Overrides for every attempt, including resumed ones.
+            name: The name that `quorum resume` knows the run by, or an empty string if it has none.
+            fetch_command: The command that restores a missing run directory from its remote copy. The directory and the
+                arguments of `quorum train` are appended. If it is empty, nothing is fetched.
         """
         self._run, self._retries, self._command = run, retries, tuple(command)
         self._overrides, self._name = tuple(overrides), name
         self._fetch_command = tuple(fetch_command)
         self._stopped = False
-        # Now: the shell between Ray and this process may end by the same signal before it is asked who sent it.
+        # Record the ancestors now. The stop signal may also end the shell between Ray and this process.
         self._above = frozenset(ancestors(os.getpid()))
 
     def drive(self, arguments: Sequence[str], *, resume: bool = False, again: bool = False) -> int:
-        """Attempts at the run. Returns the exit code of the last.
+        """Run the driver, with retries, and return the exit code of the last attempt.
 
         Args:
-            arguments: CONFIG and overrides of a first attempt.
-            resume: go on with the run if it was started before, with the overrides of `arguments`.
-            again: likewise, where it was submitted with `arguments` before: they are in the run's own configuration,
-                maybe changed since, and count only where the run was never started.
+            arguments: The CONFIG argument and the overrides for a new run.
+            resume: Continue the run if it exists, and apply the overrides in `arguments` to it.
+            again: Continue the run if it exists, but ignore `arguments` then. An earlier submission already stored them
+                in the run's configuration, which may have been changed since.
         """
         if (resume or again) and (code := self._fetch_copy(arguments)):
             return code
         was_started = (resume or again) and self._is_started()
         kept = overrides_of(arguments) if resume else []
         if was_started and resume and arguments:
-            _say(f"run {self._run} goes on with its configuration and the overrides: {arguments[0]} is not read again")
+            _say(f"Resuming {self._run} with its stored configuration and the overrides. {arguments[0]} is ignored.")
         attempt, is_first, reached, missing_since = 0, True, self._reached(), None
         while True:
             code = self._run_child([*self._command, *self._words(arguments, kept, resume or again or not is_first)])
             had_resources = was_started or not is_first or self._has_worked()
             if code == 0 or self._stopped or not should_retry(code, had_resources):
                 return exit_code(code)
-            if (now := self._reached()) != reached:  # attempts that get further are not counted together
+            if (now := self._reached()) != reached:  # A new checkpoint resets the retry count.
                 attempt, reached = 0, now
             how = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
             missing_since = (missing_since or time.monotonic()) if code == NO_RESOURCES else None
             is_patient = missing_since is not None and time.monotonic() - missing_since < PATIENCE_SECONDS
             if attempt == self._retries and not (is_patient and self._retries):
-                _say(f"the driver {how}; all {self._retries} retries are used up: {self._way_on()} goes on")
+                _say(f"The driver {how}, and all {self._retries} retries are used up. Continue with {self._way_on()}.")
                 return KEPT_FAILING if code == -signal.SIGKILL else exit_code(code)
             doubled = LONGEST_WAIT_SECONDS if code == NO_RESOURCES else FIRST_WAIT_SECONDS * 2**attempt
             seconds = min(LONGEST_WAIT_SECONDS, doubled)
-            which = "again" if is_patient else f"retry {attempt + 1} of {self._retries}"
-            _say(f"the driver {how}; {which} in {seconds:g} s, from the last checkpoint of {self._run}")
+            which = "trying again" if is_patient else f"retry {attempt + 1} of {self._retries}"
+            _say(f"The driver {how}; {which} in {seconds:g} s, from the last checkpoint in {self._run}.")
             if self._wait(seconds):
                 return 128 + signal.SIGTERM
             attempt, is_first = attempt + (not is_patient), False
@@ -141,14 +158,14 @@ class Supervisor:
         return f"`quorum resume {self._name}`" if self._name else f"`quorum train --resume {as_word(self._run)}`"
 
     def _reached(self) -> str:
-        """Name of the newest checkpoint; empty without one."""
+        """Return the name of the newest checkpoint, or an empty string if there is none."""
         try:
             return (self._run / "checkpoints" / "latest").read_text(encoding="utf-8")
         except OSError:
             return ""
 
     def _has_worked(self) -> bool:
-        """Whether groups were drawn: all actors had found their place then."""
+        """Return whether the run has generated any groups, which proves that its actors were scheduled."""
         return next(self._run.glob("groups/*"), None) is not None
 
     def _is_started(self) -> bool:
@@ -157,7 +174,7 @@ class Supervisor:
     def _words(self, arguments: Sequence[str], kept: Sequence[str], resume: bool) -> list[str]:
         if not resume or not self._is_started():
             return [*arguments, *self._overrides]
-        # What was overridden at the run's start is in its own configuration.
+        # The run's stored configuration already includes the overrides that it started with.
         return ["--resume", str(self._run), *kept, *self._overrides]
 
     def _run_child(self, command: Sequence[str]) -> int:
@@ -168,7 +185,7 @@ class Supervisor:
         return int(child.returncode)
 
     def _wait(self, seconds: float, child: subprocess.Popen[bytes] | None = None) -> bool:
-        """Up to `seconds`. Returns whether a signal to stop came; the child has it too then."""
+        """Wait up to `seconds` for a stop signal, and return whether one arrived. Ensure that `child` gets it too."""
         came = signal.sigtimedwait(_STOPPING, seconds)
         if came is None:
             return False
@@ -179,7 +196,7 @@ class Supervisor:
 
 
 def ancestors(pid: int) -> list[int]:
-    """Parent, its parent and so on, of a process of this machine."""
+    """Return the process IDs of a local process's parent, grandparent and so on."""
     found: list[int] = []
     while pid > 1:
         try:
@@ -192,12 +209,12 @@ def ancestors(pid: int) -> list[int]:
 
 
 def _fate_shared() -> Callable[[], None]:
-    """To be called in the child before it becomes the driver: dies with this process, takes signals again."""
+    """Return a `preexec_fn` that makes the child die with this process and unblocks the child's stop signals."""
     libc, parent = ctypes.CDLL(None), os.getpid()
 
     def prepare() -> None:
         libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() != parent:  # it ended before the kernel was told
+        if os.getppid() != parent:  # The supervisor ended before prctl took effect.
             os._exit(1)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOPPING)
 
@@ -210,18 +227,18 @@ def _say(text: str) -> None:
 
 
 def main(arguments: Sequence[str] | None = None, command: Sequence[str] | None = None) -> int:
-    """Parse the command line and drive the run. Returns its exit code."""
+    """Parse the command line, supervise the run and return its exit code. `command` replaces `quorum train`."""
     parser = argparse.ArgumentParser(prog="python -m quorum.orchestration.jobs.supervisor")
-    parser.add_argument("--run", type=Path, required=True, help="run directory, on storage that all nodes share")
-    parser.add_argument("--name", default="", help="that `quorum resume` knows the run by")
+    parser.add_argument("--run", type=Path, required=True, help="The run directory, on storage that all nodes share.")
+    parser.add_argument("--name", default="", help="The name that `quorum resume` knows the run by.")
     parser.add_argument(
-        "--retries", type=int, default=0, help="how often a driver that died is started again from one checkpoint"
+        "--retries", type=int, default=0, help="How many times to restart a failed driver from one checkpoint."
     )
     known = parser.add_mutually_exclusive_group()
-    known.add_argument("--resume", action="store_true", help="go on with the run if it was ever started")
-    known.add_argument("--again", action="store_true", help="likewise, without the overrides of these same words")
-    parser.add_argument("--set", action="append", default=[], help="override for a resumed run")
-    parser.add_argument("words", nargs="*", help="CONFIG and overrides of `quorum train`")
+    known.add_argument("--resume", action="store_true", help="Continue the run if it exists, with the given overrides.")
+    known.add_argument("--again", action="store_true", help="Continue the run if it exists, and ignore the overrides.")
+    parser.add_argument("--set", action="append", default=[], help="An override that also applies to resumed attempts.")
+    parser.add_argument("words", nargs="*", help="The CONFIG argument and overrides for `quorum train`.")
     chosen = parser.parse_args(arguments)
     signal.pthread_sigmask(signal.SIG_BLOCK, _STOPPING)
     driver = command or (sys.executable, "-m", "quorum", "train")

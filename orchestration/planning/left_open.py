@@ -1,7 +1,7 @@
-"""What a configuration leaves open and the machine decides: settled once as a run begins, then part of its settings.
+"""Choose hardware-dependent defaults for the settings that a configuration leaves unset.
 
-From configuration, processors and the number of GPUs alone, never from timing: a run that is made again on such a
-machine has the same.
+The values are chosen once, when a run starts, and are then stored with its configuration. They depend on the
+configuration, the CPUs and the number of GPUs, but never on timing, so the same hardware always gives the same values.
 """
 
 from __future__ import annotations
@@ -23,32 +23,34 @@ _CORES = ("cluster.cpus_per_sampler", "cluster.cpus_per_rank")
 _NUMBERS = ("rollout.num_samplers", "rollout.fleet", "learner.num_ranks")
 _LAYOUT = (*_NUMBERS, "rollout.tensor_parallel_size", "cluster.colocate")
 MOST_GPUS = 8
-"""That a run takes unasked: on a cluster others want some too."""
+"""The most GPUs that a run takes by default, so that it leaves the rest of a shared cluster to others."""
 SAMPLERS_SHARE = 1 / 4
-"""Of the GPUs, where samplers and ranks have their own: an update takes about three times as long as its drawing."""
+"""The samplers' fraction of the GPUs when they are not colocated. An update takes about three times as long as
+generating its batch.
+"""
 _ON_CPUS = {
     "rollout.prompts_per_step": 8,
     "rollout.completions_per_prompt": 8,
     "rollout.max_completion_tokens": 256,
     "learner.learning_rate": 5e-6,
 }
-"""Steps that a CPU does in a minute, each of which teaches the small models that it can hold something."""
+"""Defaults on CPUs, chosen so that a step takes about a minute and still makes progress with a small model."""
 _NAMES = (*_TYPES, *_CORES, *_ON_CPUS)
 
 
 def settled(config: RunConfig, *, with_learner: bool = True) -> RunConfig:
-    """With everything left open decided.
+    """Return the configuration of a new run with its unset, hardware-dependent settings filled in.
 
-    On GPUs these are the numbers of samplers and ranks: see `laid_out`. On CPUs types are float32 where this machine,
-    or any node of the cluster, would emulate bfloat16; on this machine alone, and where samplers and learner take
-    turns, each have all its cores; steps are small, unless that contradicts what the configuration says.
+    Inside a Ray job, `cluster.address` defaults to the job's cluster. On GPUs, `laid_out` chooses the numbers of
+    samplers and ranks. On CPUs, the dtypes become float32 if any node lacks native bfloat16. Steps become small unless
+    that contradicts other settings. In a local synchronous run, the samplers and the learner each use all cores.
 
     Args:
-        config: of a run that begins.
-        with_learner: False for samplers alone, whatever `run.mode` says.
+        config: The configuration as loaded.
+        with_learner: False to plan for samplers only, regardless of `run.mode`.
 
     Raises:
-        ConfigError: the numbers that follow contradict other settings.
+        ConfigError: The chosen values contradict other settings, or run.dir is in a Ray job's temporary upload.
     """
     refuse_run_dir_in_upload(config.run_path)
     config = _on_job_cluster(config)
@@ -56,10 +58,12 @@ def settled(config: RunConfig, *, with_learner: bool = True) -> RunConfig:
 
 
 def settled_as(config: RunConfig, run: RunConfig) -> RunConfig:
-    """With what is left open as `run` has it, whose settings were stored.
+    """Fill the unset, hardware-dependent settings of `config` with the values from the configuration `run`.
+
+    Inside a Ray job, an unset `cluster.address` becomes the job's cluster.
 
     Raises:
-        ConfigError: the numbers of samplers and ranks contradict other settings.
+        ConfigError: The numbers of samplers and ranks contradict other settings.
     """
     config = _on_job_cluster(config)
     found = changed(config, {name: _get(run, name) for name in _left_open(config, (*_NAMES, *_LAYOUT))})
@@ -76,15 +80,18 @@ def _on_job_cluster(config: RunConfig) -> RunConfig:
 
 
 def laid_out(config: RunConfig, num_gpus: int) -> RunConfig:
-    """With samplers and ranks for so many GPUs, unless the configuration has a number of either."""
+    """Return the configuration with samplers and ranks for `num_gpus` GPUs, unless it already sets either number."""
     if _is_laid_out(config):
         return config
     return changed(config, layout_for(config, num_gpus, may_share=bool(_left_open(config, ("cluster.colocate",)))))
 
 
 def layout_for(config: RunConfig, num_gpus: int, *, may_share: bool = True) -> dict[str, Any]:
-    """Settings with which a run takes so many GPUs, at most `MOST_GPUS`: samplers and ranks take turns on all of them,
-    or, where they cannot, the samplers have a quarter. Unless it `may_share`, `cluster.colocate` stays as it is."""
+    """Return the settings with which a run uses `num_gpus` GPUs, up to `MOST_GPUS`.
+
+    Samplers and ranks are colocated on all GPUs if the schedule and the weight transfer allow it. Otherwise the
+    samplers get a quarter of the GPUs. With `may_share=False`, `cluster.colocate` keeps its configured value.
+    """
     rollout, width, part = config.rollout, config.rollout.tensor_parallel_size, config.learner.sequence_parallel_size
     draws, learns = config.run.mode != "train_only", config.run.mode != "rollout_only"
     num_gpus = max(1, min(num_gpus, MOST_GPUS) - teacher_gpus(config))
@@ -106,13 +113,13 @@ def layout_for(config: RunConfig, num_gpus: int, *, may_share: bool = True) -> d
 
 
 def teacher_gpus(config: RunConfig) -> int:
-    """GPUs of the samplers that only make labels: they are taken whatever the split."""
+    """Return the number of GPUs for teacher samplers, which only produce labels and are needed in every layout."""
     teacher = started_teacher(config)
     return 0 if teacher is None else teacher.num_samplers * config.rollout.tensor_parallel_size
 
 
 def num_gpus(config: RunConfig) -> int:
-    """Of a run on GPUs, as its settings say."""
+    """Return the total number of GPUs that a GPU run with this configuration uses."""
     rollout = config.rollout
     samplers = sum(kind.num_samplers * kind.tensor_parallel_size for kind in rollout.fleet if kind.device != "cpu")
     if not rollout.fleet:
@@ -127,7 +134,7 @@ def _decided(config: RunConfig, *, with_learner: bool) -> RunConfig:
     try:
         num_gpus = _num_gpus(config)
     except ResourceError:
-        return config  # the checks that follow say what is wrong
+        return config  # The preflight checks report the problem.
     if not num_gpus:
         return _on_cpus(config)
     return laid_out(config if with_learner else changed(config, {"run.mode": "rollout_only"}), num_gpus)
@@ -138,7 +145,7 @@ def _is_laid_out(config: RunConfig) -> bool:
 
 
 def _num_gpus(config: RunConfig) -> int:
-    """That there are for the run; 0 where it computes on CPUs. Raises ResourceError: nobody knows."""
+    """Return the number of available GPUs, or 0 for a CPU run. Raise ResourceError if it cannot be determined."""
     cluster = config.cluster
     if cluster.device == "cpu":
         return 0
@@ -162,18 +169,18 @@ def _on_cpus(config: RunConfig) -> RunConfig:
 
 
 def _emulates(config: RunConfig) -> bool:
-    """Whether a node that would compute the run has no units for bfloat16."""
+    """Return whether any node that could run the actors lacks native bfloat16 instructions."""
     address, device = config.cluster.address, config.cluster.device
     if address == "local":
         return not has_bfloat16_units()
     try:
         return not all(has_bfloat16_units(text) for text in processors_of(address, beside_gpus=device == "cpu"))
     except ResourceError:
-        return False  # the checks that follow say what is wrong with the cluster
+        return False  # The preflight checks report the problem.
 
 
 def _share(config: RunConfig) -> dict[str, int]:
-    """Cores of each sampler's workers and of each rank, by setting."""
+    """Return the CPU cores per sampler worker and per learner rank, by setting name."""
     rollout, teacher = config.rollout, started_teacher(config)
     takes_turns = config.cluster.address == "local" and not rollout.max_off_policy_steps
     if not takes_turns or rollout.engine.name != "vllm":

@@ -1,4 +1,7 @@
-"""A run's directory, copied into a store while the run goes on: what a resume finds there is always one whole state."""
+"""Copy a live run directory to a remote store, and restore it from there.
+
+Files are uploaded in an order that leaves a consistent, resumable state in the store at every moment.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +25,10 @@ from quorum.orchestration.records.run_dir import SUBDIRECTORIES, is_taken, read_
 from quorum.ray_job import refuse_run_dir_in_upload
 from quorum.storage import storage_errors
 
-# ---- A folder outside of the cluster, by its URL: an object store, or whatever else fsspec reaches.
+# ---- Access to an object store or any other file system that fsspec supports
 
 _PACKAGES = {"s3": "s3fs", "s3a": "s3fs", "gs": "gcsfs", "gcs": "gcsfs", "abfs": "adlfs", "az": "adlfs"}
-"""What fsspec needs besides, by protocol."""
+"""The package that fsspec needs for each protocol."""
 
 
 _CHUNK_BYTES = 8 << 20
@@ -35,22 +38,22 @@ OnProgress = Callable[[int], None]
 
 
 def is_url(text: str) -> bool:
-    """Whether a text names a folder of a store, and not a path."""
+    """Return whether `text` is the URL of a store, as opposed to a local path."""
     return "://" in text
 
 
 class Store:
-    """Files below one URL, by their names relative to it. Methods raise what the store's own library raises.
+    """The files under one URL, addressed by relative name. Methods raise the storage library's own exceptions.
 
-    Credentials and the address of the server are the environment's, as that library reads them.
+    That library reads credentials and the server address from the environment.
     """
 
     def __init__(self, url: str) -> None:
-        """Raises ConfigError where `url` is none, or nothing is installed that reaches it."""
+        """Open the store. Raise ConfigError if the URL is invalid or the package for its protocol is missing."""
         self.url = url.rstrip("/")
         protocol, _, folder = url.partition("://")
         if not folder.strip("/"):
-            raise ConfigError(f"{url!r} names no folder of a store; wanted a URL like s3://BUCKET/PREFIX")
+            raise ConfigError(f"{url!r} does not name a folder in a store. Use a URL like s3://BUCKET/PREFIX.")
         self._is_local = protocol in ("file", "local")
         try:
             from fsspec.core import url_to_fs
@@ -59,29 +62,29 @@ class Store:
             self._files, root = url_to_fs(self.url, use_listings_cache=False, **options)
         except ImportError as error:
             package = "fsspec" if error.name == "fsspec" else _PACKAGES.get(protocol)
-            why = f"{package} is not installed: `pip install {package}`" if package else str(error)
-            raise ConfigError(f"{url} cannot be reached: {why}") from error
+            why = f"{package} is not installed. Run `pip install {package}`." if package else str(error)
+            raise ConfigError(f"Cannot open {url}: {why}") from error
         except ValueError as error:
-            raise ConfigError(f"{url} cannot be reached: {error}; wanted a URL like s3://BUCKET/PREFIX") from error
+            raise ConfigError(f"Cannot open {url}: {error}. Use a URL like s3://BUCKET/PREFIX.") from error
         self._root = str(root).rstrip("/")
 
     def sizes(self) -> dict[str, int]:
-        """Size of every file by its name."""
+        """Return the size in bytes of every file, by name."""
         found: Mapping[str, Mapping[str, Any]] = self._files.find(self._root, detail=True)
         start = len(self._root) + 1
         return {path[start:]: int(facts["size"]) for path, facts in found.items() if path[start:]}
 
     def read(self, name: str) -> bytes | None:
-        """Content of a small file; None where there is none."""
+        """Return the content of a small file, or None if it does not exist."""
         try:
             return bytes(self._files.cat_file(f"{self._root}/{name}"))
         except FileNotFoundError:
             return None
 
     def put(self, source: Path | bytes, name: str, on_progress: OnProgress = lambda num_bytes: None) -> None:
-        """Copy a file here, or write a small one, whole or not at all."""
+        """Upload a local file or a small byte string atomically. Progress is reported only for files."""
         path = PurePosixPath(self._root, name)
-        # An object is there once it is whole, a file of a file system is not.
+        # Object stores publish an object atomically. A file system needs a temporary file and a rename.
         beside = str(path.with_name(f".{path.name}.tmp") if self._is_local else path)
         if isinstance(source, bytes):
             self._files.pipe_file(beside, source)
@@ -96,17 +99,17 @@ class Store:
             os.replace(beside, path)
 
     def get(self, files: Mapping[str, Path]) -> None:
-        """Copy files from here, several at a time; missing folders are made."""
+        """Download each named file to its local path, several at a time. Missing folders are created."""
         for file in files.values():
             file.parent.mkdir(parents=True, exist_ok=True)
         if files:
             self._files.get([f"{self._root}/{name}" for name in files], [str(file) for file in files.values()])
 
     def remove(self, name: str) -> None:
-        """Remove a file, if it is there."""
+        """Remove a file if it exists."""
         with suppress(FileNotFoundError):
             self._files.rm_file(f"{self._root}/{name}")
-        if self._is_local:  # object stores have no folders; an empty one here would pass for a checkpoint
+        if self._is_local:  # An empty folder would be mistaken for a checkpoint.
             with suppress(OSError):
                 os.removedirs(PurePosixPath(self._root, name).parent)
 
@@ -126,25 +129,27 @@ def _progress_callback(on_progress: OnProgress) -> Any:
     return Callback(hooks={"progress": report})
 
 
-# ---- The copy of a run that goes on
+# ---- Uploading a live run
 
 Signature = tuple[int, int]
-"""Size and time of the last change (ns) of a local file: a copy is made again when they are others."""
+"""A local file's size and modification time in nanoseconds. A file is uploaded again when its signature changes."""
 TABLE = "copied.json"
-"""In the store: the signature of every file when it was copied."""
+"""The file in the store that records the signature of every uploaded file."""
 LATEST = "checkpoints/latest"
 LOOK_SECONDS = 5.0
-"""Between two looks for new groups while a checkpoint is copied: a long run has many files, and so may a checkpoint."""
+"""Time between scans for other new files during a checkpoint's upload. A scan is slow for a long run, so it is not
+repeated after every file.
+"""
 MAX_FAILED_UPLOADS = 3
 """After this many uploads of one file broke off midway, further attempts no longer count as progress. Otherwise a file
 that always fails near its end would keep the final upload alive forever."""
 _LAST = {"checkpoints": MANIFEST, "model": "config.json"}
-"""Folders that are copied whole or not at all, with the file that goes last: without it nobody takes them for whole."""
+"""Maps each folder that is only usable when complete to its marker file, which is uploaded last."""
 _FOLDERS = ("groups/", "audit/", "checkpoints/", "model/", "tensorboard/", "trace/")
 
 
 def read_table(store: Store) -> dict[str, Signature]:
-    """What `TABLE` says; empty without one."""
+    """Return the signatures in the store's `TABLE`, or an empty mapping if it is missing or damaged."""
     try:
         values = json.loads(store.read(TABLE) or b"{}")
         return {name: (int(size), int(changed)) for name, (size, changed) in values.items()}
@@ -153,21 +158,21 @@ def read_table(store: Store) -> dict[str, Signature]:
 
 
 def files_of_run(store: Store, table: Mapping[str, Signature]) -> dict[str, int]:
-    """Sizes of the copy's files by name; another run may lie below the same URL."""
+    """Return the sizes of this run's files in the store, by name. Another run nested under the URL is ignored."""
     found = store.sizes()
     return {name: found[name] for name in found if name in table or "/" not in name or name.startswith(_FOLDERS)}
 
 
 def whole_checkpoints(names: Iterable[str]) -> set[str]:
-    """Of the files of a run, the checkpoints that are all there."""
+    """Return the names of the complete checkpoints, given the names of a run's files."""
     return {name.split("/")[1] for name in names if PurePosixPath(name).match(f"checkpoints/*/{MANIFEST}")}
 
 
 class Mirror:
-    """Copies a run into a store, a round at a time.
+    """Copies a run directory to a store in repeated rounds, while other processes write to it.
 
-    consumes: the run directory, which others write.  produces: in every round first what the steps before a checkpoint
-    left, then the checkpoint's files, then `latest`, which names it; then what the run has removed goes there too.
+    Each round first uploads the exported model and the run's records. It then uploads the newest checkpoint, the
+    `latest` pointer to it and any older checkpoints. Finally it deletes the files that the run has deleted.
     """
 
     def __init__(self, run: Path, store: Store, on_progress: OnProgress = lambda num_bytes: None) -> None:
@@ -175,19 +180,19 @@ class Mirror:
         self._failures = Counter[str]()
         """Number of uploads of each file that sent some bytes and then failed."""
         self._there: dict[str, Signature | None] = {}
-        """Files in the store; None: of an unknown state."""
+        """The signature of each file in the store. None means that the file's content is unknown."""
         self._marked = ""
-        """The checkpoint that `latest` names there."""
+        """The checkpoint that the store's `latest` pointer names."""
         self._table: dict[str, Signature] | None = None
-        """What `TABLE` says; None before the first look."""
+        """The content of the store's `TABLE`, or None before the store has been listed."""
         self._links = run / "checkpoints" / ".copying"
-        """Keep the files of a folder that is being copied, should the run remove it."""
+        """The folder for hard links that keep files alive if the run deletes them during their upload."""
 
     def copy(self) -> None:
-        """One round. Raises whatever the store raises; the next round goes on where this one ended."""
+        """Run one round. If the store raises an error, the next round continues where this one stopped."""
         if self._table is None:
             self._look()
-        # First of all: what took the place of a removed file is then among those that are copied.
+        # List deleted files first, so that this round is sure to upload whatever replaced them.
         gone = [name for name in self._there if not (self._run / name).exists()]
         pointer = self._run / LATEST
         latest = pointer.read_text(encoding="utf-8").strip() if pointer.exists() else ""
@@ -216,7 +221,7 @@ class Mirror:
         self._failures.clear()
 
     def _look(self) -> None:
-        """What an earlier driver has copied."""
+        """List the store to learn what an earlier driver has already uploaded."""
         table = read_table(self._store)
         sizes = files_of_run(self._store, table)
         self._there = {name: table[name] if table.get(name, (-1,))[0] == sizes[name] else None for name in sizes}
@@ -240,15 +245,15 @@ class Mirror:
                 self._put(self._run / name, name, signature)
 
     def _copy_whole(self, folder: str) -> bool:
-        """Copy a folder whose last file says that it is whole. Returns whether it is there."""
+        """Upload a checkpoint or the model, with its marker file last. Return whether the store's copy is complete."""
         last = _LAST[folder.partition("/")[0]]
         if all(self._there.get(f"{folder}/{name}") == held for name, held in _files(self._run / folder).items()):
             return f"{folder}/{last}" in self._there
         kept = self._kept(folder)
         wanted = _files(kept)
-        if last not in wanted:  # it is being written, or was removed meanwhile
+        if last not in wanted:  # The folder is still being written, or was just deleted.
             return False
-        if f"{folder}/{last}" in self._there:  # another one of the same name
+        if f"{folder}/{last}" in self._there:  # The store has an older folder with the same name.
             if folder == f"checkpoints/{self._marked}":
                 others = whole_checkpoints(self._there) - {self._marked}
                 self._mark(max((name for name in others if (self._run / "checkpoints" / name).is_dir()), default=""))
@@ -260,13 +265,13 @@ class Mirror:
         for name in sorted(wanted, key=lambda name: name == last):
             if not self._put(kept / name, f"{folder}/{name}", wanted[name]):
                 return False
-            if folder != "model" and time.monotonic() - looked > LOOK_SECONDS:  # a large checkpoint takes long
+            if folder != "model" and time.monotonic() - looked > LOOK_SECONDS:
                 self._copy_files()
                 looked = time.monotonic()
         return True
 
     def _kept(self, folder: str) -> Path:
-        """Links to the files of a folder; itself where the file system has none, or it was removed meanwhile."""
+        """Hard-link a folder's files and return the folder of links. Return the original folder if linking fails."""
         links = self._links / folder.partition("/")[0]  # The model may be uploaded in the middle of a checkpoint.
         shutil.rmtree(links, ignore_errors=True)
         try:
@@ -276,7 +281,7 @@ class Mirror:
         return links
 
     def _mark(self, checkpoint: str) -> None:
-        """Have `latest` name a checkpoint that is there; none with an empty name."""
+        """Point the store's `latest` at an uploaded checkpoint. An empty name removes the pointer."""
         if checkpoint and checkpoint != self._marked:
             self._store.put(f"{checkpoint}\n".encode(), LATEST)
         elif self._marked and not checkpoint:
@@ -284,7 +289,7 @@ class Mirror:
         self._marked = checkpoint
 
     def _put(self, file: Path, name: str, signature: Signature) -> bool:
-        """Copy a file unless it is there as it is. Returns False where the run has removed it."""
+        """Upload a file unless the store has this version of it. Return False if the run has deleted the file."""
         if self._there.get(name) == signature:
             return True
         self._there[name], has_begun = None, False
@@ -314,7 +319,7 @@ class Mirror:
 
 
 def _files(folder: Path) -> dict[str, Signature]:
-    """Signature of every file below a folder by its name; not of hidden ones, which are being written, and links."""
+    """Return the signature of every file under a folder, by name. Skip symbolic links and hidden (temporary) files."""
     found = {}
     for path, folders, names in os.walk(folder):
         folders[:] = [name for name in folders if not name.startswith(".")]
@@ -326,17 +331,17 @@ def _files(folder: Path) -> dict[str, Signature]:
     return found
 
 
-# ---- A run's copy in a store, from the other side: whose it is, and back into a run directory on an empty disk.
+# ---- Checking who owns a remote copy, and restoring it
 
 _LOG = logging.getLogger(__name__)
 
 
 def check_copy_to(config: RunConfig, *, new_run: bool) -> None:
-    """Refuse a `run.copy_to` that cannot be reached, or that holds something else than this run.
+    """Check that `run.copy_to` is reachable and contains nothing but this run.
 
     Raises:
-        ConfigError: it is no URL, a package is missing, or another run or other files are there.
-        ResourceError: the store does not answer, or refuses.
+        ConfigError: The URL is invalid, a package is missing, or the store has another run or other files.
+        ResourceError: The store is unreachable or denies access.
     """
     if not config.run.copy_to:
         return
@@ -348,24 +353,26 @@ def check_copy_to(config: RunConfig, *, new_run: bool) -> None:
         held = _info_in(store)
         if new_run and held is None:
             if store.sizes():
-                raise ConfigError(f"run.copy_to: {store.url} holds other files: choose a URL where nothing is")
-            store.put(b"{}", TABLE)  # no such bucket, no right to write
+                raise ConfigError(f"run.copy_to: {store.url} already contains other files. Choose an unused URL.")
+            store.put(b"{}", TABLE)  # Fails now if the bucket is missing or read-only.
             store.remove(TABLE)
             return
     if held is None:
         return
     if new_run:
         raise ConfigError(
-            f"run.copy_to: {store.url} holds run {held['run_id']}: continue it with `quorum train --resume "
-            f"{store.url}`, or choose another URL"
+            f"run.copy_to: {store.url} already holds run {held['run_id']}. Continue it with `quorum train --resume "
+            f"{store.url}`, or choose another URL."
         )
     info = read_info(path)
     if held["run_id"] != info.run_id:
-        raise ConfigError(f"run.copy_to: {store.url} holds run {held['run_id']}, not {info.run_id}: choose another URL")
+        raise ConfigError(
+            f"run.copy_to: {store.url} holds run {held['run_id']}, but this is run {info.run_id}. Choose another URL."
+        )
     if held["incarnation"] > info.incarnation:
         raise ConfigError(
-            f"run.copy_to: the run went on elsewhere: {store.url} is ahead of {path}; remove that directory and "
-            f"continue with `quorum train --resume {store.url}`, or choose another URL"
+            f"run.copy_to: the run was resumed elsewhere, so {store.url} is newer than {path}. Remove that directory "
+            f"and run `quorum train --resume {store.url}`, or choose another URL."
         )
 
 
@@ -377,19 +384,21 @@ def holds_run(url: str) -> bool:
 
 
 def fetched(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
-    """Bring a run from its copy into a directory here, unless it is there already.
+    """Restore a run from its remote copy into a local directory, unless that directory already contains the run.
 
     Args:
-        url: where the copy is.
-        overrides: of the command line. `run.dir` says where to; without it that is runs/NAME, with the URL's last part.
+        url: The URL of the copy.
+        overrides: The command line's overrides. `run.dir` chooses the directory. The default is runs/NAME, where NAME
+            is the URL's last component.
 
     Returns:
-        The run directory, and the overrides with which it goes on being copied to `url`, unless they say otherwise.
+        The run directory, and the overrides preceded by `run.copy_to=URL`, so that copying continues by default.
 
     Raises:
-        ConfigError, ResourceError: as `check_copy_to`; or another run is in the directory.
-        DataError: no run is there.
-        StorageError: it could not be written here.
+        ConfigError: The URL is invalid, a package is missing, or the directory is taken or in a Ray job's upload.
+        ResourceError: The store is unreachable or denies access.
+        DataError: The store has no usable run at this URL.
+        StorageError: The local directory cannot be written.
     """
     refuse_secrets({"--resume": url})
     store = Store(url)
@@ -400,17 +409,19 @@ def fetched(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
     with _reached(store):
         held = _info_in(store)
     if held is None:
-        raise DataError(f"no run at {store.url}: expected run.json there, as run.copy_to={store.url} leaves it")
+        raise DataError(
+            f"There is no run at {store.url}: run.json is missing. Give the URL that the run had as run.copy_to."
+        )
     if path.exists():
         if not (path / "run.json").is_file() or read_info(path).run_id != held["run_id"]:
             raise is_taken(path)
-        _LOG.info(f"{path} holds the run already: nothing is fetched")
+        _LOG.info(f"{path} already contains the run, so nothing is fetched.")
         return path, words
-    _LOG.warning(f"fetching {store.url} into {path}")  # no display is there yet, which would show less than warnings
+    _LOG.warning(f"Fetching {store.url} into {path}.")  # Only warnings are visible before the display starts.
     beside = path.with_name(f".{path.name}.fetched.tmp")
     try:
         with storage_errors(path):
-            shutil.rmtree(beside, ignore_errors=True)  # of a killed driver
+            shutil.rmtree(beside, ignore_errors=True)  # A killed driver may have left it behind.
             for folder in SUBDIRECTORIES:
                 (beside / folder).mkdir(parents=True)
         with _reached(store):
@@ -423,7 +434,7 @@ def fetched(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
 
 
 def _fetch(store: Store, folder: Path) -> None:
-    """Everything of the run but checkpoints that are not whole."""
+    """Download all of the run's files into `folder`, except incomplete checkpoints."""
     table = read_table(store)
     sizes = files_of_run(store, table)
     names = [name for name in sizes if name != TABLE and ".." not in name.split("/")]
@@ -432,28 +443,31 @@ def _fetch(store: Store, folder: Path) -> None:
     store.get({name: folder / name for name in wanted})
     latest = folder / LATEST
     if latest.is_file() and latest.read_text(encoding="utf-8").strip() not in whole:
-        raise DataError(f"{store.url}/{LATEST} names a checkpoint that is not whole there")
+        raise DataError(
+            f"{store.url}/{LATEST} names an incomplete checkpoint. Upload it again, or change that file to name a "
+            "complete one."
+        )
     for name in wanted:
-        if name in table and table[name][0] == sizes[name]:  # what was copied once is not copied again
+        if name in table and table[name][0] == sizes[name]:  # Restore the signature to avoid a second upload.
             os.utime(folder / name, ns=(table[name][1], table[name][1]))
 
 
 @contextmanager
 def _reached(store: Store) -> Iterator[None]:
-    """Raises ResourceError where a store does not answer."""
+    """Convert the storage library's exceptions to ResourceError."""
     try:
         yield
     except QuorumError:
         raise
-    except Exception as error:  # whatever the store's library raises
+    except Exception as error:  # Storage libraries raise arbitrary exception types.
         raise ResourceError(
-            f"{store.url} cannot be used ({type(error).__name__}: {one_line(error)}): check the URL, the network, and "
-            "the credentials in the environment"
+            f"{store.url} cannot be used ({type(error).__name__}: {one_line(error)}). Check the URL, the network and "
+            "the credentials in the environment."
         ) from error
 
 
 def _info_in(store: Store) -> dict[str, Any] | None:
-    """Content of the copy's run.json; None without one."""
+    """Return the run ID and attempt number from the copy's run.json, or None if that file does not exist."""
     text = store.read("run.json")
     if text is None:
         return None
@@ -461,4 +475,6 @@ def _info_in(store: Store) -> dict[str, Any] | None:
         info = json.loads(text)
         return {"run_id": str(info["run_id"]), "incarnation": int(info["incarnation"])}
     except (ValueError, TypeError, KeyError) as error:
-        raise DataError(f"{store.url}/run.json is not of a run ({one_line(error)})") from error
+        raise DataError(
+            f"{store.url}/run.json does not describe a Quorum run ({one_line(error)}). Check the URL."
+        ) from error

@@ -1,4 +1,4 @@
-"""Runs as jobs of a real Ray cluster on loopback: submitted, watched, scaled, stopped, and killed in the middle."""
+"""Jobs on a real Ray cluster on loopback: submitting, scaling, stopping and recovering from a killed driver."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ PLANTED = "planted-s3cr3t-0123456789abcdef"
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[JobCluster]:
-    """A head that holds no actor and a worker; the nodes' environment has a secret, the clients' too."""
+    """Start a head without CPUs and one worker. Nodes and clients have dummy secrets in their environment."""
     with job_cluster(0, 8, env={"WANDB_API_KEY": PLANTED, "HF_TOKEN": PLANTED[::-1]}) as running:
         yield running
 
 
 def submit(run: Path, *overrides: str) -> list[str]:
-    """Of `quorum`, for a small run on the demo's model."""
+    """Return the `quorum submit` arguments for a small run of the demo model."""
     return [
         "submit",
         "demo",
@@ -63,7 +63,7 @@ def test_a_run_is_submitted_scaled_and_stopped(cluster: JobCluster, tmp_path: Pa
 def test_a_killed_driver_is_resumed_while_another_run_is_scaled_and_stopped(
     cluster: JobCluster, tmp_path: Path
 ) -> None:
-    """Two runs at once, which differ in nothing but in what happens to them, have one history."""
+    """Two concurrent runs with the same settings produce the same groups and ledger despite different disruptions."""
     killed, scaled = tmp_path / "killed", tmp_path / "other"
     following = cluster.start(*submit(killed, "--retries=2"))
     begin(cluster, scaled)
@@ -99,20 +99,20 @@ def test_plain_ray_job_runs_on_the_cluster_and_refuses_a_relative_run_dir(cluste
 
 
 def begin(cluster: JobCluster, run: Path, *words: str) -> None:
-    """Submit a run that is stopped before its end."""
+    """Submit a long run without waiting for it."""
     begun = cluster.quorum(*submit(run, "run.num_steps=400", "--no-wait", *words))
     assert begun.code == 0, begun.output
 
 
 def scale(cluster: JobCluster, scaled: Path) -> None:
-    """Give a run a second sampler, by its name."""
+    """Add a second sampler to a run, addressing the run by name."""
     wait_for_ledger(scaled, PROMPTS, limit=400)
     more = cluster.quorum("scale", scaled.name, "--samplers", "2")
     assert more.code == 0 and "2 samplers READY" in more.output, more.output
 
 
 def stop(cluster: JobCluster, run: Path) -> None:
-    """Stop a run by its name, after STEPS steps."""
+    """Stop a run by name after it has completed `STEPS` steps."""
     wait_for_ledger(run, STEPS * PROMPTS, limit=400)
     stopped = cluster.quorum("stop", run.name)
     assert stopped.code == 0 and "stopped after" in stopped.output, stopped.output
@@ -121,8 +121,8 @@ def stop(cluster: JobCluster, run: Path) -> None:
 
 
 def assert_planted_nowhere(cluster: JobCluster, runs: Path, job: str) -> None:
-    """What Ray tells of its jobs, this one among them, every log of the cluster and the run directories."""
-    # In a process of its own: Ray keeps the first token that it reads, for every cluster that comes after.
+    """Assert that no secret appears in Ray's job list, the cluster's logs or the run directories."""
+    # Use a subprocess, because Ray caches the first token that a process reads.
     asked = subprocess.run(
         [sys.executable, "-c", ALL_JOBS, cluster.url], env=cluster.env, capture_output=True, text=True, timeout=120
     )
@@ -137,7 +137,7 @@ def assert_planted_nowhere(cluster: JobCluster, runs: Path, job: str) -> None:
     assert holders == []
 
 
-def test_a_client_without_the_token_is_refused_with_the_way_to_give_it(cluster: JobCluster, tmp_path: Path) -> None:
+def test_client_with_a_wrong_token_is_told_how_to_provide_one(cluster: JobCluster, tmp_path: Path) -> None:
     env = {name: value for name, value in cluster.env.items() if name != "RAY_AUTH_TOKEN_PATH"}
     stranger = JobCluster(0, 0, tmp_path, env | {"HOME": str(tmp_path), "RAY_AUTH_TOKEN": "w" * 40})
     refused = stranger.quorum("status")

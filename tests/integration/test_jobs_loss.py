@@ -1,4 +1,4 @@
-"""A driver's node is lost with the driver; a stopped run goes on by name; a plain `ray job submit` works."""
+"""Recovery of jobs after a stop or the loss of the driver's node, compared with a plain `ray job submit`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def cluster() -> Iterator[JobCluster]:
         yield running
 
 
-def test_a_plain_ray_job_and_a_stopped_and_resumed_run_have_one_history(cluster: JobCluster, tmp_path: Path) -> None:
+def test_plain_ray_job_matches_a_stopped_and_resumed_run(cluster: JobCluster, tmp_path: Path) -> None:
     plain, stopped = tmp_path / "plain", tmp_path / "stopped"
     words = [word for word in submit(plain)[1:] if not word.startswith("--")]
     command = [RAY, "job", "submit", "--working-dir", str(ROOT), "--", "python", "-m", "quorum", "train"]
@@ -46,13 +46,13 @@ def test_a_plain_ray_job_and_a_stopped_and_resumed_run_have_one_history(cluster:
     assert ours.groups == theirs.groups[: len(ours.groups)]
 
 
-def test_a_run_goes_on_when_the_node_of_its_driver_is_lost(cluster: JobCluster, tmp_path: Path) -> None:
+def test_run_resumes_after_losing_the_driver_node(cluster: JobCluster, tmp_path: Path) -> None:
     run = tmp_path / "lost"
     following = cluster.start(*submit(run, "--driver-cpus=1", "--retries=2"))
     wait_for_ledger(run, 3 * PROMPTS, limit=250)
     driver = read_info(run).driver_pid
     (index,) = [index for index, mark in cluster.marks.items() if driver in watchdog.marked(mark)]
-    assert index > 0, "a driver that asks for a CPU is on no head without any"
+    assert index > 0, "a driver that reserves a CPU cannot run on a head without CPUs"
     cluster.kill_node(index)
     done = cluster.end(following, timeout=300)
     assert done.code == 0, done.output[-3000:]

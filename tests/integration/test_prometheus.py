@@ -1,4 +1,4 @@
-"""What the `prometheus` sink records is what Ray exposes, under the names that the dashboard asks for."""
+"""Ray exposes the `prometheus` sink's metrics under the names that the Grafana dashboard queries."""
 
 from __future__ import annotations
 
@@ -54,6 +54,6 @@ def test_series_have_the_dashboard_names_and_stay_visible_between_steps() -> Non
     values = {re.split(r"[{ ]", line)[0]: float(line.rsplit(" ", 1)[1]) for line in lines}
     assert values.keys() - exported_names() == set()
     assert values["ray_quorum_vote_agreement_mean"] == 0.5 and values["ray_quorum_queue_depth_groups"] == 4
-    assert values["ray_quorum_staleness_versions_count"] == 3  # Ray makes the sum of bucket middles, so it is not exact
+    assert values["ray_quorum_staleness_versions_count"] == 3  # The count is exact, but Ray only estimates the sum.
     assert values["ray_quorum_sampler_tokens_per_second"] == 5
     assert all('run="my-run%E2%80%AE"' in line for line in lines)

@@ -1,7 +1,7 @@
-"""Prometheus, through Ray's own metrics: every node of the cluster exposes what its processes record.
+"""Export a run's metrics to Prometheus through the metrics endpoint of the driver's Ray node.
 
-Ray puts `ray_` before each name. Ray drops a gauge that was not set for two report intervals (20 s by default). Most
-steps take longer, so a background thread keeps setting the last values.
+Ray adds the prefix `ray_` to every name. It drops a gauge that was not set for two report intervals (20 s by default).
+Most steps take longer, so a background thread keeps setting the last values.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from quorum.registry import Options
 
 PREFIX = "quorum_"
 STALENESS_BUCKETS = (0.5, 1.5, 2.5, 4.5, 8.5, 16.5)
-"""Between whole numbers of versions, so that every count falls inside a bucket; Ray wants them above 0."""
+"""Histogram boundaries for staleness. They lie between whole numbers of versions, and Ray requires them to be positive.
+"""
 TRANSFER_BUCKETS = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0)
 SAMPLER_TOKENS = PREFIX + "sampler_tokens_per_second"
 SAMPLER_GROUPS = PREFIX + "sampler_running_groups"
@@ -31,11 +32,11 @@ _PLAIN = "".join(map(chr, range(ord(" "), 127)))
 
 
 class PrometheusOptions(Options):
-    """The `prometheus` sink has no options: Ray decides where it is scraped."""
+    """The `prometheus` sink has no options, because Ray's configuration determines the endpoint."""
 
 
 def gauge_name(metric: str) -> str:
-    """Of a metric of the registry, before Ray's prefix.
+    """Return the gauge name for a registered metric, without Ray's prefix.
 
     Example:
         >>> gauge_name("vote/agreement_mean")
@@ -45,8 +46,7 @@ def gauge_name(metric: str) -> str:
 
 
 def label(text: str) -> str:
-    """A label's value as Ray takes it, which is ASCII alone: other characters, and control characters, become
-    the %XX of addresses, which need no escapes in a query either.
+    """Percent-encode the non-ASCII and control characters in a label value, because Ray accepts only ASCII.
 
     Example:
         >>> label("lr 1e-6"), label("été")
@@ -56,14 +56,14 @@ def label(text: str) -> str:
 
 
 class PrometheusSink:
-    """Gauges and histograms of one run, tagged `run`; those of samplers also `sampler` and `device`."""
+    """Records one run's gauges and histograms with the tag `run`. Per-sampler gauges add `sampler` and `device`."""
 
     def __init__(self, run: SinkRun, options: PrometheusOptions) -> None:
         self._tags = {"run": label(run.name)}
         self._gauges: dict[str, Any] = {}
         self._histograms: dict[str, Any] = {}
         self._seen: dict[str, dict[str, str]] = {}
-        """Tags of the samplers that had a value."""
+        """The tags of every sampler that has appeared so far, by sampler name."""
         self._values: dict[tuple[str, str], tuple[float, dict[str, str]]] = {}
         """The last value and the tags of each series, by gauge name and sampler."""
         self._lock = threading.Lock()
@@ -75,8 +75,8 @@ class PrometheusSink:
         from ray.util.metrics import Histogram
 
         for name, buckets, text in (
-            (STALENESS, STALENESS_BUCKETS, "Versions that a group's oldest token is behind the policy it trains"),
-            (TRANSFER, TRANSFER_BUCKETS, "Publishing a version until every sampler holds it"),
+            (STALENESS, STALENESS_BUCKETS, "Policy versions between a group's oldest token and the trained policy"),
+            (TRANSFER, TRANSFER_BUCKETS, "Seconds to send new weights to every sampler"),
         ):
             self._histograms[name] = Histogram(name, text, boundaries=list(buckets), tag_keys=("run",))
         if self._refresher is None:
@@ -90,11 +90,11 @@ class PrometheusSink:
             self._set(gauge_name(name), value, METRICS[name].help)
 
     def observe(self, facts: StepFacts) -> None:
-        self._set(STEP, facts.step, "Step that was done last")
-        self._set(QUEUE_DEPTH, facts.queue_depth, "Groups that wait for a sampler")
+        self._set(STEP, facts.step, "Last completed step")
+        self._set(QUEUE_DEPTH, facts.queue_depth, "Groups waiting for a sampler")
         for name in facts.devices:
             self._seen[name] = {"sampler": label(name), "device": label(facts.devices[name])}
-        for name, tags in self._seen.items():  # one that is gone shows 0, not its last value for ever
+        for name, tags in self._seen.items():  # A removed sampler reports 0 instead of its last value.
             rate = facts.tokens_per_second.get(name, 0.0)
             self._set(SAMPLER_TOKENS, rate, "Completion tokens per second of one sampler", tags)
             self._set(SAMPLER_GROUPS, facts.running_groups.get(name, 0), "Groups running on one sampler", tags)
@@ -111,7 +111,7 @@ class PrometheusSink:
             self._refresher = None
 
     def _refresh_gauges(self) -> None:
-        """Set every gauge to its last value again and again, until the sink is closed."""
+        """Set every gauge to its last value periodically, until the sink is closed."""
         import ray
 
         seconds = min(MAX_REFRESH_SECONDS, max(ray._config.metrics_report_interval_ms(), 1000) / 2000)

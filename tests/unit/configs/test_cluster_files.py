@@ -1,9 +1,8 @@
-"""The cluster files: Kubernetes manifests against the fields of KubeRay's types, resources against a run's plan, and
-the Slurm script with stand-ins for Slurm and Ray.
+"""The shipped cluster files: the KubeRay manifests, the Slurm script and the documented commands that use them.
 
-The published CRD embeds all of Kubernetes' pod template, a megabyte of schema. Its own fields were checked by hand
-against the Go types of KubeRay's API (raycluster_types.go, rayjob_types.go) and are the schema here; unknown fields,
-which an API server would drop or refuse, fail.
+KubeRay's published schema embeds the whole Kubernetes pod template and is about a megabyte. The schemas here list only
+the fields in use, taken from raycluster_types.go and rayjob_types.go. They reject unknown fields, which an API server
+would drop or refuse. The Slurm script runs against fake Slurm and Ray commands.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ AMOUNTS = {"type": "object", "additionalProperties": {"type": ["string", "intege
 
 
 def closed(texts="", counts="", required="", **others):
-    """A mapping with these fields and no others."""
+    """Return the schema of a mapping that allows only the given fields."""
     properties = dict.fromkeys(texts.split(), TEXT) | dict.fromkeys(counts.split(), COUNT) | others
     return {"type": "object", "properties": properties, "required": required.split(), "additionalProperties": False}
 
@@ -91,7 +90,7 @@ JOB = closed(
 
 
 def manifest(name):
-    """The last document of a file: the cluster or the job."""
+    """Return the last YAML document of a manifest file."""
     return list(yaml.safe_load_all((FOLDER / name).read_text()))[-1]
 
 
@@ -112,7 +111,7 @@ def test_manifests_have_the_fields_of_kuberay_and_no_others(name, kind, schema):
 
 
 @pytest.mark.parametrize("spec", clusters())
-def test_groups_scale_apart_mount_what_they_name_and_ask_for_a_token(spec):
+def test_worker_groups_have_consistent_limits_mounts_and_token_auth(spec):
     assert spec["authOptions"] == {"mode": "token"} and spec["enableInTreeAutoscaling"] is True
     groups = {group["groupName"]: group for group in spec["workerGroupSpecs"]}
     assert list(groups) == ["learners", "samplers", "voters"]
@@ -128,12 +127,12 @@ def test_groups_scale_apart_mount_what_they_name_and_ask_for_a_token(spec):
             container["resources"]["limits"].get("nvidia.com/gpu", 0)
         )
         values = {variable["name"] for variable in container.get("env", [])}
-        assert values <= {DRAIN}, "secrets come by envFrom of a Secret, never as values"
+        assert values <= {DRAIN}, "secrets must come from a Secret through envFrom"
 
 
 @pytest.mark.parametrize("spec", clusters())
-def test_every_bundle_of_a_gpu_run_fits_the_group_it_is_meant_for(spec, tmp_path):
-    """A pod holds a whole actor; the head none."""
+def test_each_actor_fits_a_pod_of_its_group(spec, tmp_path):
+    """Each worker pod must fit whole actors, and the head must host none."""
     assert spec["headGroupSpec"]["rayStartParams"]["num-cpus"] == "0"
     overrides = ["cluster.device=cuda", "cluster.address=auto", "cluster.cpus_per_rank=8", "cluster.cpus_per_sampler=4"]
     plan = make_plan(load_config("srt", [*overrides, "learner.num_ranks=4"]), cluster={"CPU": 200.0, "GPU": 100.0})
@@ -149,8 +148,8 @@ def test_every_bundle_of_a_gpu_run_fits_the_group_it_is_meant_for(spec, tmp_path
 
 
 @pytest.mark.parametrize("spec", clusters())
-def test_pods_that_a_checkpoint_needs_stay_until_it_can_be_there(spec):
-    """Told to end, Ray waits for what runs on a node, and Kubernetes for Ray; the head has its runs told first."""
+def test_head_and_learner_grace_periods_allow_a_checkpoint(spec):
+    """Kubernetes waits for Ray's drain, which waits for the run. The head's hook asks the run to stop."""
     from quorum.orchestration.jobs import farewell
 
     ray_constants = pytest.importorskip("ray._private.ray_constants")
@@ -166,7 +165,7 @@ def test_pods_that_a_checkpoint_needs_stay_until_it_can_be_there(spec):
     assert head["lifecycle"]["preStop"]["exec"]["command"] == ["python", "-m", farewell.__name__]
 
 
-def test_the_job_does_not_depend_on_who_follows_its_log_and_quorum_knows_it_by_name():
+def test_rayjob_uses_http_mode_and_carries_the_run_name():
     spec = manifest("kuberay-job.yaml")["spec"]
     assert spec["submissionMode"] == "HTTPMode"
     assert spec["metadata"] == {NAME: "my-run", RUN: "/shared/runs/my-run"}
@@ -243,14 +242,14 @@ def test_documented_slurm_run_uses_every_reserved_gpu():
 
 @pytest.fixture
 def stand_ins(tmp_path):
-    """An environment with stand-ins for Slurm, Ray and quorum that write down how they were called."""
+    """Return an environment whose PATH has fake Slurm, Ray and quorum commands that record their arguments."""
     tools = tmp_path / "bin"
     tools.mkdir()
     log = tmp_path / "calls"
     record = f'#!/bin/bash\necho "$(basename "$0") $*" >> {log}\n'
     scripts = {
         "scontrol": record + "printf 'n1\\nn2\\nn3\\n'\n",
-        # How many nodes are alive: those that were started, as far as the file lets them join.
+        # Reports the number of started nodes as alive, up to the limit in the file `nodes`.
         "python": f"#!/bin/bash\necho nodes >> {log}\nstarted=$(grep -c 'ray start' {log})\n"
         f"most=$(< {tmp_path}/nodes)\n"
         "echo $((started < most ? started : most))\n",
@@ -296,12 +295,12 @@ def test_the_slurm_script_starts_head_and_workers_submits_and_returns_the_exit_c
     assert "quorum submit my.yaml run.dir=/shared/a --resume --name slurm-42" in calls
     token = (tmp_path / "token").read_text()
     assert len(token) == 64 and token not in calls and token not in done.stdout + done.stderr
-    assert list((tmp_path / "private").iterdir()) == [], "the token goes with the job"
-    assert calls.index("quorum submit") > calls.rindex("ray start"), "it is submitted once all nodes are there"
+    assert list((tmp_path / "private").iterdir()) == [], "the token is deleted when the job ends"
+    assert calls.index("quorum submit") > calls.rindex("ray start"), "submission waits for all nodes"
     assert calls.index("ray start --head") < calls.index("nodes\n") < calls.index("--address=10.0.0.1:"), (
-        "workers come once the head is known"
+        "workers start after the head has registered"
     )
-    assert (tmp_path / "cpus").read_text().split() == ["8"] * 4, "no step is cut to one CPU"
+    assert (tmp_path / "cpus").read_text().split() == ["8"] * 4, "every srun step gets all CPUs"
 
 
 def test_the_slurm_script_submits_nothing_while_nodes_are_missing(stand_ins, tmp_path):
@@ -312,7 +311,7 @@ def test_the_slurm_script_submits_nothing_while_nodes_are_missing(stand_ins, tmp
     assert list((tmp_path / "private").iterdir()) == []
 
 
-def test_a_slurm_job_has_all_memory_of_its_nodes_and_outlives_one_of_them(stand_ins, tmp_path):
+def test_slurm_job_requests_all_memory_and_survives_a_node_failure(stand_ins, tmp_path):
     options = {line.removeprefix("#SBATCH ") for line in SLURM.read_text().splitlines() if line.startswith("#SBATCH")}
     assert options >= {"--exclusive", "--mem=0", "--no-kill"}
     slurm(stand_ins, "my.yaml", "run.dir=/shared/a")
@@ -321,7 +320,7 @@ def test_a_slurm_job_has_all_memory_of_its_nodes_and_outlives_one_of_them(stand_
 
 
 @pytest.mark.parametrize("words", [(), ("my.yaml",), ("my.yaml", "run.dir=runs/a")])
-def test_the_slurm_script_wants_a_run_directory_on_shared_storage(stand_ins, tmp_path, words):
+def test_slurm_script_requires_an_absolute_run_directory(stand_ins, tmp_path, words):
     done = slurm(stand_ins, *words)
     assert done.returncode == 2 and "run.dir=/" in done.stderr
     assert not (tmp_path / "calls").exists()

@@ -1,4 +1,4 @@
-"""What `quorum install` says before it changes anything. `make setup` installs by the same code."""
+"""The checks and messages of `quorum install`. `make setup` uses the same installer."""
 
 import subprocess
 import sys
@@ -21,7 +21,7 @@ def test_each_lock_pins_the_whole_stack(device):
     assert wanted["torch"].endswith("+cpu") == (device == "cpu") and "pycosat" not in wanted
 
 
-def test_only_what_differs_is_a_change_however_a_name_is_written(monkeypatch):
+def test_changes_list_only_differing_versions_after_normalizing_names(monkeypatch):
     monkeypatch.setattr(stack_install, "pins", lambda device: {"typing_extensions": "4", "numpy": "2", "ray": "3"})
     there = [("Typing.Extensions", "4"), ("numpy", "1"), ("vllm", "0.32.0")]
     found = [SimpleNamespace(metadata={"Name": name}, version=version) for name, version in there]
@@ -37,12 +37,12 @@ def test_only_what_differs_is_a_change_however_a_name_is_written(monkeypatch):
 
 
 @pytest.mark.parametrize(("device", "gigabytes"), [("cpu", 4), ("cuda", 9)])
-def test_the_room_that_a_stack_takes_is_told_beforehand(device, gigabytes):
+def test_required_disk_space_is_reported(device, gigabytes):
     assert f"about {gigabytes} GB" in described(device, [Change("torch", None, "2")])[0]
 
 
-def test_other_versions_that_the_environment_asks_for_do_not_reach_the_lock(tmp_path, monkeypatch):
-    """As NVIDIA's PyTorch images do."""
+def test_pip_constraints_in_the_environment_are_ignored(tmp_path, monkeypatch):
+    """NVIDIA's PyTorch images set such constraints."""
     wheel, there = tmp_path / "own-1-py3-none-any.whl", tmp_path / "there"
     with zipfile.ZipFile(wheel, "w") as archive:
         archive.writestr("own.py", "")
@@ -68,23 +68,23 @@ for builder in ALL_OPS.values():
 """
 
 
-def test_why_pip_failed_is_said_and_not_that_it_did(monkeypatch):
+def test_install_error_reports_the_cause_from_pip(monkeypatch):
     words = ["  own.MissingCUDAException: no CUDA_HOME", "  [end of output]", "hint: See above for details."]
     monkeypatch.setattr(stack_install, "_PIP", (sys.executable, "-c", f"import sys; sys.exit({chr(10).join(words)!r})"))
-    with pytest.raises(InstallError, match="lock: own.MissingCUDAException: no CUDA_HOME$"):
+    with pytest.raises(InstallError, match="pinned packages: own.MissingCUDAException: no CUDA_HOME$"):
         stack_install._pip()
 
 
 @pytest.mark.stack
-def test_deepspeed_installs_where_there_are_gpus_and_no_cuda_toolkit():
-    """Its setup asks every operator whether it could be compiled there, also when none is."""
+def test_deepspeed_installs_with_gpus_but_no_cuda_toolkit():
+    """DeepSpeed's setup checks whether each operator could be compiled, even if it builds none."""
     environment = stack_install.environment() | {"DS_ACCELERATOR": "cuda"}
     words = [sys.executable, "-c", GPU_WITHOUT_TOOLKIT]
     done = subprocess.run(words, env=environment, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr[-2000:]
 
 
-def test_nothing_is_installed_unasked(monkeypatch):
+def test_install_requires_confirmation_and_a_known_stack(monkeypatch):
     monkeypatch.setattr("quorum.orchestration.cli.install.changes", lambda device: [Change("numpy", "1", "2")])
     monkeypatch.setattr(stack_install, "install", lambda device: pytest.fail("installed"))
     with pytest.raises(ConfigError, match="--yes"):
@@ -93,7 +93,7 @@ def test_nothing_is_installed_unasked(monkeypatch):
         install("gpu", True)
 
 
-def test_a_command_that_lacks_the_stack_names_what_installs_it():
+def test_missing_stack_package_error_suggests_quorum_install():
     missing = ModuleNotFoundError("No module named 'transformers.models'", name="transformers.models")
     assert "transformers.models is not installed; `quorum install`" in _unforeseen(missing)
     assert "quorum install" not in _unforeseen(ModuleNotFoundError("No module named 'my_votes'", name="my_votes"))

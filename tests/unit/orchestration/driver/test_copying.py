@@ -1,4 +1,4 @@
-"""The process that copies a run: beside it, through a store that is gone for a while, and never after the driver."""
+"""The copying process: store outages, the final upload, restarts and its lifetime."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SECONDS = 60.0
 
 
 def make_run(tmp_path: Path) -> tuple[Path, Path, str]:
-    """A directory with a file, where its copy will be, and that one's URL."""
+    """Create a run directory with one file. Return it, the store's folder and the copy's URL."""
     run, store = tmp_path / "run", tmp_path / "store"
     run.mkdir()
     (run / "ledger.jsonl").write_text("1\n")
@@ -40,18 +40,20 @@ def wait_until(is_so: Callable[[], bool]) -> None:
         time.sleep(0.05)
 
 
-def test_a_store_that_is_gone_is_told_once_and_gets_the_rest(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_store_outage_is_logged_once_and_the_upload_catches_up(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     run, store, url = make_run(tmp_path)
-    store.write_text("a file, where a folder was")
+    store.write_text("a file in place of the store's folder")
     with caplog.at_level(logging.INFO, "quorum"):
         process = CopyProcess(run, url)
-        wait_until(lambda: "the run goes on" in caplog.text)
+        wait_until(lambda: "will be retried" in caplog.text)
         (run / "metrics.jsonl").write_text("meanwhile")
-        time.sleep(3)  # of further attempts
+        time.sleep(3)  # Further attempts fail during this time.
         store.unlink()
         assert process.stop(SECONDS)
     assert (store / "a" / "metrics.jsonl").read_text() == "meanwhile"
-    assert [record.getMessage().split()[3] for record in caplog.records] == ["fails", "works"]
+    assert [record.getMessage().split()[3] for record in caplog.records] == ["failed", "works"]
 
 
 def test_interrupted_run_keeps_its_error_and_warns_of_an_incomplete_upload(
@@ -121,7 +123,7 @@ def test_process_killed_just_before_the_final_upload_is_restarted(tmp_path: Path
     assert process.stop(SECONDS) and (store / "a" / "ledger.jsonl").exists()
 
 
-def test_a_killed_one_is_started_again(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_killed_copying_process_is_restarted(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     run, store, url = make_run(tmp_path)
     with caplog.at_level(logging.INFO, "quorum"):
         process = CopyProcess(run, url)
@@ -133,7 +135,7 @@ def test_a_killed_one_is_started_again(tmp_path: Path, caplog: pytest.LogCapture
     assert "ended and is restarted" in caplog.text
 
 
-def test_it_ends_with_a_killed_driver_and_not_by_what_stops_a_run(tmp_path: Path) -> None:
+def test_copying_process_ignores_sigterm_and_exits_with_the_driver(tmp_path: Path) -> None:
     run, store, url = make_run(tmp_path)
     code = f"from quorum.orchestration.driver.copying import *; p = CopyProcess(Path({str(run)!r}), {url!r}); "
     code += "print(p._process.pid, flush=True); time.sleep(100)"

@@ -1,4 +1,4 @@
-"""A stand-in for the client of Ray's job server."""
+"""A fake of the client for Ray's job server."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from typing import Any
 
 
 class FakeRay:
-    """A job server: what was submitted, and how each submission is to stand."""
+    """Records submissions and gives each one the state that the test has chosen."""
 
     def __init__(self) -> None:
         self.sent: list[dict[str, Any]] = []
         self.jobs: dict[str, SimpleNamespace] = {}
         self.ends: list[tuple[str, str | None, int | None]] = []
-        """(status, kind of error, exit code) of the next submissions."""
+        """The status, error type and exit code for each of the next submissions."""
         self.failures: list[tuple[str, Exception]] = []
-        """Of the next calls of a name."""
+        """Pairs of a method name and the error that its next call raises."""
 
     def fail(self, call: str) -> None:
-        """Raise what the next call of this name is to raise, if anything."""
+        """Raise the next error that is queued for this call, if there is one."""
         for failure in [failure for failure in self.failures if failure[0] == call][:1]:
             self.failures.remove(failure)
             raise failure[1]
@@ -43,7 +43,7 @@ class FakeRay:
         return str(sent["submission_id"])
 
     def list_jobs(self) -> list[SimpleNamespace]:
-        stranger = details(submission_id="raysubmit_x", status=SimpleNamespace(value="RUNNING"))  # no run of ours
+        stranger = details(submission_id="raysubmit_x", status=SimpleNamespace(value="RUNNING"))  # Not a Quorum run.
         return [*self.jobs.values(), stranger]
 
     def get_job_info(self, job_id: str) -> SimpleNamespace:
@@ -58,6 +58,6 @@ class FakeRay:
 
 
 def details(**known: Any) -> SimpleNamespace:
-    """What Ray tells of a job; what is not known is None."""
+    """Build Ray's description of a job, with None for the fields that are not given."""
     names = ("metadata", "message", "error_type", "driver_exit_code", "start_time", "end_time", "driver_node_id")
     return SimpleNamespace(**dict.fromkeys((*names, "runtime_env")) | known)

@@ -1,4 +1,4 @@
-"""Submitted runs: names, requests, uploads, and servers that fail."""
+"""The job client: run names, submissions, uploads and server failures."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ WANTED = Submission("a", "/shared/a", ("my.yaml", "x.y=[1, 2]"), retries=2, work
 
 
 @pytest.mark.parametrize("other", [WANTED, replace(WANTED, name="b"), replace(WANTED, run="/shared/b")])
-def test_a_name_or_a_directory_in_use_is_refused(ray: FakeRay, jobs: Jobs, other: Submission) -> None:
+def test_name_or_directory_of_a_live_run_is_refused(ray: FakeRay, jobs: Jobs, other: Submission) -> None:
     jobs.submit(WANTED)
     with pytest.raises(ConfigError, match="quorum logs a --follow"):
         jobs.submit(other)
     assert len(ray.sent) == 1
 
 
-def test_an_unknown_name_and_no_address_say_what_to_do(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_name_and_missing_address_errors_give_a_fix(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConfigError, match="nothing was submitted"):
         jobs.of_name("a")
     jobs.submit(WANTED)
-    with pytest.raises(ConfigError, match="did you mean a"):
+    with pytest.raises(ConfigError, match="Did you mean a"):
         jobs.of_name("aa")
     for name in client.ADDRESS_VARIABLES:
         monkeypatch.delenv(name, raising=False)
@@ -43,7 +43,7 @@ def test_an_unknown_name_and_no_address_say_what_to_do(jobs: Jobs, monkeypatch: 
         Jobs()
 
 
-def test_an_address_on_the_command_line_outdoes_ray_s_variables(ray: FakeRay, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_explicit_address_overrides_ray_environment_variables(ray: FakeRay, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAY_ADDRESS", "http://other:8265")
     seen: list[tuple[str, str | None]] = []
 
@@ -60,12 +60,12 @@ def test_an_address_on_the_command_line_outdoes_ray_s_variables(ray: FakeRay, mo
 SERVER_ERROR = "Request failed with status code 503: Internal error."
 
 
-def test_an_error_of_the_server_s_own_may_pass_and_a_refusal_does_not(ray: FakeRay, jobs: Jobs) -> None:
+def test_server_errors_are_retryable_and_refusals_are_not(ray: FakeRay, jobs: Jobs) -> None:
     refusal = RuntimeError("Request failed with status code 404: Job status code 500 does not exist.")
     errors = (
-        (RuntimeError(SERVER_ERROR), ResourceError, "try again"),
+        (RuntimeError(SERVER_ERROR), ResourceError, "Try again"),
         (refusal, DataError, "refused"),
-        (ConnectionError("reset"), ResourceError, "is not reached"),
+        (ConnectionError("reset"), ResourceError, "Cannot reach"),
     )
     for error, kind, message in errors:
         ray.failures = [("get_job_info", error)]
@@ -73,7 +73,7 @@ def test_an_error_of_the_server_s_own_may_pass_and_a_refusal_does_not(ray: FakeR
             jobs.job("quorum-a-1")
 
 
-def test_following_and_submitting_again_outlive_errors_of_the_server(ray: FakeRay, jobs: Jobs) -> None:
+def test_following_and_resubmitting_survive_server_errors(ray: FakeRay, jobs: Jobs) -> None:
     ray.ends = [("FAILED", None, 137), ("SUCCEEDED", None, 0)]
     first = jobs.submit(WANTED)
     ray.failures = [("get_job_info", RuntimeError(SERVER_ERROR)), ("submit_job", RuntimeError(SERVER_ERROR))]
@@ -81,7 +81,7 @@ def test_following_and_submitting_again_outlive_errors_of_the_server(ray: FakeRa
     assert not ray.failures
 
 
-def test_a_submission_whose_answer_was_lost_is_followed_and_not_made_twice(ray: FakeRay, jobs: Jobs) -> None:
+def test_submission_with_a_lost_response_is_not_duplicated(ray: FakeRay, jobs: Jobs) -> None:
     ray.ends = [("FAILED", None, 137), ("RUNNING", None, None)]
     first = jobs.submit(WANTED)
     ray.failures = [("answer", ConnectionError("reset"))]
@@ -95,7 +95,9 @@ def test_a_submission_whose_answer_was_lost_is_followed_and_not_made_twice(ray: 
     assert len(ray.sent) == 2
 
 
-def test_submitting_again_is_given_up_in_the_end(ray: FakeRay, jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resubmission_gives_up_when_the_cluster_stays_unreachable(
+    ray: FakeRay, jobs: Jobs, monkeypatch: pytest.MonkeyPatch
+) -> None:
     ray.ends = [("FAILED", None, 137)]
     first = jobs.submit(WANTED)
     monkeypatch.setattr(client, "SILENT_SECONDS", 0.0)
@@ -104,7 +106,7 @@ def test_submitting_again_is_given_up_in_the_end(ray: FakeRay, jobs: Jobs, monke
         client.follow(jobs, first, str, resubmit=WANTED)
 
 
-def test_a_lost_job_is_submitted_again_as_often_as_allowed(ray: FakeRay, jobs: Jobs) -> None:
+def test_lost_job_is_resubmitted_up_to_the_retry_limit(ray: FakeRay, jobs: Jobs) -> None:
     ray.ends = [("FAILED", "JOB_SUPERVISOR_ACTOR_DIED", None), ("FAILED", None, 137), ("SUCCEEDED", None, 0)]
     written: list[str] = []
     ended = client.follow(jobs, jobs.submit(WANTED), written.append, resubmit=WANTED)
@@ -125,7 +127,7 @@ def submission(config: str = "srt", *overrides: str, working_dir: Path | None = 
     ("node", "code", "is_repeated"),
     [("", None, True), ("a", 4, True), ("a", 3, True), ("a", 5, False), ("a", 2, False)],
 )
-def test_changes_that_a_driver_never_came_to_write_down_are_sent_again(
+def test_overrides_that_the_driver_never_stored_are_sent_again(
     ray: FakeRay, jobs: Jobs, node: str, code: int | None, is_repeated: bool
 ) -> None:
     job = replace(jobs.submit(submission("srt", "learner.learning_rate=2", resume=True)), node=node, code=code)
@@ -139,12 +141,12 @@ def test_changes_that_a_driver_never_came_to_write_down_are_sent_again(
 @pytest.mark.parametrize(
     ("run_dir", "word"), [("s3://bucket/run", "object stores"), ("runs/a", "mounted on all nodes")]
 )
-def test_a_run_directory_that_nodes_cannot_share_is_refused(run_dir: str, word: str) -> None:
+def test_run_directory_that_nodes_cannot_share_is_refused(run_dir: str, word: str) -> None:
     with pytest.raises(ConfigError, match=word):
         submission("srt", f"run.dir={run_dir}")
 
 
-def test_a_configuration_outside_of_what_is_uploaded_is_refused(tmp_path: Path) -> None:
+def test_configuration_outside_the_upload_is_refused(tmp_path: Path) -> None:
     inside, outside = tmp_path / "work", tmp_path / "my.yaml"
     inside.mkdir()
     outside.write_text("model: {path: o/m}\ndata: {train: [{path: p.jsonl}]}\nrun: {dir: /shared/x}\n")
@@ -162,7 +164,7 @@ def test_a_secret_in_an_override_is_refused(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_files_that_hold_secrets_are_not_packed(tmp_path: Path) -> None:
-    """Ray's own packing, with our patterns."""
+    """Use Ray's real packaging with Quorum's exclusion patterns."""
     from ray._private.runtime_env.packaging import create_package
 
     work, package = tmp_path / "work", tmp_path / "package.zip"
@@ -181,7 +183,7 @@ def test_a_run_is_named_after_its_directory(run_dir: str, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "A", "a/b", "-a", "a-", "x" * 64, "a b", "a;b"])
-def test_a_name_that_would_break_an_id_or_a_url_is_refused(name: str) -> None:
+def test_name_unsafe_for_ids_and_urls_is_refused(name: str) -> None:
     with pytest.raises(ConfigError, match="--name NAME"):
         check_name(name)
 
@@ -190,7 +192,7 @@ MIB = 1 << 20
 
 
 def write(folder: Path, sizes: dict[str, int]) -> Path:
-    """Files of these sizes, which take no room on the disk."""
+    """Create sparse files with the given sizes."""
     for name, size in sizes.items():
         file = folder / name
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -199,7 +201,7 @@ def write(folder: Path, sizes: dict[str, int]) -> Path:
     return folder
 
 
-def test_too_large_a_directory_is_refused_with_its_largest_entries_and_the_way_out(tmp_path: Path) -> None:
+def test_oversized_upload_error_lists_the_largest_entries(tmp_path: Path) -> None:
     work = write(tmp_path, {"models/a.bin": 70 * MIB, "models/b.bin": 20 * MIB, "my.yaml": 10})
     check_upload(work)
     write(work, {"data.parquet": 10 * MIB})
@@ -209,8 +211,8 @@ def test_too_large_a_directory_is_refused_with_its_largest_entries_and_the_way_o
     check_upload(work)
 
 
-def test_a_proxy_with_a_lower_limit_is_told_in_the_same_way(tmp_path: Path, ray: FakeRay, jobs: Jobs) -> None:
+def test_proxy_size_limit_gives_the_same_advice(tmp_path: Path, ray: FakeRay, jobs: Jobs) -> None:
     ray.failures.append(("submit_job", RuntimeError("Request failed with status code 413: Request Entity Too Large.")))
     wanted = Submission("a", "/shared/a", ("my.yaml",), retries=2, working_dir=str(write(tmp_path, {"my.yaml": 10})))
-    with pytest.raises(ConfigError, match=r"or a proxy before it.*\.rayignore"):
+    with pytest.raises(ConfigError, match=r"or a proxy in front of it.*\.rayignore"):
         jobs.submit(wanted)

@@ -1,4 +1,4 @@
-"""What `quorum resume` and `quorum scale` do and say about a submitted run; Ray's client is a stand-in."""
+"""Behaviour and output of the commands for submitted runs, against a fake job server."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ADDRESS = "--address=http://h:8265"
 
 @pytest.fixture(autouse=True)
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The current directory."""
+    """Change into an empty temporary directory."""
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
@@ -35,21 +35,21 @@ def ended(ray: FakeRay, jobs: Jobs, working_dir: str | None) -> Job:
     return job
 
 
-def test_resume_uploads_nothing_where_nothing_was(ray: FakeRay, jobs: Jobs, folder: Path) -> None:
+def test_resume_uploads_nothing_if_the_first_submission_did_not(ray: FakeRay, jobs: Jobs, folder: Path) -> None:
     ended(ray, jobs, None)
     (folder / "my.yaml").write_text("")
     done = quorum("resume", "a", "--no-wait")
-    assert done.exit_code == 0 and "uploads nothing" in done.output, done.output
+    assert done.exit_code == 0 and "Uploading nothing" in done.output, done.output
     assert "working_dir" not in ray.sent[1]["runtime_env"] and "--again" in ray.sent[1]["entrypoint"]
 
 
-def test_resume_says_what_it_uploads_and_asks_where_it_cannot_know(ray: FakeRay, jobs: Jobs, folder: Path) -> None:
+def test_resume_uploads_the_current_directory_only_if_it_has_the_config(ray: FakeRay, jobs: Jobs, folder: Path) -> None:
     ended(ray, jobs, "gcs://_ray_pkg_0.zip")
     asked = quorum("resume", "a", "--no-wait")
     assert asked.exit_code == 2 and "--working-dir DIRECTORY" in asked.output and len(ray.sent) == 1
     (folder / "my.yaml").write_text("")
     done = quorum("resume", "a", "--no-wait")
-    assert done.exit_code == 0 and f"uploads {folder}" in done.output.replace("\n", ""), done.output
+    assert done.exit_code == 0 and f"Uploading {folder}" in done.output.replace("\n", ""), done.output
     assert ray.sent[1]["runtime_env"]["working_dir"] == "."
 
 
@@ -57,13 +57,15 @@ def test_scaling_a_submitted_run_names_the_run(ray: FakeRay, jobs: Jobs) -> None
     jobs.submit(WANTED)
     ray.ends = [("SUCCEEDED", None, 0), ("FAILED", None, 4)]
     done = quorum("scale", "a", "-n", "3")
-    assert done.exit_code == 0 and "run  " not in done.output and "log of quorum-a-1-scale" in done.output
+    assert done.exit_code == 0 and "Run " not in done.output and "log of quorum-a-1-scale" in done.output
     failed = quorum("scale", "a", "-n", "3")
     assert failed.exit_code == 4
-    assert "run a: the order for 3 samplers ended with exit code 4" in failed.output
+    assert "Run a: the order for 3 samplers ended with exit code 4" in failed.output
 
 
-def test_a_scaling_that_nobody_watches_names_the_run(ray: FakeRay, jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_during_scaling_reports_that_the_request_remains(
+    ray: FakeRay, jobs: Jobs, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def interrupted(jobs: Jobs, job: Job, write: object, **_: object) -> Job:
         raise KeyboardInterrupt
 
@@ -71,15 +73,17 @@ def test_a_scaling_that_nobody_watches_names_the_run(ray: FakeRay, jobs: Jobs, m
     monkeypatch.setattr(client, "follow", interrupted)
     done = quorum("scale", "a", "-n", "3")
     assert done.exit_code == 130
-    assert "run a: the order for 3 samplers stands" in done.output and "quorum logs a --follow" in done.output
+    assert (
+        "Run a: the order for 3 samplers remains in effect" in done.output and "quorum logs a --follow" in done.output
+    )
     assert "quorum stop" not in done.output
 
 
-def test_resume_refuses_what_no_run_takes_before_anything_is_uploaded(ray: FakeRay, jobs: Jobs) -> None:
+def test_resume_refuses_invalid_overrides_before_uploading(ray: FakeRay, jobs: Jobs) -> None:
     ended(ray, jobs, None)
     wrong = quorum("resume", "a", "run.nosuch=1", "learner.num_ranks=many", "--no-wait")
     assert wrong.exit_code == 2 and "run.nosuch: unknown key" in wrong.output and "learner.num_ranks" in wrong.output
-    assert "uploads" not in wrong.output and len(ray.sent) == 1
+    assert "Uploading" not in wrong.output and len(ray.sent) == 1
     right = quorum(
         "resume", "a", "rollout.num_samplers=3", "data.train.7.path=x", "timeouts.save_seconds=9", "--no-wait"
     )
@@ -87,22 +91,22 @@ def test_resume_refuses_what_no_run_takes_before_anything_is_uploaded(ray: FakeR
     assert ray.sent[1]["runtime_env"]["env_vars"]["RAY_JOB_STOP_WAIT_TIME_S"] == str(1800 + 9 + 30 + 60)
 
 
-def test_a_live_run_is_not_resumed_and_nothing_is_said_of_an_upload(ray: FakeRay, jobs: Jobs) -> None:
+def test_resume_refuses_a_live_run_before_uploading(ray: FakeRay, jobs: Jobs) -> None:
     jobs.submit(WANTED)
     live = quorum("resume", "a", "--no-wait")
-    assert live.exit_code == 2 and "uploads" not in live.output and "run 'a' is running" in live.output
+    assert live.exit_code == 2 and "Uploading" not in live.output and "Run 'a' is running" in live.output
 
 
 @pytest.mark.parametrize(("state", "words"), [("SUCCEEDED", "has succeeded"), ("STOPPED", "was stopped")])
-def test_a_run_that_is_over_is_neither_scaled_nor_stopped(ray: FakeRay, jobs: Jobs, state: str, words: str) -> None:
+def test_ended_run_is_neither_scaled_nor_stopped(ray: FakeRay, jobs: Jobs, state: str, words: str) -> None:
     ray.end(jobs.submit(WANTED).id, state)
     scaled = quorum("scale", "a", "-n", "3")
     assert scaled.exit_code == 2 and f"run a {words}" in scaled.output and len(ray.sent) == 1, scaled.output
     stopped = quorum("stop", "a")
-    assert stopped.exit_code == 0 and f"run a {words} already" in stopped.output
+    assert stopped.exit_code == 0 and f"Nothing to stop: run a {words}" in stopped.output
 
 
-def test_status_counts_steps_done_and_only_for_the_last_submission(ray: FakeRay, jobs: Jobs, folder: Path) -> None:
+def test_status_shows_steps_only_for_the_last_submission(ray: FakeRay, jobs: Jobs, folder: Path) -> None:
     wanted = replace(WANTED, run=str(folder))
     ray.end(jobs.submit(wanted).id, "FAILED")
     jobs.submit(wanted)
@@ -111,7 +115,7 @@ def test_status_counts_steps_done_and_only_for_the_last_submission(ray: FakeRay,
     assert [line[-2] for line in lines] == ["-", "7"]
 
 
-def test_logs_leave_out_what_ray_says_of_itself(ray: FakeRay, jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_logs_omit_ray_header_lines(ray: FakeRay, jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
     jobs.submit(WANTED)
     head = "2026-01-01 00:00:00,1\tINFO job_manager.py:587 -- "
     text = f"{head}Runtime env is setting up.\n{head}Running entrypoint for job a: python\nrollout step 1\n"
@@ -127,5 +131,5 @@ def test_a_directory_is_found_by_the_name_of_a_submitted_run(
     (folder / "a" / "run.json").write_text("{}")
     monkeypatch.setenv("RAY_ADDRESS", "http://h:8265")
     assert run_directory("a") == folder / "a"
-    with pytest.raises(ConfigError, match="nor is it a run directory here"):
+    with pytest.raises(ConfigError, match="no run directory with that name either"):
         run_directory("b")

@@ -1,4 +1,4 @@
-"""The supervisor with real processes: retries, one signal for the driver, and no driver without it."""
+"""The supervisor with real child processes: retries, stop signals and cleanup of the driver."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ if "wait" in words or (run / "wait").exists():
     deadline = time.monotonic() + 30
     while not (run / "signals").exists() and time.monotonic() < deadline:
         time.sleep(0.02)
-    time.sleep(1.0)  # for a second signal, if one came
+    time.sleep(1.0)  # Leave time for a second signal to arrive.
     sys.exit(143)
 codes = (run / "codes").read_text().split()
 if codes[0].startswith("+"):
@@ -52,7 +52,7 @@ sys.exit(int(codes[0]))
 
 @pytest.fixture
 def driver(tmp_path: Path) -> list[str]:
-    """A command that writes down how it was called and ends as the file `codes` says."""
+    """Return a fake driver command that records its arguments and exits as the file `codes` specifies."""
     (tmp_path / "driver.py").write_text(DRIVER)
     return [sys.executable, str(tmp_path / "driver.py"), str(tmp_path)]
 
@@ -74,12 +74,12 @@ def attempts(run: Path) -> list[str]:
 def until(path: Path) -> str:
     deadline = time.monotonic() + SECONDS
     while not (path.exists() and path.read_text()):
-        assert time.monotonic() < deadline, f"{path.name} never came"
+        assert time.monotonic() < deadline, f"{path.name} was never written"
         time.sleep(0.02)
     return path.read_text()
 
 
-def test_a_killed_and_a_failed_driver_are_resumed_and_the_log_says_so(tmp_path: Path, driver: list[str]) -> None:
+def test_killed_and_failed_drivers_are_resumed_and_logged(tmp_path: Path, driver: list[str]) -> None:
     (tmp_path / "codes").write_text("kill 5 4 0")
     process = supervise(tmp_path, driver, "--retries", "3", "--set=a=1", "--", "my.yaml", "x=2")
     _, log = process.communicate(timeout=SECONDS)
@@ -90,7 +90,7 @@ def test_a_killed_and_a_failed_driver_are_resumed_and_the_log_says_so(tmp_path: 
 
 
 @pytest.mark.parametrize("code", [0, 2, 3, 4, 130, 143])
-def test_what_a_resume_cannot_cure_is_not_tried_again(tmp_path: Path, driver: list[str], code: int) -> None:
+def test_permanent_exit_codes_are_not_retried(tmp_path: Path, driver: list[str], code: int) -> None:
     (tmp_path / "codes").write_text(f"{code} 0")
     process = supervise(tmp_path, driver, "--retries", "3", "--", "my.yaml")
     process.communicate(timeout=SECONDS)
@@ -99,7 +99,7 @@ def test_what_a_resume_cannot_cure_is_not_tried_again(tmp_path: Path, driver: li
 
 @pytest.mark.parametrize(("codes", "code"), [("5 kill 1", 5), ("kill 1 5", 1)])
 def test_retries_end_with_the_last_code_but_not_137(tmp_path: Path, driver: list[str], codes: str, code: int) -> None:
-    """137 means a job lost with its node, which is submitted again with as many retries."""
+    """Exit code 137 would make the client treat the job as lost and submit it again."""
     (tmp_path / "codes").write_text(codes)
     process = supervise(tmp_path, driver, "--retries", "1", "--", "my.yaml")
     _, log = process.communicate(timeout=SECONDS)
@@ -107,7 +107,7 @@ def test_retries_end_with_the_last_code_but_not_137(tmp_path: Path, driver: list
     assert "all 1 retries are used up" in log
 
 
-def test_a_resumed_submission_keeps_its_overrides_but_not_its_configuration(tmp_path: Path, driver: list[str]) -> None:
+def test_resumed_submission_applies_overrides_and_ignores_the_config_file(tmp_path: Path, driver: list[str]) -> None:
     (tmp_path / "codes").write_text("5 0")
     (tmp_path / "run.json").write_text("{}")
     words = ["my.yaml", f"run.dir={tmp_path}", "a.b=1", "c=2"]
@@ -115,7 +115,7 @@ def test_a_resumed_submission_keeps_its_overrides_but_not_its_configuration(tmp_
     _, log = process.communicate(timeout=SECONDS)
     assert process.returncode == 0
     assert attempts(tmp_path) == [f"--resume {tmp_path} a.b=1 c=2 c=3"] * 2
-    assert "my.yaml is not read again" in log
+    assert "my.yaml is ignored" in log
 
 
 @pytest.mark.parametrize("how", ["--resume", "--again"])
@@ -159,13 +159,13 @@ def test_unreachable_store_is_retried_and_no_new_run_starts(tmp_path: Path, driv
 
 
 def tell(pid: int) -> None:
-    """SIGTERM from a process that is not above it."""
+    """Send SIGTERM from a process that is not an ancestor of `pid`."""
     subprocess.run([sys.executable, "-c", f"import os; os.kill({pid}, 15)"], timeout=SECONDS, check=True)
 
 
 @pytest.mark.parametrize("is_ancestor", [True, False])
 def test_the_driver_gets_exactly_one_signal_to_stop(tmp_path: Path, driver: list[str], is_ancestor: bool) -> None:
-    """Ray signals every process below its own, the driver too; others signal the supervisor alone."""
+    """Ray signals the whole process tree, including the driver. Other senders signal only the supervisor."""
     process = supervise(tmp_path, driver, "--retries", "3", "--", "wait")
     pid = int(until(tmp_path / "pid"))
     if is_ancestor:
@@ -179,9 +179,11 @@ def test_the_driver_gets_exactly_one_signal_to_stop(tmp_path: Path, driver: list
     assert len(attempts(tmp_path)) == 1
 
 
-def test_the_farewell_of_a_node_finds_supervisors_and_nothing_else(tmp_path: Path) -> None:
-    """A process with the command line of a supervisor (-S: without Quorum's own), below a shell that has the same words
-    in one."""
+def test_prestop_hook_finds_only_supervisors(tmp_path: Path) -> None:
+    """Start a dummy with a supervisor's command line, under a shell whose command contains the same text.
+
+    The option -S keeps Python from finding the real module.
+    """
     modules = tmp_path.joinpath(*farewell.SUPERVISOR.split("."))
     modules.parent.mkdir(parents=True)
     modules.with_suffix(".py").write_text("import time; print('ready', flush=True); time.sleep(30)")
@@ -202,7 +204,7 @@ def test_no_driver_outlives_its_supervisor(tmp_path: Path, driver: list[str]) ->
     assert left_after([pid], SECONDS) == []
 
 
-def test_a_driver_is_told_the_name_that_its_run_is_resumed_by(tmp_path: Path) -> None:
+def test_driver_receives_the_submitted_run_name(tmp_path: Path) -> None:
     code = f"import os; open({str(tmp_path / 'name')!r}, 'w').write(os.environ['{supervisor.SUBMITTED_AS}'])"
     supervised = supervisor.Supervisor(tmp_path, 0, [sys.executable, "-c", code], name="a")
     assert supervised.drive(["x"]) == 0

@@ -1,4 +1,4 @@
-"""A run copied into a store, and back onto an empty disk: whenever the store goes, one whole state is left there."""
+"""Uploading and restoring a run. The store must hold a consistent state whenever an upload is interrupted."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ URL = "goes://bucket/runs/a"
 
 
 class Goes(MemoryFileSystem):  # type: ignore[misc]
-    """A store that is gone after so many changes."""
+    """An in-memory store that starts failing after `changes_left` writes and deletions."""
 
     protocol = "goes"
     store: dict[str, Any] = {}
@@ -75,7 +75,7 @@ def make_run(path: Path) -> Path:
 
 
 def do_step(run: Path, step: int, branch: int = 0) -> None:
-    """As a run does it: the ledger first, then a checkpoint, then `latest`, then the checkpoint before goes."""
+    """Write a step in a real run's order: ledger, checkpoint and `latest`. Then delete older checkpoints."""
     with open(run / "ledger.jsonl", "a") as ledger:
         ledger.write(f"{step}\n")
     save(run, step, branch)
@@ -92,7 +92,7 @@ def save(run: Path, step: int, branch: int = 0) -> None:
 
 
 def newest_in(run: Path) -> str:
-    """What the newest checkpoint holds: the same in all of its files."""
+    """Return the content of the newest checkpoint, asserting that all four of its files agree."""
     folder = run / "checkpoints" / (run / "checkpoints" / "latest").read_text().strip()
     [content] = {file.read_text() for file in folder.rglob("*") if file.is_file()}
     assert len([file for file in folder.rglob("*") if file.is_file()]) == 4
@@ -100,14 +100,14 @@ def newest_in(run: Path) -> str:
 
 
 def copy_until_it_goes(mirror: Mirror, changes: int) -> None:
-    """A round of copying in which the store goes after so many changes; then it is back."""
+    """Run a round in which the store fails after `changes` changes. Then make the store work again."""
     Goes.changes_left = changes
     with suppress(ConnectionError):
         mirror.copy()
     Goes.changes_left = 10**9
 
 
-def test_a_copy_comes_back_as_it_was_and_is_not_copied_again(tmp_path: Path) -> None:
+def test_restored_run_is_identical_and_is_not_uploaded_again(tmp_path: Path) -> None:
     run = make_run(tmp_path / "run")
     do_step(run, 1)
     (run / "model").mkdir()
@@ -123,9 +123,7 @@ def test_a_copy_comes_back_as_it_was_and_is_not_copied_again(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("changes", range(16))
-def test_whenever_the_store_goes_a_whole_checkpoint_is_left_with_all_steps_before_it(
-    tmp_path: Path, changes: int
-) -> None:
+def test_interrupted_upload_leaves_a_complete_checkpoint_and_its_steps(tmp_path: Path, changes: int) -> None:
     run = make_run(tmp_path / "run")
     do_step(run, 1)
     mirror = Mirror(run, Store(URL))
@@ -139,13 +137,11 @@ def test_whenever_the_store_goes_a_whole_checkpoint_is_left_with_all_steps_befor
     assert (back / "ledger.jsonl").read_text().splitlines()[: int(newest[0])] == ["1", "2", "3"][: int(newest[0])]
     mirror.copy()
     assert newest_in(fetched(URL, [f"run.dir={tmp_path / 'later'}"])[0]) == "3.0"
-    assert not [name for name in Store(URL).sizes() if "step-000001" in name], "what the run removed goes there too"
+    assert not [name for name in Store(URL).sizes() if "step-000001" in name], "deletions are copied too"
 
 
 @pytest.mark.parametrize("changes", range(16))
-def test_a_checkpoint_that_is_made_again_after_a_rollback_is_never_mixed_with_the_old_one(
-    tmp_path: Path, changes: int
-) -> None:
+def test_checkpoint_rewritten_after_a_rollback_is_not_mixed_with_the_old_one(tmp_path: Path, changes: int) -> None:
     run = make_run(tmp_path / "run")
     save(run, 1)
     save(run, 2)
@@ -230,7 +226,7 @@ def test_file_store_reports_progress_within_a_file(tmp_path: Path, monkeypatch: 
     assert progress == [4, 4, 2] and (tmp_path / "store/deep/big").read_bytes() == b"0123456789"
 
 
-def test_a_copy_in_a_folder_names_no_checkpoint_that_is_gone(tmp_path: Path) -> None:
+def test_file_store_keeps_no_folder_of_a_deleted_checkpoint(tmp_path: Path) -> None:
     run = make_run(tmp_path / "run")
     mirror = Mirror(run, Store(f"file://{tmp_path / 'copy'}"))
     for step in (1, 2):
@@ -239,12 +235,12 @@ def test_a_copy_in_a_folder_names_no_checkpoint_that_is_gone(tmp_path: Path) -> 
     assert checkpoint_steps(tmp_path / "copy") == [2]
 
 
-def test_a_url_that_holds_something_else_is_refused(tmp_path: Path) -> None:
+def test_url_with_another_run_or_other_files_is_refused(tmp_path: Path) -> None:
     check_copy_to(config(tmp_path / "new"), new_run=True)
     run = make_run(tmp_path / "run")
     Mirror(run, Store(URL)).copy()
     check_copy_to(config(run), new_run=False)
-    with pytest.raises(ConfigError, match=rf"holds run {read_info(run).run_id}: continue it with .*--resume {URL}"):
+    with pytest.raises(ConfigError, match=rf"holds run {read_info(run).run_id}\. Continue it with .*--resume {URL}"):
         check_copy_to(config(tmp_path / "new"), new_run=True)
     with pytest.raises(ConfigError, match="holds run"):
         check_copy_to(config(make_run(tmp_path / "other")), new_run=False)
@@ -252,18 +248,18 @@ def test_a_url_that_holds_something_else_is_refused(tmp_path: Path) -> None:
         check_copy_to(config(tmp_path / "new", "goes://bucket/runs"), new_run=True)
 
 
-def test_a_directory_that_another_cluster_has_overtaken_is_refused(tmp_path: Path) -> None:
+def test_local_run_older_than_its_copy_is_refused(tmp_path: Path) -> None:
     run = make_run(tmp_path / "run")
     Mirror(run, Store(URL)).copy()
-    assert fetched(URL, [f"run.dir={run}"])[0] == run, "it is there already"
+    assert fetched(URL, [f"run.dir={run}"])[0] == run, "an existing directory is kept"
     back, _ = fetched(URL, [f"run.dir={tmp_path / 'back'}"])
     RunDir.resume(back, config(back)).close()
     Mirror(back, Store(URL)).copy()
-    with pytest.raises(ConfigError, match="went on elsewhere"):
+    with pytest.raises(ConfigError, match="resumed elsewhere"):
         check_copy_to(config(run), new_run=False)
 
 
-def test_what_cannot_be_fetched_is_refused_and_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_fetch_leaves_no_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with pytest.raises(DataError, match=f"no run at {URL}"):
         fetched(URL, [])
@@ -271,7 +267,7 @@ def test_what_cannot_be_fetched_is_refused_and_leaves_nothing(tmp_path: Path, mo
         fetched("s3://me:secret@bucket/a", [])
     Store(URL).put(json.dumps({"run_id": "x", "incarnation": 0}).encode(), "run.json")
     Store(URL).put(b"step-000009\n", "checkpoints/latest")
-    with pytest.raises(DataError, match="not whole"):
+    with pytest.raises(DataError, match="incomplete checkpoint"):
         fetched(URL, [])
     assert not [path for path in (tmp_path / "runs").iterdir()]
     monkeypatch.setattr(Goes, "cat_file", lambda self, path, **_: self._change())
@@ -281,9 +277,9 @@ def test_what_cannot_be_fetched_is_refused_and_leaves_nothing(tmp_path: Path, mo
 
 
 @pytest.mark.parametrize(
-    "url, why", [("s3:/bucket/a", "wanted a URL like s3://"), ("s3://", "wanted a URL"), ("nosuch://b/a", "nosuch")]
+    "url, why", [("s3:/bucket/a", "Use a URL like s3://"), ("s3://", "Use a URL"), ("nosuch://b/a", "nosuch")]
 )
-def test_what_is_no_store_is_refused(url: str, why: str) -> None:
+def test_invalid_store_url_is_refused(url: str, why: str) -> None:
     with pytest.raises(ConfigError, match=why):
         Store(url)
 
