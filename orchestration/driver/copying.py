@@ -44,6 +44,7 @@ REPORT_SECONDS, REPORT_BYTES = 60.0, 100_000_000
 """During the final upload, the driver logs a line when this much time has passed and this many more bytes were sent."""
 MAX_FINAL_RESTARTS = 3
 """Number of times that the process is restarted if it dies during the final upload."""
+_LOCK_SECONDS = 60.0
 PENDING_FILE = ".upload-pending"
 """This file exists in the run directory from the start of copying until the final upload is complete."""
 LOG_FILE = "copying.log"
@@ -79,6 +80,15 @@ class CopyProcess:
                 start_new_session=True,
             )
 
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        if not self._lock.acquire(timeout=_LOCK_SECONDS):
+            raise StorageError(f"Restarting the copying process took over {_LOCK_SECONDS:g} s. Check {self._run}.")
+        try:
+            yield
+        finally:
+            self._lock.release()
+
     def _listen(self) -> None:
         """Relay the process's output, and restart the process if it ends before the upload is complete."""
         restarts_left = MAX_FINAL_RESTARTS
@@ -90,7 +100,7 @@ class CopyProcess:
             if self._is_complete or restarts_left < 0 or self._is_over.wait(timeout=RETRY_SECONDS):
                 return
             _LOG.info(f"The process that copies the run to {self._words[1]} ended and is restarted. See {LOG_FILE}.")
-            with self._lock:
+            with self._locked():
                 if self._is_over.is_set():
                     return
                 self._kill()
@@ -134,12 +144,12 @@ class CopyProcess:
         The wait has no overall limit. It ends when the upload has made no progress for `stall_seconds`.
         """
         try:
-            with self._lock:
+            with self._locked():
                 self._is_finishing.set()
                 self._request_finish()
             self._wait_while_progressing(stall_seconds)
         finally:  # A signal may interrupt the wait.
-            with self._lock:
+            with self._locked():
                 self._is_over.set()
                 self._kill()
         self._listener.join(timeout=10)

@@ -66,8 +66,6 @@ class PrometheusSink:
         """The tags of every sampler that has appeared so far, by sampler name."""
         self._values: dict[tuple[str, str], tuple[float, dict[str, str]]] = {}
         """The last value and the tags of each series, by gauge name and sampler."""
-        self._lock = threading.Lock()
-        """Keeps a refresh from overwriting a newer value."""
         self._is_closed = threading.Event()
         self._refresher: threading.Thread | None = None
 
@@ -116,9 +114,9 @@ class PrometheusSink:
 
         seconds = min(MAX_REFRESH_SECONDS, max(ray._config.metrics_report_interval_ms(), 1000) / 2000)
         while not self._is_closed.wait(timeout=seconds):
-            with self._lock:
-                for (name, _), (value, tags) in self._values.items():
-                    self._gauges[name].set(value, tags=tags)
+            # If this overwrites a value that was set a moment ago, the next refresh restores it.
+            for (name, _), (value, tags) in self._values.copy().items():
+                self._gauges[name].set(value, tags=tags)
 
     def _set(self, name: str, value: float, text: str, tags: Mapping[str, str] | None = None) -> None:
         from ray.util.metrics import Gauge
@@ -126,6 +124,5 @@ class PrometheusSink:
         more = dict(tags or {})
         if name not in self._gauges:
             self._gauges[name] = Gauge(name, text, tag_keys=("run", *more))
-        with self._lock:
-            self._gauges[name].set(float(value), tags=self._tags | more)
-            self._values[name, more.get("sampler", "")] = float(value), self._tags | more
+        self._gauges[name].set(float(value), tags=self._tags | more)
+        self._values[name, more.get("sampler", "")] = float(value), self._tags | more
