@@ -37,7 +37,7 @@ toolkit.
 _PIP = (sys.executable, "-P", "-m", "pip", "-qq", "--disable-pip-version-check")
 _FOR_UV = {"UV_INDEX_URL": "index-url", "UV_EXTRA_INDEX_URL": "extra-index-url", "UV_FIND_LINKS": "find-links"}
 """The pip setting that corresponds to each uv variable. uv does not read pip's configuration."""
-_A_RUN = "import datasets, ray, vllm.v1.engine.async_llm, vllm.v1.worker.{device}_worker"
+_WARM_UP_IMPORTS = "import datasets, ray, vllm.v1.engine.async_llm, vllm.v1.worker.{device}_worker"
 
 
 class InstallError(Exception):
@@ -63,12 +63,12 @@ def pins(device: str) -> dict[str, str]:
 
 def changes(device: str) -> list[Change]:
     """Return the changes that installing a stack would make to this environment."""
-    there = {_normal(one.metadata["Name"]): one.version for one in distributions() if one.metadata["Name"]}
+    there = {_normalize_name(one.metadata["Name"]): one.version for one in distributions() if one.metadata["Name"]}
     wanted: dict[str, str | None] = {OTHER_BUILD[device]: None, **pins(device)}
     return [
-        Change(name, there.get(_normal(name)), version)
+        Change(name, there.get(_normalize_name(name)), version)
         for name, version in wanted.items()
-        if there.get(_normal(name)) != version
+        if there.get(_normalize_name(name)) != version
     ]
 
 
@@ -89,12 +89,14 @@ def install(device: str) -> Iterator[str]:
         "" if uv else " (uv is unavailable, so this takes several minutes)"
     )
     apart = {"torch"} if "+" in wanted["torch"] else set()
-    torch = _start([*_PIP, "install", "--no-deps", f"torch=={wanted['torch']}"]) if apart else None
+    torch = _start_background([*_PIP, "install", "--no-deps", f"torch=={wanted['torch']}"]) if apart else None
     _install_wheels(uv, [f"{n}=={v}" for n, v in wanted.items() if n not in sources | apart])
     if torch is not None and torch.wait(STEP_SECONDS):
         _pip("install", "--no-deps", "--index-url", TORCH_INDEX, f"torch=={wanted['torch']}")
     yield "Installing DeepSpeed and other source packages"
-    compiling = _start([sys.executable, "-P", "-c", _A_RUN.format(device="cpu" if device == "cpu" else "gpu")])
+    compiling = _start_background(
+        [sys.executable, "-P", "-c", _WARM_UP_IMPORTS.format(device="cpu" if device == "cpu" else "gpu")]
+    )
     built = [f"{name}=={version}" for name, version in wanted.items() if name in sources]
     _pip("install", "--no-deps", "--no-build-isolation", *built)
     compiling.wait(STEP_SECONDS)
@@ -152,7 +154,7 @@ def _pip(*words: str) -> None:
         raise InstallError(f"pip could not install the pinned packages: {next(cause, lines[-1]).strip()}")
 
 
-def _start(command: Sequence[str]) -> subprocess.Popen[bytes]:
+def _start_background(command: Sequence[str]) -> subprocess.Popen[bytes]:
     """Start a background command whose failure is harmless, because it has a fallback or only warms a cache.
 
     The command writes bytecode even if PYTHONDONTWRITEBYTECODE is set, because a run starts a dozen processes that
@@ -162,5 +164,5 @@ def _start(command: Sequence[str]) -> subprocess.Popen[bytes]:
     return subprocess.Popen(command, env=compiling, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
 
-def _normal(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()

@@ -239,11 +239,11 @@ def submissions(jobs: list[Job]) -> str:
         code = "-" if job.is_live else str(job.exit_code)
         done = steps_done(job.run) if job.number == last[job.name] else None
         steps = "-" if done is None else str(done)
-        rows.append((job.name, job.state, age(job), str(job.number), code, steps, job.run))
+        rows.append((job.name, job.state, format_age(job), str(job.number), code, steps, job.run))
     return table(rows)
 
 
-def age(job: Job) -> str:
+def format_age(job: Job) -> str:
     """Format the time since the job ended, or since it was submitted if it is still live."""
     seconds = max(0.0, time.time() - (job.ended or job.started))
     for unit, size in (("d", 86400), ("h", 3600), ("min", 60)):

@@ -213,20 +213,20 @@ def follow(mirror: Mirror, url: str, finish: threading.Event) -> None:
             mirror.copy()
         except Exception as error:  # noqa: BLE001 - Storage libraries raise arbitrary exception types.
             if not is_failing:
-                _tell(f"Copying to {url} failed and will be retried: {first_line(error)}")
+                _send_to_driver(f"Copying to {url} failed and will be retried: {first_line(error)}")
             is_failing = True
             time.sleep(RETRY_SECONDS if is_last else wait)
             wait = min(2 * wait, ROUND_SECONDS)
             continue
         if is_failing:
-            _tell(f"Copying to {url} works again.")
+            _send_to_driver(f"Copying to {url} works again.")
         wait, is_failing = RETRY_SECONDS, False
         if is_last:
             return
         finish.wait(timeout=ROUND_SECONDS)
 
 
-def _tell(text: str) -> None:
+def _send_to_driver(text: str) -> None:
     """Send a line to the driver."""
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
@@ -241,11 +241,11 @@ class _ProgressReporter:
     def add(self, num_bytes: int) -> None:
         self._unreported += num_bytes
         if time.monotonic() >= self._due:
-            _tell(f"{PROGRESS}{self._unreported}")
+            _send_to_driver(f"{PROGRESS}{self._unreported}")
             self._unreported, self._due = 0, time.monotonic() + PROGRESS_SECONDS
 
 
-def _await_order(finish: threading.Event, mirror: Mirror) -> None:
+def _watch_stdin(finish: threading.Event, mirror: Mirror) -> None:
     """Set `finish` when the driver requests it. Exit if the driver dies, because its successor will copy too."""
     while os.read(sys.stdin.fileno(), len(FINISH)):  # Unbuffered, because a buffer's lock would be held at exit.
         mirror.forget_failures()
@@ -265,7 +265,7 @@ def main(arguments: list[str]) -> int:
         (run / PENDING_FILE).unlink(missing_ok=True)
         return 0
     mirror, finish = Mirror(run, store, _ProgressReporter().add), threading.Event()
-    threading.Thread(target=_await_order, args=[finish, mirror], name="orders", daemon=True).start()
+    threading.Thread(target=_watch_stdin, args=[finish, mirror], name="orders", daemon=True).start()
     follow(mirror, words[1], finish)
     return 0
 

@@ -185,11 +185,11 @@ class Jobs:
             ConfigError: No address was given or found in the environment.
             ResourceError: Ray is not installed, the server is unreachable, or Ray's token is missing or wrong.
         """
-        self.address = _address(address)
+        self.address = _resolve_address(address)
         require_ray()
         use_token()
-        with _without_variables(address is not None):
-            self._client = self._ask(lambda: _client(self.address))
+        with _hide_address_variables(address is not None):
+            self._client = self._request(lambda: _client(self.address))
 
     def submit(self, wanted: Submission) -> Job:
         """Submit a run. Raise ConfigError if a run with the same name or directory is still pending or running."""
@@ -238,7 +238,7 @@ class Jobs:
             shlex.join(["python", "-m", "quorum", *words]),
             {},
             working_dir=None if working_dir is None else str(working_dir),
-            runtime_env=merge_runtime_envs({"env_vars": _environment({}, working_dir)}, runtime_env),
+            runtime_env=merge_runtime_envs({"env_vars": _job_variables({}, working_dir)}, runtime_env),
             cpus=0,
         )
 
@@ -259,7 +259,7 @@ class Jobs:
                 excludes = runtime_env.get("excludes", [])
                 environment["excludes"] = [*NOT_UPLOADED, *excludes]
                 run_within(SUBMIT_SECONDS, lambda: check_upload(Path(working_dir), excludes), f"reading {working_dir}")
-        self._ask(
+        self._request(
             lambda: self._client.submit_job(
                 entrypoint=entrypoint,
                 submission_id=new_id,
@@ -273,7 +273,7 @@ class Jobs:
 
     def all(self) -> list[Job]:
         """Return the submissions of all Quorum runs, oldest first. The cluster's other jobs are omitted."""
-        found = [_job(details) for details in self._ask(self._client.list_jobs)]
+        found = [_parse_job(details) for details in self._request(self._client.list_jobs)]
         return sorted((job for job in found if job.name), key=lambda job: (job.started, job.number))
 
     def of_name(self, name: str) -> list[Job]:
@@ -294,17 +294,17 @@ class Jobs:
 
     def job(self, job_id: str) -> Job:
         """Return the current state of a submission."""
-        return _job(self._ask(lambda: self._client.get_job_info(job_id)))
+        return _parse_job(self._request(lambda: self._client.get_job_info(job_id)))
 
     def log(self, job_id: str) -> str:
         """Return a submission's whole log. Raise ResourceError if the server or the job's node is unreachable."""
-        return _RAY_LINES.sub("", str(self._ask(lambda: self._client.get_job_logs(job_id))))
+        return _RAY_LINES.sub("", str(self._request(lambda: self._client.get_job_logs(job_id))))
 
     def stop(self, job_id: str) -> bool:
         """Ask Ray to stop a submission, without waiting. Return whether it was running."""
-        return bool(self._ask(lambda: self._client.stop_job(job_id)))
+        return bool(self._request(lambda: self._client.stop_job(job_id)))
 
-    def _ask(self, call: Callable[[], T], seconds: float = CALL_SECONDS) -> T:
+    def _request(self, call: Callable[[], T], seconds: float = CALL_SECONDS) -> T:
         import ray.exceptions
 
         try:
@@ -322,7 +322,7 @@ class Jobs:
                 "port-forward service/NAME-head-svc 8265`."
             ) from exc
         except (RuntimeError, ValueError) as exc:
-            raise _refused(self.address, exc) from exc
+            raise _translate_server_error(self.address, exc) from exc
 
 
 def require_ray() -> None:
@@ -334,7 +334,7 @@ def require_ray() -> None:
         )
 
 
-def _refused(address: str, exc: Exception) -> Exception:
+def _translate_server_error(address: str, exc: Exception) -> Exception:
     text = " ".join(str(exc).split())
     if "already exists" in text:
         return ConfigError(f"Another client submitted the same run to {address} just now. See `quorum status`.")
@@ -351,7 +351,7 @@ def _refused(address: str, exc: Exception) -> Exception:
     return DataError(f"Ray's job server at {address} refused the request: {text[:600]}")
 
 
-def _address(given: str | None) -> str:
+def _resolve_address(given: str | None) -> str:
     found = given or next((value for name in ADDRESS_VARIABLES if (value := os.environ.get(name))), "")
     if not found:
         raise ConfigError(
@@ -362,7 +362,7 @@ def _address(given: str | None) -> str:
 
 
 @contextmanager
-def _without_variables(is_given: bool) -> Iterator[None]:
+def _hide_address_variables(is_given: bool) -> Iterator[None]:
     """Hide Ray's address variables if an address was given explicitly, because Ray would prefer the variables."""
     taken = {name: os.environ.pop(name) for name in ADDRESS_VARIABLES if is_given and name in os.environ}
     try:
@@ -379,7 +379,7 @@ def _client(address: str) -> Any:
     return JobSubmissionClient(address)
 
 
-def _job(details: Any) -> Job:
+def _parse_job(details: Any) -> Job:
     metadata = details.metadata or {}
     return Job(
         id=details.submission_id or "",
@@ -454,7 +454,7 @@ def of_config(
         retries=retries,
         resume=resume,
         working_dir=None if working_dir is None else str(working_dir),
-        env=_environment(deadlines, working_dir) | {TRUSTED: consents() if resume else EVERYTHING},
+        env=_job_variables(deadlines, working_dir) | {TRUSTED: consents() if resume else EVERYTHING},
         runtime_env=runtime_env or {},
         deadlines=deadlines,
         driver_cpus=driver_cpus,
@@ -488,7 +488,7 @@ def of_job(
         again=True,
         overrides=tuple(overrides),
         working_dir=None if working_dir is None else str(working_dir),
-        env=_environment(deadlines, working_dir) | {TRUSTED: EVERYTHING},  # An earlier job created this run.
+        env=_job_variables(deadlines, working_dir) | {TRUSTED: EVERYTHING},  # An earlier job created this run.
         runtime_env=merge_runtime_envs(job.runtime_env, runtime_env or {}),
         deadlines=deadlines,
         driver_cpus=driver_cpus,
@@ -539,7 +539,7 @@ def _deadlines_of_job(job: Job, overrides: Sequence[str]) -> dict[str, float]:
     return _stop_deadlines(DeadlineSection.model_validate(tree["deadlines"]))
 
 
-def _environment(deadlines: Mapping[str, float], working_dir: Path | None) -> dict[str, str]:
+def _job_variables(deadlines: Mapping[str, float], working_dir: Path | None) -> dict[str, str]:
     """Return the variables that set the job's grace period for stopping and identify the uploaded commit."""
     wait = {"RAY_JOB_STOP_WAIT_TIME_S": str(int(sum(deadlines.values()) + STOP_SPARE_SECONDS))}
     return wait if working_dir is None else wait | {COMMIT: commit()}
@@ -560,7 +560,7 @@ def _checked_config_name(
     loaded: RunConfig, config: str, working_dir: Path | None, runtime_env: Mapping[str, Any]
 ) -> str:
     """Do the work of `config_on_cluster` for a configuration that is already loaded."""
-    name, excludes = _config_on_the_cluster(config, working_dir), runtime_env.get("excludes", [])
+    name, excludes = _remote_config_name(config, working_dir), runtime_env.get("excludes", [])
     if working_dir is not None:
         require_ray()
         run_within(
@@ -569,7 +569,7 @@ def _checked_config_name(
     return name
 
 
-def _config_on_the_cluster(config: str, working_dir: Path | None) -> str:
+def _remote_config_name(config: str, working_dir: Path | None) -> str:
     """Return CONFIG as the driver needs it: a preset name, a path relative to the upload, or an absolute path."""
     path = Path(config)
     if config in preset_names() and not path.is_file():
@@ -593,7 +593,7 @@ def _config_on_the_cluster(config: str, working_dir: Path | None) -> str:
 # ---- Following a job's log, and resubmitting a job whose node was lost
 
 LOOK_SECONDS = 1.0
-SHARE_OF_TIME = 0.1
+MAX_LOG_TIME_FRACTION = 0.1
 """The largest fraction of time spent on fetching the log. Ray returns it whole, so a long log is fetched less often."""
 SILENT_SECONDS = 300.0
 """How long the cluster may be unreachable before the client gives up. The job itself may keep running."""
@@ -603,9 +603,9 @@ Write = Callable[[str], None]
 class Line:
     """Sends repeated requests to a cluster and tolerates outages of up to `SILENT_SECONDS`."""
 
-    def __init__(self, way_on: str) -> None:
-        """Start the outage timer. `way_on` is advice for the user, appended to the error if the cluster stays down."""
-        self._way_on, self._heard = way_on, time.monotonic()
+    def __init__(self, advice: str) -> None:
+        """Start the outage timer. `advice` is advice for the user, appended to the error if the cluster stays down."""
+        self._advice, self._answered_at = advice, time.monotonic()
 
     def ask(self, question: Callable[[], T]) -> T | None:
         """Call `question` and return its result, or None if the cluster is unreachable.
@@ -616,12 +616,12 @@ class Line:
         try:
             answer = question()
         except ResourceError as exc:
-            if time.monotonic() - self._heard > SILENT_SECONDS:
+            if time.monotonic() - self._answered_at > SILENT_SECONDS:
                 raise ResourceError(
-                    f"The cluster has been unreachable for {SILENT_SECONDS:g} s ({exc}); {self._way_on}"
+                    f"The cluster has been unreachable for {SILENT_SECONDS:g} s ({exc}); {self._advice}"
                 ) from exc
             return None
-        self._heard = time.monotonic()
+        self._answered_at = time.monotonic()
         return answer
 
 
@@ -639,13 +639,13 @@ def follow(jobs: Jobs, job: Job, write: Write, *, resubmit: Submission | None = 
     """
     num_left = resubmit.retries if resubmit is not None else 0
     while True:
-        ended = _to_the_end(jobs, job, write)
+        ended = _stream_log(jobs, job, write)
         if not ended.is_lost or resubmit is None or not num_left:
             return ended
         num_left -= 1
-        job = _submit_again(jobs, ended, replace(resubmit, again=True))
+        job = _resubmit(jobs, ended, replace(resubmit, again=True))
         write(
-            f"quorum: job {ended.id} was lost ({_reason(ended)}) and was submitted again as {job.id}. It resumes from "
+            f"quorum: job {ended.id} was lost ({_loss_reason(ended)}) and was submitted again as {job.id}. It resumes from "
             f"the last checkpoint in {job.run}. Resubmissions left: {num_left}.\n"
         )
 
@@ -671,13 +671,13 @@ def run_command_as_job(
         raise
 
 
-def _submit_again(jobs: Jobs, lost: Job, wanted: Submission) -> Job:
+def _resubmit(jobs: Jobs, lost: Job, wanted: Submission) -> Job:
     """Submit `wanted` in place of a lost job, and return the new job.
 
     If the run already has a later submission, return that one. Another client may have sent it, or the response to an
     earlier attempt may have been lost. Raise ResourceError if the cluster stays unreachable.
     """
-    line = Line(f"job {lost.id} was lost ({_reason(lost)}). Continue with `quorum resume {lost.name}`.")
+    line = Line(f"job {lost.id} was lost ({_loss_reason(lost)}). Continue with `quorum resume {lost.name}`.")
 
     def later() -> Job:
         known = [job for job in jobs.all() if job.name == lost.name and job.number > lost.number]
@@ -688,7 +688,7 @@ def _submit_again(jobs: Jobs, lost: Job, wanted: Submission) -> Job:
     return job
 
 
-def _to_the_end(jobs: Jobs, job: Job, write: Write) -> Job:
+def _stream_log(jobs: Jobs, job: Job, write: Write) -> Job:
     """Pass new log text to `write` until the job ends, and return the job's final state."""
     command = f"quorum logs {job.name}" if job.name else f"ray job logs {job.id}"
     line = Line(f"job {job.id} may still be running. Check it with `{command} --follow`.")
@@ -701,13 +701,13 @@ def _to_the_end(jobs: Jobs, job: Job, write: Write) -> Job:
                 text = jobs.log(job.id)
                 write(text[num_seen:])
                 num_seen = max(num_seen, len(text))
-            next_look = time.monotonic() + max(LOOK_SECONDS, (time.monotonic() - began) / SHARE_OF_TIME)
+            next_look = time.monotonic() + max(LOOK_SECONDS, (time.monotonic() - began) / MAX_LOG_TIME_FRACTION)
         if now is not None and not now.is_live:
             return now
         time.sleep(LOOK_SECONDS)
 
 
-def _reason(job: Job) -> str:
+def _loss_reason(job: Job) -> str:
     return job.error or f"exit code {job.code}"
 
 

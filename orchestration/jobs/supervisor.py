@@ -39,7 +39,7 @@ FIRST_WAIT_SECONDS, LONGEST_WAIT_SECONDS = 2.0, 60.0
 After `NO_RESOURCES` the longest delay is always used. A file server holds a lost node's lock for about 90 s, and
 replacement nodes take minutes to start.
 """
-PATIENCE_SECONDS = 3600.0
+RESOURCE_WAIT_SECONDS = 3600.0
 """How long to wait for lost resources to return. During this time, attempts that lack them do not use up retries."""
 LOOK_SECONDS = 0.2
 _STOPPING = (signal.SIGTERM, signal.SIGINT)
@@ -96,7 +96,7 @@ class Supervisor:
         self._fetch_command = tuple(fetch_command)
         self._stopped = False
         # Record the ancestors now. The stop signal may also end the shell between Ray and this process.
-        self._above = frozenset(ancestors(os.getpid()))
+        self._ancestors = frozenset(ancestors(os.getpid()))
 
     def drive(self, arguments: Sequence[str], *, resume: bool = False, again: bool = False) -> int:
         """Run the driver, with retries, and return the exit code of the last attempt.
@@ -112,28 +112,32 @@ class Supervisor:
         was_started = (resume or again) and self._is_started()
         kept = overrides_of(arguments) if resume else []
         if was_started and resume and arguments:
-            _say(f"Resuming {self._run} with its stored configuration and the overrides. {arguments[0]} is ignored.")
-        attempt, is_first, reached, missing_since = 0, True, self._reached(), None
+            _log(f"Resuming {self._run} with its stored configuration and the overrides. {arguments[0]} is ignored.")
+        attempt, is_first, reached, missing_since = 0, True, self._latest_checkpoint(), None
         while True:
-            code = self._run_child([*self._command, *self._words(arguments, kept, resume or again or not is_first)])
-            had_resources = was_started or not is_first or self._has_worked()
+            code = self._run_child(
+                [*self._command, *self._train_arguments(arguments, kept, resume or again or not is_first)]
+            )
+            had_resources = was_started or not is_first or self._has_generated()
             if code == 0 or self._stopped or not should_retry(code, had_resources):
                 return exit_code(code)
-            if (now := self._reached()) != reached:  # A new checkpoint resets the retry count.
+            if (now := self._latest_checkpoint()) != reached:  # A new checkpoint resets the retry count.
                 attempt, reached = 0, now
             how = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
             missing_since = (missing_since or time.monotonic()) if code == NO_RESOURCES else None
-            is_patient = missing_since is not None and time.monotonic() - missing_since < PATIENCE_SECONDS
-            if attempt == self._retries and not (is_patient and self._retries):
-                _say(f"The driver {how}, and all {self._retries} retries are used up. Continue with {self._way_on()}.")
+            awaits_resources = missing_since is not None and time.monotonic() - missing_since < RESOURCE_WAIT_SECONDS
+            if attempt == self._retries and not (awaits_resources and self._retries):
+                _log(
+                    f"The driver {how}, and all {self._retries} retries are used up. Continue with {self._resume_command()}."
+                )
                 return KEPT_FAILING if code == -signal.SIGKILL else exit_code(code)
             doubled = LONGEST_WAIT_SECONDS if code == NO_RESOURCES else FIRST_WAIT_SECONDS * 2**attempt
             seconds = min(LONGEST_WAIT_SECONDS, doubled)
-            which = "trying again" if is_patient else f"retry {attempt + 1} of {self._retries}"
-            _say(f"The driver {how}; {which} in {seconds:g} s, from the last checkpoint in {self._run}.")
+            which = "trying again" if awaits_resources else f"retry {attempt + 1} of {self._retries}"
+            _log(f"The driver {how}; {which} in {seconds:g} s, from the last checkpoint in {self._run}.")
             if self._wait(seconds):
                 return 128 + signal.SIGTERM
-            attempt, is_first = attempt + (not is_patient), False
+            attempt, is_first = attempt + (not awaits_resources), False
 
     def _fetch_copy(self, arguments: Sequence[str]) -> int:
         """Restore the run from `run.copy_to` if its directory is missing. Return 0 if the driver may start.
@@ -150,28 +154,28 @@ class Supervisor:
             if not should_retry(code, had_resources=True) or attempt == self._retries:
                 return KEPT_FAILING if code == -signal.SIGKILL else exit_code(code)
             attempt += 1
-            _say(f"Fetching the run's copy failed; retry {attempt} of {self._retries} in {LONGEST_WAIT_SECONDS:g} s.")
+            _log(f"Fetching the run's copy failed; retry {attempt} of {self._retries} in {LONGEST_WAIT_SECONDS:g} s.")
             if self._wait(LONGEST_WAIT_SECONDS):
                 return 128 + signal.SIGTERM
 
-    def _way_on(self) -> str:
+    def _resume_command(self) -> str:
         return f"`quorum resume {self._name}`" if self._name else f"`quorum train --resume {as_word(self._run)}`"
 
-    def _reached(self) -> str:
+    def _latest_checkpoint(self) -> str:
         """Return the name of the newest checkpoint, or an empty string if there is none."""
         try:
             return (self._run / "checkpoints" / "latest").read_text(encoding="utf-8")
         except OSError:
             return ""
 
-    def _has_worked(self) -> bool:
+    def _has_generated(self) -> bool:
         """Return whether the run has generated any groups, which proves that its actors were scheduled."""
         return next(self._run.glob("groups/*"), None) is not None
 
     def _is_started(self) -> bool:
         return (self._run / "run.json").is_file()
 
-    def _words(self, arguments: Sequence[str], kept: Sequence[str], resume: bool) -> list[str]:
+    def _train_arguments(self, arguments: Sequence[str], kept: Sequence[str], resume: bool) -> list[str]:
         if not resume or not self._is_started():
             return [*arguments, *self._overrides]
         # The run's stored configuration already includes the overrides that it started with.
@@ -179,19 +183,19 @@ class Supervisor:
 
     def _run_child(self, command: Sequence[str]) -> int:
         env = os.environ | ({SUBMITTED_AS: self._name} if self._name else {})
-        child = subprocess.Popen(command, stdin=subprocess.DEVNULL, env=env, preexec_fn=_fate_shared())
+        child = subprocess.Popen(command, stdin=subprocess.DEVNULL, env=env, preexec_fn=_die_with_parent())
         while child.poll() is None:
             self._wait(LOOK_SECONDS, child)
         return int(child.returncode)
 
     def _wait(self, seconds: float, child: subprocess.Popen[bytes] | None = None) -> bool:
         """Wait up to `seconds` for a stop signal, and return whether one arrived. Ensure that `child` gets it too."""
-        came = signal.sigtimedwait(_STOPPING, seconds)
-        if came is None:
+        received = signal.sigtimedwait(_STOPPING, seconds)
+        if received is None:
             return False
-        was_told, self._stopped = self._stopped, True
-        if child is not None and not was_told and came.si_pid not in self._above:
-            child.send_signal(came.si_signo)
+        was_stopping, self._stopped = self._stopped, True
+        if child is not None and not was_stopping and received.si_pid not in self._ancestors:
+            child.send_signal(received.si_signo)
         return True
 
 
@@ -208,7 +212,7 @@ def ancestors(pid: int) -> list[int]:
     return found
 
 
-def _fate_shared() -> Callable[[], None]:
+def _die_with_parent() -> Callable[[], None]:
     """Return a `preexec_fn` that makes the child die with this process and unblocks the child's stop signals."""
     libc, parent = ctypes.CDLL(None), os.getpid()
 
@@ -221,7 +225,7 @@ def _fate_shared() -> Callable[[], None]:
     return prepare
 
 
-def _say(text: str) -> None:
+def _log(text: str) -> None:
     sys.stderr.write(f"quorum: {text}\n")
     sys.stderr.flush()
 

@@ -28,14 +28,14 @@ SAMPLERS_SHARE = 1 / 4
 """The samplers' fraction of the GPUs when they are not colocated. An update takes about three times as long as
 generating its batch.
 """
-_ON_CPUS = {
+_CPU_DEFAULTS = {
     "rollout.prompts_per_step": 8,
     "rollout.completions_per_prompt": 8,
     "rollout.max_completion_tokens": 256,
     "learner.learning_rate": 5e-6,
 }
 """Defaults on CPUs, chosen so that a step takes about a minute and still makes progress with a small model."""
-_NAMES = (*_TYPES, *_CORES, *_ON_CPUS)
+_NAMES = (*_TYPES, *_CORES, *_CPU_DEFAULTS)
 
 
 def settled(config: RunConfig, *, with_learner: bool = True) -> RunConfig:
@@ -54,7 +54,7 @@ def settled(config: RunConfig, *, with_learner: bool = True) -> RunConfig:
     """
     refuse_run_dir_in_upload(config.run_path)
     config = _on_job_cluster(config)
-    return settled_as(config, _decided(config, with_learner=with_learner))
+    return settled_as(config, _choose_defaults(config, with_learner=with_learner))
 
 
 def settled_as(config: RunConfig, run: RunConfig) -> RunConfig:
@@ -66,7 +66,7 @@ def settled_as(config: RunConfig, run: RunConfig) -> RunConfig:
         ConfigError: The numbers of samplers and ranks contradict other settings.
     """
     config = _on_job_cluster(config)
-    found = changed(config, {name: _get(run, name) for name in _left_open(config, (*_NAMES, *_LAYOUT))})
+    found = changed(config, {name: _get(run, name) for name in _unset_settings(config, (*_NAMES, *_LAYOUT))})
     if problems := found.problems():
         raise ConfigError(problems)
     return found
@@ -74,7 +74,7 @@ def settled_as(config: RunConfig, run: RunConfig) -> RunConfig:
 
 def _on_job_cluster(config: RunConfig) -> RunConfig:
     """Inside a Ray job, point an unset `cluster.address` at the job's cluster."""
-    if is_ray_job() and _left_open(config, ("cluster.address",)):
+    if is_ray_job() and _unset_settings(config, ("cluster.address",)):
         return changed(config, {"cluster.address": "auto"})
     return config
 
@@ -83,7 +83,7 @@ def laid_out(config: RunConfig, num_gpus: int) -> RunConfig:
     """Return the configuration with samplers and ranks for `num_gpus` GPUs, unless it already sets either number."""
     if _is_laid_out(config):
         return config
-    return changed(config, layout_for(config, num_gpus, may_share=bool(_left_open(config, ("cluster.colocate",)))))
+    return changed(config, layout_for(config, num_gpus, may_share=bool(_unset_settings(config, ("cluster.colocate",)))))
 
 
 def layout_for(config: RunConfig, num_gpus: int, *, may_share: bool = True) -> dict[str, Any]:
@@ -93,17 +93,17 @@ def layout_for(config: RunConfig, num_gpus: int, *, may_share: bool = True) -> d
     samplers get a quarter of the GPUs. With `may_share=False`, `cluster.colocate` keeps its configured value.
     """
     rollout, width, part = config.rollout, config.rollout.tensor_parallel_size, config.learner.sequence_parallel_size
-    draws, learns = config.run.mode != "train_only", config.run.mode != "rollout_only"
+    generates, learns = config.run.mode != "train_only", config.run.mode != "rollout_only"
     num_gpus = max(1, min(num_gpus, MOST_GPUS) - teacher_gpus(config))
     shares = config.cluster.colocate
-    if may_share and draws and learns:
+    if may_share and generates and learns:
         shares = not (rollout.max_off_policy_steps or rollout.autoscale or config.sync.backend == "nccl")
     samplers, ranks = num_gpus // width, num_gpus - num_gpus % part
-    if draws and learns and shares:
+    if generates and learns and shares:
         both = math.lcm(part, width)
         ranks = max(both, num_gpus - num_gpus % both)
         samplers = ranks // width
-    elif draws and learns:
+    elif generates and learns:
         fewest = max(rollout.min_samplers, rollout.autoscale.min_samplers if rollout.autoscale else 1)
         samplers = max(fewest, int(SAMPLERS_SHARE * num_gpus / width))
         ranks = num_gpus - samplers * width
@@ -128,20 +128,20 @@ def num_gpus(config: RunConfig) -> int:
     return (max(sides) if config.cluster.colocate else sum(sides)) + teacher_gpus(config)
 
 
-def _decided(config: RunConfig, *, with_learner: bool) -> RunConfig:
-    if _is_laid_out(config) and (config.cluster.device == "cuda" or not _left_open(config, _NAMES)):
+def _choose_defaults(config: RunConfig, *, with_learner: bool) -> RunConfig:
+    if _is_laid_out(config) and (config.cluster.device == "cuda" or not _unset_settings(config, _NAMES)):
         return config
     try:
         num_gpus = _num_gpus(config)
     except ResourceError:
         return config  # The preflight checks report the problem.
     if not num_gpus:
-        return _on_cpus(config)
+        return _with_cpu_defaults(config)
     return laid_out(config if with_learner else changed(config, {"run.mode": "rollout_only"}), num_gpus)
 
 
 def _is_laid_out(config: RunConfig) -> bool:
-    return len(_left_open(config, _NUMBERS)) < len(_NUMBERS)
+    return len(_unset_settings(config, _NUMBERS)) < len(_NUMBERS)
 
 
 def _num_gpus(config: RunConfig) -> int:
@@ -158,17 +158,17 @@ def _num_gpus(config: RunConfig) -> int:
     return num_here if there is None else int(there["GPU"])
 
 
-def _on_cpus(config: RunConfig) -> RunConfig:
+def _with_cpu_defaults(config: RunConfig) -> RunConfig:
     values: dict[str, Any] = {}
-    if (types := _left_open(config, _TYPES)) and _emulates(config):
+    if (types := _unset_settings(config, _TYPES)) and _emulates_bfloat16(config):
         values |= dict.fromkeys(types, "float32")
-    values |= {name: _share(config)[name] for name in _left_open(config, _CORES)}
-    small = {name: _ON_CPUS[name] for name in _left_open(config, _ON_CPUS)}
+    values |= {name: _cores_per_actor(config)[name] for name in _unset_settings(config, _CORES)}
+    small = {name: _CPU_DEFAULTS[name] for name in _unset_settings(config, _CPU_DEFAULTS)}
     is_on_cpus = config.cluster.address == "local" or config.cluster.device == "cpu"
     return changed(config, values | (small if is_on_cpus and not changed(config, small).problems() else {}))
 
 
-def _emulates(config: RunConfig) -> bool:
+def _emulates_bfloat16(config: RunConfig) -> bool:
     """Return whether any node that could run the actors lacks native bfloat16 instructions."""
     address, device = config.cluster.address, config.cluster.device
     if address == "local":
@@ -179,18 +179,18 @@ def _emulates(config: RunConfig) -> bool:
         return False  # The preflight checks report the problem.
 
 
-def _share(config: RunConfig) -> dict[str, int]:
+def _cores_per_actor(config: RunConfig) -> dict[str, int]:
     """Return the CPU cores per sampler worker and per learner rank, by setting name."""
     rollout, teacher = config.rollout, started_teacher(config)
-    takes_turns = config.cluster.address == "local" and not rollout.max_off_policy_steps
-    if not takes_turns or rollout.engine.name != "vllm":
+    is_local_synchronous = config.cluster.address == "local" and not rollout.max_off_policy_steps
+    if not is_local_synchronous or rollout.engine.name != "vllm":
         return {name: _get(config, name) for name in _CORES}
     num_samplers = rollout.num_started + (teacher.num_samplers if teacher is not None else 0)
     counts = num_samplers * rollout.tensor_parallel_size, config.learner.num_ranks
     return {name: max(1, usable_cores() // count) for name, count in zip(_CORES, counts, strict=True)}
 
 
-def _left_open(config: RunConfig, names: Iterable[str]) -> list[str]:
+def _unset_settings(config: RunConfig, names: Iterable[str]) -> list[str]:
     parts = {name: name.split(".") for name in names}
     return [name for name, (section, field) in parts.items() if field not in getattr(config, section).model_fields_set]
 

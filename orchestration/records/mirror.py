@@ -143,7 +143,7 @@ repeated after every file.
 MAX_FAILED_UPLOADS = 3
 """After this many uploads of one file broke off midway, further attempts no longer count as progress. Otherwise a file
 that always fails near its end would keep the final upload alive forever."""
-_LAST = {"checkpoints": MANIFEST, "model": "config.json"}
+_MARKER_FILES = {"checkpoints": MANIFEST, "model": "config.json"}
 """Maps each folder that is only usable when complete to its marker file, which is uploaded last."""
 _FOLDERS = ("groups/", "audit/", "checkpoints/", "model/", "tensorboard/", "trace/")
 
@@ -179,21 +179,21 @@ class Mirror:
         self._run, self._store, self._on_progress = run, store, on_progress
         self._failures = Counter[str]()
         """Number of uploads of each file that sent some bytes and then failed."""
-        self._there: dict[str, Signature | None] = {}
+        self._remote: dict[str, Signature | None] = {}
         """The signature of each file in the store. None means that the file's content is unknown."""
-        self._marked = ""
+        self._remote_latest = ""
         """The checkpoint that the store's `latest` pointer names."""
         self._table: dict[str, Signature] | None = None
         """The content of the store's `TABLE`, or None before the store has been listed."""
-        self._links = run / "checkpoints" / ".copying"
+        self._links_dir = run / "checkpoints" / ".copying"
         """The folder for hard links that keep files alive if the run deletes them during their upload."""
 
     def copy(self) -> None:
         """Run one round. If the store raises an error, the next round continues where this one stopped."""
         if self._table is None:
-            self._look()
+            self._list_store()
         # List deleted files first, so that this round is sure to upload whatever replaced them.
-        gone = [name for name in self._there if not (self._run / name).exists()]
+        gone = [name for name in self._remote if not (self._run / name).exists()]
         pointer = self._run / LATEST
         latest = pointer.read_text(encoding="utf-8").strip() if pointer.exists() else ""
         try:
@@ -202,16 +202,18 @@ class Mirror:
                 (path.parent.name for path in self._run.glob(f"checkpoints/step-*/{MANIFEST}")), reverse=True
             )
             for name in sorted(whole, key=lambda name: name != latest):
-                if self._copy_whole(f"checkpoints/{name}") and name == latest:
-                    self._mark(name)
+                if self._copy_folder(f"checkpoints/{name}") and name == latest:
+                    self._set_latest(name)
             if not latest:
-                self._mark("")
+                self._set_latest("")
         finally:
-            shutil.rmtree(self._links, ignore_errors=True)
+            shutil.rmtree(self._links_dir, ignore_errors=True)
         for name in sorted(gone, key=lambda name: not name.endswith(MANIFEST)):
-            if name in self._there and not (self._marked and name.startswith(f"checkpoints/{self._marked}/")):
+            if name in self._remote and not (
+                self._remote_latest and name.startswith(f"checkpoints/{self._remote_latest}/")
+            ):
                 self._remove(name)
-        table = {name: held for name, held in self._there.items() if held is not None}
+        table = {name: held for name, held in self._remote.items() if held is not None}
         if table != self._table:
             self._store.put(json.dumps(table).encode(), TABLE)
             self._table = table
@@ -220,14 +222,14 @@ class Mirror:
         """Let every file count as progress again, however often its upload has failed so far."""
         self._failures.clear()
 
-    def _look(self) -> None:
+    def _list_store(self) -> None:
         """List the store to learn what an earlier driver has already uploaded."""
         table = read_table(self._store)
         sizes = files_of_run(self._store, table)
-        self._there = {name: table[name] if table.get(name, (-1,))[0] == sizes[name] else None for name in sizes}
+        self._remote = {name: table[name] if table.get(name, (-1,))[0] == sizes[name] else None for name in sizes}
         for name in (TABLE, LATEST):
-            self._there.pop(name, None)
-        self._marked = (self._store.read(LATEST) or b"").decode().strip()
+            self._remote.pop(name, None)
+        self._remote_latest = (self._store.read(LATEST) or b"").decode().strip()
         self._table = table
 
     def _copy_files(self) -> None:
@@ -237,28 +239,30 @@ class Mirror:
         the model, so that a copy never reports a finished run without having its model.
         """
         files = _files(self._run)
-        if "run.json" in files and "run.json" not in self._there:
+        if "run.json" in files and "run.json" not in self._remote:
             self._put(self._run / "run.json", "run.json", files["run.json"])
-        self._copy_whole("model")
+        self._copy_folder("model")
         for name, signature in sorted(files.items(), key=lambda item: item[0] != "run.json"):
-            if name == "checkpoints/best" or (name != "lock" and name.partition("/")[0] not in _LAST):
+            if name == "checkpoints/best" or (name != "lock" and name.partition("/")[0] not in _MARKER_FILES):
                 self._put(self._run / name, name, signature)
 
-    def _copy_whole(self, folder: str) -> bool:
+    def _copy_folder(self, folder: str) -> bool:
         """Upload a checkpoint or the model, with its marker file last. Return whether the store's copy is complete."""
-        last = _LAST[folder.partition("/")[0]]
-        if all(self._there.get(f"{folder}/{name}") == held for name, held in _files(self._run / folder).items()):
-            return f"{folder}/{last}" in self._there
-        kept = self._kept(folder)
+        last = _MARKER_FILES[folder.partition("/")[0]]
+        if all(self._remote.get(f"{folder}/{name}") == held for name, held in _files(self._run / folder).items()):
+            return f"{folder}/{last}" in self._remote
+        kept = self._link_files(folder)
         wanted = _files(kept)
         if last not in wanted:  # The folder is still being written, or was just deleted.
             return False
-        if f"{folder}/{last}" in self._there:  # The store has an older folder with the same name.
-            if folder == f"checkpoints/{self._marked}":
-                others = whole_checkpoints(self._there) - {self._marked}
-                self._mark(max((name for name in others if (self._run / "checkpoints" / name).is_dir()), default=""))
+        if f"{folder}/{last}" in self._remote:  # The store has an older folder with the same name.
+            if folder == f"checkpoints/{self._remote_latest}":
+                others = whole_checkpoints(self._remote) - {self._remote_latest}
+                self._set_latest(
+                    max((name for name in others if (self._run / "checkpoints" / name).is_dir()), default="")
+                )
             self._remove(f"{folder}/{last}")
-        for name in [name for name in self._there if name.startswith(f"{folder}/")]:
+        for name in [name for name in self._remote if name.startswith(f"{folder}/")]:
             if name.removeprefix(f"{folder}/") not in wanted:
                 self._remove(name)
         looked = time.monotonic()
@@ -270,9 +274,9 @@ class Mirror:
                 looked = time.monotonic()
         return True
 
-    def _kept(self, folder: str) -> Path:
+    def _link_files(self, folder: str) -> Path:
         """Hard-link a folder's files and return the folder of links. Return the original folder if linking fails."""
-        links = self._links / folder.partition("/")[0]  # The model may be uploaded in the middle of a checkpoint.
+        links = self._links_dir / folder.partition("/")[0]  # The model may be uploaded in the middle of a checkpoint.
         shutil.rmtree(links, ignore_errors=True)
         try:
             shutil.copytree(self._run / folder, links, copy_function=os.link)
@@ -280,19 +284,19 @@ class Mirror:
             return self._run / folder
         return links
 
-    def _mark(self, checkpoint: str) -> None:
+    def _set_latest(self, checkpoint: str) -> None:
         """Point the store's `latest` at an uploaded checkpoint. An empty name removes the pointer."""
-        if checkpoint and checkpoint != self._marked:
+        if checkpoint and checkpoint != self._remote_latest:
             self._store.put(f"{checkpoint}\n".encode(), LATEST)
-        elif self._marked and not checkpoint:
+        elif self._remote_latest and not checkpoint:
             self._store.remove(LATEST)
-        self._marked = checkpoint
+        self._remote_latest = checkpoint
 
     def _put(self, file: Path, name: str, signature: Signature) -> bool:
         """Upload a file unless the store has this version of it. Return False if the run has deleted the file."""
-        if self._there.get(name) == signature:
+        if self._remote.get(name) == signature:
             return True
-        self._there[name], has_begun = None, False
+        self._remote[name], has_begun = None, False
 
         def report(num_bytes: int) -> None:
             nonlocal has_begun
@@ -307,14 +311,14 @@ class Mirror:
             if file.exists():
                 raise
             return False
-        self._there[name] = signature
+        self._remote[name] = signature
         self._failures.pop(name, None)
         self._on_progress(0)  # Some stores report nothing within a file.
         return True
 
     def _remove(self, name: str) -> None:
         self._store.remove(name)
-        self._there.pop(name, None)
+        self._remote.pop(name, None)
         self._on_progress(0)
 
 
@@ -349,8 +353,8 @@ def check_copy_to(config: RunConfig, *, new_run: bool) -> None:
     has_run = (path / "run.json").is_file()
     if not new_run and not has_run:
         return
-    with _reached(store):
-        held = _info_in(store)
+    with _store_errors(store):
+        held = _read_remote_info(store)
         if new_run and held is None:
             if store.sizes():
                 raise ConfigError(f"run.copy_to: {store.url} already contains other files. Choose an unused URL.")
@@ -379,8 +383,8 @@ def check_copy_to(config: RunConfig, *, new_run: bool) -> None:
 def holds_run(url: str) -> bool:
     """Return whether the store holds a copy of a run. Raises ResourceError if the store cannot be reached."""
     store = Store(url)
-    with _reached(store):
-        return _info_in(store) is not None
+    with _store_errors(store):
+        return _read_remote_info(store) is not None
 
 
 def fetched(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
@@ -406,8 +410,8 @@ def fetched(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
     named = [word.partition("=")[2] for word in overrides if word.partition("=")[0].strip() == "run.dir"]
     path = Path(named[-1] if named else f"runs/{PurePosixPath(store.url).name}").expanduser().absolute()
     refuse_run_dir_in_upload(path)
-    with _reached(store):
-        held = _info_in(store)
+    with _store_errors(store):
+        held = _read_remote_info(store)
     if held is None:
         raise DataError(
             f"There is no run at {store.url}: run.json is missing. Give the URL that the run had as run.copy_to."
@@ -424,7 +428,7 @@ def fetched(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
             shutil.rmtree(beside, ignore_errors=True)  # A killed driver may have left it behind.
             for folder in SUBDIRECTORIES:
                 (beside / folder).mkdir(parents=True)
-        with _reached(store):
+        with _store_errors(store):
             _fetch(store, beside)
         with storage_errors(path):
             beside.rename(path)
@@ -453,7 +457,7 @@ def _fetch(store: Store, folder: Path) -> None:
 
 
 @contextmanager
-def _reached(store: Store) -> Iterator[None]:
+def _store_errors(store: Store) -> Iterator[None]:
     """Convert the storage library's exceptions to ResourceError."""
     try:
         yield
@@ -466,7 +470,7 @@ def _reached(store: Store) -> Iterator[None]:
         ) from error
 
 
-def _info_in(store: Store) -> dict[str, Any] | None:
+def _read_remote_info(store: Store) -> dict[str, Any] | None:
     """Return the run ID and attempt number from the copy's run.json, or None if that file does not exist."""
     text = store.read("run.json")
     if text is None:

@@ -23,7 +23,7 @@ from quorum.orchestration.records.run_dir import RunDir, read_info
 URL = "goes://bucket/runs/a"
 
 
-class Goes(MemoryFileSystem):  # type: ignore[misc]
+class FlakyStore(MemoryFileSystem):  # type: ignore[misc]
     """An in-memory store that starts failing after `changes_left` writes and deletions."""
 
     protocol = "goes"
@@ -36,9 +36,9 @@ class Goes(MemoryFileSystem):  # type: ignore[misc]
         return super()._strip_protocol(path.removeprefix("goes://"))
 
     def _change(self) -> None:
-        if not Goes.changes_left:
+        if not FlakyStore.changes_left:
             raise ConnectionError("the server is gone")
-        Goes.changes_left -= 1
+        FlakyStore.changes_left -= 1
 
     def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **kwargs: Any) -> None:
         self._change()
@@ -53,14 +53,14 @@ class Goes(MemoryFileSystem):  # type: ignore[misc]
         super().rm_file(path)
 
 
-fsspec.register_implementation("goes", Goes, clobber=True)
+fsspec.register_implementation("goes", FlakyStore, clobber=True)
 
 
 @pytest.fixture(autouse=True)
 def store() -> Iterator[None]:
-    Goes.store.clear()
-    Goes.pseudo_dirs[:] = [""]
-    Goes.changes_left = 10**9
+    FlakyStore.store.clear()
+    FlakyStore.pseudo_dirs[:] = [""]
+    FlakyStore.changes_left = 10**9
     yield
 
 
@@ -99,12 +99,12 @@ def newest_in(run: Path) -> str:
     return content
 
 
-def copy_until_it_goes(mirror: Mirror, changes: int) -> None:
+def copy_until_failure(mirror: Mirror, changes: int) -> None:
     """Run a round in which the store fails after `changes` changes. Then make the store work again."""
-    Goes.changes_left = changes
+    FlakyStore.changes_left = changes
     with suppress(ConnectionError):
         mirror.copy()
-    Goes.changes_left = 10**9
+    FlakyStore.changes_left = 10**9
 
 
 def test_restored_run_is_identical_and_is_not_uploaded_again(tmp_path: Path) -> None:
@@ -118,7 +118,7 @@ def test_restored_run_is_identical_and_is_not_uploaded_again(tmp_path: Path) -> 
     files = {file.relative_to(run) for file in run.rglob("*") if file.is_file()}
     assert {file.relative_to(back) for file in back.rglob("*") if file.is_file()} == files - {Path("lock")}
     assert all((back / file).read_bytes() == (run / file).read_bytes() for file in files - {Path("lock")})
-    Goes.changes_left = 0
+    FlakyStore.changes_left = 0
     Mirror(back, Store(URL)).copy()
 
 
@@ -130,7 +130,7 @@ def test_interrupted_upload_leaves_a_complete_checkpoint_and_its_steps(tmp_path:
     mirror.copy()
     do_step(run, 2)
     do_step(run, 3)
-    copy_until_it_goes(mirror, changes)
+    copy_until_failure(mirror, changes)
     back, _ = fetched(URL, [f"run.dir={tmp_path / 'back'}"])
     newest = newest_in(back)
     assert newest in ("1.0", "3.0")
@@ -149,7 +149,7 @@ def test_checkpoint_rewritten_after_a_rollback_is_not_mixed_with_the_old_one(tmp
     mirror.copy()
     shutil.rmtree(run / "checkpoints" / "step-000002")
     save(run, 2, branch=1)
-    copy_until_it_goes(mirror, changes)
+    copy_until_failure(mirror, changes)
     assert newest_in(fetched(URL, [f"run.dir={tmp_path / 'back'}"])[0]) in ("1.0", "2.0", "2.1")
     mirror.copy()
     assert newest_in(fetched(URL, [f"run.dir={tmp_path / 'later'}"])[0]) == "2.1"
@@ -165,18 +165,18 @@ def export_model(run: Path) -> None:
 def test_model_is_uploaded_before_the_rest_of_the_checkpoints(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_exported_midway: bool
 ) -> None:
-    run, sent, put_file = make_run(tmp_path / "run"), [], Goes.put_file
+    run, sent, put_file = make_run(tmp_path / "run"), [], FlakyStore.put_file
     do_step(run, 1)
     if not is_exported_midway:
         export_model(run)
 
-    def record(self: Goes, source: str, target: str, **options: Any) -> None:
+    def record(self: FlakyStore, source: str, target: str, **options: Any) -> None:
         sent.append(target.partition("/runs/a/")[2].partition("/")[0])
         put_file(self, source, target, **options)
         if sent[-1] == "checkpoints" and not (run / "model").exists():
             export_model(run)
 
-    monkeypatch.setattr(Goes, "put_file", record)
+    monkeypatch.setattr(FlakyStore, "put_file", record)
     monkeypatch.setattr(mirror_module, "LOOK_SECONDS", -1.0)
     Mirror(run, Store(URL)).copy()
     if is_exported_midway:
@@ -193,7 +193,7 @@ def test_copy_reports_a_finished_run_only_once_it_has_the_model(tmp_path: Path, 
     mirror.copy()
     with run_dir.recording_end():
         export_model(run_dir.path)
-    copy_until_it_goes(mirror, changes)
+    copy_until_failure(mirror, changes)
     back, _ = fetched(URL, [f"run.dir={tmp_path / 'back'}"])
     assert read_info(back).state == "running" or (back / "model" / "config.json").exists()
 
@@ -201,11 +201,11 @@ def test_copy_reports_a_finished_run_only_once_it_has_the_model(tmp_path: Path, 
 def test_file_that_keeps_failing_midway_stops_counting_as_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def break_off(self: Goes, source: str, target: str, callback: Any) -> None:
+    def break_off(self: FlakyStore, source: str, target: str, callback: Any) -> None:
         callback.relative_update(7)
         raise ConnectionError("reset")
 
-    monkeypatch.setattr(Goes, "put_file", break_off)
+    monkeypatch.setattr(FlakyStore, "put_file", break_off)
     progress: list[int] = []
     mirror = Mirror(make_run(tmp_path / "run"), Store(URL), progress.append)
     for _ in range(MAX_FAILED_UPLOADS + 2):
@@ -270,8 +270,8 @@ def test_failed_fetch_leaves_no_directory(tmp_path: Path, monkeypatch: pytest.Mo
     with pytest.raises(DataError, match="incomplete checkpoint"):
         fetched(URL, [])
     assert not [path for path in (tmp_path / "runs").iterdir()]
-    monkeypatch.setattr(Goes, "cat_file", lambda self, path, **_: self._change())
-    Goes.changes_left = 0
+    monkeypatch.setattr(FlakyStore, "cat_file", lambda self, path, **_: self._change())
+    FlakyStore.changes_left = 0
     with pytest.raises(ResourceError, match="ConnectionError"):
         fetched(URL, [])
 
