@@ -604,7 +604,7 @@ class Line:
     """Sends repeated requests to a cluster and tolerates outages of up to `SILENT_SECONDS`."""
 
     def __init__(self, advice: str) -> None:
-        """Start the outage timer. `advice` is advice for the user, appended to the error if the cluster stays down."""
+        """Start the outage timer. `advice` is appended to the error if the cluster stays down."""
         self._advice, self._answered_at = advice, time.monotonic()
 
     def ask(self, question: Callable[[], T]) -> T | None:
@@ -645,8 +645,8 @@ def follow(jobs: Jobs, job: Job, write: Write, *, resubmit: Submission | None = 
         num_left -= 1
         job = _resubmit(jobs, ended, replace(resubmit, again=True))
         write(
-            f"quorum: job {ended.id} was lost ({_loss_reason(ended)}) and was submitted again as {job.id}. It resumes from "
-            f"the last checkpoint in {job.run}. Resubmissions left: {num_left}.\n"
+            f"quorum: job {ended.id} was lost ({_loss_reason(ended)}) and was submitted again as {job.id}. "
+            f"It resumes from the last checkpoint in {job.run}. Resubmissions left: {num_left}.\n"
         )
 
 

@@ -125,19 +125,17 @@ class Supervisor:
                 attempt, reached = 0, now
             how = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
             missing_since = (missing_since or time.monotonic()) if code == NO_RESOURCES else None
-            awaits_resources = missing_since is not None and time.monotonic() - missing_since < RESOURCE_WAIT_SECONDS
-            if attempt == self._retries and not (awaits_resources and self._retries):
-                _log(
-                    f"The driver {how}, and all {self._retries} retries are used up. Continue with {self._resume_command()}."
-                )
+            is_waiting = missing_since is not None and time.monotonic() - missing_since < RESOURCE_WAIT_SECONDS
+            if attempt == self._retries and not (is_waiting and self._retries):
+                _log(f"The driver {how}; all {self._retries} retries are used up. Run {self._resume_command()}.")
                 return KEPT_FAILING if code == -signal.SIGKILL else exit_code(code)
             doubled = LONGEST_WAIT_SECONDS if code == NO_RESOURCES else FIRST_WAIT_SECONDS * 2**attempt
             seconds = min(LONGEST_WAIT_SECONDS, doubled)
-            which = "trying again" if awaits_resources else f"retry {attempt + 1} of {self._retries}"
+            which = "trying again" if is_waiting else f"retry {attempt + 1} of {self._retries}"
             _log(f"The driver {how}; {which} in {seconds:g} s, from the last checkpoint in {self._run}.")
             if self._wait(seconds):
                 return 128 + signal.SIGTERM
-            attempt, is_first = attempt + (not awaits_resources), False
+            attempt, is_first = attempt + (not is_waiting), False
 
     def _fetch_copy(self, arguments: Sequence[str]) -> int:
         """Restore the run from `run.copy_to` if its directory is missing. Return 0 if the driver may start.

@@ -60,7 +60,7 @@ def test_scaling_a_submitted_run_names_the_run(ray: FakeRay, jobs: Jobs) -> None
     assert done.exit_code == 0 and "Run " not in done.output and "log of quorum-a-1-scale" in done.output
     failed = quorum("scale", "a", "-n", "3")
     assert failed.exit_code == 4
-    assert "Run a: the order for 3 samplers ended with exit code 4" in failed.output
+    assert "Run a: the request for 3 samplers ended with exit code 4" in failed.output
 
 
 def test_ctrl_c_during_scaling_reports_that_the_request_remains(
@@ -74,7 +74,7 @@ def test_ctrl_c_during_scaling_reports_that_the_request_remains(
     done = quorum("scale", "a", "-n", "3")
     assert done.exit_code == 130
     assert (
-        "Run a: the order for 3 samplers remains in effect" in done.output and "quorum logs a --follow" in done.output
+        "Run a: the request for 3 samplers remains in effect" in done.output and "quorum logs a --follow" in done.output
     )
     assert "quorum stop" not in done.output
 
@@ -101,7 +101,7 @@ def test_resume_refuses_a_live_run_before_uploading(ray: FakeRay, jobs: Jobs) ->
 def test_ended_run_is_neither_scaled_nor_stopped(ray: FakeRay, jobs: Jobs, state: str, words: str) -> None:
     ray.end(jobs.submit(WANTED).id, state)
     scaled = quorum("scale", "a", "-n", "3")
-    assert scaled.exit_code == 2 and f"run a {words}" in scaled.output and len(ray.sent) == 1, scaled.output
+    assert scaled.exit_code == 2 and f"Run a {words}" in scaled.output and len(ray.sent) == 1, scaled.output
     stopped = quorum("stop", "a")
     assert stopped.exit_code == 0 and f"Nothing to stop: run a {words}" in stopped.output
 
