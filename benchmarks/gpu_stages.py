@@ -260,7 +260,7 @@ def serve_sampler(pipe: Connection, settings: Any, requests: Sequence[Any]) -> N
         await asyncio.wait_for(sampler.start(), LIMIT_SECONDS)
         for part in (requests[:8], requests):
             began = time.perf_counter()
-            drawn = await asyncio.wait_for(asyncio.gather(*map(sampler.draw, part)), LIMIT_SECONDS)
+            drawn = await asyncio.wait_for(asyncio.gather(*map(sampler.generate, part)), LIMIT_SECONDS)
             seconds = time.perf_counter() - began
         await asyncio.wait_for(sampler.stop(), LIMIT_SECONDS)
         return sum(len(one.token_ids) for _, group in drawn for one in group.completions) / seconds

@@ -64,7 +64,7 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 def _order(loop: TrainingLoop, first: int) -> list[tuple[list[int], int]]:
     """Return the prompt tokens and the seed of each group in a step, starting at group ID `first`."""
-    requests = build_step_requests(loop.config, loop.intake.order, first, loop.config.run.seed)
+    requests = build_step_requests(loop.config, loop.scheduler.order, first, loop.config.run.seed)
     return [(one.prompt.token_ids.tolist(), one.seed) for one in requests]
 
 

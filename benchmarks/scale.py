@@ -49,7 +49,7 @@ class SamplerHost:
         self._settings = list(settings)
         self._engines = [FakeEngine(one, FakeOptions(**one.engine_options)) for one in settings]
 
-    async def draw(self, call: bytes) -> tuple[bytes, RolloutGroup]:
+    async def generate(self, call: bytes) -> tuple[bytes, RolloutGroup]:
         """Generate a group on the selected sampler, and return its pickled metadata and the group."""
         number, packed = pickle.loads(call)
         request = unpacked_request(packed)
@@ -86,7 +86,7 @@ class HostedSampler:
     """A stand-in for a sampler's actor handle that forwards each call to a `SamplerHost`."""
 
     def __init__(self, host: Any, number: int) -> None:
-        self.draw = _Method(host.draw, number)
+        self.generate = _Method(host.generate, number)
         self.probe = _Method(host.probe, number)
         self.check = _Method(host.check, number)
 

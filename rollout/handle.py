@@ -121,7 +121,7 @@ class SamplerHandle:
     busy_seconds: float = 0.0
     """Time spent with running work, counted up to `counted_at`."""
     counted_at: float = 0.0
-    _draw: Any = None
+    _generate: Any = None
     """The actor's generation method with its Ray call options, cached after the first call."""
 
     @property
@@ -146,12 +146,12 @@ class SamplerHandle:
         if self.state is SamplerState.SUSPECT:
             self.enter(SamplerState.READY)
 
-    def draw(self, request: GroupRequest) -> tuple[Any, Any]:
+    def generate(self, request: GroupRequest) -> tuple[Any, Any]:
         """Ask the sampler to generate a group. Return Ray references to its pickled metadata and to the group."""
-        if self._draw is None:  # Building the options takes as long as sending a call.
-            self._draw = self.actor.draw.options(num_returns=2, enable_task_events=False)
+        if self._generate is None:  # Building the options takes as long as sending a call.
+            self._generate = self.actor.generate.options(num_returns=2, enable_task_events=False)
         # Pass the references as top-level arguments. Nested inside the request, they cost three times as much.
-        receipt_ref, group_ref = self._draw.remote(packed_request(request), *request.past)
+        receipt_ref, group_ref = self._generate.remote(packed_request(request), *request.past)
         return receipt_ref, group_ref
 
     def add(self, number: int, work: Work) -> None:

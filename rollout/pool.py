@@ -388,7 +388,7 @@ class SamplerPool:
     def _start(self, work: Work, sampler: SamplerHandle) -> None:
         number = next(self._num_calls)
         sampler.add(number, work)
-        receipt_ref, work.group_ref = sampler.draw(work.request)
+        receipt_ref, work.group_ref = sampler.generate(work.request)
         self._inbox.expect(receipt_ref, lambda receipt, error: self._returned(number, sampler, receipt, error))
 
     def _returned(self, number: int, sampler: SamplerHandle, packed: bytes | None, error: BaseException | None) -> None:

@@ -94,7 +94,7 @@ class Sampler:
         seconds = time.perf_counter() - began
         return SamplerInfo(node_id=node_id, pid=pid, started_at=watchdog.started_at(pid), start_seconds=seconds)
 
-    async def draw(self, request: GroupRequest | bytes, *past: RolloutGroup) -> tuple[bytes, RolloutGroup]:
+    async def generate(self, request: GroupRequest | bytes, *past: RolloutGroup) -> tuple[bytes, RolloutGroup]:
         """Sample a group or part of one. Call with num_returns=2: the receipt is for the driver, the group for voters.
 
         A request that `allows_newer` versions waits while an update is under way; any other is refused then.

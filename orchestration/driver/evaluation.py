@@ -11,7 +11,7 @@ from dataclasses import asdict
 from functools import partial
 
 from quorum.configs.schema import RunConfig
-from quorum.orchestration.driver.generation import RolloutPhase, evaluation_sampling
+from quorum.orchestration.driver.generation import RolloutManager, evaluation_sampling
 from quorum.orchestration.records.log_client import DurableLog, RecoveredGroup
 from quorum.orchestration.records.run_dir import note_evaluation
 from quorum.orchestration.watch.guard.probe_set import Answered, ProbeBook, answered, consistency, probe_metrics
@@ -24,7 +24,7 @@ class Evaluator:
     def __init__(
         self,
         config: RunConfig,
-        rollout: RolloutPhase,
+        rollout: RolloutManager,
         log: DurableLog,
         prompts: Sequence[Prompt],
         branch: int,
@@ -72,7 +72,7 @@ class Evaluator:
     ) -> dict[str, float]:
         """Draw all evaluation groups after `step` steps, with the policy's `version`, and close their file.
 
-        See `RolloutPhase.run`. Returns metrics that need no reference answer.
+        See `RolloutManager.run`. Returns metrics that need no reference answer.
         """
         drawn = {role: self._draw(role, step, version, recovered, on_finished) for role in self.roles}
         tallies = drawn[Role.EVAL]

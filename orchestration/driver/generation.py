@@ -1,8 +1,8 @@
 """Groups from their request to their tally: which start, how far ahead of the learner, and the way of each through
 samplers, durable log and voters, until a step takes it.
 
-`Intake` asks for training groups as `Buffer` has room, and hands a step's over. `RolloutPhase` has them drawn, written
-and tallied, and an evaluation's too. `TallyDesk` knows what a tally waits for.
+`PromptScheduler` asks for training groups as `Buffer` has room, and hands a step's over. `RolloutManager` has them drawn, written
+and tallied, and an evaluation's too. `VoteScheduler` knows what a tally waits for.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ class Buffer:
         self.next_group_id += 1
         return group
 
-    def owed(self, count: int, step: int) -> list[GroupKey]:
+    def pending_groups(self, count: int, step: int) -> list[GroupKey]:
         """Groups that a step which needs `count` more still has to wait for; empty when it can take them."""
         if not self.num_carried:
             return [group.key for group in self.in_flight[:count] if group.place is None]
@@ -124,7 +124,7 @@ class Buffer:
     def take(self, count: int, step: int) -> list[Group]:
         """The step's next groups, in group order, every one of them finished or given up: `count` at most, fewer where
         no more are in flight."""
-        assert not (late := self.owed(count, step)), f"groups {late} taken before they were finished"
+        assert not (late := self.pending_groups(count, step)), f"groups {late} taken before they were finished"
         taken = self._choose(count, step)[0] if self.num_carried else self.in_flight[:count]
         for group in taken:
             if group.state is GroupState.FINISHED:
@@ -163,7 +163,7 @@ class Buffer:
 
 
 @dataclass
-class Intake:
+class PromptScheduler:
     """Admits training groups, and hands a step's over when they are there.
 
     consumes: prompts by admission number, room in the buffer.  waits for: the groups that the next step takes.
@@ -171,7 +171,7 @@ class Intake:
     """
 
     config: RunConfig
-    rollout: RolloutPhase
+    rollout: RolloutManager
     order: PromptOrder
     weights: Weights
     branch: int
@@ -183,37 +183,37 @@ class Intake:
     """Of what went on beside an update."""
 
     @property
-    def is_ahead(self) -> bool:
+    def is_async(self) -> bool:
         """Whether groups of later steps are drawn while the learner works."""
         return self.buffer.max_off_policy_steps > 0
 
     def admit(self, step: int) -> None:
         """Start as many groups as the buffer has room for after `step` steps."""
         free, ahead = self.buffer.num_free(self.config.run.num_steps - step), len(self.buffer.in_flight)
-        requests = [request for _ in range(max(0, free)) for request in self._next_requests(step)]
+        requests = [request for _ in range(max(0, free)) for request in self._admit_next_group(step)]
         # Whichever step takes a group, it is not a later one than the log is told: a resume looks from its step on.
         label = step + self.buffer.max_off_policy_steps
-        self.rollout.submit(requests, label, self.recovered, self._oldest(requests, ahead))
+        self.rollout.submit(requests, label, self.recovered, self._oldest_versions(requests, ahead))
         for group in (self.buffer.groups[request.key] for request in requests):
             if group.receipt is not None:  # it was recovered: the older its tokens, the sooner comes its turn
-                group.admitted_at -= self._age_of(group.receipt)
+                group.admitted_at -= self._staleness(group.receipt)
 
     def next_groups(self, count: int, step: int, on_finished: Callable[[int], None]) -> list[Group]:
         """Groups for a step that lacks `count`, in group order: finished, or given up. `on_finished` is called with the
         number of those that are still owed.
 
         Raises:
-            RolloutError, StorageError, VotingError: see `RolloutPhase.wait`.
+            RolloutError, StorageError, VotingError: see `RolloutManager.wait`.
         """
         if self._failure is not None:
             raise self._failure
         self.admit(step)
-        self.rollout.wait(lambda: self.buffer.owed(count, step), on_finished)
+        self.rollout.wait(lambda: self.buffer.pending_groups(count, step), on_finished)
         groups = self.buffer.take(count, step)
         for group in groups:
             if group.receipt is not None:
-                group.age = self._age_of(group.receipt)
-                self._check_age(group)
+                group.age = self._staleness(group.receipt)
+                self._check_staleness(group)
         self.rollout.prepare_votes([group for group in groups if not group.is_quarantined])
         return groups
 
@@ -222,7 +222,7 @@ class Intake:
         judges = (self.buffer.groups.get(group.key._replace(role=Role.TEACHER)) for group in groups)
         return [group for group in judges if group is not None and group.is_drawn]
 
-    def meanwhile(self, seconds: float) -> None:
+    def poll_during_update(self, seconds: float) -> None:
         """Move rollout on while somebody else is waited for. What has failed there is told of at the next wait."""
         if self._failure is not None:
             return
@@ -233,7 +233,7 @@ class Intake:
         except VotingError as error:
             self._failure = error
 
-    def _oldest(self, requests: list[GroupRequest], ahead: int) -> dict[GroupKey, int]:
+    def _oldest_versions(self, requests: list[GroupRequest], ahead: int) -> dict[GroupKey, int]:
         """Oldest version that the tokens of each group may have, by the step that has to take it; `ahead` groups come
         before the first. A run that only learns takes what there is."""
         if self.config.run.mode == "train_only":
@@ -242,7 +242,7 @@ class Intake:
         bound, per_step = self.buffer.max_off_policy_steps, self.buffer.prompts_per_step
         return {key: self.weights.version + (ahead + i) // per_step - bound for i, key in enumerate(keys)}
 
-    def _next_requests(self, step: int) -> list[GroupRequest]:
+    def _admit_next_group(self, step: int) -> list[GroupRequest]:
         """For the next group, and for its teacher's."""
         key = self.buffer.admit(self.branch, step).key
         prompt = self.order.prompt_at(key.group_id)
@@ -255,13 +255,13 @@ class Intake:
             judge = key._replace(role=Role.TEACHER)
             held = self.weights.syncs[1].version if len(self.weights.syncs) > 1 else 0
             requests.append(self.rollout.request(judge, asked, self.teacher.sampling, held))
-        return [replace(request, allows_newer=self.is_ahead) for request in requests]
+        return [replace(request, allows_newer=self.is_async) for request in requests]
 
-    def _age_of(self, receipt: Receipt) -> int:
+    def _staleness(self, receipt: Receipt) -> int:
         """Versions that its oldest token is behind the policy."""
         return max(0, self.weights.version - min(receipt.versions, default=self.weights.version))
 
-    def _check_age(self, group: Group) -> None:
+    def _check_staleness(self, group: Group) -> None:
         if group.age > self.buffer.max_off_policy_steps and self.config.run.mode != "train_only":
             raise StageError(
                 f"group {group.key.group_id} has tokens {group.age} versions old, rollout.max_off_policy_steps is "
@@ -275,11 +275,11 @@ POLL_SECONDS = 0.5
 """How often a wait looks whether a signal has come."""
 SHARED_POLL_SECONDS = 0.05
 """Instead of POLL_SECONDS while there are several things to wait for: two pools, or groups on their way to disk."""
-QUIET_SECONDS = 60.0
-"""Without a finished group for so long the samplers' doings are told."""
+STALL_SECONDS = 60.0
+"""Without a finished group for so long the samplers' activity are told."""
 
 
-class RolloutPhase:
+class RolloutManager:
     """Brings groups from request to durable, tallied group, as they finish, whoever waits for them.
 
     consumes: group requests.  waits for: finished groups and their place in the durable log.  unblocked by: samplers
@@ -308,20 +308,20 @@ class RolloutPhase:
         self._config, self._stack, self._log = config, stack, log
         self._check_signals, self._returned, self._beside = check_signals, returned, beside
         self.groups = Groups()
-        self._desk = TallyDesk(config, stack.voting, dispenser, self.groups)
-        self._visits = EarlierVisits(is_wanted=drafts(config, stack.plan))
+        self._votes = VoteScheduler(config, stack.voting, dispenser, self.groups)
+        self._drafts = DraftCache(is_enabled=drafts(config, stack.plan))
         self._inbox = Inbox()
-        self._lane = AppendLane(
+        self._log_queue = AppendLane(
             log.writer,
             self._inbox,
-            self._is_written,
+            self._on_log_write,
             folder=config.run_path / "groups",
             limit_seconds=config.deadlines.save_seconds,
             keeps=config.cluster.address != "local",
         )
-        self._last_finished = self._last_said = time.monotonic()
+        self._last_finished = self._last_stall_log = time.monotonic()
         self._scoring_seconds = 0.0
-        self._draws_again = True
+        self._retries_lost_groups = True
         """Whether a group that was lost is given to a sampler again."""
 
     def request(self, key: GroupKey, prompt: Prompt, sampling: SamplingSettings, version: int) -> GroupRequest:
@@ -354,10 +354,10 @@ class RolloutPhase:
             StageError: nothing generates, and all groups that are stored are used up.
         """
         there: dict[GroupKey, RecoveredGroup] = {}
-        given_up: list[GroupKey] = []
+        dropped: list[GroupKey] = []
         drawn: dict[Role, list[GroupRequest]] = {}
         if self.num_on_the_way == 0:
-            self._last_finished = self._last_said = time.monotonic()
+            self._last_finished = self._last_stall_log = time.monotonic()
         for request in requests:
             group = self.groups.add(request.key)
             group.request, group.log_step = request, step
@@ -366,12 +366,12 @@ class RolloutPhase:
             elif (found := recovered[request.key]) is not None:
                 there[request.key] = found
             else:
-                given_up.append(request.key)
+                dropped.append(request.key)
         for role, fresh in drawn.items():
-            self._draw(role, map(self._visits.with_past, fresh))
-        for key in given_up:
+            self._submit_to_pool(role, map(self._drafts.with_past, fresh))
+        for key in dropped:
             self.groups.finish(key, is_quarantined=True)
-        self._take_recovered(there, oldest or {})
+        self._restore_recovered(there, oldest or {})
 
     def run(
         self,
@@ -388,16 +388,18 @@ class RolloutPhase:
         self.submit(requests, step, recovered)
         self.wait(
             lambda: [group.key for group in groups if group.state is GroupState.ASKED],
-            lambda num_owed: on_finished(len(groups) - num_owed),
+            lambda num_pending: on_finished(len(groups) - num_pending),
         )
         finished = [group for group in groups if not group.is_quarantined]
         self.prepare_votes(finished)
         self.groups.forget([group.key for group in groups])
-        self.tallies(finished, step)
+        self.collect_tallies(finished, step)
         self._log.settle()
         return finished
 
-    def wait(self, owed: Callable[[], Sequence[GroupKey]], told: Callable[[int], None] = lambda num_owed: None) -> None:
+    def wait(
+        self, owed: Callable[[], Sequence[GroupKey]], told: Callable[[int], None] = lambda num_pending: None
+    ) -> None:
         """Move everything on until nothing is owed; what is, is named when nothing finishes for long. `told` is called
         whenever less is owed.
 
@@ -406,45 +408,45 @@ class RolloutPhase:
             StorageError: the durable log could not be written, or was not within deadlines.save_seconds.
             VotingError: voting failed; see VotingService.fetch.
         """
-        num_owed = -1
+        num_pending = -1
         while True:
             missing = owed()
-            if len(missing) != num_owed:
-                num_owed = len(missing)
-                told(num_owed)
+            if len(missing) != num_pending:
+                num_pending = len(missing)
+                told(num_pending)
             if not missing:
                 return
             self.pump(POLL_SECONDS)
-            if time.monotonic() - max(self._last_finished, self._last_said) > QUIET_SECONDS:
-                self._tell_of_quiet(missing)
+            if time.monotonic() - max(self._last_finished, self._last_stall_log) > STALL_SECONDS:
+                self._log_stall(missing)
             self._check_signals()
 
-    def _tell_of_quiet(self, missing: Sequence[GroupKey]) -> None:
-        self._last_said = time.monotonic()
+    def _log_stall(self, missing: Sequence[GroupKey]) -> None:
+        self._last_stall_log = time.monotonic()
         ids = listed([f"{key.role.value} {key.group_id}" for key in missing])
-        doings = [line for pool in self._stack.pools for line in pool.describe()]
-        if self._lane:
-            doings.insert(0, f"{len(self._lane)} came back and are not in the durable log yet")
-        since = self._last_said - self._last_finished
-        _LOG.info(f"no group finished for {since:.0f} s; owed are {ids}; {'; '.join(doings)}")
+        activity = [line for pool in self._stack.pools for line in pool.describe()]
+        if self._log_queue:
+            activity.insert(0, f"{len(self._log_queue)} came back and are not in the durable log yet")
+        since = self._last_stall_log - self._last_finished
+        _LOG.info(f"no group finished for {since:.0f} s; owed are {ids}; {'; '.join(activity)}")
 
     def pump(self, seconds: float) -> None:
         """Move everything on, for `seconds` at most or until groups finish. Raises what `wait` raises."""
         busy = [pool for pool in self._stack.pools if pool.num_unfinished]
-        is_alone = len(busy) == 1 and not self._lane
+        is_alone = len(busy) == 1 and not self._log_queue
         share = seconds if is_alone else min(seconds, SHARED_POLL_SECONDS)
         for pool in self._stack.pools:
             for done in pool.pump(share if pool in busy else 0.0):
-                self._take_in(done)
-        self._inbox.take_in(0.0 if busy or not self._lane else min(seconds, POLL_SECONDS))
-        self._lane.check()
+                self._queue_for_log(done)
+        self._inbox.take_in(0.0 if busy or not self._log_queue else min(seconds, POLL_SECONDS))
+        self._log_queue.check()
         self._stack.voting.pump()
         self._beside()
 
     @property
     def num_on_the_way(self) -> int:
         """Groups that are not finished."""
-        return len(self._lane) + sum(pool.num_unfinished for pool in self._stack.pools)
+        return len(self._log_queue) + sum(pool.num_unfinished for pool in self._stack.pools)
 
     def prepare_votes(self, groups: Sequence[Group]) -> None:
         """See that every finished group has its tally under way: nobody more is waited for.
@@ -452,7 +454,7 @@ class RolloutPhase:
         Raises:
             LearnerError: the learner could not score them for the vote.
         """
-        unscored = sorted(filter(self._desk.lacks_scores, groups), key=lambda group: group.key)
+        unscored = sorted(filter(self._votes.lacks_scores, groups), key=lambda group: group.key)
         if unscored:
             assert self._stack.learner is not None
             began = time.monotonic()
@@ -461,15 +463,15 @@ class RolloutPhase:
             for group, one in zip(unscored, scores, strict=True):
                 group.scores = one
         for group in unscored:
-            self._desk.add(group)
-        self._desk.close(groups)
+            self._votes.add(group)
+        self._votes.close(groups)
 
     def take_scoring_seconds(self) -> float:
         """Seconds since the last call in which the learner scored groups for the vote."""
         seconds, self._scoring_seconds = self._scoring_seconds, 0.0
         return seconds
 
-    def tallies(self, groups: Sequence[Group], step: int) -> list[Tally]:
+    def collect_tallies(self, groups: Sequence[Group], step: int) -> list[Tally]:
         """Tallies of a batch's groups, in the order given; durable once the log has settled.
 
         Raises:
@@ -484,19 +486,19 @@ class RolloutPhase:
             self._log.append_tallies(fresh, step)
         return [group.tally for group in groups]
 
-    def settle_log(self) -> None:
+    def flush_finished_groups(self) -> None:
         """Have finished groups written, those too that samplers ended meanwhile, before the run ends or the ranks start
         again. Waits for deadlines.save_seconds at most, and raises nothing: something else has failed."""
         deadline = time.monotonic() + self._config.deadlines.save_seconds
-        self._draws_again = False  # the pools are given up; who goes on asks for every group that the log lacks
+        self._retries_lost_groups = False  # the pools are given up; who goes on asks for every group that the log lacks
         with suppress(QuorumError):
             for done in [done for pool in self._stack.pools for done in pool.take_finished()]:
-                self._take_in(done)
-            while self._lane and time.monotonic() < deadline:
+                self._queue_for_log(done)
+            while self._log_queue and time.monotonic() < deadline:
                 self._inbox.take_in(POLL_SECONDS)
-                self._lane.check()
+                self._log_queue.check()
 
-    def _draw(self, role: Role, requests: Iterable[GroupRequest]) -> None:
+    def _submit_to_pool(self, role: Role, requests: Iterable[GroupRequest]) -> None:
         if not self._stack.pools:
             raise StageError(
                 f"the groups of data.groups={self._config.data.groups} are used up: voting.batch.max_rounds draws "
@@ -504,7 +506,7 @@ class RolloutPhase:
             )
         self._stack.pool_of(role).submit(*requests)
 
-    def _take_in(self, done: FinishedGroup) -> None:
+    def _queue_for_log(self, done: FinishedGroup) -> None:
         """A sampler returned a group, or the pool gave it up."""
         group = self.groups[done.request.key]
         self._last_finished = time.monotonic()
@@ -514,26 +516,26 @@ class RolloutPhase:
         if self._returned is not None:
             self._returned(group.key, done.receipt)
         group.request, group.receipt, group.ref = done.request, done.receipt, done.group_ref
-        self._lane.add(group)
+        self._log_queue.add(group)
 
-    def _is_written(self, group: Group, error: BaseException | None) -> None:
+    def _on_log_write(self, group: Group, error: BaseException | None) -> None:
         if error is None:
-            self._is_there(group)
+            self._finish_and_start_vote(group)
         elif is_lost(error):
             group.receipt = None
             _LOG.info(f"group {group.key.group_id} was lost with its node before it was on disk; it is drawn again")
-            if self._draws_again and group.request is not None:
-                self._draw(group.key.role, [group.request])
+            if self._retries_lost_groups and group.request is not None:
+                self._submit_to_pool(group.key.role, [group.request])
         else:
             raise storage_error(error, "append to the durable log") from error
 
-    def _is_there(self, group: Group) -> None:
+    def _finish_and_start_vote(self, group: Group) -> None:
         """A group is durable: its tally starts."""
         self.groups.finish(group.key)
-        self._visits.add(group)
-        self._desk.add(group)
+        self._drafts.add(group)
+        self._votes.add(group)
 
-    def _take_recovered(self, recovered: Mapping[GroupKey, RecoveredGroup], oldest: Mapping[GroupKey, int]) -> None:
+    def _restore_recovered(self, recovered: Mapping[GroupKey, RecoveredGroup], oldest: Mapping[GroupKey, int]) -> None:
         """Groups of the log as if a sampler had just returned them; what was tallied once is not tallied again."""
         what = "come back from the durable log"
         receipts = self._log.values([group.receipt for group in recovered.values()], what)
@@ -541,49 +543,49 @@ class RolloutPhase:
         for (key, found), receipt, tally in zip(recovered.items(), receipts, tallies, strict=True):
             group = self.groups[key]
             if group.request is not None and min(receipt.versions, default=0) < oldest.get(key, 0):
-                self._draw(key.role, [group.request])
+                self._submit_to_pool(key.role, [group.request])
                 continue
             group.receipt, group.ref, group.tally = receipt, found.group, tally
-            self._is_there(group)
+            self._finish_and_start_vote(group)
 
 
-MOST_TOKENS = 1 << 24
+MAX_DRAFT_TOKENS = 1 << 24
 """Of all groups that are kept, prompts included: 0.2 GB in the object store."""
 
 
-class EarlierVisits:
+class DraftCache:
     """References to the newest group of each prompt, from whose answers samplers draft the next ones; those that were
     asked longest ago go first. The driver reads no token of them."""
 
-    def __init__(self, *, is_wanted: bool) -> None:
-        """Args: is_wanted: whether samplers draft; otherwise nothing is kept."""
-        self._is_wanted = is_wanted
-        self._visits: OrderedDict[str, tuple[Any, int]] = OrderedDict()
+    def __init__(self, *, is_enabled: bool) -> None:
+        """Args: is_enabled: whether samplers draft; otherwise nothing is kept."""
+        self._is_enabled = is_enabled
+        self._drafts: OrderedDict[str, tuple[Any, int]] = OrderedDict()
         """By prompt id the group, and its tokens."""
         self._num_tokens = 0
 
     def add(self, group: Group) -> None:
         """Keep a group that was drawn."""
-        if not self._is_wanted or group.key.role is Role.TEACHER or group.receipt is None:
+        if not self._is_enabled or group.key.role is Role.TEACHER or group.receipt is None:
             return
         self._forget(group.prompt.prompt_id)
         num_tokens = group.receipt.num_prompt_tokens + group.receipt.num_tokens
-        self._visits[group.prompt.prompt_id] = group.ref, num_tokens
+        self._drafts[group.prompt.prompt_id] = group.ref, num_tokens
         self._num_tokens += num_tokens
-        while self._num_tokens > MOST_TOKENS:
-            self._forget(next(iter(self._visits)))
+        while self._num_tokens > MAX_DRAFT_TOKENS:
+            self._forget(next(iter(self._drafts)))
 
     def _forget(self, prompt_id: str) -> None:
-        _, num_tokens = self._visits.pop(prompt_id, (None, 0))
+        _, num_tokens = self._drafts.pop(prompt_id, (None, 0))
         self._num_tokens -= num_tokens
 
     def with_past(self, request: GroupRequest) -> GroupRequest:
         """The request with the group to draft from, if there is one."""
-        ref, _ = self._visits.get(request.prompt.prompt_id, (None, 0))
+        ref, _ = self._drafts.get(request.prompt.prompt_id, (None, 0))
         return request if ref is None or request.key.role is Role.TEACHER else replace(request, past=(ref,))
 
 
-class TallyDesk:
+class VoteScheduler:
     """Starts the tally of each group once everything that it needs is there.
 
     `voting.sources` says who votes; here the jurors are found: a revealed label, the group of the other view, a
@@ -596,11 +598,11 @@ class TallyDesk:
         """Args: groups: the driver's; each gets the ticket for its tally there."""
         self._config, self._voting, self._dispenser, self._groups = config, voting, dispenser, groups
         self._source, _ = make_source(config.voting.labels)
-        self._goes_by_scores = needs_scores(config)
+        self._needs_scores = needs_scores(config)
 
     def lacks_scores(self, group: Group) -> bool:
         """Whether the learner has to score a group before it is tallied."""
-        is_voted_on = self._goes_by_scores and group.key.role is Role.TRAIN
+        is_voted_on = self._needs_scores and group.key.role is Role.TRAIN
         return is_voted_on and group.tally is None and group.scores is None
 
     def add(self, group: Group) -> None:
@@ -609,16 +611,16 @@ class TallyDesk:
         supply = self._source.supply if group.key.role in (Role.TRAIN, Role.TEACHER) else "none"
         if supply == "views":
             other = group.key._replace(group_id=group.key.group_id ^ 1)
-            self._start_judged(group.key, other)
-            self._start_judged(other, group.key)
+            self._start_with_external_votes(group.key, other)
+            self._start_with_external_votes(other, group.key)
         elif supply == "teacher":
             key = group.key._replace(role=Role.TRAIN)
-            self._start_judged(key, key._replace(role=Role.TEACHER))
+            self._start_with_external_votes(key, key._replace(role=Role.TEACHER))
         elif group.tally is None and not self.lacks_scores(group):
-            label = self._revealed(group) if supply == "revealed" else None
+            label = self._reveal_label(group) if supply == "revealed" else None
             self._start(group, label.provenance if label else "", revealed=(label,) if label else ())
 
-    def _revealed(self, group: Group) -> RevealedLabel | None:
+    def _reveal_label(self, group: Group) -> RevealedLabel | None:
         """By the group's number, never by when it is tallied: a resumed run reveals the same."""
         step = group.key.group_id // self._config.rollout.prompts_per_step
         return None if self._dispenser is None else self._dispenser.reveal(group.prompt.prompt_id, step)
@@ -629,7 +631,7 @@ class TallyDesk:
             if group.key.role is not Role.TEACHER and group.tally is None:
                 self._start(group)
 
-    def _start_judged(self, key: GroupKey, jury: GroupKey) -> None:
+    def _start_with_external_votes(self, key: GroupKey, jury: GroupKey) -> None:
         group, judge = self._groups.get(key), self._groups.get(jury)
         if group is None or judge is None or group.tally is not None:
             return

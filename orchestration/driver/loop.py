@@ -14,7 +14,7 @@ from functools import partial
 
 from quorum.errors import StageError
 from quorum.orchestration.driver.evaluation import Evaluator
-from quorum.orchestration.driver.generation import Buffer, Intake, RolloutPhase
+from quorum.orchestration.driver.generation import Buffer, PromptScheduler, RolloutManager
 from quorum.orchestration.driver.guarding import Guarding
 from quorum.orchestration.driver.labels import needs_pairs
 from quorum.orchestration.driver.resume import restore
@@ -52,7 +52,7 @@ class TrainingLoop:
         self.clock = StepClock()
         self.weights = Weights(run)
         tracer = Tracer(run_dir.path, config.report.trace) if config.report.trace else None
-        self.rollout = RolloutPhase(
+        self.rollout = RolloutManager(
             config,
             stack,
             self.log,
@@ -68,7 +68,7 @@ class TrainingLoop:
         self.guard = Guarding(config.guard, run_dir.path, branch, self.state.step, self.checkpoints.settle, incarnation)
         self.reporter = StepReporter(run, self.state, self.guard, self.rollout, tracer)
         cleanup.push(self.reporter.close)
-        cleanup.callback(self.rollout.settle_log)
+        cleanup.callback(self.rollout.flush_finished_groups)
         buffer = Buffer(
             config.rollout.prompts_per_step,
             config.rollout.max_off_policy_steps,
@@ -77,13 +77,15 @@ class TrainingLoop:
             frozenset(self.state.ended_ahead),
             self.rollout.groups,
         )
-        there = with_stored_groups(checked.source, recovered, branch)
+        available = with_stored_groups(checked.source, recovered, branch)
         is_shuffled = config.data.shuffle and checked.source is None  # stored groups keep their order
         order = checked.train.order(config.run.seed, is_shuffled, in_pairs=needs_pairs(config))
-        self.intake = Intake(config, self.rollout, order, self.weights, branch, buffer, there, run.teacher)
-        self.is_whole = True
+        self.scheduler = PromptScheduler(
+            config, self.rollout, order, self.weights, branch, buffer, available, run.teacher
+        )
+        self.can_checkpoint = True
         """Whether weights and `state` are of the same step: False from the update until the step is in the ledger."""
-        self._evaluated: Mapping[str, float] = {}
+        self._eval_metrics: Mapping[str, float] = {}
         """Metrics of the evaluation after the steps done so far; empty without one."""
 
     def train(self) -> None:
@@ -91,29 +93,29 @@ class TrainingLoop:
         with self.run.signals.deferred():
             self.run.signals.check()
             self.publish_start()
-            self._evaluate()
+            self._evaluate_if_due()
             self.run.times.mark(EVALUATION)
-            self._guard_acts()
-            if self.state.step and self._evaluated:  # one that was saved on a signal, before its evaluation
+            self._apply_guard_actions()
+            if self.state.step and self._eval_metrics:  # one that was saved on a signal, before its evaluation
                 self._begin_save()
             while self.state.step < self.config.run.num_steps:
                 self._wake_samplers_after_save()
                 stepped = self.step()
                 if not self.run.times.is_over:
-                    self._time_start(has_updated=stepped["learn/num_updates"] > 0)
+                    self._record_startup_times(has_updated=stepped["learn/num_updates"] > 0)
                 self.checkpoints.poll()
                 self.run.signals.check()
-                self._evaluate()
-                self._guard_acts()
+                self._evaluate_if_due()
+                self._apply_guard_actions()
                 is_last = self.state.step == self.config.run.num_steps
                 if self.stack.cluster.is_learner_draining():
                     self.save()  # The node may vanish during the next step, so complete the checkpoint now.
-                elif is_last or self.checkpoints.is_due(self.state.step, self._evaluated):
+                elif is_last or self.checkpoints.is_due(self.state.step, self._eval_metrics):
                     self._begin_save()
             self.log.settle()
             self.checkpoints.settle()
 
-    def _time_start(self, *, has_updated: bool) -> None:
+    def _record_startup_times(self, *, has_updated: bool) -> None:
         """Take a step's phases for the last ones of the start, which is over with the first update."""
         ended = {span.name: span.ended for span in self.clock.spans}
         self.run.times.mark(GROUPS, ended["vote"])
@@ -123,13 +125,13 @@ class TrainingLoop:
     def step(self) -> dict[str, float]:
         """One step. Returns its metrics."""
         self.clock.begin()
-        vote = self._draw_and_vote()
+        vote = self._generate_and_score()
         stats = self._learn(vote)
-        synced = self._publish(stats)
-        self._record(vote, stats)
-        return self._tell(vote, stats, synced)
+        synced = self._sync_weights(stats)
+        self._commit_step(vote, stats)
+        return self._log_metrics(vote, stats, synced)
 
-    def _draw_and_vote(self) -> StepVote:
+    def _generate_and_score(self) -> StepVote:
         """Groups of one step with their votes: further prompts are drawn for those dropped, round after round."""
         step, pool, vote = self.state.step, self.stack.pool, StepVote()
         if pool is not None:
@@ -140,19 +142,19 @@ class TrainingLoop:
                 break
             vote.num_rounds += 1
             with self.clock.phase("rollout"):
-                groups = self.intake.next_groups(missing, step, partial(self._show_rollout, step, missing))
+                groups = self.scheduler.next_groups(missing, step, partial(self._show_rollout, step, missing))
             drawn = [group for group in groups if not group.is_quarantined]
             with self.clock.phase("vote"):
                 self.run.display.phase("vote", "resolve and reward")
-                self._vote(drawn)
+                self._select_labels_and_reward(drawn)
             vote.groups += drawn
             vote.quarantined += [group for group in groups if group.is_quarantined]
-            vote.teachers += self.intake.teacher_groups(groups)
-            self._refuse_unread(vote)
-            self.intake.buffer.release([group.key for group in groups if group.rewards is None])
+            vote.teachers += self.scheduler.teacher_groups(groups)
+            self._abort_if_answers_unparsed(vote)
+            self.scheduler.buffer.release([group.key for group in groups if group.rewards is None])
         return vote
 
-    def _vote(self, groups: Sequence[Group]) -> None:
+    def _select_labels_and_reward(self, groups: Sequence[Group]) -> None:
         """Resolve the tallies of a round, all at once and in group order, and have those groups paid that stay.
 
         Raises:
@@ -162,7 +164,7 @@ class TrainingLoop:
         if not groups:
             return
         step, section, voting = self.state.step, self.config.voting, self.stack.voting
-        tallies = self.rollout.tallies(groups, step)
+        tallies = self.rollout.collect_tallies(groups, step)
         prompt_ids = [group.prompt.prompt_id for group in groups]
         pasts = pasts_of(prompt_ids, section, self.history, self.run.checked.base_agreements)
         if recalls(section):
@@ -179,13 +181,13 @@ class TrainingLoop:
             group.rewards = receipt
         self.log.settle()  # tallies are on disk before anything is learned from them
 
-    def _refuse_unread(self, vote: StepVote) -> None:
+    def _abort_if_answers_unparsed(self, vote: StepVote) -> None:
         """End a run whose first answers cannot be read, before more are paid for. They are kept, to be voted on again;
         a resume goes on all the same. Raises NothingToLearn."""
         is_first = self.state.step == self.run_dir.info.incarnation == 0
         may_end = self.config.run.max_empty_steps <= self.config.run.num_steps
         if is_first and may_end and is_unread(self.config, vote):
-            self._write(vote, has_learner=False)
+            self._write_step(vote, has_learner=False)
             self.log.settle()
             raise unread(self.config, vote, self.log)
 
@@ -196,11 +198,11 @@ class TrainingLoop:
         self.run.display.phase("learn", f"step {step}: {len(groups)} groups")
         with self.clock.phase("learn"):
             self._give_gpus_to_learner(self.run.signals.check)
-            self.is_whole = False
+            self.can_checkpoint = False
             stats = self._update(TrainingBatch(step=step, branch=self.state.branch, groups=groups, receipts=receipts))
         empty = self._num_empty_steps(stats, vote)
         if empty >= self.config.run.max_empty_steps:
-            self.is_whole = True  # without an update the weights are still those of `state`
+            self.can_checkpoint = True  # without an update the weights are still those of `state`
             if is_unread(self.config, vote):
                 raise unread(self.config, vote, self.log)
             raise StageError(f"{empty} steps in a row {why_empty(vote, stats)}, or raise run.max_empty_steps")
@@ -211,7 +213,7 @@ class TrainingLoop:
         if learner is None:
             return UpdateStats(step=batch.step, version=self.weights.version)
         with self.weights.overwritten():
-            stats = learner.update(batch, None if self.stack.plan.colocate else self.intake.meanwhile)
+            stats = learner.update(batch, None if self.stack.plan.colocate else self.scheduler.poll_during_update)
         if self.stack.give_gpus_to_samplers() and not stats.num_updates:
             self.weights.publish(self.weights.version)  # Sleeping discards the weights, and no new version follows.
         return stats
@@ -222,17 +224,17 @@ class TrainingLoop:
             sync.finish_joining()
         self.stack.give_gpus_to_learner(check)
 
-    def _publish(self, stats: UpdateStats) -> dict[str, float]:
+    def _sync_weights(self, stats: UpdateStats) -> dict[str, float]:
         """Give the samplers the new weights, if there are any. Returns the metrics of that."""
         with self.clock.phase("sync"):
             return self.weights.publish(self.weights.version + 1) if stats.num_updates else {}
 
-    def _record(self, vote: StepVote, stats: UpdateStats) -> None:
+    def _commit_step(self, vote: StepVote, stats: UpdateStats) -> None:
         """Write the step down; from then on it counts as done, and its groups make room for others."""
-        step, buffer = self.state.step, self.intake.buffer
-        self._write(vote, has_learner=self.stack.learner is not None, left_out=stats.left_out)
+        step, buffer = self.state.step, self.scheduler.buffer
+        self._write_step(vote, has_learner=self.stack.learner is not None, left_out=stats.left_out)
         buffer.release([group.key for group in vote.kept])
-        self._evaluated = {}
+        self._eval_metrics = {}
         self.state = replace(
             self.state,
             step=step + 1,
@@ -242,25 +244,25 @@ class TrainingLoop:
             num_empty_steps=self._num_empty_steps(stats, vote),
             num_updates=self.state.num_updates + stats.num_updates,
         )
-        if self.intake.is_ahead:
-            self.intake.admit(step + 1)
+        if self.scheduler.is_async:
+            self.scheduler.admit(step + 1)
 
-    def _write(self, vote: StepVote, *, has_learner: bool, left_out: Sequence[int] = ()) -> None:
+    def _write_step(self, vote: StepVote, *, has_learner: bool, left_out: Sequence[int] = ()) -> None:
         ends = kept_states(self.config, vote.receipts, has_learner=has_learner, left_out=left_out)
         write_step(self.log, self.ledger, self.state, vote, ends)
 
-    def _tell(self, vote: StepVote, stats: UpdateStats, synced: dict[str, float]) -> dict[str, float]:
+    def _log_metrics(self, vote: StepVote, stats: UpdateStats, synced: dict[str, float]) -> dict[str, float]:
         """Metrics, alarms, the screen."""
         visits = self.history.visit_groups(vote.prompt_ids, vote.tallies, vote.resolutions)
-        self.is_whole = True
+        self.can_checkpoint = True
         return self.reporter.report(self.state.step - 1, vote, visits, stats, synced, self.clock)
 
     def _num_empty_steps(self, stats: UpdateStats, vote: StepVote) -> int:
         is_full = vote.kept if self.stack.learner is None else stats.num_updates
         return 0 if is_full else self.state.num_empty_steps + 1
 
-    def _show_rollout(self, step: int, count: int, owed: int) -> None:
-        self.run.display.phase("rollout", f"step {step}: {max(0, count - owed)}/{count} groups")
+    def _show_rollout(self, step: int, count: int, num_pending: int) -> None:
+        self.run.display.phase("rollout", f"step {step}: {max(0, count - num_pending)}/{count} groups")
 
     # ---- between steps
 
@@ -272,7 +274,7 @@ class TrainingLoop:
         self.weights.publish(self.state.version)
         self.run.times.mark(WEIGHTS)
 
-    def _evaluate(self) -> None:
+    def _evaluate_if_due(self) -> None:
         """Evaluate after the steps done so far, if it is due."""
         step = self.state.step
         is_same_again = self.config.run.mode == "rollout_only" and step > 0
@@ -287,10 +289,10 @@ class TrainingLoop:
         show(0)
         self.log.settle()
         with self.clock.between("time/evaluation_seconds"):
-            values = self.evaluator.run(step, self.weights.version, self._evaluated_before(), show)
-        self._evaluated = self.reporter.report_evaluation(step, values)
+            values = self.evaluator.run(step, self.weights.version, self._recover_evaluation_groups(), show)
+        self._eval_metrics = self.reporter.report_evaluation(step, values)
 
-    def _evaluated_before(self) -> Mapping[GroupKey, RecoveredGroup | None]:
+    def _recover_evaluation_groups(self) -> Mapping[GroupKey, RecoveredGroup | None]:
         """Groups of this evaluation that an earlier incarnation finished."""
         since = max(alike_since(self.run_dir.path), self.guard.learns_alike_since)
         # Where late groups are carried, steps that are made again take others, and the policy is another one.
@@ -299,11 +301,11 @@ class TrainingLoop:
             return {}
         return self.log.recover(self.state.branch, self.evaluator.roles, self.state.step, since)
 
-    def _guard_acts(self) -> None:
+    def _apply_guard_actions(self) -> None:
         """What the guard does between two steps. Raises RollbackOrdered, StoppedByGuard."""
         self.guard.act(self.state.step)
         if self.guard.learns_alike_since == self.run_dir.info.incarnation and self.config.data.groups is None:
-            self.intake.recovered = {}  # of policies that learnt otherwise
+            self.scheduler.recovered = {}  # of policies that learnt otherwise
         if self.stack.learner is not None:
             self.stack.learner.factors = self.guard.factors(self.state.step)
 
@@ -314,7 +316,7 @@ class TrainingLoop:
         """
         if self.state.step:
             if self._saving_needs_gpus and self.stack.pool is not None:
-                self.rollout.settle_log()
+                self.rollout.flush_finished_groups()
                 self.stack.pool.abandon()
                 self.stack.pool.cancel_starts()
             self._begin_save()
@@ -333,7 +335,7 @@ class TrainingLoop:
         with self.clock.between("time/save_seconds"):
             if self._saving_needs_gpus:
                 self._give_gpus_to_learner()
-            self.checkpoints.save(state, self.history.state(), self._evaluated)
+            self.checkpoints.save(state, self.history.state(), self._eval_metrics)
 
     def _wake_samplers_after_save(self) -> None:
         """Wake engines that slept during a checkpoint, and send them the current weights again."""

@@ -16,7 +16,7 @@ from quorum.learner.plan import StepTable, needs_reference
 from quorum.orchestration.cluster.machine import ACCELERATOR
 from quorum.orchestration.cluster.plan import ResourcePlan
 from quorum.orchestration.cluster.stack import Stack
-from quorum.orchestration.driver.generation import RolloutPhase
+from quorum.orchestration.driver.generation import RolloutManager
 from quorum.orchestration.driver.guarding import Guarding
 from quorum.orchestration.driver.run import Run
 from quorum.orchestration.driver.votes import StepVote
@@ -84,7 +84,7 @@ class StepReporter:
     """Computes, writes and displays the metrics of steps and evaluations, from one start or restart to the next."""
 
     def __init__(
-        self, run: Run, state: LoopState, guard: Guarding, rollout: RolloutPhase, tracer: Tracer | None
+        self, run: Run, state: LoopState, guard: Guarding, rollout: RolloutManager, tracer: Tracer | None
     ) -> None:
         """Prepare to report the steps from `state` onwards.
 

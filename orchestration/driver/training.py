@@ -183,7 +183,7 @@ def _attempt(attempts: Attempts) -> int:
             if isinstance(end, StoppedByGuard):
                 loop.checkpoints.spare(end.best_step)
             with signals.deferred():  # a second one ends the save too: the checkpoint before stays
-                if loop.is_whole:
+                if loop.can_checkpoint:
                     loop.save()
                 else:  # a second signal, in the middle of a step
                     _LOG.info("stopped inside an update: the last checkpoint and the group log stay as they are")
@@ -227,7 +227,7 @@ class Attempts(Run):
                 if isinstance(end, RollbackOrdered):
                     loop.checkpoints.spare(end.step)
                 loop.checkpoints.keep_what_is_whole(wait=isinstance(end, RollbackOrdered))
-                loop.rollout.settle_log()
+                loop.rollout.flush_finished_groups()
                 for pool in self.stack.pools:
                     pool.abandon()
                 for sync in loop.weights.syncs:

@@ -122,7 +122,7 @@ async def _check(model: str, dtype: str, say: Callable[[str], None]) -> Verdict:
 async def _in_batches(sampler: Sampler, requests: Sequence[GroupRequest], size: int) -> list[RolloutGroup]:
     groups: list[RolloutGroup] = []
     for start in range(0, len(requests), size):
-        calls = (sampler.draw(request) for request in requests[start : start + size])
+        calls = (sampler.generate(request) for request in requests[start : start + size])
         groups.extend(group for _, group in await asyncio.gather(*calls))
     return groups
 

@@ -21,7 +21,7 @@ from quorum.errors import DataError, StageError
 from quorum.orchestration.cluster.stack import StackRequest, own_stack
 from quorum.orchestration.driver.checks import preflight
 from quorum.orchestration.driver.evaluation import Evaluator
-from quorum.orchestration.driver.generation import RolloutPhase
+from quorum.orchestration.driver.generation import RolloutManager
 from quorum.orchestration.planning.left_open import settled
 from quorum.orchestration.planning.registries import registries
 from quorum.orchestration.records.log_client import DurableLog
@@ -58,7 +58,7 @@ class ModelSession:
     """The output directory created for this session."""
     prompts: Sequence[Prompt]
     """The prompts loaded from `evaluation.data`."""
-    rollout: RolloutPhase
+    rollout: RolloutManager
     log: DurableLog
     display: Display
 
@@ -86,7 +86,7 @@ def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]
         request = StackRequest(config, checked.plan, run_dir.info.namespace)
         stack = cleanup.enter_context(own_stack(request, signals))
         log = DurableLog.start(run_dir.path, 0, config.deadlines.save_seconds)
-        rollout = RolloutPhase(config, stack, log, signals.check)
+        rollout = RolloutManager(config, stack, log, signals.check)
         assert checked.evaluation is not None
         yield ModelSession(run_dir.path, checked.evaluation.prompts, rollout, log, display)
 

@@ -42,7 +42,7 @@ class Player:
     """An actor that draws nothing by itself."""
 
     def __init__(self) -> None:
-        self.draw, self.abandon = self, self
+        self.generate, self.abandon = self, self
         self.answers: list[Future[Any]] = []
 
     def options(self, **_: Any) -> Player:

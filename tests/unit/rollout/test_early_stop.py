@@ -48,7 +48,7 @@ def draw(*voters: Any) -> list[RolloutGroup]:
         sampler = Sampler(fake_sampler("s", max_thinking_tokens=400, seconds_per_token=0.001))
         await sampler.start()
         requests = [replace(REQUEST, vote_only=()), *(replace(REQUEST, voter=voter) for voter in voters)]
-        groups = [(await sampler.draw(request))[1] for request in requests]
+        groups = [(await sampler.generate(request))[1] for request in requests]
         await sampler.stop()
         return groups
 

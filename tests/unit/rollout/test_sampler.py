@@ -28,7 +28,7 @@ def update(version: int, epoch: int = 1, *, keeps_requests: bool = False) -> Wei
 
 
 async def receipt_of(sampler: Sampler, asked: GroupRequest) -> Receipt:
-    return pickle.loads((await sampler.draw(asked))[0])
+    return pickle.loads((await sampler.generate(asked))[0])
 
 
 def on_sampler(**settings: Any) -> Callable[[Callable[[Sampler], Coroutine[Any, Any, None]]], Callable[[], None]]:
@@ -54,7 +54,7 @@ def test_a_receipt_counts_what_the_group_holds() -> None:
     async def run() -> None:
         sampler = Sampler(fake_sampler())
         info = await sampler.start()
-        packed, group = await sampler.draw(make_request(k=8, tokens=9))
+        packed, group = await sampler.generate(make_request(k=8, tokens=9))
         receipt = pickle.loads(packed)
         assert receipt.num_tokens == sum(len(completion.token_ids) for completion in group.completions)
         assert sum(receipt.finish_counts.values()) == 8
@@ -72,12 +72,12 @@ def test_a_receipt_counts_what_the_group_holds() -> None:
 @on_sampler(version=NO_VERSION)
 async def test_a_request_for_another_version_is_refused(sampler: Sampler) -> None:
     with pytest.raises(StaleSamplerError, match="s0"):
-        await sampler.draw(make_request())
+        await sampler.generate(make_request())
     receipt = await sampler.update_weights(update(4))
     assert (receipt.version, set(receipt.checksums)) == (4, {"w"})
     assert (await receipt_of(sampler, make_request(version=4))).versions == (4,)
     with pytest.raises(StaleSamplerError):
-        await sampler.draw(make_request(version=3))
+        await sampler.generate(make_request(version=3))
 
 
 @on_sampler()
@@ -85,12 +85,12 @@ async def test_a_failed_update_leaves_no_version_and_names_the_sampler(sampler: 
     with pytest.raises(WeightSyncError, match="phase update"):
         await sampler.update_weights(update(1, epoch=2))
     with pytest.raises(StaleSamplerError, match="holds policy version -1"):
-        await sampler.draw(make_request())
+        await sampler.generate(make_request())
 
 
 @on_sampler(seconds_per_group=0.2)
 async def test_an_update_while_groups_run_is_refused_and_the_version_stays(sampler: Sampler) -> None:
-    running = asyncio.ensure_future(sampler.draw(make_request()))
+    running = asyncio.ensure_future(sampler.generate(make_request()))
     await asyncio.sleep(0.05)
     assert (await sampler.probe()).num_running == 4
     with pytest.raises(WeightSyncError, match="1 groups"):
@@ -106,10 +106,10 @@ def test_a_start_that_fails_says_why_and_a_refused_group_is_named() -> None:
             await Sampler(fake_sampler(fail_start="no memory left")).start()
         sampler = Sampler(fake_sampler(fail_groups=(7,)))
         with pytest.raises(ResourceError, match="s0 is not started"):
-            await sampler.draw(make_request())
+            await sampler.generate(make_request())
         await sampler.start()
         with pytest.raises(RolloutError, match="group 7"):
-            await sampler.draw(make_request(7))
+            await sampler.generate(make_request(7))
         assert (await sampler.probe()).num_running == 0
         await sampler.stop()
 
@@ -118,15 +118,15 @@ def test_a_start_that_fails_says_why_and_a_refused_group_is_named() -> None:
 
 @on_sampler(seconds_per_group=0.3, sync_seconds=0.2)
 async def test_an_update_that_keeps_requests_runs_under_them_and_newer_requests_wait_for_it(sampler: Sampler) -> None:
-    running = asyncio.ensure_future(sampler.draw(make_request()))
+    running = asyncio.ensure_future(sampler.generate(make_request()))
     await asyncio.sleep(0.1)
     updating = asyncio.ensure_future(sampler.update_weights(update(1, keeps_requests=True)))
     await asyncio.sleep(0.05)
     with pytest.raises(StaleSamplerError):
-        await sampler.draw(make_request(2, version=1))
+        await sampler.generate(make_request(2, version=1))
     with pytest.raises(WeightSyncError, match="1 groups"):
         await sampler.update_weights(update(2, keeps_requests=True))
-    later = asyncio.ensure_future(sampler.draw(make_request(3, allows_newer=True)))
+    later = asyncio.ensure_future(sampler.generate(make_request(3, allows_newer=True)))
     assert (await updating).version == 1
     assert pickle.loads((await running)[0]).versions == (0, 1)
     assert pickle.loads((await later)[0]).versions == (1,)
@@ -136,26 +136,26 @@ async def test_an_update_that_keeps_requests_runs_under_them_and_newer_requests_
 async def test_a_newer_version_serves_only_requests_that_allow_it_and_an_older_one_none(sampler: Sampler) -> None:
     assert (await receipt_of(sampler, make_request(version=2, allows_newer=True))).versions == (3,)
     with pytest.raises(StaleSamplerError):
-        await sampler.draw(make_request(version=2))
+        await sampler.generate(make_request(version=2))
     with pytest.raises(StaleSamplerError):
-        await sampler.draw(make_request(version=4, allows_newer=True))
+        await sampler.generate(make_request(version=4, allows_newer=True))
 
 
 @on_sampler(seconds_per_group=2.0, fail_updates=(1, 3))
 async def test_after_a_failed_update_running_groups_wait_for_the_next_one_or_are_abandoned(sampler: Sampler) -> None:
-    running = asyncio.ensure_future(sampler.draw(make_request()))
+    running = asyncio.ensure_future(sampler.generate(make_request()))
     await asyncio.sleep(0.6)
     with pytest.raises(WeightSyncError, match="phase update"):
         await sampler.update_weights(update(1, keeps_requests=True))
     with pytest.raises(StaleSamplerError, match="holds policy version -1"):
-        await sampler.draw(make_request(2, allows_newer=True))
+        await sampler.generate(make_request(2, allows_newer=True))
     before = await sampler.probe()
     await asyncio.sleep(0.2)
     assert await sampler.probe() == before and not running.done()
     await sampler.update_weights(update(2, keeps_requests=True))
     assert pickle.loads((await running)[0]).versions == (0, 2)
 
-    running = asyncio.ensure_future(sampler.draw(make_request(version=2)))
+    running = asyncio.ensure_future(sampler.generate(make_request(version=2)))
     await asyncio.sleep(0.6)
     with pytest.raises(WeightSyncError):
         await sampler.update_weights(update(3, keeps_requests=True))
@@ -170,10 +170,10 @@ async def test_after_a_failed_update_running_groups_wait_for_the_next_one_or_are
 async def test_a_sampler_that_slept_holds_no_version_until_an_update(sampler: Sampler) -> None:
     await sampler.sleep()
     with pytest.raises(StaleSamplerError):
-        await sampler.draw(make_request())
+        await sampler.generate(make_request())
     await sampler.wake()
     with pytest.raises(StaleSamplerError):
-        await sampler.draw(make_request())
+        await sampler.generate(make_request())
     await sampler.update_weights(update(1))
     assert (await receipt_of(sampler, make_request(version=1))).versions == (1,)
 
@@ -181,16 +181,16 @@ async def test_a_sampler_that_slept_holds_no_version_until_an_update(sampler: Sa
 @on_sampler(crash_groups=(7,), seconds_per_group=5)
 async def test_a_check_names_an_engine_that_died_inside_a_living_sampler(sampler: Sampler) -> None:
     await sampler.check(1.0)
-    running = asyncio.ensure_future(sampler.draw(make_request(1)))
+    running = asyncio.ensure_future(sampler.generate(make_request(1)))
     await asyncio.sleep(0.01)
-    for failing in (sampler.draw(make_request(7)), running, sampler.check(1.0)):
+    for failing in (sampler.generate(make_request(7)), running, sampler.check(1.0)):
         with pytest.raises(EngineDied):
             await failing
 
 
 @on_sampler(freeze_groups=(8,))
 async def test_a_check_names_an_engine_that_stands_still_inside_a_living_sampler(sampler: Sampler) -> None:
-    running = asyncio.ensure_future(sampler.draw(make_request(8)))
+    running = asyncio.ensure_future(sampler.generate(make_request(8)))
     await asyncio.sleep(0.01)
     with pytest.raises(EngineTimeout, match=r"within 0.1 s"):
         await sampler.check(0.1)
@@ -201,11 +201,11 @@ async def test_a_check_names_an_engine_that_stands_still_inside_a_living_sampler
 async def test_an_update_behind_an_abandonment_waits_for_it_and_waiting_groups_are_abandoned_too(
     sampler: Sampler,
 ) -> None:
-    running = asyncio.ensure_future(sampler.draw(make_request()))
+    running = asyncio.ensure_future(sampler.generate(make_request()))
     await asyncio.sleep(0.01)
     first = asyncio.ensure_future(sampler.update_weights(update(1, keeps_requests=True)))
     await asyncio.sleep(0.01)
-    waiting = asyncio.ensure_future(sampler.draw(make_request(2, allows_newer=True)))
+    waiting = asyncio.ensure_future(sampler.generate(make_request(2, allows_newer=True)))
     await asyncio.sleep(0.01)
     abandoned = asyncio.ensure_future(sampler.abandon())
     await first

@@ -145,7 +145,7 @@ def test_a_run_that_fails_elsewhere_than_in_its_learner_saves_first(error: Excep
     def train() -> None:
         raise error
 
-    loop = SimpleNamespace(train=train, is_whole=True, save=lambda: saved.append(1))
+    loop = SimpleNamespace(train=train, can_checkpoint=True, save=lambda: saved.append(1))
     attempts: Any = SimpleNamespace(signals=StopSignals(), open=lambda: nullcontext(loop))
     with pytest.raises(type(error)):
         _attempt(attempts)
@@ -161,7 +161,7 @@ def test_steps_without_an_update_end_a_run_with_what_was_learned_before() -> Non
     loop.weights = SimpleNamespace(version=40, syncs=[])
     with pytest.raises(StageError, match="5 steps in a row"):
         loop._learn(StepVote())
-    assert loop.is_whole
+    assert loop.can_checkpoint
 
 
 @pytest.mark.parametrize("kind", [NonFiniteLoss, StorageError, LearnerError])

@@ -17,7 +17,7 @@ from quorum.configs.load import dump_config, load_config
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError, DataError, RolloutError, StageError, VotingError
 from quorum.orchestration.driver.checks import preflight
-from quorum.orchestration.driver.generation import Buffer, Intake, train_key
+from quorum.orchestration.driver.generation import Buffer, PromptScheduler, train_key
 from quorum.orchestration.driver.stored_groups import GroupSource, StoredGroupReader, find_groups
 from quorum.orchestration.planning.registries import load_run_config
 from quorum.orchestration.records.group_log import GroupLogWriter
@@ -55,16 +55,16 @@ def test_the_slowest_are_carried_over_and_then_waited_for() -> None:
     assert buffer.num_free(steps_left=9) == 3
     admit(buffer, 3, step=0)
     finish(buffer, 2)
-    assert buffer.owed(2, 0) == [train_key(0, 0), train_key(0, 1)]
+    assert buffer.pending_groups(2, 0) == [train_key(0, 0), train_key(0, 1)]
     finish(buffer, 1)
-    assert buffer.owed(2, 0) == []
+    assert buffer.pending_groups(2, 0) == []
     first = buffer.take(2, 0)
     assert ids(first) == [1, 2]
     buffer.release([slot.key for slot in first])
     assert buffer.first_unended == 0 and buffer.ended_beyond == (1, 2)
     admit(buffer, 2, step=1)
     finish(buffer, 3, 4)
-    assert buffer.owed(2, 1) == [train_key(0, 0)]  # after this step its tokens would be two versions old
+    assert buffer.pending_groups(2, 1) == [train_key(0, 0)]  # after this step its tokens would be two versions old
     finish(buffer, 0)
     assert ids(buffer.take(2, 1)) == [0, 3]
 
@@ -95,7 +95,7 @@ def test_no_token_is_older_than_the_bound_and_every_id_ends_once(
         kept: list[Group] = []
         while len(kept) < prompts:
             admit(buffer, max(0, buffer.num_free(steps - step)), step)
-            while buffer.owed(prompts - len(kept), step):
+            while buffer.pending_groups(prompts - len(kept), step):
                 waiting = [slot for slot in buffer.in_flight if slot.place is None]
                 finish(buffer, rng.choice(waiting).key.group_id)
             slots = buffer.take(prompts - len(kept), step)
@@ -151,14 +151,14 @@ class Rollout:
         raise RolloutError("too few samplers are left")
 
 
-def make_intake(bound: int, steps: int = 9, version: int = 0) -> tuple[Intake, Rollout]:
+def make_scheduler(bound: int, steps: int = 9, version: int = 0) -> tuple[PromptScheduler, Rollout]:
     words = (f"run.num_steps={steps}", "rollout.prompts_per_step=2", f"rollout.max_off_policy_steps={bound}")
     config = load_run_config("demo", [*words, "learner.importance.mode=truncate"])
     rollout: Any = Rollout()
     order: Any = SimpleNamespace(prompt_at=lambda group_id: make_prompt(group_id))
     sync: Any = SimpleNamespace(version=version, syncs=[None])
-    intake = Intake(config, rollout, order, sync, 0, Buffer(2, bound, groups=rollout.groups), {})
-    return intake, rollout
+    scheduler = PromptScheduler(config, rollout, order, sync, 0, Buffer(2, bound, groups=rollout.groups), {})
+    return scheduler, rollout
 
 
 def group_ids(rollout: Rollout) -> list[int]:
@@ -167,56 +167,56 @@ def group_ids(rollout: Rollout) -> list[int]:
 
 @pytest.mark.parametrize("bound", [0, 2])
 def test_as_many_steps_are_drawn_ahead_as_the_bound_allows(bound: int) -> None:
-    intake, rollout = make_intake(bound)
-    slots = intake.next_groups(2, 0, lambda owed: None)
+    scheduler, rollout = make_scheduler(bound)
+    slots = scheduler.next_groups(2, 0, lambda owed: None)
     ahead = list(range(2 * (bound + 1)))
     assert group_ids(rollout) == ahead and [slot.key.group_id for slot in slots] == [0, 1]
     assert {request.allows_newer for request, _ in rollout.submitted} == {bound > 0}
     assert {step for _, step in rollout.submitted} == {bound}, "the log is told the last step that may take them"
-    intake.admit(0)
+    scheduler.admit(0)
     assert group_ids(rollout) == ahead
-    intake.buffer.release([slot.key for slot in slots])
-    intake.admit(1)
+    scheduler.buffer.release([slot.key for slot in slots])
+    scheduler.admit(1)
     assert group_ids(rollout) == [*ahead, len(ahead), len(ahead) + 1]
 
 
 def test_a_slot_waits_for_its_teacher_too() -> None:
-    intake, rollout = make_intake(bound=0)
+    scheduler, rollout = make_scheduler(bound=0)
     sampling: Any = SimpleNamespace(num_completions=2)
-    intake.teacher = SimpleNamespace(prompt_for=lambda prompt: prompt, sampling=sampling)  # type: ignore[assignment]
-    intake.admit(0)
+    scheduler.teacher = SimpleNamespace(prompt_for=lambda prompt: prompt, sampling=sampling)  # type: ignore[assignment]
+    scheduler.admit(0)
     own = GroupKey(0, Role.TRAIN, 0)
     rollout.finish(own)
-    assert own in intake.buffer.owed(2, 0)
+    assert own in scheduler.buffer.pending_groups(2, 0)
     rollout.finish(own._replace(role=Role.TEACHER))
-    assert own not in intake.buffer.owed(2, 0)
+    assert own not in scheduler.buffer.pending_groups(2, 0)
 
 
 def test_ages_are_counted_in_versions_and_the_bound_is_held() -> None:
-    intake, rollout = make_intake(bound=1, version=5)
+    scheduler, rollout = make_scheduler(bound=1, version=5)
     rollout.versions = {0: 4, 1: 5}
-    assert [slot.age for slot in intake.next_groups(2, 5, lambda owed: None)] == [1, 0]
-    intake, rollout = make_intake(bound=1, version=5)
+    assert [slot.age for slot in scheduler.next_groups(2, 5, lambda owed: None)] == [1, 0]
+    scheduler, rollout = make_scheduler(bound=1, version=5)
     rollout.versions = {0: 3}
     with pytest.raises(StageError, match="rollout.max_off_policy_steps"):
-        intake.next_groups(2, 5, lambda owed: None)
+        scheduler.next_groups(2, 5, lambda owed: None)
 
 
 def test_too_few_samplers_do_not_break_an_update_off() -> None:
-    intake, _ = make_intake(bound=1)
-    intake.meanwhile(0.0)
+    scheduler, _ = make_scheduler(bound=1)
+    scheduler.poll_during_update(0.0)
 
 
 def test_a_vote_that_fails_beside_an_update_is_told_of_after_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    intake, _ = make_intake(bound=1)
+    scheduler, _ = make_scheduler(bound=1)
 
     def pump(seconds: float) -> None:
         raise VotingError("no voter came up")
 
-    monkeypatch.setattr(intake.rollout, "pump", pump)
-    intake.meanwhile(0.0)
+    monkeypatch.setattr(scheduler.rollout, "pump", pump)
+    scheduler.poll_during_update(0.0)
     with pytest.raises(VotingError, match="no voter came up"):
-        intake.next_groups(1, 0, lambda owed: None)
+        scheduler.next_groups(1, 0, lambda owed: None)
 
 
 P = 2
@@ -318,8 +318,8 @@ def test_what_a_mode_cannot_do_is_refused(model: Path, run: Path, mode: str, wor
 
 
 def test_a_group_that_was_given_up_leaves_an_empty_slot() -> None:
-    intake, rollout = make_intake(bound=0)
+    scheduler, rollout = make_scheduler(bound=0)
     rollout.given_up = {GroupKey(0, Role.TRAIN, 1)}
-    first, second = intake.next_groups(2, 0, lambda owed: None)
+    first, second = scheduler.next_groups(2, 0, lambda owed: None)
     assert (first.receipt is not None, first.is_quarantined) == (True, False)
     assert (second.receipt, second.is_quarantined) == (None, True)

@@ -13,8 +13,8 @@ from quorum.configs.load import load_config
 from quorum.errors import DataError, StageError, StorageError, storage_error
 from quorum.orchestration.driver import generation
 from quorum.orchestration.driver.generation import (
-    EarlierVisits,
-    RolloutPhase,
+    DraftCache,
+    RolloutManager,
     is_lost,
     train_key,
     train_sampling,
@@ -79,13 +79,13 @@ KEY = train_key(0, 0)
 
 
 @pytest.fixture
-def make_phase(monkeypatch: pytest.MonkeyPatch) -> Callable[..., RolloutPhase]:
+def make_phase(monkeypatch: pytest.MonkeyPatch) -> Callable[..., RolloutManager]:
     """Of a phase that was asked for one group, whose log answers each call for a record with one future."""
     monkeypatch.setattr("ray.get", lambda refs, timeout: refs)  # of recovered groups, which there are none of
 
     def make(
         pool: Pool | None, written: Future[Any], recovered: Any = None, save_seconds: float = 60.0
-    ) -> RolloutPhase:
+    ) -> RolloutManager:
         config = load_config("demo", [f"deadlines.save_seconds={save_seconds}", "run.dir=runs/mine"])
         append = SimpleNamespace(remote=lambda *_: SimpleNamespace(future=lambda: written))
         stack = SimpleNamespace(
@@ -95,7 +95,7 @@ def make_phase(monkeypatch: pytest.MonkeyPatch) -> Callable[..., RolloutPhase]:
             voting=SimpleNamespace(pump=lambda: None),
         )
         log = DurableLog(SimpleNamespace(append_all=append), 1)
-        phase = RolloutPhase(config, stack, log, lambda: None)  # type: ignore[arg-type]
+        phase = RolloutManager(config, stack, log, lambda: None)  # type: ignore[arg-type]
         phase.submit([phase.request(KEY, make_prompt(), train_sampling(config), 0)], 0, recovered)
         return phase
 
@@ -113,7 +113,7 @@ def test_a_run_that_only_learns_names_what_used_its_groups_up(make_phase) -> Non
 
 
 def test_a_log_that_hangs_ends_the_run_by_its_name(make_phase, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(generation, "QUIET_SECONDS", 0.0)
+    monkeypatch.setattr(generation, "STALL_SECONDS", 0.0)
     said, phase = Told(), make_phase(Pool(), Future(), save_seconds=0.2)
     with pytest.raises(StorageError, match=r"runs/mine/groups .*deadlines\.save_seconds.*--resume"):
         phase.wait(lambda: [KEY])
@@ -124,13 +124,13 @@ def test_a_group_that_is_lost_while_an_attempt_ends_is_left_to_the_next_one(make
     phase = make_phase(pool := Pool(), written := Future())
     phase.pump(0.0)
     written.set_exception(exceptions.ObjectLostError("ab" * 28, None, ""))
-    phase.settle_log()
+    phase.flush_finished_groups()
     assert pool.finished == [], "the pool was given up: its next user did not ask for this group"
 
 
 def test_groups_that_finish_while_a_run_is_stopped_are_written_too(make_phase) -> None:
     phase = make_phase(pool := Pool(), Future(), save_seconds=0.1)
-    phase.settle_log()
+    phase.flush_finished_groups()
     assert pool.finished == [] and phase.num_on_the_way == 1, "it is on its way to the log"
 
 
@@ -141,7 +141,7 @@ def drawn(number: int, prompt: str, ref: str, role: Role = Role.TRAIN, prompt_to
 
 
 def test_the_newest_group_of_a_prompt_comes_with_its_next_request() -> None:
-    earlier = EarlierVisits(is_wanted=True)
+    earlier = DraftCache(is_enabled=True)
     assert earlier.with_past(make_request(1, prompt="a")).past == ()
     earlier.add(drawn(1, "a", "first"))
     earlier.add(drawn(2, "a", "second"))
@@ -151,8 +151,8 @@ def test_the_newest_group_of_a_prompt_comes_with_its_next_request() -> None:
 
 
 def test_memory_is_bounded_and_nothing_is_kept_where_nobody_drafts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(generation, "MOST_TOKENS", 25)
-    earlier, off = EarlierVisits(is_wanted=True), EarlierVisits(is_wanted=False)
+    monkeypatch.setattr(generation, "MAX_DRAFT_TOKENS", 25)
+    earlier, off = DraftCache(is_enabled=True), DraftCache(is_enabled=False)
     for number, prompt in enumerate("abc"):
         earlier.add(drawn(number, prompt, prompt))
         off.add(drawn(number, prompt, prompt))

@@ -18,7 +18,7 @@ from quorum.configs.schema import RunConfig
 from quorum.data.identity import source_identities
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.cluster.plan import teacher_of
-from quorum.orchestration.driver.generation import TallyDesk
+from quorum.orchestration.driver.generation import VoteScheduler
 from quorum.orchestration.driver.labels import check_pairs, make_dispenser, needs_pairs, needs_scores
 from quorum.orchestration.offline.label_model import write_labels
 from quorum.orchestration.planning.registries import registries
@@ -101,7 +101,7 @@ def rewards_of(config: RunConfig) -> list[list[float]]:
     """Rewards of every prompt's group, through dispenser, desk, tally, resolve and reward."""
     prompts, table, groups = prompts_of(config), Groups(), [group_of(i) for i in range(NUM_PROMPTS)]
     with closing(InProcess(config)) as voting:
-        desk = TallyDesk(config, voting, make_dispenser(config, prompts), table)  # type: ignore[arg-type]
+        desk = VoteScheduler(config, voting, make_dispenser(config, prompts), table)  # type: ignore[arg-type]
         for i, prompt in enumerate(prompts):
             desk.add(there(table, groups[i], prompt))
             if teacher_of(config) is not None:
@@ -146,7 +146,7 @@ def test_two_views_wait_for_each_other_and_are_each_others_jury(tmp_path: Path) 
     config = config_of(write_rows(tmp_path / "data.jsonl"), "cross_view")
     assert needs_pairs(config)
     table = Groups()
-    desk = TallyDesk(config, InProcess(config), None, table)  # type: ignore[arg-type]
+    desk = VoteScheduler(config, InProcess(config), None, table)  # type: ignore[arg-type]
     made = [make_group([[1]] * 2, group_id=i, texts=[rf"\boxed{{{i}}}"] * 2) for i in (4, 5)]
     first = there(table, made[0], make_prompt(4))
     desk.add(first)
@@ -164,7 +164,7 @@ def test_scores_reach_the_vote_of_their_group_and_weigh_its_answers(tmp_path: Pa
     group, scores = group_of(3), GroupScores(entropies=(0.5,) * 4, self_certainties=(1.0, 5.0, 1.0, 0.5))
     with closing(InProcess(config)) as voting:
         table = Groups()
-        desk = TallyDesk(config, voting, None, table)  # type: ignore[arg-type]
+        desk = VoteScheduler(config, voting, None, table)  # type: ignore[arg-type]
         record = there(table, group, make_prompt(3), scores=scores)
         desk.add(record)
         tally: Any = record.tally
