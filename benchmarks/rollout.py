@@ -22,7 +22,7 @@ from quorum.data.prompts import PromptOrder, load_prompts
 from quorum.errors import StageError
 from quorum.orchestration.cluster.plan import make_plan
 from quorum.orchestration.cluster.stack import Stack, StackRequest
-from quorum.orchestration.driver.generation import train_key, train_sampling
+from quorum.orchestration.driver.sampling import train_key, train_sampling
 from quorum.orchestration.elastic.control import sampler_count
 from quorum.orchestration.planning.registries import load_run_config
 from quorum.rollout.pool import FinishedGroup, SamplerPool

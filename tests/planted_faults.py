@@ -58,7 +58,7 @@ FAULTS = (
     ),
     Fault(
         "a token is older than the bound",
-        "orchestration/driver/generation.py",
+        "orchestration/driver/buffer.py",
         "return (self.max_off_policy_steps + 1) * self.prompts_per_step - self.num_carried",
         "return (self.max_off_policy_steps + 2) * self.prompts_per_step - self.num_carried",
         f"{_UNIT}/orchestration/driver/test_buffer.py",

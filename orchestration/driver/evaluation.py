@@ -11,7 +11,8 @@ from dataclasses import asdict
 from functools import partial
 
 from quorum.configs.schema import RunConfig
-from quorum.orchestration.driver.generation import RolloutManager, evaluation_sampling
+from quorum.orchestration.driver.rollout_manager import RolloutManager
+from quorum.orchestration.driver.sampling import evaluation_sampling
 from quorum.orchestration.records.log_client import DurableLog, RecoveredGroup
 from quorum.orchestration.records.run_dir import note_evaluation
 from quorum.orchestration.watch.guard.probe_set import Answered, ProbeBook, answered, consistency, probe_metrics

@@ -13,11 +13,13 @@ from dataclasses import replace
 from functools import partial
 
 from quorum.errors import StageError
+from quorum.orchestration.driver.buffer import Buffer
 from quorum.orchestration.driver.evaluation import Evaluator
-from quorum.orchestration.driver.generation import Buffer, PromptScheduler, RolloutManager
 from quorum.orchestration.driver.guarding import Guarding
 from quorum.orchestration.driver.labels import needs_pairs
+from quorum.orchestration.driver.prompt_scheduler import PromptScheduler
 from quorum.orchestration.driver.resume import restore
+from quorum.orchestration.driver.rollout_manager import RolloutManager
 from quorum.orchestration.driver.run import Run
 from quorum.orchestration.driver.step_report import StepClock, StepReporter, write_step
 from quorum.orchestration.driver.stored_groups import with_stored_groups

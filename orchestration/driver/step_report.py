@@ -16,8 +16,8 @@ from quorum.learner.plan import StepTable, needs_reference
 from quorum.orchestration.cluster.machine import ACCELERATOR
 from quorum.orchestration.cluster.plan import ResourcePlan
 from quorum.orchestration.cluster.stack import Stack
-from quorum.orchestration.driver.generation import RolloutManager
 from quorum.orchestration.driver.guarding import Guarding
+from quorum.orchestration.driver.rollout_manager import RolloutManager
 from quorum.orchestration.driver.run import Run
 from quorum.orchestration.driver.votes import StepVote
 from quorum.orchestration.elastic.control import StepWait

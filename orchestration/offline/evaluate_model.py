@@ -21,7 +21,7 @@ from quorum.errors import DataError, StageError
 from quorum.orchestration.cluster.stack import StackRequest, own_stack
 from quorum.orchestration.driver.checks import preflight
 from quorum.orchestration.driver.evaluation import Evaluator
-from quorum.orchestration.driver.generation import RolloutManager
+from quorum.orchestration.driver.rollout_manager import RolloutManager
 from quorum.orchestration.planning.left_open import settled
 from quorum.orchestration.planning.registries import registries
 from quorum.orchestration.records.log_client import DurableLog

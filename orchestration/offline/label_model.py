@@ -14,8 +14,8 @@ import pyarrow.parquet as pq
 from quorum import __version__
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError
-from quorum.orchestration.driver.generation import train_sampling
 from quorum.orchestration.driver.labels import needs_scores
+from quorum.orchestration.driver.sampling import train_sampling
 from quorum.orchestration.offline.evaluate_model import ModelSession, config_for, open_session
 from quorum.orchestration.watch.audit.auditor import write_pass_rates
 from quorum.storage import replacing

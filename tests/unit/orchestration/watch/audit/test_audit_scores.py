@@ -12,7 +12,7 @@ import pytest
 
 from quorum.configs.schema import EvaluationSection, VotingSection
 from quorum.errors import DataError
-from quorum.orchestration.driver.generation import evaluation_sampling
+from quorum.orchestration.driver.sampling import evaluation_sampling
 from quorum.orchestration.watch.audit.audit_scores import (
     Grader,
     bootstrap,

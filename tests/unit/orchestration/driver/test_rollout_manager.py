@@ -11,16 +11,11 @@ import pytest
 
 from quorum.configs.load import load_config
 from quorum.errors import DataError, StageError, StorageError, storage_error
-from quorum.orchestration.driver import generation
-from quorum.orchestration.driver.generation import (
-    DraftCache,
-    RolloutManager,
-    is_lost,
-    train_key,
-    train_sampling,
-)
+from quorum.orchestration.driver import rollout_manager
+from quorum.orchestration.driver.rollout_manager import DraftCache, RolloutManager
+from quorum.orchestration.driver.sampling import train_key, train_sampling
 from quorum.orchestration.records.group_state import Group
-from quorum.orchestration.records.log_client import DurableLog
+from quorum.orchestration.records.log_client import DurableLog, is_lost
 from quorum.rollout.pool import FinishedGroup
 from quorum.types import GroupKey, Role
 from tests.builders import make_prompt
@@ -113,7 +108,7 @@ def test_a_run_that_only_learns_names_what_used_its_groups_up(make_phase) -> Non
 
 
 def test_a_log_that_hangs_ends_the_run_by_its_name(make_phase, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(generation, "STALL_SECONDS", 0.0)
+    monkeypatch.setattr(rollout_manager, "STALL_SECONDS", 0.0)
     said, phase = Told(), make_phase(Pool(), Future(), save_seconds=0.2)
     with pytest.raises(StorageError, match=r"runs/mine/groups .*deadlines\.save_seconds.*--resume"):
         phase.wait(lambda: [KEY])
@@ -151,7 +146,7 @@ def test_the_newest_group_of_a_prompt_comes_with_its_next_request() -> None:
 
 
 def test_memory_is_bounded_and_nothing_is_kept_where_nobody_drafts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(generation, "MAX_DRAFT_TOKENS", 25)
+    monkeypatch.setattr(rollout_manager, "MAX_DRAFT_TOKENS", 25)
     earlier, off = DraftCache(is_enabled=True), DraftCache(is_enabled=False)
     for number, prompt in enumerate("abc"):
         earlier.add(drawn(number, prompt, prompt))
