@@ -69,13 +69,13 @@ class Evaluator:
         step: int,
         version: int,
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None = None,
-        on_finished: Callable[[int], None] = lambda done: None,
+        show_progress: Callable[[int], None] = lambda done: None,
     ) -> dict[str, float]:
         """Draw all evaluation groups after `step` steps, with the policy's `version`, and close their file.
 
         See `RolloutManager.run`. Returns metrics that need no reference answer.
         """
-        drawn = {role: self._draw(role, step, version, recovered, on_finished) for role in self.roles}
+        drawn = {role: self._draw(role, step, version, recovered, show_progress) for role in self.roles}
         tallies = drawn[Role.EVAL]
         found, names = list(tallies.values()), [self._prompts[index].prompt_id for index in tallies]
         if self._book is None:
@@ -95,14 +95,14 @@ class Evaluator:
         step: int,
         version: int,
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None,
-        on_finished: Callable[[int], None],
+        show_progress: Callable[[int], None],
     ) -> dict[int, Tally]:
         """One draw of all prompts, in its closed file; tallies by the prompt's index."""
         requests = [
             self._rollout.request(GroupKey(self._branch, role, index), prompt, self._draws[role], version)
             for index, prompt in enumerate(self._prompts)
         ]
-        groups = self._rollout.run(requests, step, recovered, on_finished)
+        groups = self._rollout.run(requests, step, recovered, show_progress)
         self._log.close_step(step, self._branch, role, groups)
         self._log.settle()
-        return {group.key.group_id: group.tally for group in groups}
+        return {group.key.group_id: group.collected_tally for group in groups}

@@ -26,7 +26,7 @@ from quorum.orchestration.driver.stored_groups import with_stored_groups
 from quorum.orchestration.driver.votes import StepVote, is_unread, kept_states, pasts_of, unread, why_empty
 from quorum.orchestration.driver.weight_sync import Weights
 from quorum.orchestration.records.checkpoint import Checkpoints
-from quorum.orchestration.records.group_state import Group
+from quorum.orchestration.records.group_state import Group, Visit
 from quorum.orchestration.records.jsonl import Ledger
 from quorum.orchestration.records.log_client import DurableLog, RecoveredGroup
 from quorum.orchestration.records.run_dir import alike_since
@@ -60,8 +60,8 @@ class TrainingLoop:
             self.log,
             run.signals.check,
             checked.dispenser,
-            returned=None if tracer is None else tracer.note_receipt,
-            beside=self.weights.attend,
+            weights=self.weights,
+            tracer=tracer,
         )
         prompts = checked.evaluation.prompts if checked.evaluation else ()
         self.evaluator = Evaluator(config, self.rollout, self.log, prompts, branch, incarnation, is_compared=True)
@@ -130,8 +130,8 @@ class TrainingLoop:
         vote = self._generate_and_score()
         stats = self._learn(vote)
         synced = self._sync_weights(stats)
-        self._commit_step(vote, stats)
-        return self._log_metrics(vote, stats, synced)
+        visits = self._commit_step(vote, stats)
+        return self.reporter.report(self.state.step - 1, vote, visits, stats, synced, self.clock)
 
     def _generate_and_score(self) -> StepVote:
         """Groups of one step with their votes: further prompts are drawn for those dropped, round after round."""
@@ -231,7 +231,7 @@ class TrainingLoop:
         with self.clock.phase("sync"):
             return self.weights.publish(self.weights.version + 1) if stats.num_updates else {}
 
-    def _commit_step(self, vote: StepVote, stats: UpdateStats) -> None:
+    def _commit_step(self, vote: StepVote, stats: UpdateStats) -> list[Visit]:
         """Write the step down; from then on it counts as done, and its groups make room for others."""
         step, buffer = self.state.step, self.scheduler.buffer
         self._write_step(vote, has_learner=self.stack.learner is not None, left_out=stats.left_out)
@@ -248,16 +248,13 @@ class TrainingLoop:
         )
         if self.scheduler.is_async:
             self.scheduler.admit(step + 1)
+        visits = self.history.visit_groups(vote.prompt_ids, vote.tallies, vote.resolutions)
+        self.can_checkpoint = True
+        return visits
 
     def _write_step(self, vote: StepVote, *, has_learner: bool, left_out: Sequence[int] = ()) -> None:
         ends = kept_states(self.config, vote.receipts, has_learner=has_learner, left_out=left_out)
         write_step(self.log, self.ledger, self.state, vote, ends)
-
-    def _log_metrics(self, vote: StepVote, stats: UpdateStats, synced: dict[str, float]) -> dict[str, float]:
-        """Metrics, alarms, the screen."""
-        visits = self.history.visit_groups(vote.prompt_ids, vote.tallies, vote.resolutions)
-        self.can_checkpoint = True
-        return self.reporter.report(self.state.step - 1, vote, visits, stats, synced, self.clock)
 
     def _num_empty_steps(self, stats: UpdateStats, vote: StepVote) -> int:
         is_full = vote.kept if self.stack.learner is None else stats.num_updates

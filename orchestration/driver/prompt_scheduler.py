@@ -60,9 +60,13 @@ class PromptScheduler:
             if group.receipt is not None:  # it was recovered: the older its tokens, the sooner comes its turn
                 group.admitted_at -= self._staleness(group.receipt)
 
-    def next_groups(self, count: int, step: int, on_finished: Callable[[int], None]) -> list[Group]:
-        """Groups for a step that lacks `count`, in group order: finished, or given up. `on_finished` is called with the
-        number of those that are still owed.
+    def next_groups(self, count: int, step: int, show_progress: Callable[[int], None]) -> list[Group]:
+        """Schedule new groups, wait for the step's next `count` groups and make sure that their tallies have started.
+
+        `show_progress` is called with the number of groups that are still pending.
+
+        Returns:
+            The groups in ID order. Each is finished, or was dropped after repeated failures.
 
         Raises:
             RolloutError, StorageError, VotingError: see `RolloutManager.wait`.
@@ -70,7 +74,7 @@ class PromptScheduler:
         if self._failure is not None:
             raise self._failure
         self.admit(step)
-        self.rollout.wait(lambda: self.buffer.pending_groups(count, step), on_finished)
+        self.rollout.wait(lambda: self.buffer.pending_groups(count, step), show_progress)
         groups = self.buffer.take(count, step)
         for group in groups:
             if group.receipt is not None:

@@ -16,15 +16,16 @@ from quorum.errors import QuorumError, StageError, listed, storage_error
 from quorum.orchestration.cluster.fleet import drafts
 from quorum.orchestration.cluster.stack import Stack
 from quorum.orchestration.driver.vote_scheduler import VoteScheduler
+from quorum.orchestration.driver.weight_sync import Weights
 from quorum.orchestration.records.group_state import Group, Groups, GroupState
 from quorum.orchestration.records.log_client import AppendLane, DurableLog, RecoveredGroup, is_lost
+from quorum.orchestration.watch.trace import Tracer
 from quorum.rollout.inbox import Inbox
 from quorum.rollout.pool import FinishedGroup
 from quorum.types import (
     GroupKey,
     GroupRequest,
     Prompt,
-    Receipt,
     Role,
     SamplingSettings,
     Tally,
@@ -56,8 +57,8 @@ class RolloutManager:
         check_signals: Callable[[], None],
         dispenser: Dispenser | None = None,
         *,
-        returned: Callable[[GroupKey, Receipt], None] | None = None,
-        beside: Callable[[], None] = lambda: None,
+        weights: Weights | None = None,
+        tracer: Tracer | None = None,
     ) -> None:
         """Bind the parts.
 
@@ -68,7 +69,7 @@ class RolloutManager:
             beside: the driver's other business, done whenever this waits.
         """
         self._config, self._stack, self._log = config, stack, log
-        self._check_signals, self._returned, self._beside = check_signals, returned, beside
+        self._check_signals, self._weights, self._tracer = check_signals, weights, tracer
         self.groups = Groups()
         self._votes = VoteScheduler(config, stack.voting, dispenser, self.groups)
         self._drafts = DraftCache(is_enabled=drafts(config, stack.plan))
@@ -140,17 +141,17 @@ class RolloutManager:
         requests: Sequence[GroupRequest],
         step: int,
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None = None,
-        on_finished: Callable[[int], None] = lambda done: None,
+        show_progress: Callable[[int], None] = lambda done: None,
     ) -> list[Group]:
         """Draw groups and wait until they and their tallies are durable; those that were given up are left out.
 
-        See `submit`, `wait` and `tallies`; `on_finished` is called with the number of groups finished so far.
+        See `submit`, `wait` and `tallies`; `show_progress` is called with the number of groups finished so far.
         """
         groups = [self.groups.add(request.key) for request in requests]
         self.submit(requests, step, recovered)
         self.wait(
             lambda: [group.key for group in groups if group.state is GroupState.ASKED],
-            lambda num_pending: on_finished(len(groups) - num_pending),
+            lambda num_pending: show_progress(len(groups) - num_pending),
         )
         finished = [group for group in groups if not group.is_quarantined]
         self.prepare_votes(finished)
@@ -160,7 +161,9 @@ class RolloutManager:
         return finished
 
     def wait(
-        self, owed: Callable[[], Sequence[GroupKey]], told: Callable[[int], None] = lambda num_pending: None
+        self,
+        list_pending: Callable[[], Sequence[GroupKey]],
+        show_progress: Callable[[int], None] = lambda num_pending: None,
     ) -> None:
         """Move everything on until nothing is owed; what is, is named when nothing finishes for long. `told` is called
         whenever less is owed.
@@ -172,10 +175,10 @@ class RolloutManager:
         """
         num_pending = -1
         while True:
-            missing = owed()
+            missing = list_pending()
             if len(missing) != num_pending:
                 num_pending = len(missing)
-                told(num_pending)
+                show_progress(num_pending)
             if not missing:
                 return
             self.pump(POLL_SECONDS)
@@ -203,7 +206,8 @@ class RolloutManager:
         self._inbox.take_in(0.0 if busy or not self._log_queue else min(seconds, POLL_SECONDS))
         self._log_queue.check()
         self._stack.voting.pump()
-        self._beside()
+        if self._weights is not None:
+            self._weights.attend()
 
     @property
     def num_on_the_way(self) -> int:
@@ -241,12 +245,13 @@ class RolloutManager:
         """
         fresh = []
         for group in groups:
-            if not isinstance(group.tally, Tally):
-                group.tally = self._stack.voting.fetch(group.tally)
+            if group.tally is None:
+                group.tally = self._stack.voting.fetch(group.tally_future)
+                group.tally_future = None
                 fresh.append((group.key, group.tally))
         if fresh:
             self._log.append_tallies(fresh, step)
-        return [group.tally for group in groups]
+        return [group.collected_tally for group in groups]
 
     def flush_finished_groups(self) -> None:
         """Have finished groups written, those too that samplers ended meanwhile, before the run ends or the ranks start
@@ -275,8 +280,8 @@ class RolloutManager:
         if done.receipt is None:
             self.groups.finish(group.key, is_quarantined=True)
             return
-        if self._returned is not None:
-            self._returned(group.key, done.receipt)
+        if self._tracer is not None:
+            self._tracer.note_receipt(group.key, done.receipt)
         group.request, group.receipt, group.ref = done.request, done.receipt, done.group_ref
         self._log_queue.add(group)
 

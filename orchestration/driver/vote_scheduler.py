@@ -36,7 +36,7 @@ class VoteScheduler:
     def lacks_scores(self, group: Group) -> bool:
         """Whether the learner has to score a group before it is tallied."""
         is_voted_on = self._needs_scores and group.key.role is Role.TRAIN
-        return is_voted_on and group.tally is None and group.scores is None
+        return is_voted_on and not group.has_tally_started and group.scores is None
 
     def add(self, group: Group) -> None:
         """A group is finished, or scored: start its tally unless it was tallied before, and those that waited for
@@ -49,7 +49,7 @@ class VoteScheduler:
         elif supply == "teacher":
             key = group.key._replace(role=Role.TRAIN)
             self._start_with_external_votes(key, key._replace(role=Role.TEACHER))
-        elif group.tally is None and not self.lacks_scores(group):
+        elif not group.has_tally_started and not self.lacks_scores(group):
             label = self._reveal_label(group) if supply == "revealed" else None
             self._start(group, label.provenance if label else "", revealed=(label,) if label else ())
 
@@ -61,19 +61,19 @@ class VoteScheduler:
     def close(self, groups: Iterable[Group]) -> None:
         """No juror comes any more for these groups: those that still wait for one are tallied without."""
         for group in groups:
-            if group.key.role is not Role.TEACHER and group.tally is None:
+            if group.key.role is not Role.TEACHER and not group.has_tally_started:
                 self._start(group)
 
     def _start_with_external_votes(self, key: GroupKey, jury: GroupKey) -> None:
         group, judge = self._groups.get(key), self._groups.get(jury)
-        if group is None or judge is None or group.tally is not None:
+        if group is None or judge is None or group.has_tally_started:
             return
         if all(one.is_drawn and not self.lacks_scores(one) for one in (group, judge)):
             self._start(group, self._config.voting.labels.name, jury_refs=(judge.ref,))
 
     def _start(self, group: Group, provenance: str = "", **jury: Any) -> None:
         """Ask for a group's tally, by a jury of this provenance if there is one."""
-        group.tally = self._voting.tally(
+        group.tally_future = self._voting.tally(
             group.ref,
             group.prompt.extractor,
             what=f"the tally of group {group.key.group_id}",

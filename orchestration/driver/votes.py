@@ -45,7 +45,7 @@ class StepVote:
 
     @property
     def tallies(self) -> list[Tally]:
-        return [group.tally for group in self.groups]
+        return [group.collected_tally for group in self.groups]
 
     @property
     def resolutions(self) -> list[Resolution]:
@@ -137,10 +137,10 @@ def _num_read(config: RunConfig, vote: StepVote) -> tuple[int, int]:
     """Completions with an answer to learn from, and all but those that were stopped once their vote was decided."""
     num_read = num_drawn = 0
     for group in vote.groups:
-        outcomes = group.tally.outcomes
+        outcomes = group.collected_tally.outcomes
         left_out = _num_cut(group) if config.learner.overlong.mask else 0
         num_read += min(outcomes.count(Outcome.ANSWERED), len(outcomes) - left_out)
-        num_drawn += len(outcomes) - group.tally.num_stopped
+        num_drawn += len(outcomes) - group.collected_tally.num_stopped
     return num_read, num_drawn
 
 
@@ -150,12 +150,14 @@ def _num_cut(group: Group) -> int:
 
 def _examples(vote: StepVote, log: DurableLog) -> list[str]:
     """A completion of each of the groups with the fewest answers."""
-    worst = sorted(vote.groups, key=lambda group: group.tally.outcomes.count(Outcome.ANSWERED))[:NUM_EXAMPLES]
+    worst = sorted(vote.groups, key=lambda group: group.collected_tally.outcomes.count(Outcome.ANSWERED))[:NUM_EXAMPLES]
     try:
         groups = log.values([group.ref for group in worst], "come back to be shown")
     except StorageError:  # lost with their node; what is to be said does not depend on them
         return []
-    places = [next((i for i, one in enumerate(group.tally.outcomes) if one not in _FINE), 0) for group in worst]
+    places = [
+        next((i for i, one in enumerate(group.collected_tally.outcomes) if one not in _FINE), 0) for group in worst
+    ]
     return [_short(group.completions[place].text) for group, place in zip(groups, places, strict=True)]
 
 

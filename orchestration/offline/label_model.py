@@ -113,7 +113,7 @@ def _label_batch(
         for place, prompt in enumerate(prompts)
     ]
     groups, rows = rollout.run(requests, step), []
-    for group, resolution in zip(groups, resolve([one.tally for one in groups], config.voting), strict=True):
+    for group, resolution in zip(groups, resolve([one.collected_tally for one in groups], config.voting), strict=True):
         group.resolution = resolution
         rows.append(
             {
@@ -122,8 +122,8 @@ def _label_batch(
                 "label": resolution.pseudo_label,
                 "agreement": resolution.agreement,
                 "margin": resolution.margin,
-                "num_completions": len(group.tally.answers),
-                "num_distinct_answers": len(group.tally.sizes),
+                "num_completions": len(group.collected_tally.answers),
+                "num_distinct_answers": len(group.collected_tally.sizes),
             }
         )
     session.log.close_step(step, 0, Role.LABEL, groups)

@@ -54,8 +54,10 @@ class Group:
     """Ray object reference to the `RolloutGroup`, or None until it has been generated."""
     scores: GroupScores | None = None
     """The learner's entropy and self-certainty scores, if the vote rule needs them."""
-    tally: Any = None
-    """The group's `Tally`, or a future for it. It is None before voting starts and for a teacher's group."""
+    tally_future: Any = None
+    """The voting service's future for the group's tally. It is None unless the tally is pending."""
+    tally: Tally | None = None
+    """The group's clustered and counted answers. It is None until they are collected, and for a teacher's group."""
     resolution: Resolution | None = None
     """The vote result, including the pseudo-label."""
     rewards: ScoreReceipt | None = None
@@ -74,6 +76,17 @@ class Group:
     def prompt(self) -> Prompt:
         assert self.request is not None, f"Group {self.key.group_id} has not been submitted yet."
         return self.request.prompt
+
+    @property
+    def has_tally_started(self) -> bool:
+        """Whether the group's tally is pending or already collected."""
+        return self.tally_future is not None or self.tally is not None
+
+    @property
+    def collected_tally(self) -> Tally:
+        """The group's tally, for callers that know that it has been collected."""
+        assert self.tally is not None, f"The tally of group {self.key.group_id} has not been collected yet."
+        return self.tally
 
     @property
     def is_drawn(self) -> bool:

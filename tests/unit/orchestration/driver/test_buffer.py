@@ -132,8 +132,8 @@ class Rollout:
         for request in requests:
             self.groups.add(request.key)
 
-    def wait(self, owed: Callable[[], Sequence[GroupKey]], told: Any = None) -> None:
-        while keys := owed():
+    def wait(self, list_pending: Callable[[], Sequence[GroupKey]], show_progress: Any = None) -> None:
+        while keys := list_pending():
             self.finish(keys[-1])
 
     def finish(self, key: GroupKey) -> None:

@@ -107,7 +107,7 @@ def rewards_of(config: RunConfig) -> list[list[float]]:
             if teacher_of(config) is not None:
                 desk.add(there(table, group_of(i, Role.TEACHER), prompt))
         desk.close([table[group.key] for group in groups])
-        tallies: list[Any] = [table[group.key].tally for group in groups]
+        tallies: list[Any] = [table[group.key].tally_future for group in groups]
         decided = resolve(tallies, config.voting)
         return [voting.rewards(*one) for one in zip(groups, tallies, decided, strict=True)]
 
@@ -150,11 +150,11 @@ def test_two_views_wait_for_each_other_and_are_each_others_jury(tmp_path: Path) 
     made = [make_group([[1]] * 2, group_id=i, texts=[rf"\boxed{{{i}}}"] * 2) for i in (4, 5)]
     first = there(table, made[0], make_prompt(4))
     desk.add(first)
-    assert first.tally is None
+    assert not first.has_tally_started
     second = there(table, made[1], make_prompt(5))
     desk.add(second)
-    assert [group.tally.jury for group in (first, second)] == [(1, 1), (1, 1)]
-    assert [r.pseudo_label for r in resolve([first.tally, second.tally], config.voting)] == ["5", "4"]
+    assert [group.tally_future.jury for group in (first, second)] == [(1, 1), (1, 1)]
+    assert [r.pseudo_label for r in resolve([first.tally_future, second.tally_future], config.voting)] == ["5", "4"]
 
 
 def test_scores_reach_the_vote_of_their_group_and_weigh_its_answers(tmp_path: Path) -> None:
@@ -167,7 +167,7 @@ def test_scores_reach_the_vote_of_their_group_and_weigh_its_answers(tmp_path: Pa
         desk = VoteScheduler(config, voting, None, table)  # type: ignore[arg-type]
         record = there(table, group, make_prompt(3), scores=scores)
         desk.add(record)
-        tally: Any = record.tally
+        tally: Any = record.tally_future
         [decided] = resolve([tally], config.voting)
     assert tally.weights == tally.self_certainties == scores.self_certainties
     assert decided.pseudo_label == "3"  # 5 against 1 + 1 for the more frequent 7
