@@ -212,7 +212,7 @@ def test_the_safe_teacher_is_there_from_the_start_and_after_the_guard_was_turned
     [
         ("guard.safe_labels=vote", "guard.safe_labels=vote asks no teacher; use anchored"),
         ("voting.labels=teacher", "voting.labels=teacher asks others already; leave switch_vote out"),
-        ("voting.rule=ttrl_compat", "after guard's switch_vote: .*knows the group's own vote alone"),
+        ("voting.rule=ttrl_compat", "after guard's switch_vote: .*supports only the group's own vote"),
     ],
 )
 def test_a_vote_that_could_not_go_on_is_refused_before_the_run(tmp_path: Path, word: str, said: str) -> None:
