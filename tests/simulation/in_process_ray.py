@@ -62,7 +62,7 @@ class Actor:
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
 
     def __getattr__(self, name):
-        if name != "__ray_ready__" and name.startswith("__"):
+        if name not in ("__ray_ready__", "__ray_call__") and name.startswith("__"):
             raise AttributeError(name)
         return Method(self, name)
 
@@ -76,7 +76,10 @@ class Actor:
     async def _call(self, name, args, kwargs, refs):
         try:
             values = [await arg if isinstance(arg, Ref) else arg for arg in args]
-            result = None if name == "__ray_ready__" else getattr(self.instance, name)(*values, **kwargs)
+            if name == "__ray_call__":
+                result = values[0](self.instance, *values[1:], **kwargs)
+            else:
+                result = None if name == "__ray_ready__" else getattr(self.instance, name)(*values, **kwargs)
             result = await result if inspect.iscoroutine(result) else result
         except Exception as error:  # noqa: BLE001 - Ray hands every error to the caller
             wrapped = ray.exceptions.RayTaskError(name, repr(error), error, "actor", 0, "127.0.0.1")
@@ -154,6 +157,7 @@ def in_process_ray(substitutes: dict[type, type]) -> Iterator[list[Actor]]:
         "kill": lambda actor, **_: actor.kill(),
         "ObjectRef": Ref,
         "get_runtime_context": lambda: SimpleNamespace(get_node_id=lambda: NODE_ID),
+        "nodes": lambda: [{"NodeID": NODE_ID, "Resources": {}}],
         "cluster_resources": dict,
         "is_initialized": lambda: True,
         "shutdown": lambda: None,
