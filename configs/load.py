@@ -202,13 +202,13 @@ def dump_config(config: RunConfig) -> str:
     return write_yaml(config.model_dump(mode="json"))
 
 
-def plugin_fields(section: BaseModel, prefix: str = "") -> Iterator[tuple[str, Plugin]]:
+def plugin_fields(config: BaseModel, prefix: str = "") -> Iterator[tuple[str, Plugin]]:
     """Yield (dotted setting name, plug-in) for every plug-in in a configuration, such as "voting.rule".
 
     The name of a plug-in in a list includes its index, as in "report.sinks.0".
     """
-    for name in type(section).model_fields:
-        value = getattr(section, name)
+    for name in type(config).model_fields:
+        value = getattr(config, name)
         if isinstance(value, Plugin):
             yield prefix + name, value
         elif isinstance(value, BaseModel):

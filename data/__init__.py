@@ -1,5 +1,3 @@
 """Loads prompts from files and the Hugging Face Hub, and renders them for the policy."""
 
-from quorum.old_names import settle
-
-settle(__name__)
+import quorum  # noqa: F401  # Needed if a program imports this folder as a top-level package.

@@ -1,5 +1,3 @@
 """Learner: DeepSpeed ranks that turn voted groups into the next weights."""
 
-from quorum.old_names import settle
-
-settle(__name__)
+import quorum  # noqa: F401  # Needed if a program imports this folder as a top-level package.

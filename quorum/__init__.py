@@ -1,14 +1,14 @@
-"""Self-rewarded training of reasoning language models, without labels: `from quorum import train, evaluate, vote`.
+"""Quorum trains language models on unlabeled prompts by majority vote: `from quorum import train, evaluate, vote`.
 
-One folder per stage: data, rollout, voting, learner; orchestration drives them, configs describes a run. The modules
-that stand here beside them (types, errors, wire, ...) are what all share, and import none of them.
+The stages are `data`, `rollout`, `voting` and `learner`. `orchestration` drives them, and `configs` describes a run.
+The modules beside this file, such as `types` and `errors`, are shared by all of these packages.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from quorum import old_names
+from quorum._compat.importer import install as _install_compat
 
 if TYPE_CHECKING:
     from quorum.orchestration.driver.training import train
@@ -26,16 +26,16 @@ _HOMES = {
     "evaluate": "orchestration.offline.evaluate_model:evaluate",
     "load_config": "orchestration.planning.registries:load_run_config",
     "read_groups": "orchestration.records.group_table:read_groups",
-    "read_ledger": "orchestration.records.ledger:read_ledger",
+    "read_ledger": "orchestration.records.jsonl:read_ledger",
     "read_metrics": "orchestration.watch.metrics:read_metrics",
     "train": "orchestration.driver.training:train",
     "vote": "voting.library:vote",
 }
-old_names.install()
+_install_compat()
 
 
 def __getattr__(name: str) -> Any:
-    """Load what is exported on first use: `import quorum` itself costs nothing."""
+    """Import an exported name on first use, so that `import quorum` stays fast."""
     if name in _HOMES:
         from importlib import import_module
 

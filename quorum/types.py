@@ -124,6 +124,8 @@ class WeightReceipt:
     version: int
     checksums: Mapping[str, str]
     """`quorum.wire.checksum` of each tensor that the engine received, by name. Empty unless `verify` was set."""
+    seconds: Mapping[str, float] = field(default_factory=dict)
+    """Optional duration of each phase of the update, by name. The built-in engines leave it empty."""
     num_drafted: int = 0
     """Number of draft tokens that speculative decoding proposed since the last weight update."""
     num_accepted: int = 0

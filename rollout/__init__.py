@@ -1,5 +1,3 @@
 """Rollout: samplers with an engine each, the pool that keeps them busy, and the weights that they receive."""
 
-from quorum.old_names import settle
-
-settle(__name__)
+import quorum  # noqa: F401  # Needed if a program imports this folder as a top-level package.

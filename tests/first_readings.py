@@ -52,10 +52,13 @@ def _hash(value: object) -> str:
 
 
 if __name__ == "__main__":
-    from configs.schema import Plugin
-    from voting.answers.mathematics import equal as math_equal
-    from voting.extract import make_extractor
+    from importlib import import_module
+    from importlib.util import find_spec
 
+    prefix = "quorum." if find_spec("quorum.voting") else ""  # In 5283677, the stages were top-level packages.
+    Plugin = import_module(f"{prefix}configs.schema").Plugin
+    math_equal = import_module(f"{prefix}voting.answers.mathematics").equal
+    make_extractor = import_module(f"{prefix}voting.extract").make_extractor
     suffix = sys.argv[1] if len(sys.argv) > 1 else ""
     found = hashes(lambda name: make_extractor(Plugin(name=name + suffix)), math_equal)
     sys.stdout.write(json.dumps(found, indent=1) + "\n")

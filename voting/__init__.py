@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from quorum.old_names import settle
+import quorum  # noqa: F401  # Needed if a program imports this folder as a top-level package.
 
 if TYPE_CHECKING:
     from quorum.configs.schema import Plugin, VotingSection
@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from quorum.voting.rules import VOTE_RULES, VoteRule
     from quorum.voting.sources import LABEL_SOURCES, LabelSource
     from quorum.voting.tally import Jury
-
-settle(__name__)
 
 __all__ = [
     "EQUIVALENCES",

@@ -2,6 +2,7 @@
 
 import ast
 import importlib
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -24,6 +25,7 @@ ROOMS = ("records", "cluster", "watch", "elastic", "planning", "driver", "offlin
 """Of orchestration/: each imports those before it."""
 DOORS = ("quorum/__init__.py", "quorum/__main__.py")
 """What a user imports or starts: it leads to the stages, and loads them on first use."""
+COMPAT = "quorum/_compat/"
 HEAVY = ("torch", "ray", "vllm", "deepspeed", "transformers", "datasets", "reasoning_gym", "tensorboard", "psutil")
 MAX_FILE_LINES, MAX_FUNCTION_LINES = 800, 80
 
@@ -37,7 +39,7 @@ def report(path: Path, findings: list[Finding]) -> list[str]:
 
 
 def foreign_imports(path: Path) -> list[str]:
-    if name(path) in DOORS:
+    if name(path).startswith((*DOORS, COMPAT)):
         return []
     package = path.relative_to(ROOT).parts[0]
     allowed = MAY_IMPORT[package] | {package}
@@ -116,7 +118,7 @@ def test_the_base_install_imports_without_any_heavy_library() -> None:
     modules = [
         installed_as(path.with_suffix("")).removesuffix(".__init__")
         for path in rules.sources("quorum", "configs", "voting", "data")
-        if "prepare" not in path.parts
+        if "prepare" not in path.parts and not name(path).startswith(COMPAT)
     ]
     modules += [
         "quorum.orchestration.cli.main",
@@ -276,15 +278,34 @@ def test_exported_names_exist_and_the_notebooks_entry_points_are_among_them() ->
     quorum = importlib.import_module("quorum")
     assert {"train", "evaluate", "vote"} <= set(quorum.__all__)
     assert all(callable(getattr(quorum, entry)) for entry in quorum.__all__)
-    voting, orchestration = map(importlib.import_module, ("quorum.voting", "quorum.orchestration"))
+    voting = importlib.import_module("quorum.voting")
     assert [entry for entry in voting.__all__ if not hasattr(voting, entry)] == []
-    assert orchestration.train is quorum.train and orchestration.evaluate is quorum.evaluate
+
+
+def test_only_the_package_init_refers_to_the_compatibility_code() -> None:
+    users = [name(path) for path in rules.sources() if re.search(r"(\.|import )_compat", path.read_text("utf-8"))]
+    assert [user for user in users if not user.startswith(COMPAT)] == ["quorum/__init__.py"]
+
+
+def test_public_api_loads_without_the_compatibility_code() -> None:
+    """Mypy checks the import statements. This also covers the lazy exports, which name their modules in strings."""
+    code = """
+import sys, types
+sys.modules["quorum._compat.importer"] = types.SimpleNamespace(install=lambda: None)
+import quorum, quorum.voting
+for package in (quorum, quorum.voting):
+    for name in package.__all__:
+        getattr(package, name)
+assert "quorum._compat.names" not in sys.modules
+"""
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=120, cwd=ROOT)
+    assert done.returncode == 0, done.stderr[-2000:]
 
 
 def test_importing_the_package_loads_none_of_its_parts() -> None:
-    code = "import sys, quorum; print(sorted(name for name in sys.modules if name.startswith('quorum')))"
+    code = "import sys, quorum; print(sorted(name for name in sys.modules if name.startswith('quorum.')))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, cwd=ROOT)
-    assert done.stdout == "['quorum', 'quorum.old_names']\n"
+    assert [module for module in ast.literal_eval(done.stdout) if not module.startswith("quorum._compat")] == []
 
 
 def test_the_source_names_no_machine_and_leaves_nothing_to_do() -> None:

@@ -1,0 +1,162 @@
+"""The import hook that serves the module paths, names and `python -m` commands of earlier releases.
+
+A released path that no longer exists becomes a small alias module with only the names that it offered. A module that
+still exists gets back the names and class members that it has lost. Both hand out the current objects.
+
+A top-level path such as `data` is served only if the user has no module of that name. A folder without `__init__.py`
+does not hide the alias, and the modules in that folder can still be imported.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec, module_from_spec
+from types import CodeType, ModuleType
+from typing import Any
+
+from quorum._compat.names import COMMANDS, CURRENT_LOCATIONS, REMOVED_FIELDS, RENAMED, RENAMED_METHODS
+from quorum._compat.released import OFFERED_NAMES
+
+LOCATION_OF = {name: module for module, names in CURRENT_LOCATIONS.items() for name in names.split()}
+"""Offered name -> the module that provides it now."""
+_PACKAGES = {
+    path.rsplit(".", depth)[0] for path in (*OFFERED_NAMES, *COMMANDS) for depth in range(1, path.count(".") + 1)
+}
+_PATHS = {*OFFERED_NAMES, *COMMANDS, *_PACKAGES}
+_TOP_LEVEL = {path for path in _PATHS if "." not in path} - {"quorum"}
+_CHANGED_CLASSES = {name: LOCATION_OF[name] for name in (*REMOVED_FIELDS, *RENAMED_METHODS)}
+
+
+def install() -> None:
+    """Install the import hook in this process."""
+    if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
+        sys.meta_path.insert(0, _Finder())
+    # In a checkout, `import voting` can find the folder before the hook exists. The folder's `__init__.py` then imports
+    # `quorum`, which leads here. Replace the half-imported folder, or its modules would be loaded a second time.
+    for name in _TOP_LEVEL & set(sys.modules):
+        if _is_our_folder(name, getattr(sys.modules[name], "__file__", None)):
+            sys.modules[name] = module = module_from_spec(_alias_spec(name))
+            _add_offered_names(module)
+
+
+def resolve(name: str) -> Any:
+    """Return the current object for an offered name."""
+    return getattr(import_module(LOCATION_OF[name]), RENAMED.get(name, name))
+
+
+class _Finder:
+    """Finds released module paths. It comes first in `sys.meta_path`, so that a plain folder cannot hide an alias."""
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if fullname not in _PATHS and fullname not in _CHANGED_CLASSES.values():
+            return None
+        top = fullname.partition(".")[0]
+        if top not in ("quorum", fullname):
+            is_alias = isinstance(getattr(sys.modules.get(top), "__loader__", None), _AliasLoader)
+            return _alias_spec(fullname) if is_alias else None
+        others = (finder.find_spec(fullname, path, target) for finder in sys.meta_path if finder is not self)
+        found = next(filter(None, others), None)
+        if found is None or found.origin is None or (top != "quorum" and _is_our_folder(top, found.origin)):
+            return _alias_spec(fullname)
+        if top == "quorum" and (_moved_names(fullname) or fullname in _CHANGED_CLASSES.values()):
+            found.loader = _RestoringLoader(found.loader)  # type: ignore[assignment]
+        return found
+
+
+def _is_our_folder(name: str, file: str | None) -> bool:
+    """Return whether `file` is the `__init__.py` of one of Quorum's top-level folders.
+
+    The contents are compared because an upload to a Ray cluster turns the links in `quorum/` into copies.
+    """
+    import filecmp
+
+    ours = os.path.join(os.path.dirname(os.path.dirname(__file__)), name, "__init__.py")
+    return file is not None and os.path.isfile(file) and filecmp.cmp(file, ours, shallow=False)
+
+
+def _alias_spec(path: str) -> ModuleSpec:
+    spec = ModuleSpec(path, _AliasLoader())  # type: ignore[arg-type]
+    if path in _PACKAGES:
+        folders = [os.path.join(entry, path) for entry in sys.path] if path in _TOP_LEVEL else []
+        spec.submodule_search_locations = [
+            folder for folder in folders if os.path.isdir(folder) and not os.path.exists(f"{folder}/__init__.py")
+        ]
+    return spec
+
+
+class _AliasLoader:
+    """Loads a released module path that no longer exists."""
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        _add_offered_names(module)
+
+    def get_code(self, fullname: str) -> CodeType | None:
+        """Return the code for `python -m`. It runs the current module by name, so that relative imports work."""
+        if (command := COMMANDS.get(fullname)) is None:
+            return None
+        try:
+            exists = find_spec(command) is not None
+        except ModuleNotFoundError:
+            exists = False
+        if not exists:
+            raise ImportError(f"{fullname} is now {command}, which is not installed. Run it from a checkout of Quorum.")
+        source = f"import runpy; runpy.run_module({command!r}, run_name='__main__', alter_sys=True)"
+        return compile(source, f"<{fullname}>", "exec")
+
+
+class _RestoringLoader:
+    """Loads a current module with its own loader, then restores the names and class members that it has lost."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        assert module.__spec__ is not None
+        module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        _add_offered_names(module)
+        for name, location in _CHANGED_CLASSES.items():
+            if location == module.__name__:
+                _restore_members(name, getattr(module, RENAMED.get(name, name)))
+
+
+def _moved_names(path: str) -> list[str]:
+    """List the names that a module path offered and that now have another location or spelling."""
+    return [name for name in OFFERED_NAMES.get(path, "").split() if LOCATION_OF[name] != path or name in RENAMED]
+
+
+def _add_offered_names(module: ModuleType) -> None:
+    """Give a module a `__getattr__` that imports its moved names on first use."""
+    if not (names := _moved_names(module.__name__)):
+        return
+    own_getattr = vars(module).get("__getattr__")
+
+    def get(name: str) -> Any:
+        if name in names:
+            return resolve(name)
+        if own_getattr is not None:
+            return own_getattr(name)
+        raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+
+    vars(module)["__getattr__"] = get
+    if hasattr(module, "__path__") or isinstance(module.__loader__, _AliasLoader):
+        vars(module).setdefault("__all__", names)
+
+
+def _restore_members(name: str, cls: type) -> None:
+    for field, value in REMOVED_FIELDS.get(name, {}).items():
+        setattr(cls, field, value)
+    for old, new in RENAMED_METHODS.get(name, {}).items():
+        setattr(cls, old, getattr(cls, new))

@@ -1,0 +1,103 @@
+"""Where the names and commands of earlier releases are now. Update these tables when you move or rename one."""
+
+from types import MappingProxyType
+
+CURRENT_LOCATIONS = {
+    "quorum": "evaluate train",
+    "quorum._compat.learner_group": "LearnerGroup",
+    "quorum._compat.shims": "OLD_NAMES PeakLoss view_id",
+    "quorum.configs.identity": "bit_differences config_identity_hash identity_differences",
+    "quorum.configs.load": "dump_config import_plugins load_config plugin_fields preset_names",
+    "quorum.configs.schema": (
+        "AlarmSection AutoscaleSection BatchSection CheckpointSection ClusterSection ColumnNames CovarianceSection "
+        "CriticSection DataSection DataSource DeadlineSection DispatchSection ElectionSection EvaluationSection "
+        "FleetSection FlipSection GateSection GuardSection ImportanceSection KLSection LearnerSection LoraSection "
+        "ModelSection OverlongSection Plugin PromptSection Ramp ReportSection RestartSection RolloutSection RunConfig "
+        "RunSection Section Share SyncSection TrainSubsetSection VotingSection VotingServiceSection"
+    ),
+    "quorum.data.identity": "extractors_by_prompt source_identities",
+    "quorum.data.model_files": "ModelFacts check_model_dir load_tokenizer",
+    "quorum.data.prompts": "PromptOrder PromptSet load_prompts",
+    "quorum.errors": (
+        "ConfigError DataError EngineDied EngineTimeout Interrupted LearnerError LearnerOutOfMemory NonFiniteLoss "
+        "NothingToLearn QuorumError RankFailure ResourceError RolloutError StageError StaleSamplerError "
+        "StoppedByGuard StorageError VotingError WeightSyncError"
+    ),
+    "quorum.learner.algorithms": "ALGORITHMS Algorithm LOSSES LossInputs TokenLosses",
+    "quorum.learner.packed": "choose_attention",
+    "quorum.learner.rank": "Rank",
+    "quorum.orchestration.cluster.fleet": "resolve_backend",
+    "quorum.orchestration.driver.buffer": "Buffer",
+    "quorum.orchestration.driver.rollout_manager": "RolloutPhase",
+    "quorum.orchestration.driver.loop": "TrainingLoop",
+    "quorum.orchestration.driver.training": "RunResult",
+    "quorum.orchestration.experiments.figures": "FIGURES RunCurves",
+    "quorum.orchestration.offline.evaluate_model": "EvaluationResult",
+    "quorum.orchestration.records.group_table": "group_at read_groups",
+    "quorum.orchestration.records.jsonl": "LedgerRow current_rows needs_reference",
+    "quorum.orchestration.watch.audit.transitions": "PromptChange Transitions transitions",
+    "quorum.orchestration.watch.guard.guard": (
+        "DETECTORS Decline DeclineOptions DetectorOptions Drift DriftOptions PeakLossOptions Reading Scissors "
+        "ScissorsOptions"
+    ),
+    "quorum.orchestration.watch.guard.replay": "Replay replay",
+    "quorum.orchestration.watch.metrics": "Alarms alarms read_metrics",
+    "quorum.orchestration.watch.report.report": "write_report",
+    "quorum.orchestration.watch.report.story": "story",
+    "quorum.orchestration.watch.trackers.registry": "SINKS",
+    "quorum.orchestration.watch.trackers.sink": "MetricSink SinkRun StepFacts",
+    "quorum.registry": "Entry Options",
+    "quorum.rollout.engine": "Engine EngineProbe NO_VERSION SamplerInfo SamplerProbe SamplerSettings",
+    "quorum.rollout.engines": "ENGINES",
+    "quorum.rollout.sampler": "Sampler",
+    "quorum.types": (
+        "AdapterMerge Completion EndState GroupKey GroupRequest GroupScores Message Outcome Prompt Resolution "
+        "RevealedLabel Role RolloutGroup SamplingSettings ScoreReceipt ScoredGroup Tally TensorMeta TrainingBatch "
+        "TransferInit UpdateStats VersionSpan WeightBackend WeightManifest WeightReceipt WeightUpdate"
+    ),
+    "quorum.voting": (
+        "EQUIVALENCES EXTRACTORS Jury LABEL_SOURCES LabelSource StepContext VOTE_RULES VoteRule VotedGroup Voting "
+        "as_groups pairwise variant vote"
+    ),
+    "quorum.voting.asking": "Ask Asker",
+    "quorum.voting.election": "Ballots elect lot",
+    "quorum.voting.extractors.first": (
+        "ChoiceOptions extract_answer_tags extract_boxed extract_choice extract_final_answer extract_json_field "
+        "extract_last_number extract_reasoning_gym"
+    ),
+    "quorum.voting.resolve": "PromptPast",
+    "quorum.voting.rules": "pay_members",
+    "quorum.voting.service": "Voter VotingService",
+    "quorum.voting.workers": "WorkerPool",
+}
+"""Current module -> the offered names that it provides, in their released spelling."""
+
+RENAMED = {"RolloutPhase": "RolloutManager", "SamplerProbe": "EngineProbe"}
+"""Released name -> current name."""
+
+RENAMED_METHODS: dict[str, dict[str, str]] = {}
+"""Released class name -> {released method name: current method name}."""
+
+REMOVED_FIELDS: dict[str, dict[str, object]] = {
+    "GroupRequest": {"num_together": 0},  # 0 meant that the number of groups sent together is unknown.
+    "SamplerSettings": {"leaves_groups_alone": False, "log_level": "ERROR"},
+    "WeightUpdate": {"payload": MappingProxyType({})},
+}
+"""Released class name -> {field: value}. Engine plug-ins can still read these fields, and get their old defaults."""
+
+COMMANDS = {
+    "benchmarks.gpu_check": "quorum.benchmarks.gpu_check",
+    "benchmarks.log_records": "scripts.benchmarks.log_records",
+    "benchmarks.probe_verdicts": "scripts.benchmarks.probe_verdicts",
+    "data.prepare.demo": "quorum.data.prepare.demo",
+    "data.prepare.miniatures": "quorum.data.prepare.miniatures",
+    "orchestration.__main__": "quorum.__main__",
+    "orchestration.jobs.supervisor": "quorum.orchestration.jobs.supervisor",
+    "orchestration.watch.audit": "quorum.orchestration.watch.audit.audit",
+    "quorum.benchmarks.format_game": "scripts.benchmarks.format_game",
+    "quorum.benchmarks.growth": "scripts.benchmarks.growth",
+    "quorum.benchmarks.log_records": "scripts.benchmarks.log_records",
+    "quorum.benchmarks.probe_verdicts": "scripts.benchmarks.probe_verdicts",
+    "quorum.benchmarks.prompts": "scripts.benchmarks.prompts",
+}
+"""Module in a released `python -m` command -> the module that runs now. Those in `scripts` need a checkout."""

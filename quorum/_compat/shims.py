@@ -1,0 +1,40 @@
+"""Offered names that have no current equivalent, implemented on top of the current code."""
+
+from __future__ import annotations
+
+import math
+
+from quorum._compat.importer import LOCATION_OF
+from quorum._compat.names import COMMANDS
+from quorum._compat.released import OFFERED_NAMES
+from quorum.orchestration.watch.guard import guard
+from quorum.types import prompt_id_of
+
+OLD_NAMES = COMMANDS | {
+    path: LOCATION_OF[names.split()[0]]
+    for path, names in OFFERED_NAMES.items()
+    if all(LOCATION_OF[name] != path for name in names.split())
+}
+"""Released module path -> a current module that took over its contents."""
+
+
+def view_id(identity: str, key: str, *, is_paraphrase: bool) -> str:
+    """Return the prompt ID of a row's prompt, or of its paraphrase."""
+    return prompt_id_of(identity, f"{key}\0paraphrase" if is_paraphrase else key)
+
+
+class PeakLoss(guard.PeakLoss):
+    """The peak-loss detector with the field `_excuse`, which is now called `_best_override`."""
+
+    def __init__(
+        self, options: guard.PeakLossOptions, _peak: float = -1.0, _peak_step: int = 0, _excuse: float = -math.inf
+    ) -> None:
+        super().__init__(options, _peak, _peak_step, _excuse)
+
+    @property
+    def _excuse(self) -> float:
+        return self._best_override
+
+    @_excuse.setter
+    def _excuse(self, value: float) -> None:
+        self._best_override = value
