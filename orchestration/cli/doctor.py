@@ -1,4 +1,4 @@
-"""`quorum doctor`: what this machine has, what is missing, and the fix."""
+"""`quorum doctor`: check this machine and show how to fix what is missing."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ FIRST_RUN: dict[Device, str] = {
     "cpu": "quorum train demo",
     "cuda": "quorum train demo cluster.colocate=true rollout.num_samplers=1 learner.num_ranks=1 rollout.dtype=bfloat16",
 }
-"""What a machine can run that lacks nothing, with a single GPU too."""
+"""The command that a ready machine can run first, by device. The CUDA command needs only one GPU."""
 
 
 def doctor(
@@ -31,7 +31,7 @@ def doctor(
             "--cluster",
             "--address",
             metavar="HOST:PORT",
-            help="Ask this Ray cluster for its resources ('auto' finds one).",
+            help="Report the resources of this Ray cluster. Use 'auto' to find a running one.",
         ),
     ] = None,
     determinism: Annotated[
@@ -39,15 +39,15 @@ def doctor(
         typer.Option(
             "--determinism",
             metavar="MODEL",
-            help="Start one sampler of this model and compare tokens and logprobs of the same requests "
-            "alone, in small and in large batches, bit by bit.",
+            help="Start one sampler of this model and check that the same requests give identical tokens and "
+            "log-probabilities alone, in small batches and in large batches.",
         ),
     ] = None,
     dtype: Annotated[
         str, typer.Option(help="With --determinism: precision of the sampler, as rollout.dtype.")
     ] = "bfloat16",
 ) -> None:
-    """Say what this machine can run, what is missing and how to get it. Exit code 0, or 4 when something is missing.
+    """Check this machine and show how to fix what is missing. Exits with code 4 if training cannot run here.
 
     With --determinism, exit code 0 means that the model's tokens and log-probabilities are reproducible. Exit code 5
     means that they are not. A resumed run then reuses its logged completions, but a repeated run generates others.
@@ -62,7 +62,7 @@ def doctor(
 
 
 def report(checks: Iterable[Check], device: Device = "cpu") -> bool:
-    """Print each finding as it comes, with its fix; whether nothing is missing."""
+    """Print each check and its fix as it completes. Return whether the machine has everything that a run needs."""
     missing = warned = 0
     for check in checks:
         tell(f"{_MARKS[check.status]:8} {check.name:16} {check.detail}")
@@ -71,9 +71,9 @@ def report(checks: Iterable[Check], device: Device = "cpu") -> bool:
         missing += check.status == "missing"
         warned += check.status == "warn"
     if missing:
-        tell(f"\n{missing} missing, {warned} to look at: training cannot run here before the fixes above")
+        tell(f"\nTraining cannot run here until you apply the fixes above (missing: {missing}, warnings: {warned}).")
     else:
-        tell(f"\nReady: `{FIRST_RUN[device]}` runs here{f' ({warned} to look at)' if warned else ''}.")
+        tell(f"\nReady: `{FIRST_RUN[device]}` runs here{f' (warnings: {warned})' if warned else ''}.")
     return missing == 0
 
 
@@ -81,7 +81,7 @@ def _report_determinism(model: str, dtype: str) -> None:
     from quorum.orchestration.offline.determinism import check
 
     if dtype not in DTYPES:
-        raise ConfigError(f"--dtype {dtype}: want one of {', '.join(DTYPES)}")
+        raise ConfigError(f"--dtype must be one of {', '.join(DTYPES)}, got {dtype}.")
     verdict = check(model, dtype=dtype, say=lambda line: tell(line, flush=True))
     for line in verdict.details:
         tell(line)

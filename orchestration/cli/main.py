@@ -1,4 +1,4 @@
-"""The `quorum` command. A subcommand's file is imported only when it is called, so that help is instant."""
+"""The `quorum` command. A subcommand's module is imported only when it is called, so that `--help` starts quickly."""
 
 from __future__ import annotations
 
@@ -25,66 +25,68 @@ from quorum.signals import HANDLED, nothing_begun
 
 COMMANDS = {
     "train": ("train:train", "Train a model on unlabeled prompts, or resume a run."),
-    "probe": ("models:probe", "Go or no go: does self-training have a chance on these prompts?"),
-    "submit": ("submit:submit", "Run it as a job of a Ray cluster; retried when its driver dies."),
-    "status": ("submit:status", "Show how submitted runs stand."),
+    "probe": ("models:probe", "Estimate whether self-training can work on your prompts."),
+    "submit": ("submit:submit", "Submit a run as a Ray job that restarts if its driver dies."),
+    "status": ("submit:status", "Show the status of submitted runs."),
     "logs": ("submit:logs", "Print or follow the log of a submitted run."),
-    "stop": ("submit:stop", "End a submitted run, with a checkpoint."),
-    "resume": ("submit:resume", "Go on with a submitted run that is over."),
-    "scale": ("scale:scale", "Give a live run more or fewer samplers."),
+    "stop": ("submit:stop", "Save a checkpoint and stop a submitted run."),
+    "resume": ("submit:resume", "Resume a submitted run that has ended."),
+    "scale": ("scale:scale", "Change the number of samplers of a live run."),
     "top": ("top:top", "Watch a run live: samplers, learner, last metrics, alarms."),
-    "eval": ("models:evaluate", "Measure a model: avg@n, maj@n, pass@k with 95% intervals."),
-    "data": ("data:app", "Prepare the papers' data sets; overlap with tests; subsets."),
+    "eval": ("models:evaluate", "Evaluate a model: avg@n, maj@n, pass@k with 95% intervals."),
+    "data": ("data:app", "Prepare data sets, find overlap with test sets, make subsets."),
     "label": ("models:label", "Make a table of pseudo-labels with any model."),
-    "vote": ("vote:vote", "Vote again on stored rollouts and compare rules side by side."),
+    "vote": ("vote:vote", "Compare vote rules on stored rollouts."),
     "export": ("runs:export", "Write a checkpoint of a run as a Hugging Face directory."),
-    "replay": ("replay:replay", "Vote and learn stored steps again and compare, bit for bit."),
-    "experiment": ("experiment:experiment", "Compare arms and seeds that share one base model."),
+    "replay": ("replay:replay", "Repeat stored steps and check that the results are identical."),
+    "experiment": ("experiment:experiment", "Train and compare several configurations and seeds."),
     "distill": ("distill:distill", "Train offline on stored groups: SFT, DPO or ScPO."),
-    "report": ("runs:report", "Write report.html of a run and print its summary."),
-    "guard": ("guard:guard", "What the collapse guard makes of stored metrics."),
-    "trust": ("runs:trust", "Allow what somebody else's run would execute or fetch."),
+    "report": ("runs:report", "Write a run's HTML report and print its summary."),
+    "guard": ("guard:guard", "Run the collapse detectors on saved metrics."),
+    "trust": ("runs:trust", "Approve the code and downloads that someone else's run uses."),
     "inspect": ("runs:inspect", "Browse a run's rollouts in a local web page."),
-    "plan": ("plan:plan", "Memory, balance and cost of a run before any GPU is taken."),
-    "bench": ("bench:bench", "Reproduce a measured figure and print its RESULT line."),
-    "install": ("install:install", "Install vLLM, DeepSpeed, Ray and what they need, pinned."),
-    "doctor": ("doctor:doctor", "Say what this machine has, what is missing and the fix."),
+    "plan": ("plan:plan", "Estimate a run's memory, GPU split and cost before it starts."),
+    "bench": ("bench:bench", "Measure the speed of your run or of Quorum's components."),
+    "install": ("install:install", "Install the pinned vLLM, DeepSpeed, Ray and their dependencies."),
+    "doctor": ("doctor:doctor", "Check this machine and show how to fix what is missing."),
 }
-"""Name -> (module of this package:function, one line of help)."""
+"""Maps each command name to its "module:function" in this package and its one-line help."""
 
 _EPILOG = """\b
 Examples:
-  quorum install                             the pinned stack, into this environment
-  quorum doctor                              what this machine can run
-  quorum train demo                          a tiny model teaches itself addition
-  quorum train my.yaml --dry-run             resolved configuration and plan
+  quorum install                             install the training dependencies
+  quorum doctor                              check what this machine can run
+  quorum train demo                          train a tiny model on addition, without labels
+  quorum train my.yaml --dry-run             print the resolved configuration and the plan
   quorum train my.yaml rollout.num_samplers=4 learner.learning_rate=1e-6
-  quorum plan srt --gpus 8                   what fits, which split, how long a step
-  quorum train --resume runs/my-run          go on after a crash, kill or Ctrl-C
+  quorum plan srt --gpus 8                   estimate memory, GPU split and step time
+  quorum train --resume runs/my-run          resume after a crash, kill or Ctrl-C
   quorum submit my.yaml run.dir=/shared/runs/a --address http://HEAD:8265
-                                             as a job of a Ray cluster
+                                             run as a job on a Ray cluster
   quorum status; quorum logs a --follow; quorum stop a; quorum resume a
-                                             submitted runs, by name
-  quorum scale runs/my-run --samplers 8      more or fewer samplers for a live run
-  quorum top runs/my-run                     who works and who waits, live
-  quorum eval runs/my-run/model test.jsonl   avg@n and maj@n of the result
-  quorum probe MODEL prompts.jsonl           is it worth training, and when would it collapse
-  quorum data prepare dapo aime24            prompts, and their references apart
-  quorum label MODEL prompts.jsonl --n 32    a table of pseudo-labels to train on
+                                             manage submitted runs by name
+  quorum scale runs/my-run --samplers 8      change the number of samplers of a live run
+  quorum top runs/my-run                     watch the samplers and the learner live
+  quorum eval runs/my-run/model test.jsonl   evaluate the trained model
+  quorum probe MODEL prompts.jsonl           estimate the gain and the risk of collapse
+  quorum data prepare dapo aime24            write prompts and ground truth to separate files
+  quorum label MODEL prompts.jsonl --n 32    write a table of pseudo-labels to train on
   quorum vote runs/my-run --rule majority --rule soft,min_agreement=0.5
-                                             what other rules would have made of it
-  quorum export runs/my-run out --step 100   a checkpoint as a model to load
-  quorum replay runs/my-run --steps 50..100  vote and learn again, bit for bit
+                                             compare vote rules on the stored rollouts
+  quorum export runs/my-run out --step 100   export a checkpoint as a Hugging Face model
+  quorum replay runs/my-run --steps 50..100  check that these steps are bitwise reproducible
   quorum distill runs/my-run --method dpo --out runs/dpo
-                                             what offline training would make of it
-  quorum report runs/my-run                  one self-contained HTML file
-  quorum guard --replay runs/my-run          when would which detector have tripped
-  quorum inspect runs/my-run                 its prompts and completions, in a browser
-  quorum trust runs/theirs                   allow what a run from elsewhere executes or fetches
+                                             train offline on the stored rollouts
+  quorum report runs/my-run                  write a self-contained HTML report
+  quorum guard --replay runs/my-run          show when each collapse detector would fire
+  quorum inspect runs/my-run                 browse prompts and completions
+  quorum trust runs/theirs                   approve the code and downloads of someone else's run
+  quorum bench run my.yaml --samplers 1,2,4  measure throughput for each number of samplers
+  quorum experiment my-experiment.yaml       train and compare several configurations and seeds
 
 \b
 Exit codes:
-  0 ok   2 configuration   3 data   4 resources   1 unforeseen
+  0 success   1 unexpected error   2 invalid configuration   3 invalid data   4 missing resources
   5 a stage failed (finished groups and the last checkpoint are kept), or a replay differs
   6 stopped by the guard (checkpoint saved)
   130 Ctrl-C, 143 SIGTERM (checkpoint saved)
@@ -95,7 +97,7 @@ _show_traceback = False
 
 
 class LazyGroup(TyperGroup):
-    """Lists commands from `COMMANDS`; imports a command's module when it is resolved, not when it is listed."""
+    """Lists the commands in `COMMANDS` and imports a command's module only when that command is run."""
 
     def __init__(self, **kwargs: Any) -> None:
         super().__init__(**kwargs)
@@ -107,7 +109,7 @@ class LazyGroup(TyperGroup):
 
 
 class _Command(TyperCommand):
-    """Answers a setting that is typed as an option, `--learner.learning_rate=1e-6`, with how it is written."""
+    """A command that explains the correct syntax when a setting is passed as an option (`--run.seed=1`)."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         if any(parameter.name == "overrides" for parameter in self.params):
@@ -118,7 +120,7 @@ class _Command(TyperCommand):
 
 
 def _refuse_settings(words: list[str]) -> None:
-    """Raises ConfigError for those that begin with dashes."""
+    """Raise ConfigError if any of these arguments is a setting written with leading dashes."""
     typed = [word for word in words[: (*words, "--").index("--")] if word.startswith("--")]
     if typed:
         from quorum.configs.problems import way_to_write
@@ -128,7 +130,7 @@ def _refuse_settings(words: list[str]) -> None:
 
 
 def load_command(name: str) -> Any:
-    """The click command of one entry of `COMMANDS`, its functions guarded by `one_line_errors`."""
+    """Import one entry of `COMMANDS` and return its click command, wrapped in `one_line_errors`."""
     module, _, function = COMMANDS[name][0].partition(":")
     with nothing_begun(), _reported():
         target = getattr(importlib.import_module(f"{__package__}.{module}"), function)
@@ -145,13 +147,13 @@ def load_command(name: str) -> Any:
 
 
 def one_line_errors(function: Callable[..., Any]) -> Callable[..., Any]:
-    """`function` with its errors turned into one line on stderr and the exit code of their class."""
+    """Wrap `function` so that an error prints a message on stderr and exits with the error's exit code."""
     return _reported()(function)
 
 
 @contextmanager
 def _reported() -> Iterator[None]:
-    """End the command on an error in the body: exit code of its class, no traceback unless asked for."""
+    """Turn an error in the body into a message and an exit code. Print a traceback only with --traceback."""
     try:
         yield
         sys.stdout.flush()
@@ -175,7 +177,7 @@ def _end(error: BaseException) -> NoReturn:
         say(f"{prefix}{'configuration: ' if isinstance(error, ConfigError) else ''}{error}{notes}")
         if "`quorum " in f"{error}{notes}" and sys.stderr.isatty() and shutil.which("quorum") is None:
             here = Path(sys.executable).parent
-            say(f"`quorum` is {here / 'quorum'}; `source {here / 'activate'}` puts it on the path")
+            say(f"`quorum` is not on your PATH. Use {here / 'quorum'}, or run `source {here / 'activate'}`.")
         code = error.exit_code
     else:
         say(f"error: {_unforeseen(error)}")
@@ -184,7 +186,7 @@ def _end(error: BaseException) -> NoReturn:
 
 
 def _is_unread() -> bool:
-    """Whether nobody reads the output any more, `head` say, which has enough. What is left of it is then dropped."""
+    """Return whether the reader of stdout (such as `head`) has closed the pipe. If so, discard further output."""
     poller = select.poll()
     poller.register(sys.stdout.fileno(), 0)
     if not any(event & select.POLLERR for _, event in poller.poll(0)):
@@ -196,10 +198,10 @@ def _is_unread() -> bool:
 def _unforeseen(error: BaseException) -> str:
     text = " ".join(str(error).split()) or "no message"
     if isinstance(error, ModuleNotFoundError) and _is_of_the_stack(error.name or ""):
-        return f"{error.name} is not installed; `quorum install` installs what a run needs, and asks first"
+        return f"{error.name} is not installed. Run `quorum install` to install the training dependencies."
     if isinstance(error, ModuleNotFoundError):
-        return f"{text}; `quorum doctor` says what is missing and how to install it (--traceback shows where)"
-    return f"unforeseen {type(error).__name__}: {text} (--traceback shows where)"
+        return f"{text}. Run `quorum doctor` to see what is missing, or add --traceback for details."
+    return f"unexpected {type(error).__name__}: {text} (add --traceback for details)"
 
 
 def _is_of_the_stack(module: str) -> bool:
@@ -232,18 +234,19 @@ def _root(
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version.")
     ] = False,
     traceback: Annotated[
-        bool, typer.Option("--traceback", help="Show the traceback of an error; works after the command too.")
+        bool, typer.Option("--traceback", help="Show the traceback of an error. May also follow the command.")
     ] = False,
 ) -> None:
-    """Self-rewarded training of reasoning language models: no labels, majority votes, RL on Ray, vLLM and DeepSpeed.
+    """Train language models with reinforcement learning on unlabeled prompts, using majority votes as rewards.
 
-    Samplers (vLLM) draw k completions per prompt, a vote elects a pseudo-label, agreement with it is the reward,
-    ZeRO learners (DeepSpeed) update the policy, and the new weights go back to the samplers. All actors run on Ray.
+    Samplers (vLLM) generate several completions per prompt. A vote selects a pseudo-label, and completions that agree
+    with it are rewarded. The learner (DeepSpeed ZeRO) updates the policy and sends the new weights to the samplers. All
+    workers run on Ray.
     """
 
 
 def run(arguments: list[str] | None = None) -> None:
-    """Entry point of the console script and of `python -m quorum`. Exits with the command's code."""
+    """Run the command line and exit with the command's code. Both `quorum` and `python -m quorum` call this."""
     global _show_traceback
     words = list(sys.argv[1:] if arguments is None else arguments)
     _show_traceback = "--traceback" in words
@@ -256,9 +259,9 @@ def run(arguments: list[str] | None = None) -> None:
 
 
 def _leave(code: int) -> NoReturn:
-    """End at once. Of what a signal stopped in the middle of an import, the interpreter's own end may crash."""
+    """Exit without the normal interpreter shutdown, which can crash after a signal has interrupted an import."""
     atexit._run_exitfuncs()
-    with suppress(OSError, ValueError):  # nobody reads it any more
+    with suppress(OSError, ValueError):  # The reader may have closed the pipe.
         sys.stdout.flush()
         sys.stderr.flush()
     os._exit(code)

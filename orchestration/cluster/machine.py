@@ -1,8 +1,7 @@
-"""What a machine has and lacks for Quorum, and the fix: the checks behind `quorum doctor`.
+"""Checks whether a machine can run Quorum, and gives a fix for each problem. `quorum doctor` prints the results.
 
-What would stop a run is listed here alone (`check_packages`, `check_host`): `quorum install` and the checks before a
-run ask the same. Reads package metadata instead of importing packages, so that it is fast and also works where one is
-broken.
+`check_packages` and `check_host` are the only list of requirements. `quorum install` and the preflight checks use them
+too. The checks read package metadata instead of importing packages, so they are fast and work when a package is broken.
 """
 
 from __future__ import annotations
@@ -37,13 +36,13 @@ if TYPE_CHECKING:
 GIB, MIB = 1 << 30, 1 << 20
 INSTALL_STACK = "quorum install"
 FOR_DATA = ("datasets", "reasoning-gym")
-"""Runs with other prompts do without."""
+"""Packages that only some prompt sources need."""
 BASE = ("numpy", "pyarrow", "pydantic", "math-verify")
 _COMPANIONS = ("torchvision", "torchaudio", "torchcodec")
 _VLLM_RANGE = ((0, 32), (0, 33))
 _NVIDIA_SMI_SECONDS = 20
 LEAST_DRIVER = {12: 525, 13: 580}
-"""By CUDA's major version, the oldest driver that runs it (docs.nvidia.com/deploy/cuda-compatibility)."""
+"""The oldest NVIDIA driver for each major CUDA version (docs.nvidia.com/deploy/cuda-compatibility)."""
 LEAST_CAPABILITY = 7.5
 """The lowest compute capability that CUDA 13 supports (Turing)."""
 BFLOAT16_CAPABILITY = 8.0
@@ -54,7 +53,7 @@ Status = Literal["ok", "warn", "missing"]
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One finding. `fix` says what to do unless the status is ok."""
+    """The result of one check. `fix` tells the user what to do if the status is not "ok"."""
 
     name: str
     status: Status
@@ -66,11 +65,11 @@ class Check:
 
 
 def check_machine(address: str | None = None) -> Iterator[Check]:
-    """Every check, cheap ones first.
+    """Run every check, cheapest first.
 
     Args:
-        address: an existing Ray cluster to ask for its resources ("auto", "HOST:PORT"); None describes what a
-            local run would start.
+        address: a running Ray cluster ("auto" or "HOST:PORT") whose resources are reported. With None, the last check
+            describes the cluster that a local run would start.
     """
     is_supported = (3, 11) <= sys.version_info[:2] <= (3, 12)
     python = f"{platform.python_version()} at {sys.executable}"
@@ -86,7 +85,7 @@ def check_machine(address: str | None = None) -> Iterator[Check]:
 
 
 def check_packages() -> Iterator[Check]:
-    """What a run imports and `quorum install` brings."""
+    """Check the training dependencies that `quorum install` installs."""
     torch, version = check_package("torch"), _version("torch")
     yield replace(torch, detail=f"{version} ({'CPU' if _is_for_cpus(version) else 'CUDA'} build)") if version else torch
     yield from check_companions()
@@ -95,11 +94,11 @@ def check_packages() -> Iterator[Check]:
 
 
 def check_host(device: Device, torch: str | None = None) -> Iterator[Check]:
-    """What a run takes of the machine itself, whatever is installed.
+    """Check the requirements that Python packages cannot meet: driver, compiler, shared memory, files and ports.
 
     Args:
-        device: that the run would use.
-        torch: version of the torch that it would use; None: the one that is here.
+        device: the device that the run would use.
+        torch: the torch version that the run would use. None means the installed version.
     """
     if device == "cuda":
         yield from check_driver(torch or _version("torch"))
@@ -110,22 +109,22 @@ def check_host(device: Device, torch: str | None = None) -> Iterator[Check]:
 
 
 def missing(checks: Iterable[Check]) -> list[Check]:
-    """Those that would stop a run."""
+    """Return the failed checks that would prevent a run."""
     return [check for check in checks if check.status == "missing"]
 
 
 def what_stops(device: Device, without: Collection[str] = ()) -> list[Check]:
-    """What would stop a run on this machine.
+    """Check this machine and return the failures that would prevent a run.
 
     Args:
-        device: that it would use.
-        without: packages that it does without, by the names of their checks.
+        device: the device that the run would use.
+        without: the names of checks to ignore, for packages that the run does not need.
     """
     return missing(check for check in (*check_packages(), *check_host(device)) if check.name not in without)
 
 
 def device_here() -> Device:
-    """What a run on this machine would use with the torch that is here, or with the one that is installed next."""
+    """Return "cuda" if this machine has a GPU and no CPU-only torch is installed, otherwise "cpu"."""
     return "cuda" if cuda_devices() and not _is_for_cpus(_version("torch")) else "cpu"
 
 
@@ -136,16 +135,16 @@ def check_package(name: str, fix: str = INSTALL_STACK) -> Check:
     version = _version(name)
     if version is None and find_spec(name.replace("-", "_")) is None:
         return Check(name, "missing", "not installed", fix)
-    return Check(name, "ok", version or "there, of no version")
+    return Check(name, "ok", version or "installed, version unknown")
 
 
 def check_companions() -> Iterator[Check]:
-    """CUDA builds of these beside a CPU torch break `import transformers`."""
+    """Check for CUDA builds of torchvision and similar packages, which break transformers with a CPU-only torch."""
     if not _is_for_cpus(_version("torch")):
         return
     wrong = [name for name in _COMPANIONS if (version := _version(name)) and not version.endswith("+cpu")]
     if wrong:
-        detail = f"{', '.join(wrong)}: CUDA builds beside a CPU torch break `import transformers`"
+        detail = f"{', '.join(wrong)}: these CUDA builds break `import transformers` with a CPU-only torch"
         yield Check("torch companions", "missing", detail, f"pip uninstall {' '.join(wrong)}")
 
 
@@ -159,12 +158,12 @@ def check_vllm() -> Check:
     build = "CPU" if cpu or _is_for_cpus(version) else "CUDA"
     low, high = (".".join(map(str, bound)) for bound in _VLLM_RANGE)
     if not _VLLM_RANGE[0] <= _numbers(version) < _VLLM_RANGE[1]:
-        fix = f"Quorum is written for {low} up to, not with, {high}"
+        fix = f"install a vLLM version that is at least {low} and below {high}"
         return Check("vLLM", "warn", f"{version} ({build} build)", fix)
     if torch is not None and _is_for_cpus(torch) != (build == "CPU"):
-        # A CPU build of torch need not say so, and then only GPUs tell that there is none.
+        # A CPU build of torch may lack the "+cpu" suffix, so without GPUs the mismatch is uncertain.
         is_certain = _is_for_cpus(torch) or cuda_devices()
-        detail = f"{version} is a {build} build, torch is the other kind"
+        detail = f"{version} is a {build} build, but torch is not"
         return Check("vLLM", "missing" if is_certain else "warn", detail, INSTALL_STACK)
     return Check("vLLM", "ok", f"{version} ({build} build)")
 
@@ -185,10 +184,10 @@ def _numbers(version: str) -> tuple[int, int]:
     return (int(found[1]), int(found[2])) if found else (0, 0)
 
 
-# ---- GPUs: by nvidia-smi on this machine, which needs no CUDA build of anything; on a cluster as its nodes say
+# ---- GPUs. They are queried with nvidia-smi, which works without any CUDA build of a Python package.
 
 ACCELERATOR = "accelerator_type:"
-"""Ray's resource of a node that knows its GPUs."""
+"""The prefix of the Ray resource that names a node's GPU type."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,7 +210,7 @@ class Gpu:
 
     @property
     def num_bytes(self) -> float | None:
-        """Of its memory; None: to be had from a data sheet, if at all."""
+        """The GPU's memory in bytes, or None if it was not reported."""
         size, _, unit = self.memory.partition(" ")
         return float(size) * MIB if unit == "MiB" and size.isdigit() else None
 
@@ -261,7 +260,7 @@ def query_gpu_nodes() -> list[tuple[object, ...]]:
 
 
 def _ask_nvidia_smi(*fields: str) -> list[list[str]]:
-    """A row for each GPU; nothing where it does not answer."""
+    """Query these fields and return one row per GPU. Return no rows if nvidia-smi is missing or fails."""
     program = shutil.which("nvidia-smi")
     if program is None:
         return []
@@ -278,21 +277,24 @@ def check_devices() -> Check:
     devices = cuda_devices()
     told = "; ".join(f"{device.name}, {device.memory}" for device in devices)
     if devices and device_here() == "cpu":
-        fix = "`quorum install cuda` in an environment of its own"
-        return Check("devices", "warn", f"{told}; the torch that is here is for CPUs, and runs use these", fix)
+        fix = "run `quorum install cuda` in a separate environment"
+        return Check("devices", "warn", f"{told}; the installed torch is CPU-only, so runs use the CPU", fix)
     if devices or not Path("/proc/driver/nvidia").exists():
         return Check("devices", "ok", told or "no CUDA device: runs use the CPU")
     if shutil.which("nvidia-smi"):
-        fix = "run nvidia-smi, which says why; after an update of the driver the machine has to start again"
-        return Check("devices", "warn", "an NVIDIA driver, of which nvidia-smi shows no GPU", fix)
-    fix = "install the driver's utilities; a container gets GPUs and utilities by `docker run --gpus all`"
-    return Check("devices", "warn", "NVIDIA driver without nvidia-smi", fix)
+        fix = "run nvidia-smi to see the cause; after a driver update, reboot the machine"
+        return Check("devices", "warn", "an NVIDIA driver is loaded, but nvidia-smi shows no GPU", fix)
+    fix = "install the driver's utilities; start a container with `docker run --gpus all`"
+    return Check("devices", "warn", "an NVIDIA driver is loaded, but nvidia-smi is not installed", fix)
 
 
 def check_driver(torch: str | None) -> Iterator[Check]:
-    """Whether driver and GPUs are new enough for the CUDA of a build of torch. It counts GPUs also where they are not,
-    and every sampler and rank fails as it starts."""
-    said = re.search(r"\+cu(\d\d)", torch or "")  # PyPI's builds say nothing, and have what the lock has
+    """Check that the driver and the GPUs are new enough for the CUDA version of this torch build.
+
+    torch counts GPUs even if they are too old. Without this check, every sampler and rank would fail at startup.
+    """
+    # PyPI builds have no CUDA suffix. They use the CUDA version in the lock file.
+    said = re.search(r"\+cu(\d\d)", torch or "")
     cuda = int(said[1] if said else pins("cuda")["cuda-toolkit"].partition(".")[0])
     devices, least = cuda_devices(), LEAST_DRIVER.get(cuda, 0)
     if not devices:
@@ -300,9 +302,9 @@ def check_driver(torch: str | None) -> Iterator[Check]:
     driver = devices[0].driver
     if 0 < _numbers(driver)[0] < least and _cuda_of_driver() < cuda:
         fix = (
-            f"install NVIDIA's driver {least} or newer (`apt-get install cuda-drivers` from NVIDIA's repository, and "
-            f"start again; a container has its host's). On data-centre GPUs `apt-get install cuda-compat-{cuda}-0` and "
-            f"`export LD_LIBRARY_PATH=/usr/local/cuda-{cuda}.0/compat` do too"
+            f"install NVIDIA's driver {least} or newer on the host (`apt-get install cuda-drivers` from NVIDIA's "
+            f"repository) and reboot. On data-centre GPUs, you can instead run `apt-get install cuda-compat-{cuda}-0` "
+            f"and `export LD_LIBRARY_PATH=/usr/local/cuda-{cuda}.0/compat`"
         )
         yield Check("driver", "missing", f"{driver}; CUDA {cuda} needs {least} or newer", fix)
     else:
@@ -310,15 +312,17 @@ def check_driver(torch: str | None) -> Iterator[Check]:
     newest = max(device.capability or 0 for device in devices)
     if cuda >= 13 and 0 < newest < LEAST_CAPABILITY:
         detail = f"compute capability {newest}; CUDA {cuda} needs {LEAST_CAPABILITY} or newer"
-        yield Check("GPU", "missing", detail, "take a newer GPU, or `quorum install cpu` in an environment of its own")
+        yield Check("GPU", "missing", detail, "use a newer GPU, or run `quorum install cpu` in a separate environment")
     elif 0 < newest < BFLOAT16_CAPABILITY:
         detail = f"compute capability {newest}; bfloat16 needs {BFLOAT16_CAPABILITY} or newer"
         yield Check("GPU", "warn", detail, f"train with {FLOAT32_SETTINGS}")
 
 
 def _cuda_of_driver() -> int:
-    """Major version of CUDA that libcuda runs; 0 where there is none. It is newer than the driver's own where
-    cuda-compat comes first in LD_LIBRARY_PATH."""
+    """Return the major CUDA version that libcuda supports, or 0 if libcuda cannot be loaded.
+
+    The result can be newer than the driver's own version if cuda-compat comes first in LD_LIBRARY_PATH.
+    """
     version = ctypes.c_int()
     try:
         ctypes.CDLL("libcuda.so.1").cuDriverGetVersion(ctypes.byref(version))
@@ -327,19 +331,21 @@ def _cuda_of_driver() -> int:
     return version.value // 1000
 
 
-# ---- What a run takes of the machine
+# ---- Host requirements
 
 
 def check_compiler(device: Device) -> Check:
-    """On GPUs Triton compiles a module for Python, in C, as a machine's first token is drawn."""
+    """Check for a C compiler and Python's headers. On GPUs, Triton compiles a C extension at the first generation."""
     found = os.environ.get("CC") or shutil.which("gcc") or shutil.which("clang")
     if device == "cpu":
-        return Check("C compiler", "ok", f"{found}, not needed" if found else "none, and none needed")
-    headers = Path(sysconfig.get_path("include", "posix_prefix"))  # as Triton looks for them
+        return Check("C compiler", "ok", f"{found}, not needed" if found else "not installed, not needed")
+    headers = Path(sysconfig.get_path("include", "posix_prefix"))  # Triton looks for the headers here.
     lacks = ([] if found else ["no gcc or clang"]) + ([] if (headers / "Python.h").is_file() else ["no Python.h"])
     if lacks:
         fix = f"apt-get install gcc python{sys.version_info[0]}.{sys.version_info[1]}-dev"
-        return Check("C compiler", "missing", f"{' and '.join(lacks)}, which runs on GPUs need", fix)
+        return Check(
+            "C compiler", "missing", f"{' and '.join(lacks)}; GPU runs need a C compiler and Python's headers", fix
+        )
     return Check("C compiler", "ok", f"{found}, with {headers / 'Python.h'}")
 
 
@@ -347,8 +353,8 @@ def check_shared_memory() -> Check:
     if not Path("/dev/shm").is_dir():
         return Check("shared memory", "missing", "/dev/shm does not exist", "mount a tmpfs there")
     usage = shutil.disk_usage("/dev/shm")
-    detail = f"{usage.free / GIB:.1f} GiB free of {usage.total / GIB:.1f} in /dev/shm"
-    fix = "Ray keeps objects there: docker run --shm-size=4g, or remount it"
+    detail = f"{usage.free / GIB:.1f} GiB free of {usage.total / GIB:.1f} GiB in /dev/shm"
+    fix = "enlarge /dev/shm, which holds Ray's object store: use `docker run --shm-size=4g`, or remount it"
     return Check("shared memory", "ok" if usage.free >= 2 * GIB else "warn", detail, fix)
 
 
@@ -364,7 +370,7 @@ def check_temporary_directory() -> Check:
 
 
 def check_ports() -> Check:
-    """Actors, stores and samplers of a local run meet on the loopback interface."""
+    """Check the loopback interface, over which the processes of a local run communicate."""
     try:
         with socket.create_server(("127.0.0.1", 0)) as server:
             with socket.create_connection(server.getsockname(), timeout=5):
@@ -374,18 +380,18 @@ def check_ports() -> Check:
 
 
 def check_amounts() -> Iterator[Check]:
-    """Cores, memory, disk and files: little of them stops no run."""
+    """Check the cores, memory, disk space and open-file limit. Low amounts only produce warnings."""
     allowed, quota = len(os.sched_getaffinity(0)), _cpu_quota()
     detail = f"{min(allowed, quota or allowed):g} usable cores"
     detail += f" (container limit {quota:g} of {allowed})" if quota else ""
-    fix = "the demo's samplers and ranks share it: expect half the speed"
+    fix = "use at least 2 cores; on one core the demo runs at about half the speed"
     yield Check("CPU", _enough(usable_cores(), 2), detail, fix)
     total, available = memory_bytes()
-    fix = "the demo needs 10 GiB (3 a sampler, 1 a rank, 2 for Ray): end other programs or use fewer samplers"
-    detail = f"{available / GIB:.1f} GiB free of {total / GIB:.1f}"
+    fix = "close other programs or use fewer samplers; the demo needs 10 GiB (3 per sampler, 1 per rank, 2 for Ray)"
+    detail = f"{available / GIB:.1f} GiB free of {total / GIB:.1f} GiB"
     yield Check("memory", _enough(available, 10 * GIB), detail, fix)
     free = shutil.disk_usage(Path.cwd()).free
-    fix = "a checkpoint takes 14 bytes a parameter: free space or set run.dir"
+    fix = "free some space or set run.dir to another disk; a checkpoint takes 14 bytes per parameter"
     yield Check("disk", _enough(free, 5 * GIB), f"{free / GIB:.1f} GiB free in {Path.cwd()}", fix)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     yield Check("open files", _enough(soft, 1024), f"limit {soft}", f"ulimit -n {max(4096, min(hard, 65536))}")
@@ -396,13 +402,13 @@ def _enough(have: float, wanted: float) -> Status:
 
 
 def usable_cores() -> int:
-    """Whole cores that this process may use, the container's limit taken into account; at least 1."""
+    """Return the number of whole cores that this process may use within the container's limit, at least 1."""
     allowed = len(os.sched_getaffinity(0))
     return max(1, int(min(allowed, _cpu_quota() or allowed)))
 
 
 def _cpu_quota() -> float | None:
-    """CPUs that the container may use, from control groups version 2; None without a limit."""
+    """Return the container's CPU limit from cgroup v2, or None if there is no limit."""
     try:
         quota, period = Path("/sys/fs/cgroup/cpu.max").read_text().split()
     except (OSError, ValueError):
@@ -411,16 +417,15 @@ def _cpu_quota() -> float | None:
 
 
 BFLOAT16_FLAGS = frozenset({"avx512_bf16", "amx_bf16", "bf16", "svebf16"})
-"""Of x86 and of ARM: units that multiply bfloat16."""
+"""The x86 and ARM CPU flags that indicate hardware support for bfloat16 matrix products."""
 PROCESSOR = Path("/proc/cpuinfo")
-"""The kernel's description of it."""
 
 
 def has_bfloat16_units(description: str | None = None) -> bool:
-    """Whether matrix products in bfloat16 run on units made for them; otherwise they are emulated, slower than float32.
+    """Return whether the CPU multiplies bfloat16 matrices in hardware. Emulated bfloat16 is slower than float32.
 
     Args:
-        description: text of /proc/cpuinfo; None reads it. A machine without one counts as having them.
+        description: the text of /proc/cpuinfo. None reads the file. If there is no such file, the result is True.
     """
     if description is None:
         if not PROCESSOR.is_file():
@@ -432,7 +437,7 @@ def has_bfloat16_units(description: str | None = None) -> bool:
 
 
 def fast_dtype() -> str:
-    """The faster of the samplers' types on this processor."""
+    """Return the sampler dtype that is faster on this CPU."""
     return "bfloat16" if has_bfloat16_units() else "float32"
 
 
@@ -441,18 +446,20 @@ def fast_dtype() -> str:
 
 def describe_local_cluster() -> Check:
     gpus = len(cuda_devices())
-    detail = "a local run starts its own Ray: as many logical CPUs as its plan needs"
-    more = f"{gpus} GPU{'s' if gpus != 1 else ''} (--address asks another cluster)"
+    detail = "a local run starts its own Ray with as many logical CPUs as it needs"
+    more = f"{gpus} GPU{'s' if gpus != 1 else ''} (use --address to check another cluster)"
     return Check("Ray cluster", "ok", f"{detail}, {more}")
 
 
 def check_cluster(address: str, seconds: float = 60) -> Check:
-    """What a running cluster has, and has free."""
+    """Report the total and free resources of a running Ray cluster."""
     asked = "[ray.cluster_resources(), ray.available_resources(), len(ray.nodes())]"
     try:
         total, free, num_nodes = ask_cluster(address, asked, seconds)
     except ResourceError as error:
-        fix = "see `ray status` there; with `ray start`, clients need RAY_AUTH_MODE=token"
+        fix = (
+            "run `ray status` on the head node; clients of a cluster started with `ray start` need RAY_AUTH_MODE=token"
+        )
         return Check("Ray cluster", "missing", str(error), fix)
     counts = [f"{free.get(kind, 0):g} of {total.get(kind, 0):g} {kind}s free" for kind in ("CPU", "GPU")]
     return Check("Ray cluster", "ok", f"{address}: {num_nodes} nodes, {', '.join(counts)}")

@@ -1,1 +1,1 @@
-"""What a run needs and how fast it may go, worked out from its configuration and the model's config.json alone."""
+"""Estimates a run's memory and speed from its configuration and the model's config.json alone."""

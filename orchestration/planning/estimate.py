@@ -1,4 +1,4 @@
-"""What a step takes: rates of samplers and ranks, the fastest split of the GPUs, and the whole plan as text."""
+"""Estimates the time of a training step, finds the fastest split of the GPUs, and formats the plan."""
 
 from __future__ import annotations
 
@@ -40,46 +40,46 @@ from quorum.orchestration.planning.remedies import (
 from quorum.orchestration.planning.shape import ModelShape
 
 DECODE_SHARE = 0.6
-"""Of the memory's bandwidth that decoding is taken to reach."""
+"""The fraction of the GPU's memory bandwidth that decoding is assumed to reach."""
 PREFILL_SHARE = 0.5
-"""Of the peak that computing prompts is taken to reach."""
+"""The fraction of the GPU's peak FLOPS that prefill is assumed to reach."""
 LEARNER_SHARE = 0.4
-"""Of the peak that an update is taken to reach, in 6 operations per parameter and token."""
+"""The fraction of the GPU's peak FLOPS that an update is assumed to reach."""
 FP8_SPEEDUP = 2.0
 """The best case for FP8 samplers: weights are read and multiplied twice as fast. The KV cache is unchanged."""
 NETWORK = 50e9
-"""Bytes per second between nodes: 400 Gbit/s per device."""
+"""The assumed bandwidth between nodes in bytes per second (400 Gbit/s per GPU)."""
 TENSOR_SECONDS = 0.7e-3
-"""That vLLM takes to load a published tensor, whatever its size: measured on a CPU, with a mixture's experts."""
+"""The fixed time that vLLM needs to load one tensor of any size. It was measured on a CPU with an MoE model."""
 PUBLISH_SECONDS = 0.1
-"""Of calls to ranks and engines, for each version. An assumption."""
+"""The assumed time of the remote calls to ranks and engines in each weight sync."""
 
 
 class Rates(Section):
-    """Of one sampler and one rank."""
+    """The throughput of one sampler and of one learner rank."""
 
     sampler_tokens_per_second: Annotated[float, Field(gt=0, allow_inf_nan=False)]
-    """Completion tokens of one sampler, with all its workers, while it is busy."""
+    """Completion tokens that one busy sampler generates per second, over all its tensor-parallel workers."""
     learner_tokens_per_second: Annotated[float, Field(gt=0, allow_inf_nan=False)]
-    """Trained completion tokens of one rank."""
+    """Completion tokens that one rank trains on per second."""
     mean_completion_tokens: Annotated[float, Field(gt=0, allow_inf_nan=False)]
     sync_seconds: Annotated[float, Field(ge=0, allow_inf_nan=False)] | None = None
-    """Of one version; None: estimated from its bytes."""
+    """The time of one weight sync. If None, it is estimated from the size of the weights."""
     source: str = "given"
-    """Where they come from, in words."""
+    """A description of where the rates come from, printed in the plan."""
 
 
-# ---- Estimated from a data sheet: a bound, times a share that such work is taken to reach. Nothing is measured.
+# ---- Rates estimated from a data sheet: a hardware limit times an assumed efficiency. Nothing here is measured.
 
 
 def estimated(config: RunConfig, shape: ModelShape, hardware: Hardware, mean: float) -> Rates:
-    """Of completions with that mean length.
+    """Estimate the rates from the GPU's data sheet, for completions of `mean` tokens on average.
 
-    A pass of decoding reads the weights once and the keys and values of every running completion; an update computes
-    6 operations per parameter and token (2 forward, 4 backward; arXiv 2001.08361), and its other passes.
+    A decoding pass reads the weights once, plus the KV cache of every running completion. An update takes 6 FLOPs per
+    parameter and token (2 forward, 4 backward; arXiv 2001.08361), plus any extra forward passes.
     """
     device, rollout, prompt = hardware.device, config.rollout, config.data.max_prompt_tokens / 2
-    assert device is not None, "times need a data sheet"
+    assert device is not None, "Time estimates need the GPU's data sheet."
     workers, width = rollout.tensor_parallel_size, FLOAT if rollout.dtype == "float32" else HALF
     sampler = sampler_memory(config, shape, device_bytes=hardware.gpu_bytes, mean_completion_tokens=mean)
     asked = (1 + rollout.max_off_policy_steps) * rollout.prompts_per_step * rollout.completions_per_prompt
@@ -94,8 +94,8 @@ def estimated(config: RunConfig, shape: ModelShape, hardware: Hardware, mean: fl
         sampler_tokens_per_second=mean / (mean * decoding / running + prefill),
         learner_tokens_per_second=LEARNER_SHARE * device.flops / learner_flops_per_token(config, shape, mean),
         mean_completion_tokens=mean,
-        source=f"estimated from the data sheet of {device.name}: decoding at {DECODE_SHARE:.0%} of the memory's "
-        f"bandwidth with {running:,} completions at once, updates at {LEARNER_SHARE:.0%} of the peak",
+        source=f"estimated from the data sheet of {device.name}: decoding at {DECODE_SHARE:.0%} of the memory bandwidth "
+        f"with {running:,} concurrent completions, updates at {LEARNER_SHARE:.0%} of peak FLOPS",
     )
 
 
@@ -104,10 +104,11 @@ def _is_fp8(config: RunConfig) -> bool:
 
 
 def learner_flops_per_token(config: RunConfig, shape: ModelShape, mean: float) -> float:
-    """Operations per trained completion token, its share of the prompt included.
+    """Return the FLOPs per trained completion token, including that token's part of the prompt.
 
-    Forward passes of 2 operations per parameter: update 1 + 2 backward, 1 more with checkpointing, and one per pass of
-    reference, of the policy before the update, or critic (whose update costs as much as the policy's).
+    The cost is counted in forward passes of 2 FLOPs per parameter. An update costs three (the backward pass counts as
+    two), or four with gradient checkpointing. The reference model, the old policy and the critic each add one. The
+    critic's update costs as much as the policy's.
     """
     section = config.learner
     passes = 3.0 + section.gradient_checkpointing - bool(section.lora.rank)  # frozen weights have no gradients
@@ -115,18 +116,18 @@ def learner_flops_per_token(config: RunConfig, shape: ModelShape, mean: float) -
         passes = 2 * passes + 1
     passes = passes * section.epochs_per_step + needs_reference(section.kl) + config.has_policy_pass
     tokens = config.data.max_prompt_tokens / 2 + mean
-    # Scores and values: 4 operations per query element and token before it, half of the sequence in the mean.
+    # Attention costs 4 FLOPs per query element and preceding token. On average, half of the sequence precedes.
     return passes * (2 * shape.num_active + 2 * shape.layers * shape.query_size * tokens) * tokens / mean
 
 
 def sync_seconds(config: RunConfig, shape: ModelShape, hardware: Hardware) -> float:
-    """Of one version, from its bytes and from what each tensor costs whatever its size.
+    """Estimate the time of one weight sync from the bytes sent and a fixed cost per tensor.
 
-    Ranks gather each bucket on their GPUs while the one before it is broadcast; the slower of both counts. On shared
-    GPUs nothing is broadcast, but what the learner lets wait on the host goes there and back.
+    The ranks gather one bucket while the previous one is broadcast, so the slower of the two determines the time.
+    Colocated runs broadcast nothing, but the learner's offloaded state moves to the host and back.
     """
     device, colocate, num_ranks = hardware.device, config.cluster.colocate, config.learner.num_ranks
-    assert device is not None, "times need a data sheet"
+    assert device is not None, "Time estimates need the GPU's data sheet."
     whole = (FLOAT if config.rollout.dtype == "float32" else HALF) * shape.num_parameters
     if config.learner.lora.rank and config.sync.lora == "adapters":
         whole = FLOAT * shape.adapter_parameters(config.learner.lora)
@@ -136,14 +137,14 @@ def sync_seconds(config: RunConfig, shape: ModelShape, hardware: Hardware) -> fl
     return sent / link + PUBLISH_SECONDS + TENSOR_SECONDS * shape.num_published + offloading
 
 
-# ---- Measured
+# ---- Measured rates
 
 
 def read_rates(source: str) -> Rates:
-    """From a JSON file of the fields of `Rates`, or a run's metrics.
+    """Read rates from a JSON file with the fields of `Rates`, or from a run's metrics.
 
     Raises:
-        ConfigError: neither, or something is missing in it.
+        ConfigError: the source is neither of these, or a value is missing.
     """
     path = Path(source)
     if not path.is_file():
@@ -158,7 +159,7 @@ def read_rates(source: str) -> Rates:
 
 
 def rates_of_run(path: Path) -> Rates:
-    """Medians over a run's steps but the first. Tokens per second of the samplers' busy time, where that is known.
+    """Return a run's median rates, leaving out its first step. Sampler rates exclude idle time if it was recorded.
 
     Raises:
         ConfigError: the run has too few steps.
@@ -170,7 +171,8 @@ def rates_of_run(path: Path) -> Rates:
     rows = [row for row in rows[1:] if row.get("rollout/tokens_per_second") and row.get("learn/tokens_per_second")]
     if not rows:
         raise ConfigError(
-            f"--rates {path}: the run has no step after its first with rollout and learning; let it go on"
+            f"--rates {path}: the run has no step after its first with both generation and training. Train it for at "
+            "least two steps."
         )
     config = read_config(path)
     overlaps = config.rollout.max_off_policy_steps > 0
@@ -184,7 +186,7 @@ def rates_of_run(path: Path) -> Rates:
 
 
 def busy_rate(row: dict[str, Any], *, overlaps: bool) -> float:
-    """Of one sampler: tokens over the seconds in which samplers had work."""
+    """Return one sampler's tokens per second of busy time, from the metrics of one step."""
     counted = row["time/step_seconds" if overlaps else "time/rollout_seconds"]
     tokens, idle = row["rollout/tokens_per_second"] * counted, row.get("rollout/idle_share")
     busy = counted if idle is None else row["time/step_seconds"] * max(1e-3, 1.0 - idle)
@@ -194,7 +196,7 @@ def busy_rate(row: dict[str, Any], *, overlaps: bool) -> float:
 # ---- Steps and splits
 
 MEAN_SHARE = 0.5
-"""Mean length of a completion over the longest, where nothing is known."""
+"""The assumed mean completion length as a fraction of the maximum, if no measurement is available."""
 OVERLAPPED = {
     "cluster.colocate": False,
     "rollout.max_off_policy_steps": 1,
@@ -202,40 +204,40 @@ OVERLAPPED = {
     "sync.kv_cache": "keep",
 }
 MUCH_FASTER = 4 / 3
-"""Times as fast, from which on another layout is told of."""
+"""The speedup from which a faster layout is suggested before a run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
-    """One step as it is expected to go."""
+    """The GPU split and the estimated times of one training step."""
 
     num_samplers: int
     num_ranks: int
     gpus: int
-    """Used; those left over are paid for and idle."""
+    """The number of GPUs in use. The cost also includes idle GPUs."""
     rollout_seconds: float
     learn_seconds: float
     sync_seconds: float
     overlaps: bool
-    """Whether samplers go on while the learner works."""
+    """Whether training is asynchronous, so that the samplers generate while the learner trains."""
 
     @property
     def seconds(self) -> float:
-        """Strict: one after another. Overlapped: the slower of the two, and the transfer."""
+        """The step time: weight sync plus the sum (synchronous) or maximum (asynchronous) of rollout and update."""
         sides = self.rollout_seconds, self.learn_seconds
         return (max(sides) if self.overlaps else sum(sides)) + self.sync_seconds
 
     @property
     def limited_by(self) -> str:
-        """Which side takes longer."""
+        """The slower side, "samplers" or "learner"."""
         return "samplers" if self.rollout_seconds >= self.learn_seconds else "learner"
 
 
 def expected_step(config: RunConfig, rates: Rates, sync: float) -> Step:
-    """Of a run's samplers and ranks.
+    """Estimate a step for the configured numbers of samplers and ranks.
 
-    Rollout is the step's tokens over the samplers' rate: the tail, in which only the longest completions run, is in it
-    only as far as it is in the rate. Votes go on beside the rollout and are left out.
+    The rollout time is the step's tokens divided by the samplers' total rate. The wait for the longest completions is
+    included only as far as the rate reflects it. Voting overlaps with generation and is ignored.
     """
     rollout, num_ranks = config.rollout, config.learner.num_ranks
     tokens = rollout.prompts_per_step * rollout.completions_per_prompt * rates.mean_completion_tokens
@@ -253,12 +255,14 @@ def expected_step(config: RunConfig, rates: Rates, sync: float) -> Step:
 
 
 Layout = tuple[dict[str, Any], Step]
-"""Settings, and a step with them."""
+"""A set of overrides and the estimated step that results from them."""
 
 
 def splits(config: RunConfig, most_gpus: int, gpus_per_node: int) -> Iterator[tuple[int, int]]:
-    """(samplers, ranks) that use the GPUs a teacher leaves: a sampler's workers on one node, ranks in whole parts of a
-    sequence."""
+    """Yield each (samplers, ranks) split of the GPUs that a teacher model does not use.
+
+    A sampler's workers must fit on one node. The number of ranks is a multiple of the sequence parallel size.
+    """
     most_gpus -= teacher_gpus(config)
     workers, part = config.rollout.tensor_parallel_size, config.learner.sequence_parallel_size
     if config.cluster.colocate:
@@ -275,14 +279,14 @@ def splits(config: RunConfig, most_gpus: int, gpus_per_node: int) -> Iterator[tu
 
 @dataclass(frozen=True, slots=True)
 class Planner:
-    """Of one model on the same GPUs: steps of configurations, and the fastest of them."""
+    """Estimates step times for one model on fixed hardware, and searches for the fastest configuration."""
 
     shape: ModelShape
     hardware: Hardware
     given: Rates | None = None
-    """Measured; None: estimated from the data sheet."""
+    """Measured rates. If None, the rates are estimated from the GPU's data sheet."""
     mean_tokens: float | None = None
-    """Expected mean length of a completion; None: that of the rates, or half of the longest."""
+    """The expected mean completion length. If None, the measured mean or half of the maximum length is used."""
 
     def rates(self, config: RunConfig) -> Rates:
         if self.given is not None:
@@ -293,25 +297,25 @@ class Planner:
         return estimated(config, self.shape, self.hardware, mean)
 
     def step(self, config: RunConfig) -> Step:
-        """As it is configured."""
+        """Estimate a step of exactly this configuration."""
         return expected_step(config, self.rates(config), sync_seconds(config, self.shape, self.hardware))
 
     def best_split(self, config: RunConfig) -> Step | None:
-        """The split with the shortest step among those that fit; of equals the one with fewer ranks."""
+        """Return the fastest split into samplers and ranks that fits in memory. Ties go to fewer ranks."""
         most = config.rollout.prompts_per_step * config.rollout.completions_per_prompt
         candidates = [
             changed(config, {"rollout.num_samplers": samplers, "rollout.fleet": (), "learner.num_ranks": ranks})
             for samplers, ranks in splits(config, self.hardware.gpus, self.hardware.gpus_per_node)
             if ranks <= most
         ]
-        # A rank's memory falls with their number.
+        # More ranks need less memory each, so a binary search finds the first split that fits.
         fits = bisect_left(candidates, True, key=lambda one: not what_is_too_large(one, self.shape, self.hardware))
         return min(map(self.step, candidates[fits:]), key=lambda one: (one.seconds, one.num_ranks), default=None)
 
     def fastest_layout(self, config: RunConfig) -> Layout | None:
-        """Of those that fit and leave the run's history as it is; None where none does.
+        """Return the fastest layout that fits and keeps the run's training schedule, or None if none fits.
 
-        Rates that were measured are of samplers as wide as the run's: with them no other width is tried.
+        Measured rates hold for one tensor parallel size, so no other size is tried with them.
         """
         found, width = [], config.rollout.tensor_parallel_size
         for values in layouts(config, self.shape, self.hardware.gpus):
@@ -323,7 +327,7 @@ class Planner:
         return min(found, key=lambda one: one[1].seconds, default=None)
 
     def overlapped(self, config: RunConfig) -> Layout | None:
-        """Steps that overlap, with the best split; None where they do already, or cannot."""
+        """Return the best asynchronous layout, or None if the run is already asynchronous or cannot be."""
         is_strict = not config.rollout.max_off_policy_steps
         best = self.best_split(changed(config, OVERLAPPED)) if is_strict else None
         if best is None:
@@ -333,12 +337,14 @@ class Planner:
 
 
 def faster_layout(config: RunConfig, shape: ModelShape, hardware: Hardware) -> str | None:
-    """A sentence where another layout of the same GPUs, of the same history, would take much less time."""
+    """Return a note if another layout of the same GPUs is much faster with the same training schedule."""
     planner = Planner(shape, hardware)
     best, now = None if config.rollout.fleet else planner.fastest_layout(config), planner.step(config).seconds
     if best is None or now < MUCH_FASTER * best[1].seconds:
         return None
-    return f"by `quorum plan` a step takes about {now:.0f} s, and {best[1].seconds:.0f} with {named(config, best[0])}"
+    return (
+        f"`quorum plan` estimates {now:.0f} s per step, but only {best[1].seconds:.0f} s with {named(config, best[0])}"
+    )
 
 
 def fp8_note(config: RunConfig, planner: Planner) -> str | None:
@@ -357,12 +363,12 @@ def fp8_note(config: RunConfig, planner: Planner) -> str | None:
     )
 
 
-# ---- A whole plan
+# ---- The complete plan
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Estimate:
-    """The plan: memory of both sides, whether it fits, what to change, the split of the GPUs and what a step takes."""
+    """The result of `quorum plan`: memory use, problems with their fixes, and step times for several GPU splits."""
 
     config: RunConfig
     shape: ModelShape
@@ -372,11 +378,11 @@ class Estimate:
     rates: Rates
     configured: Step
     recommended: Step | None
-    """None where no split fits."""
+    """The fastest split that fits, or None if no split fits."""
     problems: tuple[str, ...]
-    """What does not fit, and what to change."""
+    """One message for each thing that does not fit, with its fix."""
     alternatives: tuple[tuple[str, Step], ...]
-    """(settings, step) of faster ways to use the same GPUs."""
+    """Faster ways to use the same GPUs, as pairs of overrides and the resulting step."""
 
     fp8_note: str | None = None
 
@@ -389,23 +395,24 @@ class Estimate:
         return host_bytes_per_node(self.config, self.shape, self.hardware.gpu_bytes, self.hardware.gpus_per_node)
 
     def gpu_hours(self, step: Step) -> float:
-        """Of one step, idle GPUs included."""
+        """Return the GPU-hours of one step, including idle GPUs."""
         return self.hardware.gpus * step.seconds / 3600
 
 
 def make_estimate(config: RunConfig, planner: Planner) -> Estimate:
-    """Plan a run."""
+    """Estimate the memory and step time of a run, and search for faster layouts."""
     shape, hardware = planner.shape, planner.hardware
     rates, configured, recommended = planner.rates(config), planner.step(config), planner.best_split(config)
     problems = [refusal(config, shape, hardware)]
     if configured.gpus > hardware.gpus:
         problems.append(
-            f"the configuration takes {configured.gpus} GPUs of {hardware.gpus} that are there; see the split below"
+            f"The configuration needs {configured.gpus} GPUs, but only {hardware.gpus} are available. Use the "
+            "recommended split or raise --gpus."
         )
     if (workers := config.rollout.tensor_parallel_size) > hardware.gpus_per_node:
         problems.append(
-            f"rollout.tensor_parallel_size {workers} is above the {hardware.gpus_per_node} GPUs of a node, which the "
-            "workers of one sampler share: lower it, or raise --gpus-per-node"
+            f"rollout.tensor_parallel_size is {workers}, but a sampler must fit on one node, which has "
+            f"{hardware.gpus_per_node} GPUs. Lower it or raise --gpus-per-node."
         )
     others = [other for other in (planner.fastest_layout(config), planner.overlapped(config)) if other is not None]
     longest = math.inf if recommended is None else recommended.seconds
@@ -426,11 +433,11 @@ def make_estimate(config: RunConfig, planner: Planner) -> Estimate:
     )
 
 
-# ---- As text, and as JSON
+# ---- Text and JSON output
 
 
 def render(plan: Estimate) -> str:
-    """Lines for a terminal; GB are 10^9 bytes."""
+    """Format the plan for a terminal. One GB is 10^9 bytes."""
     lines = [*_model(plan), "", *_learner(plan), "", *_sampler(plan), "", *_steps(plan)]
     if note := plan.fp8_note:
         lines += ["", note]
@@ -440,15 +447,15 @@ def render(plan: Estimate) -> str:
 
 
 def _number(value: float) -> str:
-    """With two decimals, or two digits that count where it is small."""
+    """Format a number with two decimals, or with two significant digits if it is below 0.1."""
     return f"{value:,.2f}" if value >= 0.1 or not value else f"{value:.2g}"
 
 
 def _model(plan: Estimate) -> Iterator[str]:
     shape, hardware = plan.shape, plan.hardware
     yield (
-        f"{shape.name}: {_number(shape.num_parameters / 1e9)} B parameters, {shape.layers} layers of {shape.hidden}, "
-        f"vocabulary {shape.vocabulary:,}"
+        f"{shape.name}: {_number(shape.num_parameters / 1e9)} B parameters, {shape.layers} layers, hidden size "
+        f"{shape.hidden}, vocabulary {shape.vocabulary:,}"
     )
     yield f"{hardware.gpus} GPUs of {hardware.gpu_bytes / GB:.0f} GB, {hardware.gpus_per_node} per node"
 
@@ -462,7 +469,7 @@ def _learner(plan: Estimate) -> Iterator[str]:
     offload = f", offload {section.offload}" if section.offload != "none" else ""
     yield f"learner rank (1 of {section.num_ranks}, ZeRO-{section.stage}{offload}, {section.precision})"
     for part in memory.parts:
-        when = "" if part.phase == "always" else f"while in {part.phase}"
+        when = "" if part.phase == "always" else f"phase: {part.phase}"
         yield _size(part.name, part.num_bytes, f"{'host  ' if part.place == 'host' else ''}{when}")
     peak = learner_gpu_bytes(plan.config, plan.shape)
     if sleeping := peak - memory.peak("device"):
@@ -474,18 +481,19 @@ def _learner(plan: Estimate) -> Iterator[str]:
     yield _size("peak on the host, all ranks of a node", plan.host_bytes_per_node)
     if not section.lora.rank:
         one = checkpoint_bytes(plan.config, plan.shape.num_parameters)
-        yield _size("a checkpoint on disk", one, f"up to {most_checkpoints(plan.config)} at once")
+        yield _size("a checkpoint on disk", one, f"up to {most_checkpoints(plan.config)} on disk at once")
 
 
 def _sampler(plan: Estimate) -> Iterator[str]:
     sampler = plan.sampler
-    yield f"sampler's worker (1 of {plan.config.rollout.tensor_parallel_size})"
+    yield f"sampler worker (1 of {plan.config.rollout.tensor_parallel_size})"
     yield from (_size(part.name, part.num_bytes) for part in sampler.memory.parts)
-    yield _size("limit of the engine", sampler.limit_bytes)
-    yield f"  {sampler.kv_bytes_per_token / 1e3:.1f} kB per token, {sampler.cached_tokens:,} tokens in the cache"
+    yield _size("engine memory limit", sampler.limit_bytes)
+    yield f"  KV cache: {sampler.kv_bytes_per_token / 1e3:.1f} kB per token, {sampler.cached_tokens:,} tokens"
     yield (
-        f"  {sampler.concurrent_full:,} completions at once of the full {plan.config.max_model_len:,} tokens, "
-        f"{sampler.concurrent_mean:,} at the mean of {plan.rates.mean_completion_tokens:,.0f}"
+        f"  concurrent completions: {sampler.concurrent_full:,} at the maximum length of "
+        f"{plan.config.max_model_len:,} tokens, {sampler.concurrent_mean:,} at the mean length of "
+        f"{plan.rates.mean_completion_tokens:,.0f}"
     )
 
 
@@ -505,7 +513,7 @@ def _steps(plan: Estimate) -> Iterator[str]:
         yield _step_line(plan, "recommended", best)
         shared = "cluster.colocate=true " if plan.config.cluster.colocate else ""
         settings = f"{shared}rollout.num_samplers={best.num_samplers} learner.num_ranks={best.num_ranks}"
-        yield f"  that is {settings}, samplers of {plan.config.rollout.tensor_parallel_size} GPUs"
+        yield f"  with {settings} (GPUs per sampler: {plan.config.rollout.tensor_parallel_size})"
     for settings, step in plan.alternatives:
         yield _step_line(plan, "or", step)
         yield f"  with {settings}"
@@ -518,12 +526,12 @@ def _step_line(plan: Estimate, name: str, step: Step) -> str:
     return (
         f"  {name:<11}{step.num_samplers:>11}{step.num_ranks:>7}{step.gpus:>6}"
         + "".join(f"{_number(one)}s".rjust(10) for one in seconds)
-        + f"  {hours:.3f}{cost}  slower: {step.limited_by}, {'side by side' if step.overlaps else 'in turn'}"
+        + f"  {hours:.3f}{cost}  slower: {step.limited_by}, {'asynchronous' if step.overlaps else 'synchronous'}"
     )
 
 
 def as_json(plan: Estimate) -> dict[str, Any]:
-    """Everything, in bytes and seconds."""
+    """Return the plan as JSON-compatible values, with sizes in bytes and times in seconds."""
     sampler, learner = plan.sampler, plan.learner
     counts = ("kv_bytes_per_token", "cached_tokens", "concurrent_full", "concurrent_mean")
     return {

@@ -1,4 +1,4 @@
-"""Memory that a run takes on its devices, worked out from configuration and model: learner ranks and samplers."""
+"""Estimates the memory of a learner rank, a weight transfer and a checkpoint from the model and configuration."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from quorum.orchestration.planning.shape import ModelShape
 from quorum.voting.rules import make_rule
 
 FLOAT, HALF = 4, 2
-"""Bytes."""
+"""Bytes per element in float32 and in 16-bit precision."""
 GIB = 2**30
 
 Place = Literal["device", "host"]
@@ -41,7 +41,7 @@ PHASES = {
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One reason for memory."""
+    """One allocation in a memory estimate, such as the weights or the activations."""
 
     name: str
     num_bytes: float
@@ -51,17 +51,17 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class Memory:
-    """All parts of one process."""
+    """The memory estimate of one process, as a list of allocations."""
 
     parts: tuple[Part, ...]
 
     @classmethod
     def of(cls, parts: Iterable[Part]) -> Memory:
-        """Parts without those of no bytes."""
+        """Build an estimate from `parts`, dropping the empty ones."""
         return cls(tuple(part for part in parts if part.num_bytes > 0))
 
     def at_peak(self, *places: Place) -> tuple[str, list[Part]]:
-        """The phase that takes most, and what is there then. On a CPU device and host are the same memory."""
+        """Return the phase with the highest memory use in `places`, and its parts. For CPU runs, pass both places."""
         there = {
             phase: [part for part in self.parts if part.place in places and part.phase in phases]
             for phase, phases in PHASES.items()
@@ -69,11 +69,11 @@ class Memory:
         return max(there.items(), key=lambda one: _total(one[1]))
 
     def peak(self, *places: Place) -> float:
-        """Bytes in the phase that takes most."""
+        """Return the bytes in `places` during the phase with the highest memory use."""
         return _total(self.at_peak(*places)[1])
 
     def without(self, *names: str) -> Memory:
-        """All but the parts of these names."""
+        """Return a copy without the parts that have these names."""
         return Memory(tuple(part for part in self.parts if part.name not in names))
 
     def during(self, phase: Phase) -> float:
@@ -81,7 +81,7 @@ class Memory:
         return _total(part for part in self.parts if part.place == "device" and part.phase == phase)
 
     def named(self, name: str) -> float:
-        """Bytes of all parts of one name."""
+        """Return the total bytes of the parts with this name."""
         return _total(part for part in self.parts if part.name == name)
 
 
@@ -89,26 +89,26 @@ def _total(parts: Iterable[Part]) -> float:
     return sum(part.num_bytes for part in parts)
 
 
-# ---- What a micro-batch keeps for its backward pass, by the operations of a Llama-like layer as the learner runs them.
+# ---- Activation memory of one micro-batch, for a Llama-like layer as the learner runs it.
 #
-# Counted per token are the tensors that autograd saves (arXiv 2205.05198 counts those of a GPT layer alike), with the
-# learner's own RMSNorm, rotary embedding and packed attention. Attention keeps no scores: it is a fused kernel.
+# The estimate counts the tensors that autograd saves per token, as arXiv 2205.05198 does for a GPT layer. It assumes
+# the learner's own RMSNorm, rotary embedding and packed attention. Attention is a fused kernel and saves no scores.
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """The largest micro-batch of a rank."""
+    """The token counts of a rank's largest micro-batch."""
 
     num_tokens: int
-    """That are computed."""
+    """The number of tokens that pass through the model."""
     num_completion_tokens: int
-    """Of them, those whose logits are computed."""
+    """The number of those tokens for which logits are computed."""
     num_repeated_tokens: int = 0
-    """Prompt tokens of completions that share theirs: keys and values alone are copied."""
+    """Prompt tokens that are shared between completions. Only their keys and values are copied."""
 
 
 def full_load(config: RunConfig, device: str) -> Load:
-    """A micro-batch as large as the configuration allows, of completions of the longest length after such prompts."""
+    """Return the largest micro-batch that the configuration allows, with prompts and completions of maximum length."""
     section = config.learner
     prompt, completion = config.data.max_prompt_tokens, config.rollout.max_completion_tokens
     longest, part = prompt + completion, section.sequence_parallel_size
@@ -121,19 +121,22 @@ def full_load(config: RunConfig, device: str) -> Load:
 
 
 def _kind(section: LearnerSection) -> str:
-    """float32; bfloat16: weights and activations; autocast: float32 weights, matrix products in bfloat16."""
+    """Return the precision mode: "float32", "bfloat16", or "autocast" (float32 weights, bfloat16 matrix products)."""
     if section.precision != "bfloat16":
         return "float32"
     return "bfloat16" if section.stage >= 2 else "autocast"
 
 
 def _layer_bytes(shape: ModelShape, kind: str, on_gpu: bool) -> float:
-    """Saved per token by one decoder layer.
+    """Return the bytes per token that one decoder layer saves for the backward pass.
 
-    The residual stream is x, its norm y. float32: x and y at both norms, on a CPU the normalised value too; rotated
-    queries, keys, values, the attention's output and log-sum-exp, that output again where the packed runs are joined
-    (on a CPU); gate, its SiLU, up and their product. bfloat16 has the model's own norm, which keeps a float32 copy of x
-    and its normalised value. Autocast keeps x in float32 and one bfloat16 copy of y per matrix product.
+    In float32, each of the two norms saves its input and output, and on a CPU also the normalized value. Attention
+    saves the rotated queries and keys, the values, its output and the log-sum-exp. On a CPU it saves the output twice,
+    because the packed sequences are concatenated. The MLP saves the gate, its SiLU, the up projection and their
+    product.
+
+    In bfloat16, the model's own norm saves a float32 copy of its input, and the normalized value. With autocast, a norm
+    saves its float32 input, and each matrix product saves a bfloat16 copy of the norm's output.
     """
     size = FLOAT if kind == "float32" else HALF
     outputs = 1 if on_gpu else 2
@@ -147,8 +150,7 @@ def _layer_bytes(shape: ModelShape, kind: str, on_gpu: bool) -> float:
 
 
 def activations(section: LearnerSection, shape: ModelShape, load: Load, *, on_gpu: bool) -> Iterator[Part]:
-    """Of one micro-batch on one rank: kept for the backward pass, and what comes beside it at the end of the forward
-    pass and while one layer's gradient is computed."""
+    """Yield the activation memory of one micro-batch: saved tensors, and the temporary peak of each pass."""
     kind, tokens = _kind(section), load.num_tokens
     size, inner = HALF if kind == "bfloat16" else FLOAT, FLOAT if kind == "float32" else HALF
     copies = 2 * inner * shape.kv_size * load.num_repeated_tokens
@@ -156,64 +158,65 @@ def activations(section: LearnerSection, shape: ModelShape, load: Load, *, on_gp
     mlp = (2 * inner * shape.intermediate + size * shape.hidden) * tokens
     backward = float(max(mlp, 2 * inner * (shape.query_size + shape.kv_size) * tokens + copies))
     kept, forward = shape.layers * layer, 0.0
-    if section.gradient_checkpointing:  # a layer lets go of its own again, and computes them once more
+    if section.gradient_checkpointing:  # Each layer frees its activations and recomputes them in the backward pass.
         kept, forward, backward = shape.layers * size * shape.hidden * tokens, backward, backward + layer
     kept += size * shape.hidden * (3 * tokens + load.num_completion_tokens)
     scoring, again = _logits(shape, load.num_completion_tokens, inner, on_gpu)
     yield Part("activations kept", kept, phase="passes")
     yield Part("logits or one layer's forward pass", max(forward, scoring), phase="forward")
-    # Logits are let go of before the gradient reaches the layers; in chunks they are computed again there.
+    # Logits are freed before the gradient reaches the layers. Chunked logits are recomputed in the backward pass.
     yield Part("logits or one layer's gradients", max(backward, again), phase="backward")
 
 
 def _logits(shape: ModelShape, num_tokens: int, inner: int, on_gpu: bool) -> tuple[float, float]:
-    """While they are scored, and in the backward pass."""
+    """Return the bytes of the logits while log-probabilities are computed, and during the backward pass."""
     device = DEVICES["cuda" if on_gpu else "cpu"]
     chunk = max(1, device.max_logits // shape.vocabulary)
     num_chunks = -(-num_tokens // chunk)
     width = FLOAT * shape.vocabulary * -(-num_tokens // max(1, num_chunks))
-    logits = width + (width / 2 if inner == HALF else 0)  # scored in their own memory; in half precision a copy first
+    # Logits are scored in place. Half-precision logits are first copied to float32.
+    logits = width + (width / 2 if inner == HALF else 0)
     scoring = logits + 2 * min(width, FLOAT * device.max_scored)
     return scoring, scoring if num_chunks > 1 else logits
 
 
-# ---- Memory of a learner rank: what ZeRO partitions (arXiv 1910.02054), what it does not, and a micro-batch beside it.
+# ---- Memory of a learner rank: the state that ZeRO shards (arXiv 1910.02054), unsharded state and one micro-batch.
 
 LIVE_ELEMENTS = 1_000_000_000
-"""DeepSpeed's stage3_max_live_parameters: so many gathered parameters ZeRO-3 keeps for their next use."""
+"""DeepSpeed's stage3_max_live_parameters: the number of gathered parameters that ZeRO-3 keeps for reuse."""
 PREFETCH_ELEMENTS = 50_000_000
-"""DeepSpeed's stage3_prefetch_bucket_size: so many are gathered in one buffer, out of which they are copied."""
+"""DeepSpeed's stage3_prefetch_bucket_size: the number of parameters that ZeRO-3 prefetches into one buffer."""
 
 BUCKETS = "reduction buckets"
 
 
 @dataclass(frozen=True, slots=True)
 class _Sharded:
-    """A model that learns, on one of its ranks."""
+    """One rank's shard of a trained model (the policy or the critic)."""
 
     section: LearnerSection
     trained: int
-    """Parameters with gradients."""
+    """The number of trainable parameters in the whole model."""
     frozen: int = 0
 
     @property
     def weight(self) -> int:
-        """Bytes of one weight."""
+        """The number of bytes per parameter."""
         return HALF if self.section.precision == "bfloat16" and self.section.stage >= 2 else FLOAT
 
     @property
     def weight_share(self) -> float:
-        """Of the parameters, those that a rank holds between uses."""
+        """The fraction of the parameters that a rank holds when none are gathered."""
         return 1 / self.section.num_ranks if self.section.stage == 3 else 1.0
 
     @property
     def is_reduced_late(self) -> bool:
-        """Gradients are whole on each rank, and reduced at once after the passes: at stage 1, and at 2 if small."""
+        """Whether each rank accumulates full gradients and reduces them once: at stage 1, and at stage 2 if small."""
         is_small = self.section.precision == "float32" and FLOAT * self.trained <= MAX_COALESCED_BYTES
         return self.section.stage == 1 or (self.section.stage == 2 and is_small)
 
     def state(self) -> Iterator[Part]:
-        """Weights, gradients and what the optimizer has, each as far as the stage partitions it."""
+        """Yield the weights, gradients and optimizer state, sharded according to the ZeRO stage."""
         stage, offload = self.section.stage, self.section.offload
         whole = FLOAT * self.trained
         share = whole / self.section.num_ranks if stage else float(whole)
@@ -228,7 +231,7 @@ class _Sharded:
         yield Part("Adam's moments", 2 * share, place)
 
     def gathered(self) -> Iterator[Part]:
-        """Parameters that ZeRO-3 has whole on a rank, and the buffer in which the next ones come."""
+        """Yield the parameters that ZeRO-3 has gathered on a rank, and its prefetch buffer."""
         if self.section.stage == 3:
             there = self.frozen or self.trained
             yield Part("gathered", min(LIVE_ELEMENTS, there) * self.weight, phase="passes")
@@ -241,8 +244,11 @@ def _policy(section: LearnerSection, shape: ModelShape) -> _Sharded:
 
 
 def learner_memory(config: RunConfig, shape: ModelShape, *, on_gpu: bool, load: Load | None = None) -> Memory:
-    """Of the rank that needs most, with `load` or else `full_load` as its micro-batch. Reference, critic and average
-    are taken to be of the model's shape too."""
+    """Estimate the memory of the rank that needs the most.
+
+    `load` is the micro-batch and defaults to `full_load`. The reference model, the critic and the moving average are
+    assumed to have the policy's shape.
+    """
     section, whole = config.learner, shape.num_parameters
     policy = _policy(section, shape)
     parts = [*policy.state(), *_buckets(policy, shape, on_gpu), *policy.gathered()]
@@ -306,19 +312,19 @@ def transfer_bytes(config: RunConfig, shape: ModelShape) -> TransferBytes:
 
 
 def _buckets(policy: _Sharded, shape: ModelShape, on_gpu: bool) -> Iterator[Part]:
-    """In which gradients are reduced; on a GPU the next is filled meanwhile."""
+    """Yield the buffers for gradient reduction. On a GPU, stages 1 and 2 fill a second buffer during a reduction."""
     section = policy.section
     if section.stage == 0:
         return
     count = 2 if on_gpu and section.stage < 3 else 1
     largest = 0 if section.stage == 3 or section.lora.rank else shape.vocabulary * shape.hidden
-    width = FLOAT if section.stage == 3 else policy.weight  # sums between ranks are of float32
+    width = FLOAT if section.stage == 3 else policy.weight  # ZeRO-3 reduces in float32.
     elements = bucket_elements(policy.trained, largest, section)
     yield Part(BUCKETS, count * elements * width, phase="step" if policy.is_reduced_late else "always")
 
 
 def _other_models(config: RunConfig, policy: _Sharded, whole: int) -> Iterator[Part]:
-    """Reference, average and critic; under ZeRO-3 a frozen one stays gathered as the policy does."""
+    """Yield the memory of the reference model, moving average and critic. ZeRO-3 gathers each like the policy."""
     section, held = config.learner, whole * policy.weight_share
     live = min(LIVE_ELEMENTS, whole) if section.stage == 3 else 0
     kl, is_average = needs_reference(section.kl), section.kl.reference == "average"
@@ -328,19 +334,19 @@ def _other_models(config: RunConfig, policy: _Sharded, whole: int) -> Iterator[P
     if kl and not is_average and not (section.lora.rank and section.kl.reference == "base"):
         yield Part("reference model", policy.weight * held)
         yield Part("gathered reference", policy.weight * live, phase="passes")
-    if section.algorithm.name == "ppo":  # all of it is trained; its activations come after the policy's
+    if section.algorithm.name == "ppo":  # The whole critic is trained. Its activations never coexist with the policy's.
         critic = _Sharded(section, whole)
         yield from (replace(part, name=f"critic: {part.name}") for part in (*critic.state(), *critic.gathered()))
 
 
 def _keeps_average(config: RunConfig) -> bool:
-    """Whether the learner keeps a moving average of the policy, as a teacher or as the reference."""
+    """Return whether the learner keeps a moving average of the policy, as a teacher or as the KL reference."""
     teacher, kl = started_teacher(config), config.learner.kl
     return (teacher is not None and teacher.is_average) or (needs_reference(kl) and kl.reference == "average")
 
 
 def checkpoint_bytes(config: RunConfig, num_parameters: int) -> float:
-    """Of one checkpoint, about: weights, master weights, Adam's two moments; a critic's too, and the average."""
+    """Estimate one checkpoint's size: weights, master weights and Adam moments, plus any critic and moving average."""
     section = config.learner
     of_each = _Sharded(section, num_parameters).weight + 2 * FLOAT + (FLOAT if section.stage else 0)
     num_models = 2 if section.algorithm.name == "ppo" else 1
@@ -353,5 +359,5 @@ def checkpoint_shard_bytes(config: RunConfig, shape: ModelShape) -> float:
 
 
 def most_checkpoints(config: RunConfig) -> int:
-    """That lie there at once: those kept, and the next, before the oldest goes."""
+    """Return the most checkpoints on disk at once: those kept, plus a new one before the oldest is deleted."""
     return config.checkpoint.keep + config.checkpoint.keep_best + 1

@@ -1,4 +1,4 @@
-"""The plug-in registries of all stages, gathered above them, and configurations checked against them."""
+"""Collects the plug-in registries of all stages, and loads configurations that are validated against them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from quorum.registry import Registry
 
 
 def registries() -> Mapping[str, Registry]:
-    """Registry by the dotted name of the configuration field that names its entries."""
+    """Return each plug-in registry, keyed by the setting that selects its entries."""
     from quorum.learner.algorithms import ALGORITHMS, LOSSES
     from quorum.orchestration.watch.guard.guard import DETECTORS
     from quorum.orchestration.watch.trackers.registry import SINKS
@@ -36,5 +36,5 @@ def registries() -> Mapping[str, Registry]:
 
 
 def load_run_config(source: str | Path | RunConfig | None, overrides: Sequence[str] = ()) -> RunConfig:
-    """Load a configuration with plug-ins imported and every {name, options} checked. Raises ConfigError."""
+    """Load a configuration, import its plug-ins and validate their names and options. Raise ConfigError if invalid."""
     return load_config(source, overrides, registries=registries())

@@ -1,4 +1,4 @@
-"""What of a run does not fit on its GPUs, and the settings that would make it fit: those that cost least time first."""
+"""Finds the phases of a run that do not fit in memory, and suggests the settings that fix this at least cost."""
 
 from __future__ import annotations
 
@@ -32,22 +32,22 @@ _ENGINE_LIMITS = ("gpu_memory_utilization", "kv_cache_memory_bytes")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hardware:
-    """What a run's processes have."""
+    """The GPUs and host memory that are available to a run."""
 
     gpus: int
     gpu_bytes: float
-    """Of each."""
+    """The memory of each GPU."""
     gpus_per_node: int = 8
     device: Device | None = None
-    """What the GPUs are; needed for times alone."""
+    """The GPUs' data sheet. Only time estimates need it."""
     price: float | None = None
-    """Of one GPU for one hour."""
+    """The price of one GPU-hour."""
     host_bytes: float = math.inf
     """The host memory of each node, in bytes. Infinite if it is unknown."""
 
     @property
     def usable(self) -> float:
-        """Bytes of a GPU."""
+        """The bytes of each GPU that a plan may fill."""
         return HEADROOM * self.gpu_bytes
 
 
@@ -103,11 +103,11 @@ def _sampler_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> I
         )
 
 
-# ---- What to set
+# ---- Suggested settings
 
 
 def refusal(config: RunConfig, shape: ModelShape, room: Hardware) -> str | None:
-    """What does not fit, with the arithmetic, and what to set; None where all does."""
+    """Return a message that explains what does not fit and ends with the settings to change. None if the run fits."""
     problems = " ".join(what_is_too_large(config, shape, room))
     if not problems:
         return None
@@ -121,9 +121,10 @@ def refusal(config: RunConfig, shape: ModelShape, room: Hardware) -> str | None:
 
 
 def _remedy(config: RunConfig, shape: ModelShape, room: Hardware) -> dict[str, Any] | None:
-    """The fewest settings with which all fits, on no more GPUs than there are or the run takes anyway.
+    """Return a minimal set of overrides that makes the run fit, or None if there is none.
 
-    The run's own layout is tried first, then others; state goes to the host where nothing else helps.
+    The result uses no more GPUs than are available or already configured. The run's own layout is tried first. CPU
+    offload is the last resort.
     """
     most = max(room.gpus, num_gpus(config))
     others = [] if config.rollout.fleet else layouts(config, shape, room.gpus)
@@ -150,7 +151,7 @@ def _remedy(config: RunConfig, shape: ModelShape, room: Hardware) -> dict[str, A
 
 
 def layouts(config: RunConfig, shape: ModelShape, most_gpus: int) -> Iterator[dict[str, Any]]:
-    """Ways to use the GPUs: as a run does that names none, then side by side; narrow samplers first."""
+    """Yield overrides for each GPU layout: default layouts before dedicated GPUs, small tensor parallel sizes first."""
     widths = [{"rollout.tensor_parallel_size": width, "rollout.fleet": ()} for width in _widths(shape)]
     yield from (usual | layout_for(changed(config, usual), most_gpus) for usual in widths)
     for apart in [one | {"cluster.colocate": False} for one in widths]:
@@ -180,9 +181,9 @@ def _of_engines(config: RunConfig, shape: ModelShape, gpu_bytes: float) -> Itera
 
 
 def _of_ranks(config: RunConfig) -> Iterator[dict[str, Any]]:
-    """What makes ranks smaller, each beside those before it: what costs least time first."""
+    """Yield cumulative overrides that reduce a rank's memory, starting with those that slow training least."""
     tokens = config.learner.max_tokens_per_micro_batch
-    while tokens > config.max_model_len:  # halved until it holds the longest sequence alone
+    while tokens > config.max_model_len:  # Halve the micro-batch, down to one sequence of maximum length.
         yield {"learner.max_tokens_per_micro_batch": (tokens := max(config.max_model_len, tokens // 2))}
     yield {"learner.gradient_checkpointing": True}
     yield from ({"learner.zero_stage": stage} for stage in range(config.learner.zero_stage + 1, 4))
@@ -191,7 +192,7 @@ def _of_ranks(config: RunConfig) -> Iterator[dict[str, Any]]:
 
 
 def named(config: RunConfig, values: Mapping[str, Any]) -> str:
-    """As overrides, without those that the configuration has."""
+    """Format `values` as command-line overrides, leaving out those that would not change `config`."""
     settings = {}
     for name, value in values.items():
         if name == ENGINE_OPTIONS:

@@ -1,4 +1,4 @@
-"""Room on disk and in memory, looked at before anything starts: a full disk costs all updates since a checkpoint."""
+"""Checks disk space and memory before a run starts. A full disk would lose every update since the last checkpoint."""
 
 from __future__ import annotations
 
@@ -35,40 +35,40 @@ from quorum.storage import nearest_folder
 
 
 def check_room(config: RunConfig, model: ModelFacts | None) -> list[str]:
-    """See whether the run directory's disk takes what will be saved of the model, if one is trained.
+    """Check that the run directory's disk has space for the checkpoints of `model`.
 
     Returns:
-        A line where there is room for some and not for all. Nothing where the model's size is not known, nor of
-        adapters, which are small.
+        A warning if there is not enough space for all checkpoints. The check is skipped if no model is trained, if its
+            size is unknown, or if only LoRA adapters are saved.
 
     Raises:
-        ResourceError: a new run has none for a single one.
+        ResourceError: a new run has no space for even one checkpoint.
     """
     num_parameters = None if model is None else model.num_parameters or count_parameters(config.model)
     if num_parameters is None or config.learner.lora.rank:
         return []
     path = config.run_path.absolute()
     there = nearest_folder(path)
-    # What a killed driver was writing is removed before the next one is written.
+    # Unfinished checkpoints count as free space, because they are deleted before the next one is written.
     left = [file for file in path.glob("checkpoints/.step-*.tmp/**/*") if file.is_file()]
     free = shutil.disk_usage(there).free + sum(file.stat().st_size for file in left)
     one, most = checkpoint_bytes(config, num_parameters), most_checkpoints(config)
     lie_there = len(list(path.glob("checkpoints/step-*")))
-    if free < one and not path.exists():  # a run that goes on may need none
+    if free < one and not path.exists():  # A resumed run may not need to write another checkpoint.
         raise ResourceError(
-            f"run.dir: {there} has {free / GB:.1f} GB free, and a checkpoint of this model takes about {one / GB:.1f}: "
-            "make room, or name a directory on a larger disk"
+            f"run.dir: {there} has {free / GB:.1f} GB free, but one checkpoint of this model takes about "
+            f"{one / GB:.1f} GB. Free some space, or choose a directory on a larger disk."
         )
     if free < (most - lie_there) * one:
         return [
-            f"checkpoints take about {one / GB:.1f} GB each, up to {most} at once (checkpoint.keep, keep_best), and "
-            f"{there} has {free / GB:.1f} GB free: keep fewer, or make room"
+            f"The run keeps up to {most} checkpoints of about {one / GB:.1f} GB each, but {there} has only "
+            f"{free / GB:.1f} GB free. Lower checkpoint.keep or checkpoint.keep_best, or free some space."
         ]
     return []
 
 
 def disk_lines(config: RunConfig, model: ModelFacts) -> list[str]:
-    """What the checkpoints of a run that trains a model will take; nothing where its size is not known."""
+    """Describe the checkpoints' disk space. Return no lines if nothing is trained or the size is unknown."""
     num_parameters = model.num_parameters or count_parameters(config.model)
     if num_parameters is None or config.run.mode == "rollout_only":
         return []
@@ -80,19 +80,19 @@ def disk_lines(config: RunConfig, model: ModelFacts) -> list[str]:
 # ---- Memory
 
 SMALL_MODEL = 50e6
-"""Parameters up to which a model adds little to the processes that hold it: its shape is not read then."""
+"""The parameter count up to which a model's memory is negligible, so that its shape need not be read."""
 
 
 def check_memory(
     config: RunConfig, plan: ResourcePlan, model: ModelFacts, longest_prompt: int, gpus: Sequence[Gpu] = ()
 ) -> tuple[list[str], list[str]]:
-    """See whether a run on real engines fits into the memory of its GPUs, or of this machine where it starts Ray here.
+    """Check that a vLLM run fits in the memory of its GPUs or, for a local CPU run, of this machine.
 
     Returns:
-        Who will hold how much, in lines, and a note where another layout of the GPUs would be much faster.
+        Lines that describe each process's memory, and notes on settings that would be much faster.
 
     Raises:
-        ResourceError: it does not; with the arithmetic, and the settings that would make it fit.
+        ResourceError: the run does not fit. The message gives the sizes and the settings that would make it fit.
     """
     is_small = (model.num_parameters or SMALL_MODEL + 1) <= SMALL_MODEL
     if config.rollout.engine.name == "vllm" and plan.device == "cuda" and not is_small:
@@ -102,7 +102,7 @@ def check_memory(
     shape = None if is_small else read_shape(config.model)
     found, there = holders(config, plan, shape, longest_prompt), memory_bytes()[0]
     needed = total_bytes(found)
-    lines = [*(one.describe() for one in found), f"in all {needed / GB:.1f} GB of {there / GB:.1f}"]
+    lines = [*(one.describe() for one in found), f"total {needed / GB:.1f} GB of {there / GB:.1f} GB"]
     if needed <= HOST_HEADROOM * there:
         return lines, []
     raise ResourceError(
@@ -202,26 +202,26 @@ def check_gpu_dtypes(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu])
         )
 
 
-# ---- Memory of a run on the CPUs of one machine: all its processes, and which settings would make it fit.
+# ---- Memory of a CPU run on one machine
 
 RANK_BYTES, ENGINE_BYTES, REST_BYTES = 0.8 * GB, 1.8 * GB, 1.2 * GB
-"""What each holds without a model: libraries and their state; the rest are Ray, the driver, voters and the log."""
+"""Memory without a model: of a rank, of an engine, and of Ray, the driver, the voting workers and the log together."""
 LESS_MEMORY = (
     "Lower rollout.num_samplers, learner.num_ranks or cluster.kv_cache_gib, set learner.gradient_checkpointing=true or "
-    "learner.lora.rank=16, or take a smaller model"
+    "learner.lora.rank=16, or use a smaller model"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """Processes of one kind."""
+    """The estimated memory of all processes of one kind, such as the samplers."""
 
     name: str
     count: int
     num_bytes: float
-    """Of each."""
+    """The memory of each process."""
     parts: tuple[tuple[str, float], ...] = ()
-    """What most of it is."""
+    """The largest allocations of each process, as (name, bytes)."""
 
     def describe(self) -> str:
         parts = [f"{name} {size / GB:.1f}" for name, size in self.parts if size >= 0.05 * GB]
@@ -229,7 +229,7 @@ class Holder:
 
 
 def holders(config: RunConfig, plan: ResourcePlan, shape: ModelShape | None, longest_prompt: int) -> list[Holder]:
-    """Who will hold how much at the run's peak; without a shape the model is too small to matter."""
+    """Estimate the peak memory of each kind of process. Pass `shape=None` for a model of negligible size."""
     found = []
     if num_samplers := len(plan.samplers) + len(plan.teachers):
         parts = (("weights", _engine_weights(config, shape)), ("KV cache", config.cluster.kv_cache_gib * GIB))
@@ -246,12 +246,12 @@ def holders(config: RunConfig, plan: ResourcePlan, shape: ModelShape | None, lon
 
 
 def total_bytes(found: list[Holder]) -> float:
-    """Of all processes together."""
+    """Return the memory of all processes together."""
     return sum(one.count * one.num_bytes for one in found)
 
 
 def step_load(config: RunConfig, longest_prompt: int) -> Load:
-    """The largest micro-batch of a step with prompts of that length: no larger than the step itself."""
+    """Return the largest CPU micro-batch for prompts of this length, limited to one rank's part of a step."""
     prompt, rollout = max(1, min(longest_prompt, config.data.max_prompt_tokens)), config.rollout
     load = full_load(changed(config, {"data.max_prompt_tokens": prompt}), "cpu")
     rows = -(-rollout.prompts_per_step * rollout.completions_per_prompt // config.learner.num_ranks)
@@ -262,7 +262,7 @@ def step_load(config: RunConfig, longest_prompt: int) -> Load:
 
 
 def _engine_weights(config: RunConfig, shape: ModelShape | None) -> float:
-    """Of one worker: matrices are packed for their products, embedding and output layer beside the original."""
+    """Return the weight bytes of one CPU engine worker, which keeps the embedding and output matrices twice."""
     if shape is None:
         return 0.0
     width = FLOAT if config.rollout.dtype == "float32" else HALF

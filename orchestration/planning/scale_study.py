@@ -1,7 +1,7 @@
-"""A run on up to 1,000 GPUs as a model: every resource's seconds per step, and which of them is full first.
+"""Projects which shared resource limits a run first, on up to 1,000 GPUs. No figure here was measured on a GPU.
 
-Samplers and ranks multiply with the GPUs. The driver, the log's one writer and the weights' way over the network do
-not: their seconds per step are set against the step's.
+Samplers and ranks scale with the number of GPUs. The driver, the log writer and the weight transfer do not, so their
+time per step is compared with the step time.
 """
 
 from __future__ import annotations
@@ -21,27 +21,27 @@ from quorum.orchestration.planning.shape import DEVICES, PUBLISHED, ModelShape, 
 from quorum.orchestration.records.group_log import MOST_GROUPS
 
 SIZES = (8, 64, 256, 1000)
-"""GPUs."""
+"""The numbers of GPUs in the study."""
 GROUPS_PER_GPU, COMPLETIONS = 4, 32
 MAX_PROMPT, MAX_COMPLETION, MEAN_COMPLETION = 1024, 3072, 1000
 ANSWERS_PER_WORKER = 4500.0
-"""Per second with math-verify, cold (docs/benchmarks.md, `quorum bench vote`)."""
+"""Answers that one voting worker checks per second with math-verify and a cold cache (`quorum bench vote`)."""
 LOG_BYTES_PER_TOKEN = 12.3
-"""In the log, measured: id and log-probability of 4 bytes each, and text of 4 characters."""
+"""Measured log size per token: 4 bytes each for the ID and the log-probability, and about 4 characters of text."""
 LOG_BYTES_PER_SECOND = 4e8
-"""That one writer brings to a disk with fsync. An assumption: measure the disk at hand."""
+"""The assumed disk throughput of one log writer with fsync. Real disks vary widely."""
 FSYNC_SECONDS = 5e-3
-"""Of one record, which groups that wait share (`MOST_GROUPS`). An assumption, of a solid state disk."""
+"""The assumed time of one fsync on an SSD. Up to `MOST_GROUPS` waiting groups share one fsync."""
 RECORD_SECONDS = 0.7e-3
-"""Of the writer's CPU per group of COMPLETIONS x MEAN_COMPLETION tokens, measured by `benchmarks.log_records`."""
+"""The log writer's measured CPU time per group of COMPLETIONS x MEAN_COMPLETION tokens."""
 CALL_SECONDS = 0.2e-3
-"""Of the driver per call to an actor when weights are swapped: two calls per sampler and version. An assumption."""
+"""The assumed driver time per actor call. Each weight sync makes two calls per sampler."""
 MODELS = {"1.5B": 1, "7B": 1, "32B": 4, "72B": 8}
-"""Qwen2.5's sizes, and the GPUs of a sampler."""
+"""Maps each Qwen2.5 model size to the number of GPUs per sampler."""
 
 
 class DriverCost(NamedTuple):
-    """Milliseconds of the driver's CPU per group: a straight line over the number of samplers."""
+    """The driver's CPU milliseconds per group, as a linear function of the number of samplers."""
 
     base: float
     slope: float
@@ -51,12 +51,15 @@ class DriverCost(NamedTuple):
 
 
 MEASURED = DriverCost(0.65, 0.0)
-"""Of 1,024 simulated samplers, in docs/benchmarks.md."""
+"""The driver cost that `quorum bench scale` measured with 1,024 simulated samplers."""
 
 
 def fit_driver(costs: Mapping[int, float]) -> DriverCost:
-    """From samplers -> milliseconds of CPU per group, by least squares, never falling. Few samplers leave the driver
-    idle, and cost more per group: only sizes of 64 or more count where there are several."""
+    """Fit a non-decreasing line to `costs`, which maps a number of samplers to CPU milliseconds per group.
+
+    A mostly idle driver costs more per group. Points below 64 samplers are therefore ignored if at least two others
+    remain.
+    """
     large = {size: cost for size, cost in costs.items() if size >= 64}
     points = large if len(large) > 1 else costs
     slope, base = linear_regression(list(points), list(points.values()))
@@ -64,10 +67,10 @@ def fit_driver(costs: Mapping[int, float]) -> DriverCost:
 
 
 def fit_of_file(path: Path) -> DriverCost:
-    """From a file that holds what `quorum bench scale` printed, or its RESULT line alone.
+    """Fit the driver's cost to the RESULT line in a saved output of `quorum bench scale`.
 
     Raises:
-        ConfigError: there is no such line in it.
+        ConfigError: the file cannot be read or has no valid RESULT line.
     """
     start = "controller_ms_per_group_at_"
     try:
@@ -75,18 +78,20 @@ def fit_of_file(path: Path) -> DriverCost:
         values = json.loads(lines[-1].removeprefix("RESULT "))
         return fit_driver({int(name.removeprefix(start)): v for name, v in values.items() if name.startswith(start)})
     except (OSError, IndexError, ValueError) as error:
-        raise ConfigError(f"--fit {path}: {error}; expected the output of `quorum bench scale`") from error
+        raise ConfigError(
+            f"Cannot read --fit {path}: {error}. Pass a file with the output of `quorum bench scale`."
+        ) from error
 
 
 def study(cost: DriverCost = MEASURED) -> str:
-    """The projection, as a table."""
+    """Return the projection as a Markdown table."""
     return "\n".join(
         [
-            f"driver: {cost.at(1000):.2f} ms of CPU per group at 1,000 samplers; a core of its own bears "
+            f"driver: {cost.at(1000):.2f} ms of CPU per group at 1,000 samplers; one dedicated core handles "
             f"{1e3 / cost.at(1000):,.0f} groups/s",
             "",
             "| model | GPUs | samplers + ranks | groups | step, s | groups/s "
-            "| fullest | its share of the step | next |",
+            "| busiest resource | fraction of the step | second busiest |",
             "|---|---|---|---|---|---|---|---|---|",
             *(_row(name, gpus, cost) for name in MODELS for gpus in SIZES),
         ]
@@ -113,17 +118,17 @@ def _row(name: str, gpus: int, cost: DriverCost) -> str:
 def _resources(
     shape: ModelShape, cost: DriverCost, groups: int, num_samplers: int, gpus: int
 ) -> Iterator[tuple[str, float]]:
-    """Seconds that each of what does not grow with the GPUs needs for one step."""
+    """Yield the name and the seconds per step of each shared resource."""
     logged = groups * COMPLETIONS * MEAN_COMPLETION * LOG_BYTES_PER_TOKEN
     yield "driver", groups * cost.at(num_samplers) / 1e3
-    yield "driver's calls for a swap", 2 * num_samplers * CALL_SECONDS
-    yield "votes of one worker per 8 GPUs", groups * COMPLETIONS / ANSWERS_PER_WORKER / max(1, gpus // 8)
+    yield "driver calls for weight sync", 2 * num_samplers * CALL_SECONDS
+    yield "voting (one worker per 8 GPUs)", groups * COMPLETIONS / ANSWERS_PER_WORKER / max(1, gpus // 8)
     yield "log writer", groups * (FSYNC_SECONDS / MOST_GROUPS + RECORD_SECONDS) + logged / LOG_BYTES_PER_SECOND
-    yield "transfer of weights", HALF * shape.num_parameters / NETWORK
+    yield "weight transfer", HALF * shape.num_parameters / NETWORK
 
 
 def study_config(workers: int, gpus: int) -> RunConfig:
-    """A run that scales weakly: so many groups per GPU, overlapped, ZeRO-3 with checkpointing."""
+    """Return a weak-scaling configuration: fixed groups per GPU, asynchronous, ZeRO-3 with gradient checkpointing."""
     return RunConfig.model_validate(
         {
             "run": {"dir": "unused"},

@@ -1,4 +1,4 @@
-"""A model's sizes from its config.json: parameters counted on the meta device, no weights read."""
+"""Reads a model's dimensions from its config.json. Parameters are counted on the meta device, without any weights."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from quorum.data.model_files import require_hub, require_there
 from quorum.errors import ConfigError, DataError
 
 KEEPING = ("full_attention", "sliding_attention", "chunked_attention")
-"""transformers' kinds of layers that keep keys and values; linear attention and the like keep a state of fixed size."""
+"""The transformers layer types that have a KV cache. Other types, such as linear attention, have a fixed-size state."""
 
 _EXPERTS = ".experts."
-"""In the names of their parameters."""
+"""The substring that marks the parameters of MoE experts."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelShape:
-    """What memory and arithmetic follow from."""
+    """The dimensions of a model that determine its memory and compute."""
 
     name: str
     hidden: int
@@ -33,14 +33,13 @@ class ModelShape:
     intermediate: int
     vocabulary: int
     parameters: tuple[tuple[str, tuple[int, ...]], ...]
-    """(name, shape) of every parameter, tied ones once."""
+    """The (name, shape) of every parameter. Tied parameters appear once."""
     linears: tuple[tuple[str, int, int], ...]
-    """(name, inputs, outputs) of the linear layers but the output layer: those that adapters go on."""
+    """The (name, inputs, outputs) of each linear layer that LoRA can adapt, which excludes the output layer."""
     kv_layers: int
-    """Layers that keep keys and values. Those that attend within a window count whole: up to the window they keep every
-    token."""
+    """The number of layers with a KV cache. Sliding-window layers are counted as if they cached every token."""
     used_experts: float = 1.0
-    """Share of the experts that compute a token."""
+    """The fraction of the MoE experts that process each token."""
 
     @property
     def num_parameters(self) -> int:
@@ -48,13 +47,13 @@ class ModelShape:
 
     @property
     def num_active(self) -> float:
-        """Parameters that compute a token, the output layer's too: of a mixture's experts those that it is sent to."""
+        """The number of parameters that process each token, including the output layer and only the routed experts."""
         experts = sum(math.prod(shape) for name, shape in self.parameters if _EXPERTS in name)
         return self.num_parameters - self.num_input_embedding - (1 - self.used_experts) * experts
 
     @property
     def num_published(self) -> int:
-        """Tensors that samplers get: transformers keeps a layer's experts in one, and saves each by itself."""
+        """The number of tensors in a weight sync. A layer's fused experts are sent as separate tensors."""
         return sum(_saved_as(name, shape) for name, shape in self.parameters)
 
     @property
@@ -64,32 +63,32 @@ class ModelShape:
 
     @property
     def query_size(self) -> int:
-        """Elements of one token's queries."""
+        """The number of elements in one token's queries."""
         return self.heads * self.head_dim
 
     @property
     def kv_size(self) -> int:
-        """Elements of one token's keys; of its values as many."""
+        """The number of elements in one token's keys. Its values have the same size."""
         return self.kv_heads * self.head_dim
 
     @property
     def num_input_embedding(self) -> int:
-        """Parameters that are only looked up: those of an input embedding with an output layer of its own."""
+        """The size of an untied input embedding, which needs no matrix product. It is 0 for tied embeddings."""
         is_tied = not any(name.endswith("lm_head.weight") for name, _ in self.parameters)
         return 0 if is_tied else self.vocabulary * self.hidden
 
     def adapter_parameters(self, lora: LoraSection) -> int:
-        """Elements of the adapters that `lora` puts on the linear layers."""
+        """Return the number of parameters in the LoRA adapters."""
         wanted = set(lora.target_modules)
         chosen = [one for one in self.linears if not wanted or one[0].rpartition(".")[2] in wanted]
         return lora.rank * sum(inputs + outputs for _, inputs, outputs in chosen)
 
 
 def read_shape(model: ModelSection) -> ModelShape:
-    """Sizes of a model by its configuration; reads config.json and nothing else.
+    """Read a model's dimensions from its config.json.
 
     Raises:
-        DataError: no configuration there, or of a model that is no causal language model of transformers.
+        DataError: the configuration cannot be read, or does not describe a causal language model.
     """
     from transformers import AutoConfig
 
@@ -102,14 +101,14 @@ def read_shape(model: ModelSection) -> ModelShape:
     except (OSError, ValueError, KeyError) as error:
         words = " ".join(str(error).split())
         raise DataError(
-            f"{model.path}: no model configuration can be read: {words[:300]}; planning needs a directory "
-            "with config.json, or a hub name and a network"
+            f"{model.path}: cannot read the model configuration: {words[:300]}. Planning needs a directory with "
+            "config.json, or a Hugging Face Hub name and network access."
         ) from error
     return shape_of(config, model.path, trust_remote_code=model.trust_remote_code)
 
 
 def count_parameters(model: ModelSection) -> int | None:
-    """By its configuration, of a model that lies on the hub; None where that cannot be read."""
+    """Count a model's parameters from its configuration. Return None if the configuration cannot be read."""
     try:
         return read_shape(model).num_parameters
     except DataError:
@@ -123,7 +122,7 @@ Sizes = Mapping[str, Any]
 def model_sizes(
     hidden: int, intermediate: int, layers: int, heads: int, kv_heads: int, vocabulary: int, **others: Any
 ) -> Sizes:
-    """Of a Qwen2, unless `others` names another model_type."""
+    """Return the transformers configuration fields for these sizes. `model_type` defaults to Qwen2."""
     return {
         "model_type": "qwen2",
         "hidden_size": hidden,
@@ -150,7 +149,7 @@ PUBLISHED = {
 
 
 def make_shape(name: str, sizes: Sizes) -> ModelShape:
-    """Of a model that is nowhere."""
+    """Build a shape from configuration fields, without any model files."""
     from transformers import AutoConfig
 
     return shape_of(AutoConfig.for_model(**sizes), name)
@@ -163,17 +162,17 @@ def _saved_as(name: str, shape: tuple[int, ...]) -> int:
 
 
 def _used_experts(text: Any) -> float:
-    """By the names that model families have for the number of experts."""
+    """Return the fraction of experts used per token. Model families name the number of experts differently."""
     counts = (getattr(text, name, None) for name in ("num_experts", "num_local_experts", "n_routed_experts"))
     num_experts, used = next(filter(None, counts), None), getattr(text, "num_experts_per_tok", None)
     return min(1.0, used / num_experts) if num_experts and used else 1.0
 
 
 def shape_of(config: Any, name: str, *, trust_remote_code: bool = False) -> ModelShape:
-    """Build the model on the meta device and count.
+    """Build the model on the meta device and return its dimensions.
 
     Raises:
-        DataError: transformers makes no causal language model of it, or it states no sizes.
+        DataError: transformers cannot build a causal language model from `config`, or its dimensions are missing.
     """
     import torch
     from transformers import AutoModelForCausalLM
@@ -182,11 +181,11 @@ def shape_of(config: Any, name: str, *, trust_remote_code: bool = False) -> Mode
         with torch.device("meta"):
             model = AutoModelForCausalLM.from_config(config, trust_remote_code=trust_remote_code)
     except (ValueError, KeyError, ImportError) as error:
-        raise DataError(f"{name}: transformers builds no causal language model of it: {error}") from error
+        raise DataError(f"{name}: transformers cannot build a causal language model from it: {error}") from error
     text = config.get_text_config()
     heads, hidden = getattr(text, "num_attention_heads", None), getattr(text, "hidden_size", None)
     if not heads or not hidden:
-        raise DataError(f"{name}: its configuration states no hidden_size or num_attention_heads; it cannot be planned")
+        raise DataError(f"Cannot plan {name}: its configuration has no hidden_size or num_attention_heads.")
     kinds = getattr(text, "layer_types", None) or ()
     head = model.get_output_embeddings()
     linears = [
@@ -210,24 +209,24 @@ def shape_of(config: Any, name: str, *, trust_remote_code: bool = False) -> Mode
     )
 
 
-# ---- Accelerators by name: what their makers' data sheets say. Everything worked out from it is an estimate.
+# ---- GPU specifications from the vendors' data sheets. Everything derived from them is an estimate.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Device:
-    """One accelerator."""
+    """The data sheet of one GPU type."""
 
     name: str
     memory_gb: float
-    """10^9 bytes."""
+    """The memory size in units of 10^9 bytes."""
     flops: float
     """Dense bfloat16 operations per second."""
     bandwidth: float
-    """Bytes per second of its memory."""
+    """The memory bandwidth in bytes per second."""
     link: float
-    """Bytes per second and direction to the other devices of the node."""
+    """The bandwidth to the node's other GPUs, in bytes per second in each direction."""
     host_link: float
-    """The same to the host's memory."""
+    """The bandwidth to host memory, in bytes per second in each direction."""
 
 
 DEVICES = {
@@ -235,16 +234,16 @@ DEVICES = {
     "h200": Device(name="H200 SXM", memory_gb=141, flops=989e12, bandwidth=4.8e12, link=450e9, host_link=64e9),
     "a100": Device(name="A100 SXM 80 GB", memory_gb=80, flops=312e12, bandwidth=2.039e12, link=300e9, host_link=32e9),
 }
-"""Names on the command line."""
+"""The known GPU types, keyed by their `--device-name`."""
 
 
 def known_device(name: str) -> Device | None:
-    """By what its driver or Ray calls it: "NVIDIA H200", "A100"."""
+    """Return the data sheet for a name from the driver or Ray, such as "NVIDIA H200". Return None if unknown."""
     return next((DEVICES[word] for word in re.split(r"[^a-z0-9]+", name.lower()) if word in DEVICES), None)
 
 
 def find_device(name: str) -> Device:
-    """Raises ConfigError for a name that is not there."""
+    """Return the data sheet for a `--device-name`. Raise ConfigError if the name is unknown."""
     if name.lower() not in DEVICES:
-        raise ConfigError(f"--device-name {name} is not known; known: {', '.join(DEVICES)}, or give --rates")
+        raise ConfigError(f"Unknown --device-name {name}. Use one of {', '.join(DEVICES)}, or pass measured --rates.")
     return DEVICES[name.lower()]

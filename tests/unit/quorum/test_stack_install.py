@@ -95,5 +95,5 @@ def test_install_requires_confirmation_and_a_known_stack(monkeypatch):
 
 def test_missing_stack_package_error_suggests_quorum_install():
     missing = ModuleNotFoundError("No module named 'transformers.models'", name="transformers.models")
-    assert "transformers.models is not installed; `quorum install`" in _unforeseen(missing)
+    assert "transformers.models is not installed. Run `quorum install`" in _unforeseen(missing)
     assert "quorum install" not in _unforeseen(ModuleNotFoundError("No module named 'my_votes'", name="my_votes"))

@@ -31,7 +31,7 @@ def test_a_complete_machine_is_ready_and_an_incomplete_one_is_told_the_fix(capsy
     assert "Ready" in capsys.readouterr().out
     assert not report([Check("torch", "missing", "none", "make setup"), Check("disk", "warn", "1 GiB", "free some")])
     text = capsys.readouterr().out
-    assert "MISSING" in text and "fix: make setup" in text and "1 missing, 1 to look at" in text
+    assert "MISSING" in text and "fix: make setup" in text and "missing: 1, warnings: 1" in text
 
 
 def test_a_cluster_that_is_not_there_is_missing_within_the_deadline() -> None:

@@ -41,6 +41,7 @@ def test_help_lists_every_command_with_examples(capsys: pytest.CaptureFixture[st
     text = capsys.readouterr().out
     assert caught.value.code == 0
     assert all(re.search(rf"^  {name} +\w", text, re.MULTILINE) for name in COMMANDS)
+    assert set(re.findall(r"quorum (\w+)", text.partition("Examples:")[2])) == set(COMMANDS)
     assert "quorum train demo" in text and "Exit codes" in text
 
 
@@ -53,7 +54,7 @@ def test_help_lists_every_command_with_examples(capsys: pytest.CaptureFixture[st
         (QuorumError("odd"), 1, "quorum: error: odd\n"),
         (Interrupted(15), 143, "quorum: stopped by SIGTERM\n"),
         (KeyboardInterrupt(), 130, "quorum: interrupted\n"),
-        (KeyError("x"), 1, "quorum: error: unforeseen KeyError: 'x' (--traceback shows where)\n"),
+        (KeyError("x"), 1, "quorum: error: unexpected KeyError: 'x' (add --traceback for details)\n"),
     ],
 )
 def test_an_error_is_one_line_and_the_exit_code_of_its_class(

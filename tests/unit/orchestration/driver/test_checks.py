@@ -184,7 +184,7 @@ def test_a_preset_that_one_gpu_cannot_hold_is_refused_with_what_makes_it_fit(dry
 def test_eight_gpus_are_all_used_in_turn_and_a_slower_layout_is_told_of(dry_run) -> None:
     code, output = dry_run(8)
     assert code == 0 and "8 GPUs, each shared by a rank and a sampler worker" in output, output
-    assert "num_samplers: 8" in output and "num_ranks: 8" in output and "by `quorum plan` a step" not in output
+    assert "num_samplers: 8" in output and "num_ranks: 8" in output and "`quorum plan` estimates" not in output
     code, output = dry_run(8, "rollout.num_samplers=2", "rollout.tensor_parallel_size=2", "learner.num_ranks=4")
     assert code == 0 and "2 x (4 CPU, 2 GPU, 2 workers)" in output, output
     assert "cluster.colocate=true learner.num_ranks=8" in output

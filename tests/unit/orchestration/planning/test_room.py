@@ -50,7 +50,7 @@ def free(monkeypatch: pytest.MonkeyPatch) -> dict[str, float]:
 def test_a_disk_for_some_is_told_of_and_what_lies_there_counts(tmp_path: Path, free: dict[str, float]) -> None:
     free["gb"] = 300
     [note] = check_room(config_of(tmp_path), model(SEVEN))
-    assert "about 106.4 GB each, up to 5 at once" in note and f"{tmp_path} has 300.0 GB free" in note
+    assert "up to 5 checkpoints of about 106.4 GB each" in note and f"{tmp_path} has only 300.0 GB free" in note
     for step in (10, 20, 30):
         (tmp_path / "runs" / "new" / "checkpoints" / f"step-{step:06d}").mkdir(parents=True)
     assert check_room(config_of(tmp_path), model(SEVEN)) == []
@@ -58,7 +58,7 @@ def test_a_disk_for_some_is_told_of_and_what_lies_there_counts(tmp_path: Path, f
 
 def test_a_disk_for_none_is_refused(tmp_path: Path, free: dict[str, float]) -> None:
     free["gb"] = 100
-    with pytest.raises(ResourceError, match=r"100\.0 GB free, and a checkpoint of this model takes about 106\.4"):
+    with pytest.raises(ResourceError, match=r"100\.0 GB free, but one checkpoint of this model takes about 106\.4"):
         check_room(config_of(tmp_path), model(SEVEN))
     (tmp_path / "runs" / "new").mkdir(parents=True)
     assert len(check_room(config_of(tmp_path), model(SEVEN))) == 1, "a run that goes on may be at its end"
