@@ -55,13 +55,23 @@ def doctor(
     if determinism is not None:
         _report_determinism(determinism, dtype)
         return
-    from quorum.orchestration.cluster.machine import check_machine, device_here
+    from quorum.orchestration.cluster.machine import check_machine
 
-    if not report(check_machine(address), device_here()):
+    if not report(check_machine(address), first_run_command()):
         raise typer.Exit(RESOURCE_EXIT)
 
 
-def report(checks: Iterable[Check], device: Device = "cpu") -> bool:
+def first_run_command() -> str:
+    """Return the demo command for this machine. It uses float32 if a GPU does not support bfloat16."""
+    from quorum.orchestration.cluster.machine import FLOAT32_SETTINGS, cuda_devices, device_here
+
+    command = FIRST_RUN[device_here()]
+    if any(gpu.lacks_bfloat16 for gpu in cuda_devices()):
+        return command.replace("rollout.dtype=bfloat16", FLOAT32_SETTINGS)
+    return command
+
+
+def report(checks: Iterable[Check], first_run: str = FIRST_RUN["cpu"]) -> bool:
     """Print each check and its fix as it completes. Return whether the machine has everything that a run needs."""
     missing = warned = 0
     for check in checks:
@@ -73,7 +83,7 @@ def report(checks: Iterable[Check], device: Device = "cpu") -> bool:
     if missing:
         tell(f"\nTraining cannot run here until you apply the fixes above (missing: {missing}, warnings: {warned}).")
     else:
-        tell(f"\nReady: `{FIRST_RUN[device]}` runs here{f' (warnings: {warned})' if warned else ''}.")
+        tell(f"\nReady: `{first_run}` runs here{f' (warnings: {warned})' if warned else ''}.")
     return missing == 0
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Mapping, Sequence, Set
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -39,6 +40,10 @@ def plan(
     ] = None,
     gpus_per_node: Annotated[
         int | None, typer.Option("--gpus-per-node", min=1, help="Number of GPUs on each node. Defaults to 8.")
+    ] = None,
+    host_memory: Annotated[
+        float | None,
+        typer.Option("--host-memory", min=1, help="Host memory per node in GB (10^9 bytes). Not checked by default."),
     ] = None,
     device_name: Annotated[
         str | None, typer.Option("--device-name", help="GPU type for the estimates: h100 (default), h200 or a100.")
@@ -100,6 +105,7 @@ def plan(
         gpus_per_node=gpus_per_node or 8,
         device=device,
         price=price,
+        host_bytes=1e9 * (host_memory or math.inf),
     )
     made = _estimate(loaded, hardware, rates, mean_tokens)
     tell(json.dumps(json_of(made), indent=2) if as_json else render(made))

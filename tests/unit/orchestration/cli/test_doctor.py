@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from quorum.errors import ResourceError
-from quorum.orchestration.cli.doctor import report
+from quorum.orchestration.cli.doctor import doctor, report
 from quorum.orchestration.cluster import machine
 from quorum.orchestration.cluster.machine import Check
 from quorum.orchestration.cluster.running_cluster import nodes_at
@@ -68,6 +68,28 @@ def test_the_vllm_build_has_to_fit_torch_and_the_supported_range(
 ) -> None:
     installed_are(monkeypatch, installed)
     assert machine.check_vllm().status == status
+
+
+@pytest.mark.parametrize(
+    ("capability", "torch", "ending"),
+    [
+        ("7.5", "2.13.0", "learner.num_ranks=1 rollout.dtype=float32 learner.precision=float32"),
+        ("8.0", "2.13.0", "learner.num_ranks=1 rollout.dtype=bfloat16"),
+        ("7.5", "2.13.0+cpu", "quorum train demo"),
+    ],
+)
+def test_suggested_first_run_uses_a_dtype_that_the_gpu_supports(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    capability: str,
+    torch: str,
+    ending: str,
+) -> None:
+    own_gpu(tmp_path, monkeypatch, capability=capability, torch=torch)
+    monkeypatch.setattr(machine, "check_machine", lambda address: [])
+    doctor()
+    assert f"{ending}` runs here" in capsys.readouterr().out
 
 
 def test_cuda_companions_of_a_cpu_torch_are_named(monkeypatch: pytest.MonkeyPatch) -> None:

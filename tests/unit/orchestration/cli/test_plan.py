@@ -39,6 +39,15 @@ def test_plan_reports_size_cost_and_the_fastest_gpu_split(model: str) -> None:
     assert "estimated" in made["rates"]["source"]
 
 
+def test_host_memory_is_checked_only_if_it_is_given(model: str) -> None:
+    def problems(*words: str) -> list[str]:
+        return json.loads(plan("srt", model, "learner.zero_stage=2", "--json", *words))["problems"]
+
+    assert problems() == problems("--host-memory", "512") == []
+    [problem] = problems("--host-memory", "2")
+    assert "GB of host memory, but the node has 2.0 GB" in problem
+
+
 def test_table_names_the_setting_that_makes_the_run_fit(model: str) -> None:
     large = ["learner.gradient_checkpointing=false", "learner.max_tokens_per_micro_batch=65536"]
     printed = plan("srt", model, "learner.zero_stage=2", *large)
