@@ -1,5 +1,5 @@
-# Hooks from elsewhere are pinned by commit. ruff and codespell run from .venv, so that a commit and `make check` use
-# the same pinned versions (requirements/cpu.lock).
+# Third-party hooks are pinned by commit. ruff and codespell run from .venv, so that a commit and `make check` use the
+# same pinned versions (requirements/cpu.lock).
 repos:
   - repo: https://github.com/pre-commit/pre-commit-hooks
     rev: cef0300fd0fc4d2a87a85fa2093c6b283ea36f4b # v5.0.0

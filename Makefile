@@ -1,11 +1,11 @@
-# Every target does its own set-up; `make help` lists them. Logic lives in scripts/.
+# Every target does its own setup, and `make help` lists the targets. The logic is in scripts/.
 SHELL := /bin/bash
 BIN := .venv/bin
 ARGS ?=
 PYTEST := $(BIN)/python -m pytest
 FAST := -m "not stack and not all and not gpu"
 PARALLEL := -n logical --maxprocesses 8
-# A stack waits for itself much of the time: two files at once, and those of a group one after the other.
+# Tests that start Ray mostly wait, so two files run at once. Files in the same group run one after the other.
 PAIRS := -m "stack and not all and not gpu" -n 2 --dist loadgroup --no-loadscope-reorder
 
 .DEFAULT_GOAL := help
@@ -17,13 +17,13 @@ help: ## Show this list
 setup: ## Install the pinned CPU stack into .venv (Python 3.11 or 3.12, no compiler)
 	@scripts/setup.sh
 
-demo: setup ## A tiny model teaches itself to count: 2 samplers, 2 learner ranks, no labels
+demo: setup ## Train a tiny model to count, without labels (2 samplers, 2 learner ranks)
 	@$(BIN)/python -m quorum train counting run.dir=runs/demo-$$(date +%Y%m%d-%H%M%S) $(ARGS)
 
-train: setup ## Train CONFIG=file.yaml or preset, ARGS="section.field=value ..."
+train: setup ## Train with CONFIG=file.yaml or a preset name, and ARGS="section.field=value ..."
 	@$(BIN)/python -m quorum train $(CONFIG) $(ARGS)
 
-test: setup ## The suite on the real stack (Ray, vLLM, DeepSpeed on CPU)
+test: setup ## Run the test suite, including real Ray, vLLM and DeepSpeed on the CPU
 ifeq ($(strip $(ARGS)),)
 	@$(PYTEST) $(FAST) $(PARALLEL)
 	@$(PYTEST) $(PAIRS) --durations=25
@@ -31,40 +31,40 @@ else
 	@$(PYTEST) -m "not all and not gpu" --durations=25 $(ARGS)
 endif
 
-test-fast: setup ## Unit and contract tests, no stack, two to three minutes
+test-fast: setup ## Run only the unit and contract tests (two to three minutes)
 	@$(PYTEST) tests/unit tests/contracts $(FAST) $(PARALLEL) -q $(ARGS)
 
-test-all: setup ## What `make test` leaves out, in parts that can be taken up again (ARGS="--list", or words of names)
+test-all: setup ## Run the slow tests that `make test` leaves out, in resumable parts (ARGS="--list" or part names)
 	@$(BIN)/python scripts/test_all.py $(ARGS)
 
-test-312: setup ## Base package, unit tests and lock resolution on Python 3.12
+test-312: setup ## Test the base package and the lock files on Python 3.12
 	@scripts/test_312.sh
 
-chaos: setup ## 40 minutes (or MINUTES=N) of kills beside a calm run: equal ledgers and weights
+chaos: setup ## Kill processes for 40 minutes (or MINUTES=N) and compare the results with a fault-free run
 	@$(BIN)/python -m tests.integration.long_chaos $${MINUTES:-40} $(ARGS)
 
-check: setup ## Lint, format, types, spelling, fast tests
+check: setup ## Run `make lint` and the fast tests
 	@scripts/check.sh
 
-lint: setup ## Lint, format, types and spelling only
+lint: setup ## Check lint rules, formatting, types and spelling
 	@scripts/check.sh --static
 
-fmt: setup ## Format and fix what can be fixed
+fmt: setup ## Format the code and apply automatic lint fixes
 	@$(BIN)/ruff format . && $(BIN)/ruff check --fix .
 
-lock: setup ## Resolve requirements/*.in into the locks
+lock: setup ## Resolve requirements/*.in into the lock files
 	@scripts/lock.sh
 
-lock-check: setup ## See that the locks are clean and resolve on Python 3.12
+lock-check: setup ## Check that the lock files contain only pins and resolve on Python 3.12
 	@scripts/lock.sh --check
 
-bundle: setup ## Parts for a GPU machine without network (ARGS="--set NAME", --list, --verify)
+bundle: setup ## Build an offline installer for a GPU machine (ARGS="--set NAME", --list, --verify)
 	@$(BIN)/python scripts/bundle.py $(ARGS)
 
-gpu-check: ## GPU tests and benchmarks in resumable stages (python3, or PYTHON=...; ARGS="--list")
+gpu-check: ## Run GPU tests and benchmarks in resumable stages (python3, or PYTHON=...; ARGS="--list")
 	@$${PYTHON:-python3} -m quorum.benchmarks.gpu_check $(ARGS)
 
-rehearse-gpu: setup ## The GPU path without a GPU, on the pinned CUDA stack (9 GB; ARGS="--only qwen2.5-7b")
+rehearse-gpu: setup ## Simulate the GPU code path without a GPU (installs 9 GB; ARGS="--only qwen2.5-7b")
 	@bash scripts/rehearse_gpu.sh $(ARGS)
 
 clean: ## Remove caches and build output

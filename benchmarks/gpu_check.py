@@ -1,4 +1,4 @@
-"""`make gpu-check`: GPU tests and measurements in stages of at most eight minutes, one result file; see docs/gpu.md."""
+"""Run GPU tests and benchmarks in resumable stages of at most eight minutes, and write one result file."""
 
 from __future__ import annotations
 
@@ -28,24 +28,26 @@ TAIL_CHARACTERS = 4000
 
 
 def main() -> int:
-    """Run the stages that are wanted. Returns the exit code."""
+    """Run the selected stages and return the exit code."""
     parser = argparse.ArgumentParser(prog="gpu-check", description=__doc__)
     parser.add_argument("--out", type=Path, default=Path("gpu-check.json"), help="result file (default: %(default)s)")
-    parser.add_argument("--logs", type=Path, help="folder for the stages' output (default: beside the result file)")
-    parser.add_argument("--only", action="append", metavar="STAGE", help="this one; can be repeated")
-    parser.add_argument("--list", action="store_true", help="say what the stages are, and stop")
-    parser.add_argument("--budget", type=float, metavar="SECONDS", help="of this call; exit 75 when stages are left")
-    parser.add_argument("--keep-failures", action="store_true", help="do not run again what failed or timed out")
-    parser.add_argument("--any-code", action="store_true", help="take over results of other source code too")
-    parser.add_argument("--again", action="store_true", help="run stages that are in the result file too")
+    parser.add_argument("--logs", type=Path, help="folder for stage logs (default: next to the result file)")
+    parser.add_argument("--only", action="append", metavar="STAGE", help="run only this stage; can be repeated")
+    parser.add_argument("--list", action="store_true", help="list the stages and exit")
+    parser.add_argument(
+        "--budget", type=float, metavar="SECONDS", help="time limit for this call; exit with code 75 if stages remain"
+    )
+    parser.add_argument("--keep-failures", action="store_true", help="do not repeat stages that failed or timed out")
+    parser.add_argument("--any-code", action="store_true", help="keep results even if the source code has changed")
+    parser.add_argument("--again", action="store_true", help="repeat stages that already have a result")
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
-    parser.add_argument("--tiny", action="store_true", help="small shapes, bounds not checked")
+    parser.add_argument("--tiny", action="store_true", help="use tiny models and do not check the bounds")
     options = parser.parse_args()
     if options.list:
         print("\n".join(f"{name:18} {'; '.join((stage.about, *stage.bounds))}" for name, stage in STAGES.items()))
         return EXIT_MET
     if unknown := sorted(set(options.only or ()) - set(STAGES)):
-        raise ConfigError(f"no stage {', '.join(unknown)}; there are: {', '.join(STAGES)}")
+        raise ConfigError(f"Unknown stage {', '.join(unknown)}. The stages are: {', '.join(STAGES)}")
     place = {
         "machine": machine(),
         "gpus": list(map(asdict, cuda_devices())),
@@ -55,12 +57,12 @@ def main() -> int:
         "tiny": options.tiny,
     }
     if options.device == "cuda" and not place["gpus"]:
-        raise ResourceError("nvidia-smi shows no GPU here; --device cpu --tiny takes the same stages with small shapes")
+        raise ResourceError("nvidia-smi shows no GPU. Use --device cpu --tiny to try the stages with tiny models.")
     return run_stages(options.only or list(STAGES), place, options)
 
 
 def code_hash(root: Path = ROOT) -> str:
-    """Of all source files and presets; a copy without a repository has the same."""
+    """Return a hash of all source files and presets. It does not depend on Git."""
     digest = hashlib.sha256()
     paths = [path for name in CODE for path in (root / name).rglob("*") if path.suffix in (".py", ".yaml")]
     for path in sorted(paths):
@@ -69,21 +71,22 @@ def code_hash(root: Path = ROOT) -> str:
 
 
 def run_stages(names: Sequence[str], place: Mapping[str, Any], options: argparse.Namespace) -> int:
-    """Run what is not in the result file yet, and print a table of all.
+    """Run the stages that have no result yet, and print a table of all results.
+
+    A stage that `--budget` interrupts is not recorded.
 
     Returns:
-        EXIT_MET; EXIT_MISSED when a stage failed or missed a bound; EXIT_UNFINISHED when time ran out before. A stage
-        that the call's end cut short of its own limit is not written down.
+        EXIT_UNFINISHED if the budget ran out, EXIT_MISSED if a stage failed or missed a bound, otherwise EXIT_MET.
     """
     entries, unfinished = read_entries(options.out), []
     end = time.monotonic() + (options.budget or float("inf"))
     for name in names:
         stage, entry, left = STAGES[name], entries.get(name), end - time.monotonic()
         if entry and not options.again and is_held(entry, place, options):
-            print(f"{name}: in {options.out} already", flush=True)
+            print(f"{name}: already has a result in {options.out}", flush=True)
             continue
         if why := stage.obstacle(place["device"], place["gpus"]):
-            if entry and entry.get("figures"):  # measured elsewhere
+            if entry and entry.get("figures"):  # Keep a result from another machine.
                 continue
             entry = {"outcome": "skipped", "why": why}
         elif left < stage.usual_seconds:
@@ -91,7 +94,8 @@ def run_stages(names: Sequence[str], place: Mapping[str, Any], options: argparse
             continue
         else:
             entry = _run(name, place, min(left, LIMIT_SECONDS), options.logs or options.out.with_suffix(".logs"))
-            if entry["outcome"] == "timed out" and left < LIMIT_SECONDS:  # cut by the budget: says nothing of the stage
+            # The budget ran out, which is not the stage's failure.
+            if entry["outcome"] == "timed out" and left < LIMIT_SECONDS:
                 unfinished.append(name)
                 continue
         ended_at = datetime.now(UTC).isoformat(timespec="seconds")
@@ -101,13 +105,13 @@ def run_stages(names: Sequence[str], place: Mapping[str, Any], options: argparse
     shown = {name: entries[name] for name in names if name in entries}
     print("\n".join(line(name, entry) for name, entry in shown.items()), flush=True)
     if unfinished:
-        print(f"not ended for lack of time: {', '.join(unfinished)}; run the same command again", flush=True)
+        print(f"Stages left when the time ran out: {', '.join(unfinished)}. Run the same command again.", flush=True)
         return EXIT_UNFINISHED
     return EXIT_MET if all(one["outcome"] in ("passed", "skipped") for one in shown.values()) else EXIT_MISSED
 
 
 def read_entries(path: Path) -> dict[str, dict[str, Any]]:
-    """By stage; empty where there is no file. Raises DataError: it is no result file of this layout."""
+    """Return the saved results by stage, or none if the file is missing. Raise DataError if its format is unknown."""
     if not path.is_file():
         return {}
     try:
@@ -116,18 +120,18 @@ def read_entries(path: Path) -> dict[str, dict[str, Any]]:
             return dict(content["stages"])
     except (ValueError, KeyError, TypeError):
         pass
-    raise DataError(f"{path} is no result file of this version's gpu-check; move it away")
+    raise DataError(f"{path} is not a result file of this version of gpu-check. Move it, or pass another --out.")
 
 
 def is_held(entry: Mapping[str, Any], place: Mapping[str, Any], options: argparse.Namespace) -> bool:
-    """Whether a stage need not run again: it ended with figures at this place."""
+    """Return whether a saved result can be reused, because it comes from the same machine, versions and code."""
     ignored = {"code": ""} if options.any_code else {}
     outcomes = ("passed", "missed", "failed", "timed out") if options.keep_failures else ("passed", "missed")
     return entry["outcome"] in outcomes and {**entry["place"], **ignored} == {**place, **ignored}
 
 
 def _run(name: str, place: Mapping[str, Any], limit: float, logs: Path) -> dict[str, Any]:
-    """A stage in a process of its own."""
+    """Run one stage in a separate process and return its entry for the result file."""
     stage, began = STAGES[name], time.monotonic()
     print(f"{name}: {stage.about} (at most {limit:.0f} s)", flush=True)
     logs.mkdir(parents=True, exist_ok=True)
@@ -149,7 +153,7 @@ def _run(name: str, place: Mapping[str, Any], limit: float, logs: Path) -> dict[
 
 
 def line(name: str, entry: Mapping[str, Any]) -> str:
-    """For people: outcome, seconds and what was to be reached, or the first figures."""
+    """Format a stage's outcome and time, followed by its bounds or, if it has none, its first three figures."""
     figures = {
         name: f"{value:.3f}" if isinstance(value, float) else value for name, value in entry.get("figures", {}).items()
     }

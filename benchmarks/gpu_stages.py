@@ -1,4 +1,4 @@
-"""What `make gpu-check` runs, in order, and what each figure must reach."""
+"""The stages of `make gpu-check`, in order, with the bounds that their measurements must meet."""
 
 from __future__ import annotations
 
@@ -28,38 +28,39 @@ from quorum.orchestration.watch.metrics import read_metrics
 
 ROOT = Path(__file__).resolve().parents[1]
 LIMIT_SECONDS = 480.0
-"""Of a stage: two do not fit a call of ten minutes, one always does."""
+"""The time limit of one stage. It lets any stage finish within a ten-minute job."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stage:
-    """A measurement in a process of its own."""
+    """One test or measurement, which runs in a separate process."""
 
     about: str
     measure: Callable[[Path, str, bool], Figures]
-    """Called with a folder, the device, "cuda" or "cpu", and whether shapes are to be small."""
+    """The measurement. Its arguments are a working folder, the device ("cuda" or "cpu") and whether to use tiny models.
+    """
     bounds: tuple[str, ...] = ()
-    """Hold on a GPU with the real shapes; a tiny stage only shows figures."""
+    """Conditions such as "mfu >= 0.4". They are checked only on a GPU with full-size models."""
     usual_seconds: float = 240.0
-    """An estimate: it is not begun in a call with less time left."""
+    """The estimated duration. The stage is not started if less of the time budget remains."""
     min_gpus: int = 1
     min_gpu_gib: float = 0.0
-    """Of the first GPU."""
+    """The memory that the first GPU must have."""
     has_cpu_form: bool = True
-    """Whether it runs with --device cpu."""
+    """Whether the stage can run with --device cpu."""
 
     def obstacle(self, device: str, gpus: Sequence[Mapping[str, str]]) -> str:
-        """Why it cannot run here; empty if it can. `gpus` are as nvidia-smi tells of them."""
+        """Return why the stage cannot run on these GPUs, or an empty string if it can."""
         if device == "cpu":
-            return "" if self.has_cpu_form else "has no form for a CPU"
+            return "" if self.has_cpu_form else "cannot run on a CPU"
         if len(gpus) < self.min_gpus:
             return f"needs {self.min_gpus} GPUs, this machine has {len(gpus)}"
         gib = float(gpus[0]["memory"].split()[0]) / 1024
-        return f"needs {self.min_gpu_gib:g} GiB of GPU memory, there are {gib:.0f}" if gib < self.min_gpu_gib else ""
+        return f"needs {self.min_gpu_gib:g} GiB of GPU memory, this GPU has {gib:.0f}" if gib < self.min_gpu_gib else ""
 
 
 def is_met(bound: str, figures: Mapping[str, Any]) -> bool:
-    """Whether a figure is there and within its bound, "mfu >= 0.4" say."""
+    """Return whether the figure that a bound such as "mfu >= 0.4" names exists and meets the bound."""
     name, sign, limit = bound.split()
     value = figures.get(name)
     if not isinstance(value, int | float):
@@ -68,12 +69,12 @@ def is_met(bound: str, figures: Mapping[str, Any]) -> bool:
 
 
 def serve_stage(pipe: Connection, name: str, device: str, is_tiny: bool) -> None:
-    """Measure, and send the figures as they are written down."""
+    """Run a stage's measurement and send its figures through `pipe` as JSON-compatible values."""
     with folder() as root:
         pipe.send(json.loads(json.dumps(dict(STAGES[name].measure(root, device, is_tiny)))))
 
 
-# ---- One whole run, sampler and learner sharing a device or spread over four, with what its steps measured.
+# ---- Complete training runs, colocated on one device or spread over four GPUs
 
 
 def run_of_demo(root: Path, device: str, is_tiny: bool) -> Figures:
@@ -93,7 +94,7 @@ def run_of_srt(root: Path, device: str, is_tiny: bool, *, is_wide: bool = False)
 
 
 def step_figures(rows: Sequence[Mapping[str, Any]]) -> Figures:
-    """Figures of a run's metric rows; the first step, in which everything is new, is left out of the median."""
+    """Summarize a run's metric rows. The median step time excludes the first step, which includes warm-up."""
     steps = [row for row in rows if row.get("learn/num_updates") is not None]
     return {
         "logprob_gap_max": max((_gap(row) for row in steps if row["learn/num_updates"]), default=math.inf),
@@ -104,16 +105,16 @@ def step_figures(rows: Sequence[Mapping[str, Any]]) -> Figures:
 
 
 def _gap(row: Mapping[str, Any]) -> float:
-    """The log-probability gap of a step with updates; infinite where none was measured, which must meet no bound."""
+    """Return a step's mean log-probability gap, or infinity if it was not measured, so that every bound fails."""
     gap = row.get("sync/logprob_gap_mean")
     return math.inf if gap is None or math.isnan(gap) else float(gap)
 
 
-# ---- Tests, and benches that have a form for a GPU
+# ---- GPU tests, and GPU variants of the benchmarks
 
 
 def gpu_tests(root: Path, device: str, is_tiny: bool, *, file: str) -> Figures:
-    """How many tests of a file below tests/gpu pass."""
+    """Run a test file in tests/gpu and return the numbers of passed and failed tests."""
     command = [sys.executable, "-m", "pytest", f"tests/gpu/{file}", "-q", f"--junitxml={root / 'report.xml'}"]
     subprocess.run(command, cwd=ROOT, timeout=LIMIT_SECONDS)
     cases = list(ElementTree.parse(root / "report.xml").iter("testcase"))
@@ -122,7 +123,7 @@ def gpu_tests(root: Path, device: str, is_tiny: bool, *, file: str) -> Figures:
 
 
 def transfer(root: Path, device: str, is_tiny: bool, *, backend: str) -> Figures:
-    """Seconds of a weight transfer over those of a plain copy."""
+    """Measure the time of a weight transfer relative to a plain copy of the same bytes."""
     from quorum.benchmarks.sync import measure_transfer
 
     shape = SHAPES["tiny" if is_tiny else "qwen2.5-1.5b"]
@@ -131,30 +132,29 @@ def transfer(root: Path, device: str, is_tiny: bool, *, backend: str) -> Figures
 
 
 def beside_trl(root: Path, device: str, is_tiny: bool) -> Figures:
-    """Whole steps of ours and TRL's, one side after the other."""
+    """Time complete training steps in Quorum and in TRL, one after the other."""
     from quorum.benchmarks.pipeline_trl import REAL_ON_GPU, TINY, measure
 
     return measure(TINY if is_tiny else REAL_ON_GPU, root, device, 1 if is_tiny else 3, seed=0)
 
 
-# ---- The share of the device's peak that an update reaches, optimizer included
+# ---- Model FLOPs utilization (MFU) of an update, including the optimizer's time
 
 PEAK_OPERATIONS = 989e12
-"""bfloat16 matrix products per second of an H100 or H200 (SXM) without sparsity, by its data sheet."""
+"""The dense bfloat16 FLOPS of an H100 or H200 (SXM), from the data sheet."""
 
 
 def training_operations(
     shape: ModelShape, lengths: Sequence[int], scored_tokens: int, adapters: int | None = None
 ) -> float:
-    """Floating-point operations of one update's forward and backward passes, each multiplication and addition counted.
+    """Return the FLOPs of one update's forward and backward passes, counting multiplications and additions.
 
-    6 N T + attention: every parameter of a matrix product costs a token 2 operations forward, 2 for the gradient of
-    its input and 2 for its own gradient. The output layer costs them at the scored tokens alone, because logits are
-    computed nowhere else. Causal attention over T tokens takes 2 layers hidden T^2 forward (scores and weighted sum, 2
-    operations each, half of the square) and twice that backward. Recomputed activations and the optimizer's own
-    operations are not counted: its time is.
+    Each matrix parameter costs 6 FLOPs per token: 2 forward, 2 for the input's gradient and 2 for its own gradient. The
+    output layer counts only for scored tokens, because no other logits are computed. Causal attention over T tokens
+    costs 2 * layers * hidden * T^2 FLOPs forward and twice that backward. Recomputed activations and the optimizer's
+    FLOPs are not counted.
 
-    With `adapters` (their parameters) the weights below them get no gradient of their own: 4 N T, plus 6 of those.
+    `adapters` is the number of LoRA parameters. If it is given, frozen weights cost 4 FLOPs per token and adapters 6.
     """
     per_weight, tokens = 6 if adapters is None else 4, sum(lengths)
     head = shape.vocabulary * shape.hidden
@@ -173,7 +173,7 @@ def share_of_peak(
     tokens: int = 8192,
     **learner: Any,
 ) -> Figures:
-    """One rank's update of sequences of 2,048 random tokens, so many `tokens` in a micro-batch."""
+    """Measure one rank's MFU on sequences of 2,048 random tokens. `tokens` is the micro-batch size."""
     import torch
 
     from quorum.benchmarks.learn import matmul_rate, open_rank
@@ -186,13 +186,13 @@ def share_of_peak(
     limits = {"max_completion_tokens": length}
     config = learner_config(model, cores=usable_cores(), rollout=limits, **{**usual, **learner})
     rank, orders, groups = open_rank(config, work, device)
-    if device == "cuda":  # making the model took memory too
+    if device == "cuda":  # Exclude the memory that creating the model used.
         torch.cuda.empty_cache()
         torch.cuda.reset_peak_memory_stats()
     seconds = []
     for _ in range(4):
         began = time.perf_counter()
-        rank.step(orders, groups)  # its sums are numbers on the host: the device has ended
+        rank.step(orders, groups)  # The result is copied to the host, so the device has finished.
         seconds.append(time.perf_counter() - began)
     rank.stop()
     # Groups whose rewards are all equal are not trained.
@@ -209,14 +209,14 @@ def share_of_peak(
     }
 
 
-# ---- Tokens per second of our sampler, beside vLLM's own benchmark or beside itself in batch-invariant mode
+# ---- Sampler throughput, compared with vLLM's own benchmark or with batch-invariant mode
 #
-# Every side runs in a process of its own, one after the other, on the same random model, lengths and engine arguments,
-# with CUDA graphs on. Ours draws the seeded completions of groups and keeps their log-probabilities, as a run does.
+# Each side runs in a separate process, one after the other, with the same random model, lengths and engine arguments
+# and with CUDA graphs. Quorum's sampler generates seeded groups and keeps their log-probabilities, as in training.
 
 
 def engine_rate(root: Path, device: str, is_tiny: bool, *, beside: str) -> Figures:
-    """`beside`: vllm or invariant."""
+    """Compare the sampler's throughput with a baseline. `beside` is "vllm" or "invariant" (batch-invariant mode)."""
     from quorum.rollout.engine import SamplerSettings
 
     prompts, k, prompt_tokens, tokens = (4, 2, 16, 16) if is_tiny else (64, 16, 256, 512)
@@ -235,7 +235,7 @@ def engine_rate(root: Path, device: str, is_tiny: bool, *, beside: str) -> Figur
     )
     ours = _rate(settings, serve_sampler, requests)
     if beside == "invariant":
-        # Triton, which the mode is written in, has nothing to run on without a GPU.
+        # Batch-invariant mode uses Triton kernels, which need a GPU.
         invariant = _rate(replace(settings, is_batch_invariant=device == "cuda"), serve_sampler, requests)
         return {"invariant_over_usual": invariant / ours, "tokens_per_second": ours}
     theirs = _rate(settings, serve_vllm, requests)
@@ -252,7 +252,7 @@ def _rate(settings: Any, function: Callable[..., None], requests: Sequence[Any])
 
 
 def serve_sampler(pipe: Connection, settings: Any, requests: Sequence[Any]) -> None:
-    """Output tokens per second of our sampler, after a few groups that warm up."""
+    """Measure the output tokens per second of Quorum's sampler after a warm-up, and send the result through `pipe`."""
     from quorum.rollout.sampler import Sampler
 
     async def rate() -> float:
@@ -269,7 +269,7 @@ def serve_sampler(pipe: Connection, settings: Any, requests: Sequence[Any]) -> N
 
 
 def serve_vllm(pipe: Connection, settings: Any, requests: Sequence[Any]) -> None:
-    """The same of `vllm bench throughput`, by its function, without engine arguments that a run alone needs."""
+    """Measure output tokens per second with `vllm bench throughput`'s code, without training-only engine arguments."""
     from vllm.benchmarks.datasets import SampleRequest
     from vllm.benchmarks.throughput import run_vllm
     from vllm.engine.arg_utils import EngineArgs
@@ -310,53 +310,55 @@ STAGES = {
         usual_seconds=420.0,
     ),
     "tests": Stage(
-        "whole runs on the device", partial(gpu_tests, file="test_run_on_gpu.py"), _PASSES, has_cpu_form=False
+        "complete training runs on the GPU", partial(gpu_tests, file="test_run_on_gpu.py"), _PASSES, has_cpu_form=False
     ),
-    "train": Stage("one whole run of the demo on a shared device", run_of_demo, _TRAINS_WELL),
+    "train": Stage("the demo, with the sampler and the learner on one device", run_of_demo, _TRAINS_WELL),
     "transfer-ipc": Stage(
-        "1.5B weights to a sampler on the same GPU, over plain copies of the same bytes",
+        "transfer time of a 1.5B model to a sampler on the same GPU, relative to a plain copy",
         partial(transfer, backend="ipc"),
         ("over_copy <= 1.25",),
         usual_seconds=60.0,
     ),
     "transfer-nccl": Stage(
-        "the same to another GPU",
+        "transfer time of a 1.5B model to a sampler on another GPU, relative to a plain copy",
         partial(transfer, backend="nccl"),
         ("over_copy <= 1.25",),
         min_gpus=2,
         has_cpu_form=False,
     ),
-    "mfu-1.5b": Stage("share of peak of a full update of Qwen2.5-1.5B", share_of_peak, ("mfu >= 0.4",), min_gpu_gib=70),
+    "mfu-1.5b": Stage("MFU of a full update of Qwen2.5-1.5B", share_of_peak, ("mfu >= 0.4",), min_gpu_gib=70),
     "engine-rate": Stage(
-        "our sampler's tokens/s over those of `vllm bench throughput`",
+        "sampler throughput relative to `vllm bench throughput`",
         partial(engine_rate, beside="vllm"),
         ("over_vllm >= 0.95",),
         min_gpu_gib=70,
     ),
     "beside-trl": Stage(
-        "TRL's seconds over ours, whole steps of Qwen2.5-1.5B",
+        "speedup over TRL for complete steps of Qwen2.5-1.5B",
         beside_trl,
         ("over_trl >= 1",),
         usual_seconds=400.0,
         min_gpu_gib=70,
     ),
     "chaos": Stage(
-        "a run whose engine is killed has the history of a calm one",
+        "a run whose engine is killed gives the same results as a fault-free run",
         partial(gpu_tests, file="test_chaos_on_gpu.py"),
         _PASSES,
         has_cpu_form=False,
     ),
     "invariant-rate": Stage(
-        "what batch-invariant mode costs in tokens/s", partial(engine_rate, beside="invariant"), min_gpu_gib=70
+        "sampler throughput in batch-invariant mode, relative to the default mode",
+        partial(engine_rate, beside="invariant"),
+        min_gpu_gib=70,
     ),
     "mfu-7b-lora": Stage(
-        "share of peak of an update of Qwen2.5-7B with LoRA adapters",
+        "MFU of a LoRA update of Qwen2.5-7B",
         partial(share_of_peak, **_SEVEN_B, lora={"rank": 32}),
         ("mfu >= 0.45",),
         min_gpu_gib=70,
     ),
     "mfu-7b-full": Stage(
-        "the same of all weights, in float32 without ZeRO's copies",
+        "MFU of a full update of Qwen2.5-7B, with float32 weights and no ZeRO sharding",
         partial(share_of_peak, **_SEVEN_B, zero_stage=0, gradient_checkpointing=True),
         ("mfu >= 0.45",),
         min_gpu_gib=135,

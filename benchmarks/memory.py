@@ -1,8 +1,8 @@
-"""`quorum plan --check`: the memory of real learner ranks on this machine beside what the plan predicts for them.
+"""`quorum plan --check`: compare the planner's memory estimates with real learner ranks on this machine.
 
-What a rank holds between two steps is the sum of the storages of all its tensors, each counted once. What a step adds
-is read from torch's allocator: the profiler records every allocation and release, and the largest running sum is the
-peak. Both count the bytes of tensors, not pages, so that imports and fragmentation play no part.
+The memory between steps is the total size of a rank's distinct tensor storages. The additional memory during a step is
+the largest running sum of the allocations and releases that torch's profiler records. Both count tensor bytes rather
+than pages, so imports and fragmentation do not affect them.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ MIB = 2**20
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """A model, and how two ranks train it."""
+    """A model size and the learner settings with which two ranks train it."""
 
     name: str
     learner: Mapping[str, Any]
     sizes: Sizes = field(default_factory=lambda: small(256, 4))
     work: Work = Work(8, 8)
     tokens: int = 1024
-    """Of a micro-batch, at most."""
+    """The most tokens in a micro-batch."""
 
 
 _FEW: dict[str, Any] = {"work": Work(4, 8), "tokens": 512}
@@ -56,34 +56,33 @@ CASES = (
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """Bytes of one rank."""
+    """The measured memory of one rank, in bytes."""
 
     held: int
-    """Between two steps."""
+    """The memory that stays allocated between steps."""
     peak: int
-    """At most during a step, with what is held."""
+    """The peak during a step, including `held`."""
     buckets: int
-    """Of reduction buckets, left out of both and of the prediction that is compared: beside models of the size measured
-    here, the smallest bucket would be nearly all, and any error nearly nothing."""
+    """The gradient reduction buckets. The comparison excludes them, because in small models they would hide any error.
+    """
 
 
 def run_check(seed: int) -> str:
-    """Measure every case, print prediction and measurement, and return the RESULT line. `memory_error` is the largest
-    relative error."""
+    """Measure and print every case, and return the RESULT line. Its `memory_error` is the largest relative error."""
     errors = []
     for case in CASES:
         predicted, measured = compare(case, seed)
         errors.append(predicted / measured.peak - 1)
         print(
-            f"{case.name}: predicted {predicted / MIB:.1f} MiB, measured {measured.peak / MIB:.1f} "
-            f"({100 * errors[-1]:+.1f}%), of it {measured.held / MIB:.1f} between steps",
+            f"{case.name}: predicted {predicted / MIB:.1f} MiB, measured {measured.peak / MIB:.1f} MiB "
+            f"({100 * errors[-1]:+.1f}%), {measured.held / MIB:.1f} MiB between steps",
             flush=True,
         )
     return result_line("plan", {"memory_error": max(map(abs, errors)), "num_cases": len(errors)}, seed=seed, repeats=1)
 
 
 def compare(case: Case, seed: int) -> tuple[float, Measured]:
-    """(predicted bytes, what was measured) of the rank that needs most."""
+    """Return the predicted peak bytes and the measurement of the rank that needs the most memory."""
     with folder() as root, ExitStack() as stack:
         learner = {"num_ranks": 2, "precision": "float32", "max_tokens_per_micro_batch": case.tokens, **case.learner}
         rollout = {"dtype": "float32", "max_completion_tokens": MAX_COMPLETION_TOKENS}
@@ -94,7 +93,7 @@ def compare(case: Case, seed: int) -> tuple[float, Measured]:
         ranks = [stack.enter_context(Side(f"learner rank {one.rank}", serve_rank, one)) for one in settings]
 
         def call(method: str, *arguments: Sequence[Any]) -> list[Any]:
-            """A collective, with arguments for each rank."""
+            """Call a method on all ranks at once, with one tuple of arguments per rank."""
             for rank, given in zip(ranks, arguments, strict=True):
                 rank.tell((method, given))
             return [rank.answer() for rank in ranks]
@@ -102,7 +101,7 @@ def compare(case: Case, seed: int) -> tuple[float, Measured]:
         meeting = ranks[0].ask(("open_rendezvous", ()))
         call("start", meeting, meeting)
         each = [(orders, dict(enumerate(batch.groups))) for orders in planned]
-        call("step", *each)  # makes the optimizer's state
+        call("step", *each)  # The first step allocates the optimizer state.
         worst = max(call("measured_step", *each), key=lambda one: one.peak)
     shape = make_shape(case.name, case.sizes)
     parts = [part for orders in planned for share in orders.updates for part in share.micro_batches if part]
@@ -111,7 +110,7 @@ def compare(case: Case, seed: int) -> tuple[float, Measured]:
 
 
 def serve_rank(pipe: Connection, settings: RankSettings) -> None:
-    """One rank in this process: an order is (method, arguments)."""
+    """Run one rank in this process, executing the (method, arguments) requests that arrive through `pipe`."""
     rank = MeasuredRank(settings)
     while True:
         method, arguments = next_order(pipe)
@@ -119,10 +118,10 @@ def serve_rank(pipe: Connection, settings: RankSettings) -> None:
 
 
 class MeasuredRank(Rank):
-    """A rank that measures itself."""
+    """A learner rank that can measure the memory of a step."""
 
     def measured_step(self, orders: Any, groups: Mapping[int, RolloutGroup]) -> Measured:
-        """Take a step and say what it needed. A collective."""
+        """Run a step and return its memory use. This is a collective call."""
         from torch.profiler import ProfilerActivity, profile
 
         held = _storages()
@@ -140,14 +139,14 @@ class MeasuredRank(Rank):
 
 
 def _storages() -> list[int]:
-    """Bytes of every storage that any tensor of this process uses."""
+    """Return the size in bytes of every CPU tensor storage in this process."""
     import torch
 
     gc.unfreeze()  # A rank freezes the objects of its start, such as the weights, and `get_objects` omits those.
     gc.collect()
     found: dict[int, int] = {}
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # some objects warn of being looked at
+        warnings.simplefilter("ignore")  # Some deprecated objects warn when they are inspected.
         for thing in gc.get_objects():
             if issubclass(type(thing), torch.Tensor) and thing.device.type == "cpu":
                 storage = thing.untyped_storage()

@@ -1,4 +1,4 @@
-"""What differs between CPUs and GPUs in the learner. All else is one path for both: what tests run on a CPU."""
+"""The differences between CPUs and GPUs in the learner. All other learner code is shared, so CPU tests cover it."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ if TYPE_CHECKING:
 
 
 class Device(NamedTuple):
-    """What suits a kind of device."""
+    """The learner's tuning parameters for one device type."""
 
     backend: str
-    """Of training's collectives."""
+    """The torch.distributed backend for training."""
     has_streams: bool
-    """Whether copies and collectives run beside the kernels."""
+    """Whether copies and collectives can overlap with compute kernels."""
     max_tokens: int
-    """Of a micro-batch. Larger ones gain nothing on a CPU: their activations leave the caches."""
+    """The most tokens in a micro-batch. On a CPU, larger ones are no faster because activations overflow the caches."""
     max_logits: int
-    """Held at once (256 MiB in float32, on a GPU 1 GiB); more are computed in chunks, and again in the backward pass.
-    Each chunk reads the output layer's weights and adds to all of their gradient, which on a GPU costs more than a
-    short chunk's products."""
+    """The most logits held at once. Beyond this, logits are computed in chunks and recomputed in the backward pass.
+
+    Each chunk reads the output layer's weights and updates their whole gradient, so small chunks are slow on a GPU.
+    """
     max_scored: int
-    """Logits that are scored at once, with two temporaries of their size; a GPU wants fewer and longer calls."""
+    """The most logits that are scored in one call. Scoring allocates two temporary tensors of this size."""
     bucket_mib: int
-    """Most weights that travel at once. On a CPU small buckets are quicker: one is sent while the next is put together
-    and the last one loaded."""
+    """The largest weight transfer bucket. On a CPU, small buckets are faster: packing, sending and loading overlap."""
 
 
 DEVICES = {
@@ -39,20 +39,20 @@ DEVICES = {
 }
 
 ALLOCATOR = {"PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF"}
-"""Under which users tell torch how to keep a GPU's memory."""
+"""The environment variables that configure torch's CUDA allocator."""
 EXACT_PINNED = "pinned_max_round_threshold_mb:1"
-"""Has torch take as much pinned memory of the host as it is asked for; otherwise it takes the next power of two."""
+"""The allocator option that stops torch from rounding pinned host allocations up to a power of two."""
 SHORT = 0.25
-"""Share of the machine's memory: with less left, what is kept for the next step is given back."""
+"""When less than this fraction of the machine's memory is available, a CPU rank releases its freed memory."""
 MARGIN = 0.08
-"""Share of a GPU that stays free: for fragmentation, and for what else is on it."""
+"""The fraction of a GPU that is left free for fragmentation and other processes."""
 
 
 def allocator(device: str, environ: Mapping[str, str], *, is_shared: bool) -> dict[str, str]:
-    """Environment variables by which torch keeps a device's memory, unless the user has set them.
+    """Return the environment variables for torch's CUDA allocator, or none if the user has configured it.
 
-    Rows of varying length would leave gaps without segments that grow; a GPU that `is_shared` has none, because
-    samplers map its memory (docs/gpu.md).
+    Expandable segments avoid fragmentation from sequences of varying length. They are off if the GPU `is_shared`,
+    because colocated samplers must map the learner's memory through CUDA IPC.
     """
     if device == "cpu" or ALLOCATOR & environ.keys():
         return {}
@@ -68,7 +68,7 @@ def trim_heap_if_short(device: str) -> None:
 
 
 def forget_peak(device: str) -> None:
-    """Begin to measure for `spare_bytes`."""
+    """Reset the GPU's peak memory statistics, which `spare_bytes` reads."""
     import torch
 
     if device == "cuda":
@@ -76,7 +76,7 @@ def forget_peak(device: str) -> None:
 
 
 def spare_bytes(device: str) -> int:
-    """Of a GPU at its peak since `forget_peak`. A CPU's memory belongs to others too: nothing of it is to spare."""
+    """Return the GPU memory left at the peak since `forget_peak`. Return 0 on a CPU, whose memory is shared."""
     import torch
 
     if device == "cpu":
@@ -87,25 +87,27 @@ def spare_bytes(device: str) -> int:
 
 
 def has_varlen_kernel(device: torch.device, dtype: torch.dtype) -> bool:
-    """Whether torch attends over sequences of any lengths in one call: in half precision."""
+    """Return whether torch's variable-length attention kernel is available. It needs a GPU and half precision."""
     return device.type == "cuda" and dtype.itemsize == 2
 
 
 def takes_grouped_heads(query: Tensor, mask: Tensor | None) -> bool:
-    """Whether a fused kernel of torch attends with fewer heads of keys than of queries."""
+    """Return whether torch's fused attention supports grouped-query attention for these inputs."""
     return not query.is_cuda or (mask is None and query.dtype.itemsize == 2)
 
 
 def has_float32_product(device: torch.device) -> bool:
-    """Whether products of half-precision matrices can be had in float32 without computing in float32 throughout, which
-    takes a new CPU several times as long."""
+    """Return whether `float32_product` is about as fast as a half-precision matrix product on this device.
+
+    On a CPU with bfloat16 hardware it is several times slower, because it must compute entirely in float32.
+    """
     import torch
 
     return device.type == "cuda" or not torch.ops.mkldnn._is_mkldnn_bf16_supported()
 
 
 def float32_product(x: Tensor, weight: Tensor) -> Tensor:
-    """[N, V] float32 x w^T of half-precision x [N, H] and w [V, H]."""
+    """Return `x @ weight.T` as [N, V] float32, for half-precision `x` [N, H] and `weight` [V, H]."""
     import torch
 
     if x.is_cuda:
@@ -115,7 +117,7 @@ def float32_product(x: Tensor, weight: Tensor) -> Tensor:
 
 
 def speed_up(models: Iterable[nn.Module], device: str) -> None:
-    """Replace layers of Hugging Face models by faster ones that compute the same."""
+    """On a GPU, replace the models' layers with equivalent fused Liger kernels if liger-kernel is installed."""
     if device != "cuda":
         return
     from transformers.integrations.liger import apply_liger_kernel

@@ -1,4 +1,4 @@
-"""A rank's memory: running out of it, what waits on the host meanwhile, and which activations are computed again."""
+"""Manages a rank's memory: out-of-memory errors, CPU offload and selective activation checkpointing."""
 
 from __future__ import annotations
 
@@ -19,13 +19,12 @@ from quorum.machine import memory_bytes
 logger = logging.getLogger(__name__)
 
 _SIGNS = ("can't allocate memory", "out of memory", "CUBLAS_STATUS_ALLOC_FAILED", "CUDNN_STATUS_ALLOC_FAILED")
-"""In plain RuntimeErrors: of the host's allocator, and of CUDA, NCCL and cuBLAS, which need memory beside torch's."""
+"""Texts that mark a plain RuntimeError as an allocation failure on the host or in CUDA, NCCL, cuBLAS or cuDNN."""
 
 
 @contextmanager
 def out_of_memory_named(rank: int, doing: str) -> Iterator[None]:
-    """Turn any way in which a rank runs out of memory into a LearnerOutOfMemory that names it, and what it was doing:
-    "the update of step 7"."""
+    """Convert any out-of-memory error into LearnerOutOfMemory. `doing` names the work, as in "the update of step 7"."""
     try:
         yield
     except (torch.OutOfMemoryError, MemoryError, RuntimeError) as error:
@@ -36,7 +35,7 @@ def out_of_memory_named(rank: int, doing: str) -> Iterator[None]:
 
 
 def storage_of(tensor: Tensor) -> int:
-    """The same number for a tensor and all views of it, as long as one of them is there."""
+    """Return an ID of a tensor's storage. All views share it, and it is valid while the storage is alive."""
     return tensor.untyped_storage()._cdata
 
 
@@ -93,55 +92,61 @@ class CpuOffloader:
 
 
 def _bytes_of(storage: torch.UntypedStorage) -> Tensor:
-    """[bytes] uint8 view of a storage."""
+    """Return a flat uint8 view of a storage."""
     return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
 
 
-# ---- Which layers compute their activations again in the backward pass: as few as memory demands.
+# ---- Selective activation checkpointing: recompute as few layers as memory allows.
 #
-# All but the last do at first, whose activations are wanted right after they are made. When a step with the optimizer's
-# state in place has shown what is left of the GPU at its peak, the last layers keep theirs, as many as fit. The result
-# is the same to the bit.
+# At first, every layer recomputes except the last, whose activations are needed immediately. Once a step has shown the
+# peak memory including optimizer state, as many of the last layers as fit keep their activations. The gradients are
+# bitwise identical either way.
 
 
 def least_of_ranks(value: int, device: str) -> int:
-    """The lowest that any rank has. A collective."""
+    """Return the minimum of `value` over all ranks. This is a collective call."""
     least = torch.tensor(value, device=device)
     dist.all_reduce(least, op=dist.ReduceOp.MIN)
     return int(least)
 
 
 class Recomputation:
-    """Of one model whose layers recompute. Ranks decide together: under ZeRO-3 each pass through a layer is a
-    collective."""
+    """Chooses how many layers of a model keep their activations instead of recomputing them.
+
+    All ranks make the same choice, because under ZeRO-3 each pass through a layer is a collective.
+    """
 
     def __init__(self, model: nn.Module, num_tokens: int, device: str) -> None:
-        """Begin to measure a Hugging Face model with activation checkpointing on, whose largest micro-batch has
-        `num_tokens`."""
+        """Start measuring a model that has gradient checkpointing on. `num_tokens` is its largest micro-batch."""
         from transformers.modeling_layers import GradientCheckpointingLayer
 
         self._layers = [one for one in model.modules() if isinstance(one, GradientCheckpointingLayer)]
         self._num_tokens, self._device = num_tokens, device
         self._bytes_per_token = self._peak_per_token = 0.0
-        """Bytes of what one layer keeps; and of a step's peak: the layers' inputs, and what two of them keep."""
+        """Bytes per token that one layer saves, and at a step's peak (all layer inputs plus two layers' activations).
+        """
         self._has_optimizer = False
         self.num_kept = min(1, len(self._layers))
-        """Layers that keep their activations, the last ones."""
+        """The number of final layers that keep their activations."""
         if self._layers:
             last = self._layers[-1]
             last.gradient_checkpointing = False
             last.forward = functools.partial(self._measured, last, last.forward)
 
     def settle(self, num_tokens: int) -> None:
-        """After each step, whose largest micro-batch with a gradient had `num_tokens`. A collective in the second one,
-        whose peak counts: the first makes the optimizer's state."""
+        """Record a finished step whose largest trained micro-batch had `num_tokens` tokens.
+
+        The first step allocates the optimizer state, so the choice is based on the second step's peak memory. That
+        second call is a collective. Later calls do nothing.
+        """
         if not self._bytes_per_token:
             return
         if not self._has_optimizer:
             self._has_optimizer = True
             devices.forget_peak(self._device)
             return
-        to_come = max(0, self._num_tokens - num_tokens) * self._peak_per_token  # with larger micro-batches
+        # Reserve memory for larger micro-batches.
+        to_come = max(0, self._num_tokens - num_tokens) * self._peak_per_token
         each = self._bytes_per_token * self._num_tokens
         more = least_of_ranks(max(0, int((devices.spare_bytes(self._device) - to_come) / each)), self._device)
         self.num_kept = min(len(self._layers), 1 + more)
@@ -153,7 +158,7 @@ class Recomputation:
     def _measured(
         self, layer: Any, forward: Callable[..., Any], hidden: Tensor, *arguments: Any, **options: Any
     ) -> Any:
-        """The layer's first forward pass of an update, and the bytes per token of all that it keeps but its weights."""
+        """Run the layer's first training forward pass and measure the activation bytes that it saves per token."""
         if not torch.is_grad_enabled():
             return forward(hidden, *arguments, **options)
         kept: dict[int, int] = {}

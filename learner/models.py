@@ -1,4 +1,4 @@
-"""The models of one rank under ZeRO: the policy, and beside it what the configuration needs."""
+"""The models of one learner rank: the policy and, if configured, a reference model, a moving average and a critic."""
 
 from __future__ import annotations
 
@@ -43,8 +43,7 @@ class ValueModel(nn.Module):
     """
 
     def __init__(self, policy: Policy) -> None:
-        """Take over the body of a freshly loaded model; its output layer is dropped for a value head that starts at
-        0."""
+        """Take over a newly loaded model and replace its output layer with a zero-initialized value head."""
         super().__init__()
         self.model = policy.model
         self.model.set_output_embeddings(None)
@@ -55,18 +54,17 @@ class ValueModel(nn.Module):
     def forward(
         self, input_ids: Tensor, lengths: Sequence[int], positions: Tensor, *_: Any, continues: Sequence[int] = ()
     ) -> tuple[Tensor]:
-        """([N] float32 values with gradient,) at `positions`. Called as `Policy.forward` is, whose targets and chunks
-        play no part."""
+        """Return a 1-tuple of the [N] float32 values at `positions`. Other `Policy.forward` arguments are ignored."""
         with torch.autocast(input_ids.device.type, dtype=self.autocast, enabled=self.autocast is not None):
             hidden = run_body(self.model, input_ids, lengths, continues)[positions]
         return (self.head(hidden.to(self.head.weight.dtype)).squeeze(-1).float(),)
 
 
 def value_losses(values: Tensor, old_values: Tensor, returns: Tensor, clip: float | None) -> tuple[Tensor, Tensor]:
-    """Squared error of the critic, pessimistic where it moved more than `clip` (PPO's reference implementation).
+    """Compute PPO's clipped value loss: the larger of the squared errors with and without clipping to `clip`.
 
     Returns:
-        ([N] halved squared errors, [N] bool where the clipped value counted)
+        The [N] halved squared errors, and an [N] bool mask of the tokens where the clipped error was larger.
     """
     plain = (values - returns).square()
     if clip is None:
@@ -75,40 +73,40 @@ def value_losses(values: Tensor, old_values: Tensor, returns: Tensor, clip: floa
     return torch.maximum(plain, near) / 2, near > plain
 
 
-# ---- Continuing from a checkpoint of another number of ranks or another ZeRO stage.
+# ---- Resuming with another number of ranks or another ZeRO stage.
 #
-# One rank cuts the checkpoint into whole parameters with their Adam state, beside it; every rank then takes what it
-# holds. Weights, moments and the count of updates are carried over exactly; the sums of later updates are rounded
-# differently, so bit equality with the unbroken run ends here. DeepSpeed's own loader of such parts does not take those
-# of stage 2 into stage 3.
+# Rank 0 converts the checkpoint into unsharded parameters with their Adam state, in a sibling directory. Every rank
+# then reads its own shard. Weights, moments and the update count carry over exactly. Later sums are rounded
+# differently, so the run is no longer bitwise identical to an uninterrupted one. DeepSpeed's own loader is not used,
+# because it cannot load converted stage 2 checkpoints into stage 3.
 
 _PATIENCE = timedelta(hours=12)
 _load = functools.partial(torch.load, mmap=True, map_location="cpu")
-"""Of a checkpoint's parts, which would go to the GPU that they were saved from."""
+"""Loads a checkpoint file into host memory. By default, tensors would return to the GPU that saved them."""
 
 
 def load_any_layout(engine: ZeroEngine, directory: Path, manifest: Mapping[str, Any]) -> dict[str, Any]:
-    """Load what `ZeroEngine.save` wrote, whatever the ranks and the stage that the manifest names, into a fresh engine.
+    """Load a checkpoint of any rank count and ZeRO stage into a new engine, and return its `client_state`.
 
-    A collective; returns the `client_state` that was saved.
+    This is a collective call.
 
     Raises:
-        LearnerError: it holds no state of some trained parameter.
-        StorageError: there is no room for the whole parameters beside it.
+        LearnerError: the checkpoint lacks the state of a trained parameter.
+        StorageError: the disk has no space for the converted copy.
     """
     num_ranks, zero_stage = manifest["num_ranks"], manifest["zero_stage"]
     if (num_ranks, zero_stage) == (engine.world_size, engine.section.stage):
         return engine.load(directory)
     file = f"{'zero_pp_rank_0_' if zero_stage == 3 else ''}mp_rank_00_model_states.pt"
     saved = _load(directory / CHECKPOINT_TAG / file, weights_only=False)
-    if zero_stage == 0:  # it is whole already, and the optimizer's state is numbered by trained parameter
+    if zero_stage == 0:  # The state is unsharded, and the optimizer indexes it by trained parameter.
         states = saved["optimizer"]["state"]
         numbers = {name: index for index, name in enumerate(engine.trained())}
         engine.restore(lambda name: {"fp32": saved["module"][name], **states[numbers[name]]})
         return dict(saved["quorum"])
-    # A group for waiting alone, without the deadline of a step's collectives: the driver sees whether rank 0 gets on.
+    # Conversion can exceed the training group's timeout, so wait in a separate group. The driver has its own timeout.
     waiting = dist.new_group(backend="gloo", timeout=_PATIENCE)
-    dist.barrier(waiting)  # all have verified their share of it
+    dist.barrier(waiting)  # After this, every rank has verified its files.
     parts = directory.with_name(f"{directory.name}.parts")
     if dist.get_rank() == 0:
         shutil.rmtree(parts, ignore_errors=True)
@@ -125,17 +123,17 @@ def load_any_layout(engine: ZeroEngine, directory: Path, manifest: Mapping[str, 
 
 
 def _read(parts: Path, name: str) -> dict[str, Any]:
-    """Master, moments and step of one parameter, in either form that DeepSpeed's converter writes."""
+    """Read one parameter's master weights, moments and step count, in either format of DeepSpeed's converter."""
     folder = parts / "zero" / name
     missing = [key for key in ("fp32", *MOMENTS) if not (folder / f"{key}.pt").is_file()]
     if missing:
         raise LearnerError(
-            f"the checkpoint holds no {', '.join(missing)} of {name}: it cannot be continued with other ranks or "
-            "another ZeRO stage; set learner.num_ranks and learner.zero_stage to the saved values"
+            f"Cannot resume with another number of ranks or ZeRO stage: the checkpoint has no {', '.join(missing)} "
+            f"for {name}. Set learner.num_ranks and learner.zero_stage to the saved values."
         )
     state = {key: _load(folder / f"{key}.pt", weights_only=True) for key in ("fp32", *MOMENTS)}
     whole = {key: value["param"] if isinstance(value, dict) else value for key, value in state.items()}
-    step = folder / "step.pt"  # beside each parameter at stages 1 and 2, once for all of them at stage 3
+    step = folder / "step.pt"  # Stages 1 and 2 store the step per parameter. Stage 3 stores it once.
     if step.is_file():
         return {**whole, "step": _load(step, weights_only=True)}
     common = _load(parts / "zero" / "optimizer_state.pt", weights_only=False)
@@ -143,22 +141,22 @@ def _read(parts: Path, name: str) -> dict[str, Any]:
 
 
 class AverageModule:
-    """A moving average of the policy: reference of the KL penalty, and teacher of the vote.
+    """An exponential moving average of the policy, used as the KL reference or as the teacher for voting.
 
-    average = decay * average + (1 - decay) * policy, once per step. Kept in float32, because bfloat16 rounds away a
-    step's small change, and followed from the float32 masters. Under ZeRO-3 it is partitioned like the policy and
-    followed share by share: no weight is gathered for it.
+    Each step computes `average = decay * average + (1 - decay) * policy` from the float32 master weights. The average
+    is kept in float32, because bfloat16 would round such small changes away. Under ZeRO-3 it is sharded like the
+    policy, and each rank updates its own shard without gathering.
     """
 
     def __init__(
         self, module: Policy, policy: Policy, engine: ZeroEngine, section: LearnerSection, device: str
     ) -> None:
-        """Start from the policy as it is. A collective.
+        """Initialize the average to the current policy. This is a collective call.
 
         Args:
-            module: like `policy`, in float32; its own weights are overwritten.
+            module: a float32 model with the policy's architecture. Its weights are overwritten.
             policy: the module inside `engine`.
-            engine: ZeRO around the policy.
+            engine: the policy's ZeRO engine.
             section: the learner's configuration.
             device: "cpu" or "cuda".
         """
@@ -172,7 +170,7 @@ class AverageModule:
         self._follow(1.0)
 
     def follow(self) -> None:
-        """Move towards the policy, once per step. A collective for bfloat16 weights at stages 1 and 2."""
+        """Update the average, once per step. This is a collective call for bfloat16 weights at stages 1 and 2."""
         self._follow(1.0 - self.decay)
 
     @torch.no_grad()
@@ -184,15 +182,17 @@ class AverageModule:
                 share.lerp_(self._engine.master(parameter).to(share.device, torch.float32), weight)
 
     def save(self, directory: Path) -> None:
-        """Write this rank's share, next to the files of `ZeroEngine.save`. Rank 0 alone where all hold the same."""
+        """Write this rank's shard of the average into a checkpoint. If it is not sharded, only rank 0 writes."""
         if self._frozen.is_partitioned or dist.get_rank() == 0:
             state = {name: share_of(shadow).cpu() for name, shadow, _ in self._pairs}
             torch.save(state, directory / f"average_{dist.get_rank()}.pt")
 
     @torch.no_grad()
     def load(self, directory: Path) -> None:
-        """Continue from what `save` wrote, by any number of ranks at any ZeRO stage. Without it the average begins with
-        the policy as it is loaded: a resume has asked for one."""
+        """Load an average that was saved with any rank count and ZeRO stage.
+
+        If the checkpoint has none, because the average was enabled on resume, it starts from the loaded policy.
+        """
         files = [directory / f"average_{rank}.pt" for rank in range(len(list(directory.glob("average_*.pt"))))]
         if not files:
             self._follow(1.0)
@@ -203,33 +203,33 @@ class AverageModule:
             whole, own = torch.cat([share[name].reshape(-1) for share in shares]), share_of(shadow)
             if self._frozen.is_partitioned:
                 own.copy_(cut_share(whole, own.numel()))
-            else:  # at the end of the shares there may be padding
+            else:  # The last shard may end with padding.
                 own.copy_(whole[: own.numel()].view(own.shape))
 
 
 CRITIC = "critic"
-"""Directory of the critic's part in a checkpoint."""
+"""The critic's subdirectory in a checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)
 class LearnerModels:
-    """What a rank holds: engines, and how to call them."""
+    """All models of one rank, with their ZeRO engines and forward functions."""
 
     model: nn.Module
-    """Hugging Face model inside the policy."""
+    """The Hugging Face model inside the policy."""
     engine: ZeroEngine
     policy: Forward
     reference: Forward | None = None
-    """None where the KL is neither penalised nor measured."""
+    """The KL reference's forward pass, or None if the KL is neither penalized nor measured."""
     average: AverageModule | None = None
-    """None where nothing needs the policy's moving average."""
+    """The policy's moving average, or None if nothing needs it."""
     critic_engine: ZeroEngine | None = None
     critic: Forward | None = None
     frozen: FrozenModule | None = None
-    """Reference that is neither the policy without adapters nor its average."""
+    """The separate reference model. None if the reference is the moving average or the policy without its adapters."""
 
     def idle(self) -> Iterator[Tensor]:
-        """What is needed only by an update."""
+        """Yield the tensors that only an update needs, which can be offloaded between updates."""
         for engine in (self.engine, self.critic_engine):
             if engine is not None:
                 yield from engine.idle()
@@ -237,7 +237,7 @@ class LearnerModels:
             yield from map(share_of, self.frozen.module.parameters())
 
     def save(self, directory: Path, client_state: dict[str, Any]) -> None:
-        """Write this rank's part of a checkpoint. A collective."""
+        """Write this rank's shard of a checkpoint. This is a collective call."""
         self.engine.save(directory, client_state)
         if self.average is not None:
             self.average.save(directory)
@@ -246,11 +246,10 @@ class LearnerModels:
         torch.save(torch.get_rng_state(), directory / f"rng_{dist.get_rank()}.pt")
 
     def load(self, directory: Path, manifest: Mapping[str, Any]) -> dict[str, Any]:
-        """Continue from what `save` wrote, under these ranks and stage or others; returns its `client_state`. A
-        collective.
+        """Load a checkpoint of any rank count and ZeRO stage, and return its `client_state`. This is a collective call.
 
         Raises:
-            LearnerError: a part is missing.
+            LearnerError: part of the checkpoint is missing.
         """
         state = load_any_layout(self.engine, directory, manifest)
         if self.average is not None:
@@ -266,13 +265,13 @@ class LearnerModels:
 def build_models(
     config: RunConfig, device: str, *, keeps_average: bool, report: Callable[[str], None] = lambda phase: None
 ) -> LearnerModels:
-    """Load all models of a rank and put them under ZeRO. A collective.
+    """Load all models of a rank and wrap them in ZeRO. This is a collective call.
 
     Args:
         config: the run's configuration.
         device: "cpu" or "cuda".
-        keeps_average: whether a moving average is wanted although the KL does not need it.
-        report: is told what is made next: the policy is what came before.
+        keeps_average: whether to keep a moving average even if the KL penalty does not need it.
+        report: called with "reference" or "critic" before that model is loaded.
 
     Raises:
         DataError: a model cannot be loaded.
@@ -281,7 +280,7 @@ def build_models(
     loaded: list[nn.Module] = []
 
     def load(path: str | None, dtype: torch.dtype, *, is_trained: bool = False, has_adapters: bool = False) -> Policy:
-        """The run's own model, or the one at a path."""
+        """Load the model at `path`, or the run's own model if `path` is None."""
         own, use_reentrant = config.model, section.stage == 3
         model = load_policy_model(
             own if path is None else ModelSection(path=path, trust_remote_code=own.trust_remote_code),
@@ -322,6 +321,7 @@ def build_models(
         body = load(section.critic.model, dtype, is_trained=True)
         critic_engine = ZeroEngine(ValueModel(body), section, device)
         critic = Forward(critic_engine, body, engine.device)
-    devices.speed_up(loaded, device)  # now: models are tried out on the host, where fused kernels do not run
+    # This comes last, because the loading checks run on the CPU, where fused kernels fail.
+    devices.speed_up(loaded, device)
     forward = Forward(engine, policy, engine.device)
     return LearnerModels(policy.model, engine, forward, reference, average, critic_engine, critic, frozen)

@@ -1,8 +1,7 @@
-"""One learner rank: a Ray actor that holds a share of the policy under ZeRO.
+"""One learner rank: a Ray actor that holds a ZeRO shard of the policy.
 
-Three lanes of calls run side by side: the training lane (start, update, send, save, load, export and others), the
-storage lane (hash a checkpoint) and the probe lane (progress), so that a probe answers during an update, and a written
-checkpoint is hashed while the next update computes.
+Calls run in three Ray concurrency groups. The default group trains, sends weights, saves and loads. The "storage" group
+hashes a written checkpoint during the next update. The "probe" group reports progress during an update.
 """
 
 from __future__ import annotations
@@ -31,22 +30,21 @@ if TYPE_CHECKING:
     from quorum.learner.models import LearnerModels
 
 WeightsOf = Literal["policy", "average"]
-"""Whose weights are published: the policy's, or its moving average's."""
+"""Selects the weights to send: those of the policy or of its moving average."""
 
 LANES = {"probe": 1, "storage": 1}
-"""Concurrency groups of the actor beside the training lane, and their threads."""
+"""The actor's additional Ray concurrency groups, with their thread counts."""
 
 
 @dataclass(frozen=True, slots=True)
 class RankSettings:
-    """What a rank is told at birth."""
+    """The arguments with which a rank is created."""
 
     config: RunConfig
     rank: int
     device: str
-    """"cpu" or "cuda"."""
     keeps_average: bool = False
-    """Whether a moving average of the policy is kept although the KL does not need it."""
+    """Whether to keep a moving average of the policy even if the KL penalty does not need it."""
 
     @property
     def world_size(self) -> int:
@@ -54,19 +52,19 @@ class RankSettings:
 
     @property
     def on_loopback(self) -> bool:
-        """Whether all ranks are on this machine: then every socket is bound to 127.0.0.1."""
+        """Whether all ranks are on this machine, in which case every socket binds to 127.0.0.1."""
         return self.config.cluster.address == "local"
 
 
 class Progress(NamedTuple):
-    """What a rank is doing. `num_done` grows with every finished micro-batch."""
+    """A rank's current phase, and a counter that increases with every finished micro-batch or phase."""
 
     num_done: int
     phase: str
 
 
 class Rank:
-    """The actor. Collective methods are called on all ranks at once by `learner.ranks`."""
+    """One learner rank. `LearnerRanks` calls the methods that are marked as collective on all ranks at once."""
 
     _models: LearnerModels
 
@@ -75,14 +73,14 @@ class Rank:
         self._progress = Progress(0, "created")
         self._weights: dict[WeightsOf, PolicyWeights] = {}
         self._published: dict[WeightsOf, int] = {}
-        """Versions that these are, until the optimizer writes."""
+        """The version number of the current weights. An optimizer step clears it."""
         self._connections: dict[tuple[WeightsOf, str], Connection] = {}
-        """By transport."""
+        """Open connections to the samplers, keyed by the weights they carry and their transport."""
         self._offloader: CpuOffloader | None = None
         self._prepare_environment()
 
     def _prepare_environment(self) -> None:
-        """Before torch is imported: threads, ranks and the interface that Gloo uses. torch.compile is turned off."""
+        """Set environment variables for threads, ranks, memory and networking. This must precede importing torch."""
         settings = self.settings
         os.environ.update(
             OMP_NUM_THREADS=str(settings.config.cluster.cpus_per_rank),
@@ -91,19 +89,19 @@ class Rank:
             LOCAL_RANK="0",
             DS_ACCELERATOR=settings.device,
             TOKENIZERS_PARALLELISM="false",
-            TORCHDYNAMO_DISABLE="1",  # nothing is compiled; importing the compiler alone takes seconds
+            TORCHDYNAMO_DISABLE="1",  # Importing the compiler would take seconds.
             **FRESH_MEMORY,
         )
         stay_awake(os.environ)
         os.environ.update(allocator(settings.device, os.environ, is_shared=settings.config.cluster.colocate))
         if settings.on_loopback:
             os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-        elif interface := interface_of(self.host()):  # Gloo itself would look the machine's name up
+        elif interface := interface_of(self.host()):  # By default, Gloo would resolve the host name instead.
             os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
             select_nccl_interface(self.host(), os.environ)
 
     def host(self) -> str:
-        """Address that this rank binds to: loopback on the local machine, else the node's."""
+        """Return the address that this rank binds to: loopback in a local run, otherwise the node's IP address."""
         if self.settings.on_loopback:
             return "127.0.0.1"
         import ray
@@ -111,29 +109,29 @@ class Rank:
         return str(ray.util.get_node_ip_address())
 
     def pid(self) -> int:
-        """Answers as soon as the actor is placed."""
+        """Return the process ID. The driver calls this to learn that the actor has been scheduled."""
         return os.getpid()
 
     def progress(self) -> Progress:
-        """Probe lane: what this rank is doing."""
+        """Return this rank's progress. This call runs in the "probe" group, so it works during an update."""
         return self._progress
 
     def _report(self, phase: str) -> None:
         self._progress = Progress(self._progress.num_done + 1, phase)
 
     def open_rendezvous(self) -> tuple[str, int]:
-        """Rank 0: serve the store at which all ranks meet."""
+        """Start the rendezvous store on rank 0 and return its host and port."""
         seconds = self.settings.config.deadlines.start_seconds
         self._store, port = serve_store(self.host(), 0, self.settings.world_size, seconds)
         return self.host(), port
 
     @without_collecting()
     def start(self, host: str, port: int) -> tuple[dict[str, float], bool]:
-        """Meet the other ranks, load the model and put it under ZeRO. A collective.
+        """Join the process group, load the model and wrap it in ZeRO. This is a collective call.
 
         Returns:
-            Seconds by what was done, in order; and whether the policy can compute a prompt once for several
-            completions, the same on all ranks.
+            The seconds of each startup phase, in order, and whether the policy can compute a prompt once for all its
+                completions. The latter is the same on all ranks.
 
         Raises:
             DataError: the model cannot be loaded.
@@ -158,7 +156,7 @@ class Rank:
         patience = timedelta(seconds=config.deadlines.start_seconds)
         if settings.rank > 0:
             self._store = dist.TCPStore(host, port, settings.world_size, is_master=False, timeout=patience)
-        # In training's collectives a rank may wait for another's micro-batch.
+        # During training, a collective may have to wait for another rank's whole micro-batch.
         timeout = max(patience, timedelta(seconds=config.deadlines.learn_seconds))
         start_process_group(self._store, settings.rank, settings.world_size, settings.device, timeout)
         set_up(config.learner.sequence_parallel_size, timeout)
@@ -186,10 +184,10 @@ class Rank:
             most_tokens = max(longest, micro_batch_tokens(config.learner, device))
             self._recomputation = Recomputation(self._model, most_tokens, device)
         self._updater = Updater(self._models, config, self._report)
-        trim_heap()  # a model is loaded in parts, which glibc would keep: as much as the model, for the run's life
+        trim_heap()  # Otherwise glibc would keep the loading buffers, which are as large as the model.
 
     def update(self, orders: StepOrders) -> StepSums:
-        """Fetch this rank's groups and take the step's updates on them. A collective; see `step`."""
+        """Fetch this rank's groups from Ray's object store and call `step` on them. This is a collective call."""
         import ray
 
         self._report("fetching")
@@ -198,11 +196,13 @@ class Rank:
         return self.step(orders, dict(zip(positions, groups, strict=True)))
 
     def step(self, orders: StepOrders, groups: Mapping[int, RolloutGroup]) -> StepSums:
-        """Take the step's updates on groups by their position in the batch; global sums. A collective.
+        """Run one step's updates and return statistics summed over all ranks. This is a collective call.
+
+        `groups` is keyed by position in the batch.
 
         Raises:
-            NonFiniteLoss: on every rank; the optimizer was not stepped.
-            LearnerOutOfMemory: on a rank where it did not fit.
+            NonFiniteLoss: the optimizer step was skipped. All ranks raise this together.
+            LearnerOutOfMemory: this rank ran out of memory.
         """
         from quorum.learner.memory import out_of_memory_named
 
@@ -213,14 +213,14 @@ class Rank:
                 largest = (max(share.row_tokens[share.num_still :]) for share in orders.updates)
                 self._recomputation.settle(max(largest))
             if sums.num_updates:
-                self._published.clear()  # the optimizer has written
+                self._published.clear()  # The weights have changed.
                 if self._models.average is not None:
                     self._models.average.follow()
         trim_heap_if_short(self.settings.device)
         return sums
 
     def release_gpu_memory(self, offload: bool) -> None:
-        """Free GPU memory for a colocated engine: torch's cache and, with `offload`, all that only an update needs.
+        """Free GPU memory for a colocated engine: torch's cache and, with `offload`, the optimizer state.
 
         Raises:
             LearnerError: the host has no room for the offloaded state.
@@ -239,7 +239,7 @@ class Rank:
             self._offloader.restore()
 
     def score(self, groups: Sequence[Any]) -> list[GroupScores]:
-        """Score this rank's part of finished groups, given as references. A collective; see `score_groups`."""
+        """Fetch this rank's groups by reference and score them with `score_groups`. This is a collective call."""
         import ray
 
         from quorum.learner.memory import out_of_memory_named
@@ -248,12 +248,14 @@ class Rank:
         config = self.settings.config
         fetched = ray.get(list(groups), timeout=config.deadlines.learn_seconds)
         limit = micro_batch_tokens(config.learner, self.settings.device)
-        with out_of_memory_named(self.settings.rank, "the scores of the groups"):
+        with out_of_memory_named(self.settings.rank, "the scoring pass"):
             return score_groups(self._models.policy, fetched, limit, self._engine.device, self._report)
 
     def describe_version(self, version: int, incarnation: int, of: WeightsOf = "policy") -> WeightManifest:
-        """What a version consists of: the current weights of the policy, or of its average, which `send` brings to
-        samplers until the next update. With `sync.lora: adapters` it holds the adapters alone."""
+        """Label the current weights of the policy or its average as `version`, and return their manifest.
+
+        `send` can transfer them until the next update. With `sync.lora=adapters`, they are only the LoRA adapters.
+        """
         config = self.settings.config
         if of not in self._weights:
             model = self._model
@@ -271,14 +273,14 @@ class Rank:
         return self._weights[of].manifest(version, incarnation)
 
     def checksums(self, version: int) -> dict[str, str]:
-        """Checksum of every tensor of `version`, by name."""
+        """Return the checksum of every tensor of `version`, by name."""
         return self._held(version, "policy").read_checksums()
 
     def send(self, sending: Sending) -> Delivery | None:
-        """Bring what was published last to samplers; rank 0 says what became of it.
+        """Send the most recently described weight version to the samplers. Only rank 0 returns the result.
 
         Raises:
-            WeightSyncError: it is not held any more, or the port is taken.
+            WeightSyncError: the weights have changed since they were described, or the port is in use.
         """
         of: WeightsOf = "average" if sending.is_average else "policy"
         weights = self._held(sending.update.manifest.version, of)
@@ -287,22 +289,25 @@ class Rank:
         if sending.backend == "ipc":
             import torch
 
-            torch.cuda.empty_cache()  # the sampler's KV cache comes next
+            torch.cuda.empty_cache()  # The sampler allocates its KV cache next.
         return delivery
 
     def _held(self, version: int, of: WeightsOf) -> PolicyWeights:
         if (held := self._published.get(of)) != version:
-            raise WeightSyncError(f"{of} version {version} is not held: it is {held}, and none after an update")
+            raise WeightSyncError(
+                f"{of} version {version} is not held by the learner. Its current version is {held} (None means that "
+                "the weights have changed since the last sync)."
+            )
         return self._weights[of]
 
     def save(self, path: str, client_state: dict[str, Any]) -> dict[str, Any]:
-        """Write this rank's part of a checkpoint into the staging directory. A collective.
+        """Write this rank's shard of a checkpoint into the staging directory. This is a collective call.
 
         Returns:
-            What the checkpoint's manifest says of it, besides the files.
+            The metadata for the checkpoint's manifest, without the file hashes.
 
         Raises:
-            StorageError: the disk refused.
+            StorageError: writing failed.
         """
         staged, updater = staging_directory(Path(path)), self._updater
         counted = {"num_updates": updater.num_updates, "kl_coefficient": updater.kl_coefficient}
@@ -321,28 +326,29 @@ class Rank:
         }
 
     def hash_saved(self, path: str) -> dict[str, str]:
-        """Storage lane, after every rank's `save`: hash and fsync this rank's share of the files."""
+        """Hash and fsync this rank's part of the checkpoint files. Call this after every rank has finished `save`."""
         staged = staging_directory(Path(path))
         with writing(staged):
             return hash_share(staged, self.settings.rank, self.settings.world_size)
 
     def load(self, path: str) -> dict[str, Any]:
-        """Continue from a checkpoint, verified against its hashes, also of other ranks or another ZeRO stage.
+        """Verify a checkpoint's hashes and load it into a new rank. This is a collective call.
 
-        A collective, in a fresh rank. Bits are those of the unbroken run only if ranks and stage are.
+        The checkpoint may come from another number of ranks or ZeRO stage. Training then continues correctly, but is
+        not bitwise identical to an uninterrupted run.
 
         Returns:
-            The `client_state` that was saved.
+            The saved `client_state`.
 
         Raises:
-            LearnerError: missing, damaged, more than data, or not to be converted to these ranks and this stage.
+            LearnerError: the checkpoint is missing, damaged or unconvertible, or contains executable objects.
         """
         from quorum.learner.zero import require_data
 
         settings, directory, updater = self.settings, Path(path) / DIRECTORY, self._updater
         manifest = read_manifest(Path(path))
         verify_share(Path(path), manifest, settings.rank, settings.world_size)
-        for file in sorted(directory.rglob("*.pt")):  # every rank all: none waits for the others
+        for file in sorted(directory.rglob("*.pt")):  # Every rank checks all files, so none has to wait for another.
             require_data(file)
         state = self._models.load(directory, manifest)
         updater.num_updates = state["num_updates"]
@@ -351,8 +357,10 @@ class Rank:
         return dict(state["client_state"])
 
     def export(self, path: str) -> None:
-        """Write the policy as a Hugging Face directory, adapters merged and once more alone. A collective; rank 0
-        writes."""
+        """Write the policy as a Hugging Face directory. This is a collective call in which only rank 0 writes.
+
+        LoRA adapters are merged into the weights and also saved separately.
+        """
         from quorum.learner.export import collect_state, write_model
         from quorum.learner.lora import collect_adapter
 
@@ -364,7 +372,7 @@ class Rank:
         self._report("exported")
 
     def stop(self) -> None:
-        """Leave all groups; collectives of other ranks then fail instead of waiting."""
+        """Leave all process groups, so that the other ranks' collectives fail instead of hanging."""
         import torch.distributed as dist
 
         for connection in self._connections.values():

@@ -1,6 +1,6 @@
-"""Driver side of the learner: starts the ranks, gives collective orders, and names the rank that fails.
+"""The driver's side of the learner: starts the ranks, calls them collectively and reports which rank failed.
 
-Every call is bounded. When one rank fails, the others may be stuck in a collective with it, so they are killed.
+Every call has a timeout. When one rank fails, all ranks are killed, because the others may be stuck in a collective.
 """
 
 from __future__ import annotations
@@ -24,55 +24,55 @@ from quorum.learner.transfer import Delivery, Sending
 from quorum.types import GroupScores, TrainingBatch, UpdateStats, WeightManifest
 
 PAUSE_SECONDS = 10.0
-"""By which a wait ends too late when nobody ran."""
+"""If a wait overruns by more than this, the machine is assumed to have been paused and the timeout is extended."""
 POLL_SECONDS = 2.0
 """How often the ranks are asked for progress while they work."""
 MEANWHILE_SECONDS = 0.02
-"""For the driver's other business between two looks at the ranks."""
+"""The time given to the driver's other work between two polls of the ranks."""
 GRACE_SECONDS = 5.0
-"""How long the other ranks are heard after one failed: the one that died is the cause, not those it left waiting."""
+"""The time to wait for the other ranks' errors after one fails, so that a dead rank is reported as the cause."""
 PROBE_SECONDS = 10.0
 HEED_SECONDS = 2.0
-"""For a rank on this machine to heed Ray's order to end; a process that was stopped never would."""
+"""The time a local rank has to exit after `ray.kill` before it gets SIGKILL. A suspended process would never exit."""
 SLOW_DISK = 50e6
-"""Bytes per second: a disk that takes a checkpoint so fast is waited for."""
+"""The slowest disk throughput, in bytes per second, that the checkpoint timeouts allow for."""
 
 
 class Limit(NamedTuple):
-    """What the ranks are waited for, and what it means that they do not get there."""
+    """A timeout for a call to the ranks, the setting that controls it, and the error to raise when it expires."""
 
     seconds: float
     setting: str
     error: type[QuorumError] = RankFailure
     progress: Callable[[], object] | None = None
-    """The time begins again whenever it answers something else."""
+    """If set, the timeout restarts whenever this function returns a new value."""
 
 
 class Saving(NamedTuple):
-    """A checkpoint that the ranks have written and are hashing."""
+    """A checkpoint that the ranks have written and are still hashing."""
 
     path: str
     description: dict[str, Any]
-    """For its manifest."""
+    """Metadata for the checkpoint's manifest."""
     hashes: list[Any]
-    """Reference of each rank's. Not handed to another call as arguments: those would hold up the calls after it."""
+    """One future per rank for its file hashes. Passing these to an actor call would block the calls behind it."""
 
 
 class LearnerRanks:
-    """All learner ranks. Made by `start`."""
+    """The driver's handle to all learner ranks. Create it with `start`."""
 
     def __init__(self, config: RunConfig, actors: Sequence[Any], device: str) -> None:
         self.actors = list(actors)
-        """In rank order."""
+        """The Ray actors, in rank order."""
         self.pids: list[int] = []
         self.config = config
         self.device = device
         self._version = 0
         self._may_share = False
         self.factors = StepFactors()
-        """Of the steps from now on; the guard changes them."""
+        """Multipliers for the coming steps. The collapse guard changes them."""
         self.start_seconds: dict[str, float] = {}
-        """Of the slowest rank, by what it did while it started."""
+        """The duration of each startup phase on the slowest rank."""
 
     @classmethod
     def start(
@@ -84,19 +84,19 @@ class LearnerRanks:
         namespace: str | None = None,
         keeps_average: bool = False,
     ) -> LearnerRanks:
-        """Place all ranks and bring them up in parallel, within `deadlines.start_seconds`.
+        """Schedule all ranks and start them in parallel, within `deadlines.start_seconds`.
 
         Args:
             config: the run's configuration.
             device: "cpu" or "cuda".
-            actor_options: Ray options of each rank (resources, placement); None asks for cpus_per_rank CPUs each.
-            namespace: Ray namespace in which ranks are named "learner-rank-N"; None leaves them unnamed.
-            keeps_average: whether a moving average of the policy can be published too.
+            actor_options: Ray resources and placement for each rank. None requests `cpus_per_rank` CPUs for each.
+            namespace: the Ray namespace in which ranks are named "learner-rank-N". None leaves them unnamed.
+            keeps_average: whether to keep a moving average of the policy that can be sent to samplers.
 
         Raises:
-            ResourceError: a rank could not be placed; says which, and what it asks for.
+            ResourceError: a rank could not be scheduled.
             DataError: the model cannot be loaded.
-            LearnerError: a rank failed while it started, or did not finish.
+            LearnerError: a rank failed or timed out during startup.
         """
         import ray
 
@@ -130,8 +130,8 @@ class LearnerRanks:
             named = [f"rank {i} (needs {_needs(options[i])})" for i, ref in enumerate(refs) if ref in pending]
             held = {k: v for k, v in ray.cluster_resources().items() if k in ("CPU", "GPU")}
             raise ResourceError(
-                f"learner {', '.join(named)} could not be placed within {seconds:.0f} s; the cluster has {held} "
-                "in all; free resources, or ask for fewer ranks (learner.num_ranks)"
+                f"learner {', '.join(named)} could not be placed within {seconds:.0f} s. The cluster's total "
+                f"resources are {held}. Free some resources, or lower learner.num_ranks."
             )
         self.pids = self._collect(refs, "placement", left())
         placed = time.monotonic() - began
@@ -142,20 +142,20 @@ class LearnerRanks:
         self.start_seconds = {"process": placed, **slowest}
 
     def describe(self) -> list[tuple[str, int]]:
-        """Name and process id of every rank."""
+        """Return the name and process ID of every rank."""
         return [(f"rank {i}", pid) for i, pid in enumerate(self.pids)]
 
     def update(self, batch: TrainingBatch, meanwhile: Callable[[float], None] | None = None) -> UpdateStats:
-        """Take a step's updates on a batch; blocks.
+        """Train on one step's batch and block until the ranks finish.
 
-        An empty batch (no trained completion, or no tokens) makes no update and says so: `num_updates` is 0.
+        A batch without any trainable tokens causes no update, and the result's `num_updates` is 0.
 
         Args:
-            batch: its groups are RolloutGroups or references to them, which only the ranks resolve.
-            meanwhile: called again and again while the ranks work, with the seconds it may take.
+            batch: the step's groups, as RolloutGroups or Ray references. Only the ranks fetch the references.
+            meanwhile: a callback that is called repeatedly during the update, with its time budget in seconds.
 
         Raises:
-            NonFiniteLoss: the optimizer was not stepped; restart the learner from a checkpoint to go on.
+            NonFiniteLoss: the optimizer step was skipped. Restart the learner from a checkpoint to continue.
             LearnerError: a rank died or failed, or made no progress for `deadlines.learn_seconds`.
         """
         start = time.monotonic()
@@ -192,7 +192,7 @@ class LearnerRanks:
         )
 
     def _optional(self, sums: StepSums) -> dict[str, float]:
-        """Metrics of what the configuration turns on."""
+        """Return the metrics of the optional features that this configuration enables."""
         section = self.config.learner
         shown: dict[str, float] = {}
         if section.importance.mode != "off":
@@ -207,18 +207,18 @@ class LearnerRanks:
         return shown
 
     def score(self, groups: Sequence[Any]) -> list[GroupScores]:
-        """Entropies and self-certainty of finished groups under the policy as it is, in the same order; blocks.
+        """Compute each group's entropies and self-certainty under the current policy. Blocks, and keeps the order.
 
         Args:
-            groups: references to RolloutGroups, which only the ranks resolve.
+            groups: Ray references to RolloutGroups, which only the ranks fetch.
 
         Raises:
             LearnerError: a rank died or failed, or made no progress for `deadlines.learn_seconds`.
         """
-        together = self.config.learner.sequence_parallel_size  # ranks that share sequences score the same groups
+        together = self.config.learner.sequence_parallel_size  # Sequence-parallel ranks score the same groups.
         count = len(self.actors) // together
         refs = [actor.score.remote(list(groups[i // together :: count])) for i, actor in enumerate(self.actors)]
-        parts = self._collect(refs, "the scores of the groups", self._learning())[::together]
+        parts = self._collect(refs, "the scoring pass", self._learning())[::together]
         return [parts[i % count][i // count] for i in range(len(groups))]
 
     def release_gpu_memory(self, *, offload: bool) -> None:
@@ -230,22 +230,22 @@ class LearnerRanks:
         self._all("release_gpu_memory", offload, limit=self._learning())
 
     def describe_version(self, version: int, incarnation: int, of: WeightsOf = "policy") -> WeightManifest:
-        """What `version` consists of: the current weights, which can be sent until the next update."""
+        """Label the current weights as `version` and return their manifest. They can be sent until the next update."""
         manifest = self._all("describe_version", version, incarnation, of, limit=self._syncing())[0]
         if of == "policy":
             self._version = version
         return manifest
 
     def checksums(self, version: int) -> dict[str, str]:
-        """Checksum of every tensor of a published version, by name."""
+        """Return the checksum of every tensor of the current weight version, by name."""
         return self._all("checksums", version, limit=self._syncing())[0]
 
     def send(self, sending: Sending) -> Callable[[float], Delivery | None]:
-        """Begin to bring what was published last to samplers.
+        """Start sending the most recently described weight version to the samplers.
 
         Returns:
-            Waits for so many seconds, and says what became of it, or None as long as it goes on. Raises LearnerError
-            when a rank died, failed or hangs.
+            A function that waits for up to the given number of seconds. It returns the transfer's result, or None if
+                the transfer is still running. It raises LearnerError if a rank died, failed or hangs.
         """
         refs = [actor.send.remote(sending) for actor in self.actors]
         ends = time.monotonic() + sending.seconds
@@ -256,18 +256,18 @@ class LearnerRanks:
             done, pending = ray.wait(refs, num_returns=len(refs), timeout=seconds)
             if pending and time.monotonic() < ends and not any(map(_error_of, done)):
                 return None
-            return self._collect(refs, "a transfer of weights", self._syncing())[0]
+            return self._collect(refs, "the weight transfer", self._syncing())[0]
 
         return wait
 
     def save(self, path: str, client_state: dict[str, Any]) -> Saving:
-        """Write a checkpoint below `path`; blocks until the ranks may go on changing what they hold.
+        """Write a checkpoint under `path` and block until training can safely continue.
 
-        Hashing and fsync go on beside training; `finish_save` moves it to PATH/learner.
+        Hashing and fsync continue in the background. `finish_save` then moves the checkpoint to PATH/learner. The
+        timeout restarts whenever the checkpoint grows, so it does not limit the checkpoint's size.
 
         Raises:
-            LearnerError, StorageError: it was not written; an older one at the same place is kept. Ranks are
-                waited for as long as it grows, whatever its size.
+            LearnerError, StorageError: the checkpoint was not written. An older one at the same path is kept.
         """
         clear_staging(Path(path))
         refs = [actor.save.remote(path, client_state) for actor in self.actors]
@@ -276,29 +276,31 @@ class LearnerRanks:
         return Saving(path, description, hashes)
 
     def has_hashed(self, saving: Saving) -> bool:
-        """Whether `finish_save` needs not wait for the ranks' hashes any more."""
+        """Return whether all ranks have finished hashing, so that `finish_save` would not wait for them."""
         import ray
 
         return not ray.wait(saving.hashes, num_returns=len(saving.hashes), timeout=0)[1]
 
     def finish_save(self, saving: Saving) -> None:
-        """Complete what `save` began.
+        """Wait for the hashes and move the checkpoint that `save` wrote to its final place.
 
         Raises:
-            LearnerError, StorageError: it is not there; an older one at the same place is kept.
+            LearnerError, StorageError: the checkpoint was not completed. An older one at the same path is kept.
         """
         hashes: dict[str, str] = {}
         limit = self._storing(_num_bytes(Path(saving.path)) / SLOW_DISK)
         for part in self._collect(saving.hashes, "the flushing and hashing of a checkpoint", limit):
             hashes.update(part)
-        publish_checkpoint(Path(saving.path), hashes, saving.description)  # here: a rank may have died since it hashed
+        # The driver does this, because a rank may have died since it hashed its files.
+        publish_checkpoint(Path(saving.path), hashes, saving.description)
 
     def load(self, path: str) -> dict[str, Any]:
-        """Continue from the checkpoint below `path`, right after `start`; returns its `client_state`.
+        """Load the checkpoint under `path` and return its `client_state`. Call this directly after `start`.
 
         Raises:
-            LearnerError: it is missing or damaged, or cannot be converted to these ranks and this ZeRO stage.
-            StorageError: it is not read at SLOW_DISK bytes per second.
+            LearnerError: the checkpoint is missing or damaged, or cannot be converted to this rank count and ZeRO
+                stage.
+            StorageError: reading is slower than `SLOW_DISK`.
         """
         return self._all("load", path, limit=self._storing(read_seconds(Path(path))))[0]
 
@@ -307,7 +309,7 @@ class LearnerRanks:
         self._all("export", path, limit=self._storing(growing=path))
 
     def stop(self, timeout: float | None = None) -> None:
-        """End all ranks: asked first, then killed. Returns once their processes are gone, or after `timeout`."""
+        """Ask all ranks to stop, then kill them. Return when their processes have exited, or after `timeout`."""
         import psutil
         import ray
 
@@ -325,7 +327,7 @@ class LearnerRanks:
             time.sleep(0.05)
 
     def progress(self) -> list[Progress | None]:
-        """What each rank is doing; None for one that does not answer."""
+        """Return each rank's progress, or None for a rank that does not respond."""
         import ray
 
         refs = [actor.progress.options(concurrency_group="probe").remote() for actor in self.actors]
@@ -333,7 +335,7 @@ class LearnerRanks:
         return [ray.get(ref, timeout=PROBE_SECONDS) if ref in done and not _error_of(ref) else None for ref in refs]
 
     def kill(self) -> None:
-        """End all ranks at once; they may be stuck in a collective."""
+        """Kill all ranks immediately, even if they are stuck in a collective."""
         import ray
 
         for actor in self.actors:
@@ -351,17 +353,17 @@ class LearnerRanks:
         limit: Limit,
         meanwhile: Callable[[float], None] | None = None,
     ) -> list[Any]:
-        """Results of all ranks, in rank order.
+        """Wait for a call on all ranks and return the results in rank order. Any failure kills all ranks.
 
         Args:
-            refs: one per rank (or a single one, of rank 0).
-            phase: what the ranks are doing, for the error.
-            limit: for all of them together.
-            meanwhile: called again and again while the ranks work, with the seconds it may take.
+            refs: one future per rank, or a single future of rank 0.
+            phase: a description of the call, for error messages.
+            limit: the timeout for all ranks together.
+            meanwhile: a callback that is called repeatedly during the wait, with its time budget in seconds.
 
         Raises:
-            RankFailure: a rank died, failed or stalled (then `limit.error`). All ranks have been killed.
-            QuorumError: a rank raised it on purpose; likewise.
+            RankFailure: a rank died or failed. A timeout raises `limit.error` instead if all ranks still respond.
+            QuorumError: a rank raised this error deliberately.
         """
         import ray
 
@@ -375,7 +377,7 @@ class LearnerRanks:
             began = time.monotonic()
             done, pending = ray.wait(pending, num_returns=len(pending), timeout=wait)
             paused = time.monotonic() - began - wait
-            if paused > PAUSE_SECONDS:  # everything stood still, the ranks too: a container that was paused
+            if paused > PAUSE_SECONDS:  # The whole container was paused, including the ranks.
                 deadline += paused
             if any(map(_error_of, done)):
                 raise self._failure(refs, phase)
@@ -389,13 +391,13 @@ class LearnerRanks:
                 doing = ", ".join(f"rank {i}: {one.phase if one else 'no answer'}" for i, one in enumerate(answers))
                 self.kill()
                 raise (limit.error if all(answers) else RankFailure)(
-                    f"{' and '.join(late)} did not finish {phase}: no progress for {limit.seconds:.0f} s ({doing}); "
-                    f"{limit.setting} says how long to wait"
+                    f"{' and '.join(late)} did not finish {phase}: no progress for {limit.seconds:.0f} s ({doing}). "
+                    f"Raise {limit.setting} to wait longer."
                 )
         return [ray.get(ref, timeout=PROBE_SECONDS) for ref in refs]
 
     def _failure(self, refs: Sequence[Any], phase: str) -> QuorumError:
-        """The error to raise after one rank failed: a death explains the others' errors. Kills all ranks."""
+        """Kill all ranks and return the error that best explains a failure. A dead rank causes errors in the others."""
         import ray
 
         ray.wait(list(refs), num_returns=len(refs), timeout=GRACE_SECONDS)
@@ -425,8 +427,11 @@ class LearnerRanks:
         return Limit(self.config.deadlines.sync_seconds, "deadlines.sync_seconds")
 
     def _storing(self, more_seconds: float = 0.0, growing: str | None = None) -> Limit:
-        """A disk that is too slow is no failure that new ranks could make good. One that still takes something, so that
-        the directory `growing` grows, or what is written beside it, is waited for."""
+        """Return the timeout for checkpoint I/O. It raises StorageError, because restarting ranks cannot fix a slow
+        disk.
+
+        The timeout restarts whenever the directory `growing` or its temporary sibling grows.
+        """
         progress = None if growing is None else lambda: (_num_bytes(Path(growing)), _num_bytes(beside(Path(growing))))
         seconds = self.config.deadlines.save_seconds + more_seconds
         return Limit(seconds, "deadlines.save_seconds", StorageError, progress)
@@ -443,7 +448,7 @@ def _error_of(ref: Any) -> Exception | None:
 
 
 def _references(batch: TrainingBatch, orders: StepOrders) -> dict[int, Any]:
-    """References of the groups that a rank needs, by position in the batch."""
+    """Return Ray references to the groups that one rank needs, keyed by position in the batch."""
     import ray
 
     needed = sorted({row.group for share in orders.updates for row in share.rows})
@@ -452,12 +457,12 @@ def _references(batch: TrainingBatch, orders: StepOrders) -> dict[int, Any]:
 
 
 def read_seconds(checkpoint: Path) -> float:
-    """That a slow disk takes for a checkpoint: verified, read, and for other ranks cut up and read again."""
+    """Return the time to allow for loading a checkpoint: four passes on a slow disk (verify, read, convert, reread)."""
     return 4 * _num_bytes(checkpoint) / SLOW_DISK
 
 
 def _num_bytes(directory: Path) -> int:
-    """Of all files below a directory in which others write."""
+    """Return the total size of the files under a directory that other processes may be changing."""
     total = 0
     for folder, _, files in os.walk(directory):
         for file in files:

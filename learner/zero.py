@@ -1,7 +1,7 @@
-"""DeepSpeed ZeRO behind a small surface. The only importer of deepspeed.
+"""A small interface to DeepSpeed ZeRO. No other module imports deepspeed.
 
-Guarantees: nothing is compiled, every collective has a timeout, gradients are global token sums however they
-are split over ranks and micro-batches, and a non-finite gradient never reaches the optimizer.
+It guarantees that nothing is compiled, that every collective has a timeout, and that a non-finite gradient never
+reaches the optimizer. Gradients are sums over all tokens, however these are split across ranks and micro-batches.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from quorum.learner.plan import MAX_COALESCED_BYTES, bucket_elements
 
 
 def weights_dtype(section: LearnerSection) -> torch.dtype:
-    """Type of the weights that the forward pass uses.
+    """Return the dtype of the weights that the forward pass uses.
 
     Under bfloat16, stages 0 and 1 keep float32 weights and compute in bfloat16 by autocast; stages 2 and 3
     keep bfloat16 weights beside partitioned float32 masters, and accumulate gradients in float32.
@@ -44,17 +44,17 @@ def weights_dtype(section: LearnerSection) -> torch.dtype:
 
 
 def autocast_dtype(section: LearnerSection, weights: torch.dtype) -> torch.dtype | None:
-    """Compute type of a model with weights of type `weights`; None: their own. See `weights_dtype`."""
+    """Return the autocast dtype for a model whose weights have dtype `weights`, or None if it needs no autocast."""
     return torch.bfloat16 if section.precision == "bfloat16" and weights == torch.float32 else None
 
 
 def deepspeed_config(section: LearnerSection, device: str) -> dict[str, Any]:
-    """What DeepSpeed is told of a module to train, as in its JSON file."""
+    """Return the DeepSpeed configuration for a trained module."""
     low_precision = weights_dtype(section) == torch.bfloat16
     config: dict[str, Any] = {
         "train_micro_batch_size_per_gpu": 1,
         "gradient_accumulation_steps": 1,
-        "gradient_clipping": section.max_grad_norm if section.stage else 0.0,  # at stage 0 `ZeroEngine.step` does it
+        "gradient_clipping": section.max_grad_norm if section.stage else 0.0,  # At stage 0, `ZeroEngine.step` clips.
         "bf16": {"enabled": low_precision},
         "zero_optimization": {
             "stage": section.stage,
@@ -73,11 +73,11 @@ def deepspeed_config(section: LearnerSection, device: str) -> dict[str, Any]:
         },
         "steps_per_print": 10**9,
         "wall_clock_breakdown": False,
-        "timers": {"throughput": {"enabled": False}},  # which would wait for the device at every forward pass
+        "timers": {"throughput": {"enabled": False}},  # The timer would synchronize the device at every forward pass.
     }
     if low_precision:
         config["data_types"] = {"grad_accum_dtype": "fp32"}
-        config["communication_data_type"] = "fp32"  # each rank's sum is one of many tokens: no place to round
+        config["communication_data_type"] = "fp32"  # Reducing in bfloat16 would round away part of the gradient.
     if section.offload != "none":
         place = {"device": "cpu", "pin_memory": DEVICES[device].has_streams}
         config["zero_optimization"]["offload_optimizer"] = place
@@ -88,21 +88,21 @@ def deepspeed_config(section: LearnerSection, device: str) -> dict[str, Any]:
 
 
 NOT_STEPPED = (
-    "the optimizer was not stepped; if it happens again after a resume, lower learner.learning_rate in a new run"
+    "the optimizer step was skipped. If this happens again after a resume, start a new run with a lower "
+    "learner.learning_rate."
 )
 
 CHECKPOINT_TAG = "zero"
 BYTES_PER_CONVERTER, MOST_CONVERTERS = 8 << 30, 8
-"""Processes that cut a checkpoint up: each takes ten seconds to start."""
+"""Checkpoint conversion uses one process per this many bytes, up to a limit, because each is slow to start."""
 MOMENTS = ("exp_avg", "exp_avg_sq")
-"""Adam's state per weight."""
+"""The keys of Adam's per-parameter state."""
 
 
 def prepare_deepspeed(device: str) -> None:
-    """Import it for a device, so that it compiles nothing.
+    """Import DeepSpeed for a device and disable all of its just-in-time compiled operations.
 
-    It would compile a shared-memory collective on its first Gloo group, which takes half a minute and needs a compiler:
-    all of its optional compiled operations are marked incompatible beforehand.
+    Otherwise its first Gloo group would compile a shared-memory collective, which is slow and needs a compiler.
     """
     os.environ.setdefault("DS_ACCELERATOR", device)
     import deepspeed
@@ -112,7 +112,7 @@ def prepare_deepspeed(device: str) -> None:
 
 
 def start_process_group(store: dist.Store, rank: int, world_size: int, device: str, timeout: timedelta) -> None:
-    """Join the learner's process group and make it DeepSpeed's."""
+    """Join the learner's process group and register it with DeepSpeed."""
     prepare_deepspeed(device)
     import deepspeed
 
@@ -122,10 +122,10 @@ def start_process_group(store: dist.Store, rank: int, world_size: int, device: s
 
 
 def _check_zero_options(options: dict[str, Any], section: LearnerSection) -> None:
-    """Have DeepSpeed read the part of its configuration that it is strict about.
+    """Validate the `zero_optimization` options with DeepSpeed's own schema.
 
     Raises:
-        DataError: it does not take what the user set there.
+        DataError: DeepSpeed rejects an option from `learner.deepspeed`.
     """
     from deepspeed.runtime.zero.config import DeepSpeedZeroConfig
     from pydantic import ValidationError
@@ -136,12 +136,14 @@ def _check_zero_options(options: dict[str, Any], section: LearnerSection) -> Non
         if not section.deepspeed:
             raise
         said = "; ".join(f"{'.'.join(map(str, one['loc']))}: {one['msg'].lower()}" for one in error.errors())
-        raise DataError(f"learner.deepspeed.zero_optimization: DeepSpeed does not take {said}") from error
+        raise DataError(f"learner.deepspeed.zero_optimization: DeepSpeed rejects {said}") from error
 
 
 def _cut_up(module: nn.Module, config: dict[str, Any], device: str) -> None:
-    """Leave of each parameter this rank's share, one after the other. DeepSpeed's `initialize` does it too, but moves
-    the whole module to the device first, where a large one has no room."""
+    """Shard a module for ZeRO-3, one parameter at a time.
+
+    `deepspeed.initialize` would first move the whole module to the device, where a large model does not fit.
+    """
     import deepspeed
 
     if config["bf16"]["enabled"]:
@@ -153,7 +155,7 @@ def _cut_up(module: nn.Module, config: dict[str, Any], device: str) -> None:
 
 
 class ZeroEngine:
-    """A module under ZeRO: forward, accumulate, step, gather, save and load."""
+    """Trains one module under ZeRO: forward pass, gradient accumulation, optimizer step and checkpoints."""
 
     def __init__(self, module: nn.Module, section: LearnerSection, device: str) -> None:
         import deepspeed
@@ -174,11 +176,11 @@ class ZeroEngine:
         if is_float32 and section.stage and section.offload == "none":
             self._drop_masters()
         self._is_alone = section.stage == 0 and self.world_size == 1
-        """Whether gradients stay where they are: DeepSpeed would copy them all to add up those of one rank."""
+        """Whether to skip gradient reduction. DeepSpeed would copy every gradient even for a single rank."""
         self._coalesces = section.stage == 2 and is_float32 and gradient_bytes <= MAX_COALESCED_BYTES
 
     def _drop_masters(self) -> None:
-        """DeepSpeed keeps masters beside weights that are float32 themselves: make them one."""
+        """Make DeepSpeed's master weights share memory with the model's weights, since both are float32."""
         optimizer = self._engine.optimizer
         if self.section.stage == 3:
             weights = optimizer.fp16_partitioned_groups_flat
@@ -190,7 +192,7 @@ class ZeroEngine:
             optimizer._link_all_hp_params()
 
     def _masters(self) -> list[Tensor]:
-        """What Adam steps, and has a state of: flat float32 weights, at stage 0 the parameters."""
+        """Return the tensors that Adam updates: the flat float32 shards, or the parameters themselves at stage 0."""
         optimizer, stage = self._engine.optimizer, self.section.stage
         if stage == 0:
             return list(self.trained().values())
@@ -201,18 +203,20 @@ class ZeroEngine:
         return torch.device(self._engine.device)
 
     def forward(self, *inputs: Any, **options: Any) -> Any:
-        """The module's forward pass; a collective under ZeRO-3."""
+        """Run the module's forward pass. Under ZeRO-3 this is a collective call."""
         return self._engine(*inputs, **options)
 
     @contextlib.contextmanager
     def accumulation(self) -> Iterator[None]:
-        """One update's backward passes: gradients are reduced once where memory allows."""
+        """Wrap the backward passes of one update. If memory allows, gradients are reduced only once, at the end."""
         with self._engine.coalesce_grad_reduction() if self._coalesces else contextlib.nullcontext():
             yield
 
     def backward(self, loss: Tensor, *, is_last: bool) -> None:
-        """Add the gradient of a scalar, if it has one; the update minimises the sum of these over ranks and
-        micro-batches, of which this `is_last` or not."""
+        """Accumulate the gradient of `loss`, if it has one. Set `is_last` for an update's last micro-batch.
+
+        The update minimizes the sum of these losses over all ranks and micro-batches.
+        """
         if not loss.requires_grad:
             return
         self._engine.set_gradient_accumulation_boundary(is_last)
@@ -220,14 +224,14 @@ class ZeroEngine:
             self._engine.backward(loss * self.world_size, scale_wrt_gas=False)  # DeepSpeed averages over ranks
 
     def step(self, learning_rate: float) -> float:
-        """Clip and apply the accumulated gradient; returns its norm before clipping.
+        """Clip and apply the accumulated gradient, and return its norm before clipping.
 
         Raises:
-            NonFiniteLoss: the gradient is not finite on some rank; on all of them the optimizer was not stepped.
+            NonFiniteLoss: the gradient is not finite on some rank. All ranks skip the optimizer step.
         """
         if self.section.stage == 0:
             for parameter in self.trained().values():
-                if parameter.grad is None:  # Adam has a state of every parameter
+                if parameter.grad is None:  # This makes Adam keep state for every parameter.
                     parameter.grad = torch.zeros_like(parameter)
             norm = self._whole_norm()
             if not math.isfinite(norm):
@@ -246,22 +250,22 @@ class ZeroEngine:
         return float(self._engine.get_global_grad_norm())
 
     def has_finite_gradient(self) -> bool:
-        """Whether the accumulated gradient is finite on all ranks. A collective."""
+        """Return whether the accumulated gradient is finite on all ranks. This is a collective call."""
         if self.section.stage == 0:
             return math.isfinite(self._whole_norm())
         return not self._engine.optimizer.has_overflow(self.section.stage >= 2)
 
     def _whole_norm(self) -> float:
-        """Norm of the gradient at stage 0, where every rank has all of it."""
+        """Return the gradient norm at stage 0, where every rank has the full gradient."""
         return float(torch.nn.utils.get_total_norm(self._gradients()))
 
     def _gradients(self) -> list[Tensor]:
         return [p.grad for p in self._engine.module.parameters() if p.grad is not None]
 
     def discard(self) -> None:
-        """Forget the accumulated gradient, if there is one: the optimizer is not stepped and keeps its state.
+        """Discard the accumulated gradient without changing the weights or the optimizer state.
 
-        DeepSpeed has no call for it, but skips a step whose gradient is not finite: so it is made so.
+        DeepSpeed has no API for this. It skips steps with non-finite gradients, so the gradient is filled with NaN.
         """
         optimizer = self._engine.optimizer
         if self.section.stage == 0:
@@ -269,8 +273,9 @@ class ZeroEngine:
             return
         held = [gradient for part in optimizer.averaged_gradients.values() for gradient in part or ()]
         if self.section.offload == "none" and all(gradient is None for gradient in held):
-            return  # DeepSpeed has skipped the step and let go of it
-        if self.section.offload != "none":  # then it goes by one of these, as stage and precision are
+            return  # DeepSpeed has already skipped the step and freed the gradient.
+        # With offload, DeepSpeed checks one of these two, depending on stage and precision.
+        if self.section.offload != "none":
             optimizer.local_overflow = True
             norms = optimizer.norm_for_param_grads
             optimizer.norm_for_param_grads = dict.fromkeys(norms, torch.tensor(float("nan")))
@@ -280,13 +285,13 @@ class ZeroEngine:
         self._engine.set_gradient_accumulation_boundary(True)
         self._engine.step()
         optimizer.local_overflow = False
-        if self.section.stage == 3:  # no backward pass overwrites the padding, and the norm is over all of it
+        if self.section.stage == 3:  # The norm includes the padding, which no backward pass overwrites.
             optimizer.grad_partitions_flat_buffer.zero_()
-        assert optimizer.overflow, "a gradient made not finite was stepped with"
+        assert optimizer.overflow, "DeepSpeed did not skip the step with the discarded gradient."
 
     @contextlib.contextmanager
     def gathered(self, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
-        """Whole parameters for reading, on every rank. A collective under ZeRO-3, nothing below."""
+        """Make the full parameters readable on every rank. Under ZeRO-3 this is a collective call."""
         if self.section.stage < 3:
             yield
             return
@@ -296,9 +301,9 @@ class ZeroEngine:
             yield
 
     def master(self, parameter: nn.Parameter) -> Tensor:
-        """The most precise weights of a parameter: whole, or under ZeRO-3 this rank's flat share of them.
+        """Return a parameter's highest-precision copy. Under ZeRO-3, return only this rank's flat shard.
 
-        A collective for trained bfloat16 weights at stages 1 and 2, whose float32 masters are partitioned.
+        This is a collective call for trained bfloat16 weights at stages 1 and 2, whose float32 masters are sharded.
         """
         from deepspeed.utils import safe_get_full_fp32_param, safe_get_local_fp32_param
 
@@ -311,7 +316,7 @@ class ZeroEngine:
         return parameter.detach() if whole is None else whole
 
     def idle(self) -> Iterator[Tensor]:
-        """What no forward pass needs: Adam's moments, masters beside the weights, and between steps the gradients."""
+        """Yield the tensors that no forward pass needs: Adam's moments, master weights and ZeRO-3's gradient buffer."""
         if self.section.offload != "none":
             return
         weights = {storage_of(share_of(parameter)) for parameter in self._engine.module.parameters()}
@@ -324,12 +329,12 @@ class ZeroEngine:
                 yield one
 
     def save(self, directory: Path, client_state: dict[str, Any]) -> None:
-        """Write this rank's part of the checkpoint. A collective."""
+        """Write this rank's shard of the checkpoint. This is a collective call."""
         state = {"quorum": client_state, "universal_checkpoint_info": {"universal_checkpoint_version": 0.2}}
         self._engine.save_checkpoint(str(directory), tag=CHECKPOINT_TAG, client_state=state, save_latest=True)
 
     def load(self, directory: Path) -> dict[str, Any]:
-        """Load what `save` wrote, with the same ranks and stage, into a fresh engine. A collective.
+        """Load a checkpoint of the same rank count and ZeRO stage into a new engine. This is a collective call.
 
         Raises:
             LearnerError: DeepSpeed found no checkpoint there.
@@ -340,15 +345,15 @@ class ZeroEngine:
         return state["quorum"]
 
     def trained(self) -> dict[str, nn.Parameter]:
-        """The parameters that the optimizer holds, by their name in the module and in its order."""
+        """Return the trainable parameters by name, in the module's order."""
         return {name: one for name, one in self._engine.module.named_parameters() if one.requires_grad}
 
     @torch.no_grad()
     def restore(self, read: Callable[[str], Mapping[str, Any]]) -> None:
-        """Overwrite the trained weights and Adam's state, whatever ranks and stage they come from.
+        """Overwrite the trained weights and Adam's state with unsharded values from a converted checkpoint.
 
         Args:
-            read: by a parameter's name in the module: "fp32", "exp_avg", "exp_avg_sq" whole, and "step".
+            read: maps a parameter name to its full "fp32", "exp_avg" and "exp_avg_sq" tensors and its "step".
         """
         states = self._make_states()
         step = torch.zeros(())
@@ -357,15 +362,16 @@ class ZeroEngine:
             step = torch.as_tensor(state["step"], dtype=torch.float32)
             self._write(parameter, state)
         for held in states:
-            held["step"] = step.to(held[MOMENTS[0]].device, copy=True)  # where the fused kernel reads it
+            held["step"] = step.to(held[MOMENTS[0]].device, copy=True)  # The fused kernel reads it on this device.
 
     def _make_states(self) -> list[dict[str, Any]]:
-        """Adam's state of this rank, which DeepSpeed leaves to the first update, for `_write` to fill."""
+        """Create and return this rank's Adam state. DeepSpeed would otherwise create it only at the first update."""
         states, masters = self._engine.basic_optimizer.state, self._masters()
         for master in masters:
             states[master].update({key: torch.zeros_like(master) for key in MOMENTS})
         if self.section.stage == 3:
-            self._engine.empty_partition_cache()  # else the whole small parameters that it keeps would be used on
+            # Otherwise stale gathered copies of small parameters would remain in use.
+            self._engine.empty_partition_cache()
         elif self.section.stage > 0:
             self._engine.optimizer._lazy_init_hp_params_optimizer_state()
         return [states[master] for master in masters]
@@ -391,13 +397,13 @@ class ZeroEngine:
 
 
 def require_data(file: Path) -> None:
-    """Refuse a file of torch.save that could execute code: a checkpoint may be somebody else's.
+    """Check that a `torch.save` file cannot execute code, because a checkpoint may come from someone else.
 
-    DeepSpeed loads its files as pickles, which can name any function. Here they are read once by torch's own loader of
-    tensors and plain data, with the few classes of DeepSpeed's that its checkpoints hold; tensors stay on the disk.
+    DeepSpeed loads its files with pickle, which can call any function. This check first reads the file with torch's
+    weights-only loader, allowing only the few DeepSpeed classes that checkpoints contain. Tensors stay on disk.
 
     Raises:
-        LearnerError: names what the file would have called.
+        LearnerError: the file contains other objects. The message names the first one.
     """
     from deepspeed.runtime.fp16.loss_scaler import LossScaler
     from deepspeed.runtime.zero.config import ZeroStageEnum
@@ -409,20 +415,20 @@ def require_data(file: Path) -> None:
     except (pickle.UnpicklingError, RuntimeError) as error:
         named = re.search(r"GLOBAL (\S+)", str(error))
         raise LearnerError(
-            f"checkpoint file {file} holds more than tensors and plain data"
-            f"{f' ({named[1]})' if named else ''}, which could execute code: it is not loaded"
+            f"Refusing to load {file}: it contains more than tensors and plain data"
+            f"{f' ({named[1]})' if named else ''} and could execute code. Use a checkpoint that Quorum wrote."
         ) from error
 
 
 def to_universal(directory: Path, into: Path) -> None:
-    """Cut a checkpoint of `ZeroEngine.save` at stage 1 to 3 into INTO/zero/PARAMETER/STATE.pt. For one rank alone."""
+    """Convert a ZeRO stage 1 to 3 checkpoint into INTO/zero/PARAMETER/STATE.pt files. Call this on one rank only."""
     import argparse
     from concurrent.futures import ProcessPoolExecutor
     from multiprocessing import get_context
 
     from deepspeed.checkpoint import ds_to_universal
 
-    # Not forked, as DeepSpeed would: this process has threads and perhaps a GPU.
+    # DeepSpeed would fork its workers, which is unsafe because this process has threads and may use CUDA.
     ds_to_universal.ProcessPoolExecutor = functools.partial(ProcessPoolExecutor, mp_context=get_context("spawn"))
     num_bytes = sum(path.stat().st_size for path in (directory / CHECKPOINT_TAG).iterdir())
     num_workers = min(MOST_CONVERTERS, os.cpu_count() or 1, 1 + num_bytes // BYTES_PER_CONVERTER)
@@ -440,23 +446,23 @@ def to_universal(directory: Path, into: Path) -> None:
 
 
 def cut_share(whole: Tensor, size: int) -> Tensor:
-    """[size] this rank's share of a parameter under ZeRO-3; zeros where it ends before the shares do."""
+    """Return this rank's ZeRO-3 shard of a full tensor, flattened and zero-padded to `size` elements."""
     piece = whole.reshape(-1)[dist.get_rank() * size : (dist.get_rank() + 1) * size]
     return nn.functional.pad(piece, (0, size - piece.numel()))
 
 
 def shape_of(parameter: nn.Parameter) -> tuple[int, ...]:
-    """Full shape of a parameter, also while ZeRO-3 keeps it partitioned."""
+    """Return a parameter's full shape, even while ZeRO-3 has it sharded."""
     return tuple(getattr(parameter, "ds_shape", parameter.shape))
 
 
 def share_of(parameter: nn.Parameter) -> Tensor:
-    """What this rank keeps of a parameter: all of it, or under ZeRO-3 its flat share, padding included."""
+    """Return this rank's data of a parameter: the full tensor, or under ZeRO-3 the flat shard with its padding."""
     return getattr(parameter, "ds_tensor", parameter).detach()
 
 
 class FrozenModule:
-    """A module that is only read: under ZeRO-3 partitioned like the policy, otherwise whole on every rank."""
+    """A module for inference only. It is sharded under ZeRO-3, and replicated on every rank at lower stages."""
 
     def __init__(self, module: nn.Module, section: LearnerSection, device: str) -> None:
         self.module = module.requires_grad_(False)
@@ -473,11 +479,11 @@ class FrozenModule:
         self._call, *_ = deepspeed.initialize(model=module, config=config)
 
     def release(self) -> None:
-        """Forget gathered parameters, so that the shares may be written. Nothing below ZeRO-3."""
+        """Drop the gathered copies of ZeRO-3 parameters, so that the shards can be modified."""
         if self.is_partitioned:
             self._call.empty_partition_cache()
 
     @torch.no_grad()
     def forward(self, *inputs: Any, **options: Any) -> Any:
-        """The module's forward pass; a collective under ZeRO-3."""
+        """Run the module's forward pass. Under ZeRO-3 this is a collective call."""
         return self._call(*inputs, **options)

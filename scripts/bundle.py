@@ -1,8 +1,7 @@
-"""Pack Quorum and a pinned GPU stack for a machine without network: `make bundle`.
+"""Pack Quorum and its pinned GPU dependencies for a machine without network access: `make bundle`.
 
-What the lock pins beyond what the target has, less what is left out for a reason, is installed into one folder, packed
-with xz and cut into parts of at most 55 MiB; `install.sh` joins, verifies and unpacks them. `--list` says what would
-travel, `--verify` checks lock and parts.
+The locked packages are installed into one folder, except those that the target already has or does not need. The folder
+is compressed with xz and split into parts of at most 55 MiB. `install.sh` joins, verifies and unpacks them.
 """
 
 from __future__ import annotations
@@ -27,11 +26,12 @@ sys.path.insert(0, str(ROOT))  # run as a file
 from quorum.stack_install import environment, pips_indexes  # noqa: E402
 
 SET = "torch2.13"
-"""vLLM 0.32 with its own torch and CUDA 13 libraries, for Python 3.12 and a driver."""
+"""The name of the only package set: vLLM 0.32, torch and CUDA 13 libraries. The target needs Python 3.12 and a driver.
+"""
 LOCK, PRESENT, LEFT_OUT, SDISTS = (
     ROOT / "requirements" / name for name in ("gpu.lock", "bundle-present.txt", "bundle-left-out.txt", "sdists.txt")
 )
-"""What is pinned; names that the target has; those that nobody needs there; those that are published without wheels."""
+"""The lock file, and lists of packages that the target has, that it does not need, and that have no wheels."""
 LEFT_OUT_FOLDERS = ("bin", "ray/dashboard/client", "ray/jars")
 PART_BYTES = 55 << 20
 PACK_SECONDS, UV_SECONDS, UNPACK_SECONDS = 5400, 3600, 900
@@ -39,20 +39,20 @@ PACK_SECONDS, UV_SECONDS, UNPACK_SECONDS = 5400, 3600, 900
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--set", choices=[SET], help="which packages; there is one set")
+    parser.add_argument("--set", choices=[SET], help="the package set (there is only one)")
     parser.add_argument(
-        "--out", type=Path, default=ROOT / "bundle" / SET, help=f"for the parts (default: bundle/{SET})"
+        "--out", type=Path, default=ROOT / "bundle" / SET, help=f"output folder (default: bundle/{SET})"
     )
     what = parser.add_mutually_exclusive_group()
-    what.add_argument("--list", action="store_true", help="say what would travel, and stop")
-    what.add_argument("--verify", action="store_true", help="check lock and parts, as far as they are here")
+    what.add_argument("--list", action="store_true", help="list the packages in the bundle and exit")
+    what.add_argument("--verify", action="store_true", help="check the lock file and any parts already built")
     options = parser.parse_args()
     if options.list:
         print("\n".join(carried_pins()))
     elif options.verify:
         is_built = options.out.exists()
         problems = lock_problems() + (part_problems(options.out) if is_built else [])
-        found = "lock and parts are right" if is_built else "the lock is right; nothing is built yet"
+        found = "the lock and the parts are valid" if is_built else "the lock is valid; no parts have been built"
         print("\n".join(problems) or f"bundle: {found}")
         sys.exit(5 if problems else 0)
     else:
@@ -60,19 +60,19 @@ def main() -> None:
 
 
 def names(path: Path) -> set[str]:
-    """Of distributions, one a line."""
+    """Read a file with one package name per line, and return the normalized names."""
     lines = path.read_text().splitlines()
     return {normal(line.strip()) for line in lines if line.strip() and not line.startswith("#")}
 
 
 def carried_pins() -> list[str]:
-    """name==version of what the lock has and the target lacks, in the lock's order."""
+    """Return name==version for each locked package that the bundle must contain, in the lock's order."""
     absent = names(PRESENT) | names(LEFT_OUT)
     return [pin for pin in LOCK.read_text().split() if normal(pin.partition("==")[0]) not in absent]
 
 
 def build(out: Path) -> None:
-    """Install the set into a folder, pack it and cut it."""
+    """Install the packages into a folder, compress it and split the archive into parts."""
     pins, site = carried_pins(), out / "work" / "site"
     shutil.rmtree(site, ignore_errors=True)
     print(f"bundle: {len(pins)} packages and Quorum for Python 3.12", flush=True)
@@ -82,16 +82,16 @@ def build(out: Path) -> None:
         raise SystemExit(f"bundle: {done.stderr.strip()[-1500:]}")
     for name in LEFT_OUT_FOLDERS:
         shutil.rmtree(site / name, ignore_errors=True)
-    (site / ".lock").unlink()  # uv's own
+    (site / ".lock").unlink()  # uv leaves this file behind.
     parts = pack(site, out)
     shutil.rmtree(site)
     shutil.copy(ROOT / "scripts" / "bundle_install.sh", out / "install.sh")
     print(f"bundle: {len(parts)} parts, {mib(sum(part.stat().st_size for part in parts))} in {out}")
-    print(f"  carry {out.name}/quorum-gpu.* and install.sh, then: bash install.sh")
+    print(f"  Copy {out.name}/quorum-gpu.* and install.sh to the target, then run: bash install.sh")
 
 
 def uv(command: str, *words: str) -> subprocess.CompletedProcess[str]:
-    """`uv pip COMMAND` for the target: wheels for its Python, whatever runs here, but of what is published without."""
+    """Run `uv pip COMMAND` for the target's Python and platform. Only packages without wheels are built from source."""
     program = Path(sys.executable).with_name("uv")
     target = ["--python-version", "3.12", "--python-platform", "x86_64-manylinux_2_35", "--only-binary", ":all:"]
     target += [word for name in sorted(names(SDISTS) | {"pycosat"}) for word in ("--no-binary", name)]
@@ -101,12 +101,12 @@ def uv(command: str, *words: str) -> subprocess.CompletedProcess[str]:
 
 
 def pack(site: Path, out: Path, part_bytes: int = PART_BYTES) -> list[Path]:
-    """tar, xz and cut; writes the parts and their hashes, and returns the parts."""
+    """Compress `site`, write the archive's parts and their hashes to `out`, and return the parts."""
     for old in out.glob("quorum-gpu.*"):
         old.unlink()
     begin = time.monotonic()
     size = sum(path.stat().st_size for path in site.rglob("*") if path.is_file())
-    print(f"bundle: packing {mib(size)} (xz, minutes)", flush=True)
+    print(f"bundle: packing {mib(size)} with xz, which takes minutes", flush=True)
     archive = out / "work" / "quorum-gpu.tar.xz"
     archive.parent.mkdir(parents=True, exist_ok=True)
     tar = ["tar", "--sort=name", "--mtime=@0", "--owner=0", "--group=0", "--numeric-owner", "-C", str(site)]
@@ -134,11 +134,11 @@ def mib(count: int) -> str:
     return f"{count / (1 << 20):.1f} MiB"
 
 
-# ---- Checks: the lock against the index, parts against their hashes and the pins. Each gives what is wrong.
+# ---- Verification. Each function returns a list of problems.
 
 
 def lock_problems() -> list[str]:
-    """Whether the index has a build for the target of every pin, with hashes, and the pins satisfy each other."""
+    """Check that every pin has a hashed build for the target, and that the pins are compatible."""
     done = uv("compile", str(LOCK), "--no-annotate", "--no-header", "--generate-hashes", "--no-emit-index-url")
     if done.returncode:
         return [f"{LOCK.name} does not resolve for Python 3.12: {done.stderr.strip()[-1500:]}"]
@@ -146,7 +146,7 @@ def lock_problems() -> list[str]:
 
 
 def resolved_problems(pins: Iterable[str], resolved: str) -> list[str]:
-    """What differs between pins and what they resolve to, the output of `uv pip compile --generate-hashes`."""
+    """Compare the pins with `resolved`, the output of `uv pip compile --generate-hashes`."""
     blocks = [block for block in re.split(r"\n(?=\S)", resolved) if "==" in block]
     found, wanted = {block.split()[0] for block in blocks}, set(pins)
     problems = (
@@ -156,7 +156,7 @@ def resolved_problems(pins: Iterable[str], resolved: str) -> list[str]:
 
 
 def part_problems(out: Path, part_bytes: int = PART_BYTES) -> list[str]:
-    """Whether the parts are small enough, and the install script unpacks from them what is pinned and nothing else."""
+    """Check that the parts are small enough, and that the install script unpacks exactly the pinned packages."""
     parts = sorted(out.glob("quorum-gpu.part*"))
     if not parts:
         return [f"no parts in {out}; build the set first"]
@@ -170,7 +170,7 @@ def part_problems(out: Path, part_bytes: int = PART_BYTES) -> list[str]:
         return [f"install.sh --check: {(done.stderr or done.stdout).strip()}"]
     pins = {f"{normal(name)}=={version}" for name, _, version in (pin.partition("==") for pin in carried_pins())}
     wrong = [one for one in found ^ pins if not one.startswith("quorum-srt==")]
-    return [f"{one} is {'of no pin' if one in found else 'missing'}" for one in sorted(wrong)]
+    return [f"{one} is {'not in the lock' if one in found else 'missing'}" for one in sorted(wrong)]
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Join, verify and unpack the bundle beside this script; no network, no root. `bash install.sh [FOLDER]`
-# `bash install.sh --check FOLDER` verifies and unpacks into FOLDER/site on any machine, and changes nothing else.
-# Needs python3 = 3.12. Carried packages win over the machine's own of the same name.
-# FOLDER is replaced whole; one with files that no earlier install put there is refused.
+# Join, verify and unpack the bundle next to this script: `bash install.sh [FOLDER]`. No network or root is needed.
+# `bash install.sh --check FOLDER` only verifies and unpacks into FOLDER/site, and works on any machine.
+# python3 must be Python 3.12. Bundled packages take precedence over installed packages of the same name.
+# FOLDER is replaced completely. The script refuses a non-empty folder that it did not create.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 check=
@@ -21,12 +21,12 @@ refuse_foreign() {
 [[ -n $check ]] || "$python" - <<'PY' || exit 4
 import sys
 if sys.version_info[:2] != (3, 12):
-    sys.exit(f"install: python3 is {sys.version.split()[0]}, the bundle is for 3.12 (PYTHON=... names another)")
+    sys.exit(f"install: python3 is {sys.version.split()[0]}, but the bundle is for 3.12. Set PYTHON to a Python 3.12.")
 PY
 cd "$here"
 echo "install: verifying $(ls quorum-gpu.part* | wc -l) parts"
 grep ' quorum-gpu.part' quorum-gpu.sha256 | sha256sum --check --quiet ||
-  { echo "install: a part is missing or damaged (above); carry it again" >&2; exit 4; }
+  { echo "install: a part is missing or damaged (above); copy it again" >&2; exit 4; }
 whole=$(awk '$2 == "quorum-gpu.tar.xz" {print $1}' quorum-gpu.sha256)
 [[ $(cat quorum-gpu.part* | sha256sum | cut -d' ' -f1) == "$whole" ]] ||
   { echo "install: the joined parts differ from what was packed; is a part of another bundle here?" >&2; exit 4; }
@@ -39,6 +39,6 @@ fi
 rm -rf "$target.new" && mkdir -p "$target.new" && touch "$target.new/$marker"
 cat quorum-gpu.part* | tar -xJ -C "$target.new"
 rm -rf "$target" && mv "$target.new" "$target"
-echo "install: done; now: export PYTHONPATH=$target"
+echo "install: done; now run: export PYTHONPATH=$target"
 export PYTHONPATH=$target${PYTHONPATH:+:$PYTHONPATH}
 "$python" -m quorum doctor || echo "install: the doctor found something missing (above)" >&2

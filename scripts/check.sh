@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Every check that needs no stack; all of them run, then the failed ones are named.
+# Run every check that does not start Ray, vLLM or DeepSpeed, then list the checks that failed.
 set -uo pipefail
 cd "$(dirname "$0")/.."
 bin=.venv/bin

@@ -1,4 +1,6 @@
-"""For the other scripts: a pinned stack (`cpu`, `cuda`) into the environment of this Python, without a question."""
+"""Install the pinned `cpu` or `cuda` dependencies into this Python's environment without asking. Other scripts call
+this.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +13,13 @@ from quorum.stack_install import InstallError, install  # noqa: E402
 
 
 def main() -> int:
-    """Install, and say what is done when."""
+    """Install the dependencies and print each step with the elapsed time."""
     began = time.monotonic()
     try:
         for step in install(sys.argv[1]):
             print(f"setup: {step} ({time.monotonic() - began:.0f} s)", flush=True)
     except InstallError as error:
-        print(f"setup: {error}\n  fix: see that the package index answers, then run make again", file=sys.stderr)
+        print(f"setup: {error}\n  fix: check that the package index is reachable, then run make again", file=sys.stderr)
         return 4
     return 0
 

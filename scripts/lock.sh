@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Resolve requirements/*.in into fully pinned locks, and see that the CPU lock also resolves for Python 3.12.
-# Asks the package indexes that pip is configured with. `lock.sh --check` writes nothing.
+# Resolve requirements/*.in into fully pinned lock files, and check that the CPU lock also resolves for Python 3.12. The
+# script uses the package indexes from pip's configuration. `lock.sh --check` writes nothing.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 uv=.venv/bin/uv
@@ -11,7 +11,7 @@ options=(--python-platform x86_64-manylinux_2_35 --index-strategy unsafe-best-ma
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# torch's CPU builds stand on PyTorch's own index; it is asked only when the configured ones do not have them.
+# torch's CPU builds are on PyTorch's own index, which is used only if the configured indexes fail.
 compile() {
   "$uv" pip compile "${options[@]}" "$@" 2>"$work/error" && return
   "$uv" pip compile "${options[@]}" --extra-index-url https://download.pytorch.org/whl/cpu "$@" && return
@@ -21,13 +21,13 @@ compile() {
 
 no_local_paths() {
   if grep -nE '@|file:|/' "$1"; then
-    echo "lock: $1 holds a path or an address (above); only name==version may stand in a lock" >&2
+    echo "lock: $1 contains a path or a URL (above); a lock file may contain only name==version" >&2
     return 1
   fi
 }
 
 check_312() {
-  # Elsewhere torch==2.13.0+cpu has a 3.12 build; where it cannot be had, plain 2.13.0 stands in for the resolution.
+  # Some indexes have no Python 3.12 build of torch==2.13.0+cpu, so this check resolves with plain 2.13.0.
   grep -v '^torch==' requirements/cpu.lock >"$work/constraints.txt"
   sed 's/^torch==.*/torch==2.13.0/' requirements/cpu.in >"$work/cpu312.in"
   { cat requirements/overrides.txt; echo 'torch==2.13.0'; grep '^triton==' requirements/cpu.lock; } >"$work/overrides.txt"

@@ -1,5 +1,5 @@
-# Sourced: uv knows nothing of pip's own configuration, so it is handed the package indexes that pip asks.
-# Needs .venv/bin/python with pip. What UV_... says already stands.
+# Source this file to pass pip's configured package indexes to uv, which does not read pip's configuration. It needs
+# .venv/bin/python with pip. UV_* variables that are already set are kept.
 pip_setting() { .venv/bin/python -m pip config get "global.$1" 2>/dev/null | tr -s ' \n' "$2" | sed "s/$2\$//"; }
 use_pips() {
   local value=${!1:-$(pip_setting "$2" "$3")}

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Make .venv with the pinned CPU stack and this project, editable. A second call reuses what is there.
-# Needs Python 3.11 or 3.12 with venv; no compiler. PYTHON=... names the interpreter.
+# Create .venv with the pinned CPU dependencies and an editable install of Quorum. An up-to-date .venv is reused. It
+# needs Python 3.11 or 3.12 with venv, but no compiler. PYTHON selects the interpreter.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 readonly NEEDED_DISK_GIB=6 WANTED_MEMORY_GIB=10
@@ -16,7 +16,7 @@ is_supported() { "$1" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:
 find_python() {
   local candidate
   if [[ -n ${PYTHON:-} ]]; then
-    is_supported "$PYTHON" || fail "PYTHON=$PYTHON is not a working Python 3.11 or 3.12" "name one that is, or unset PYTHON"
+    is_supported "$PYTHON" || fail "PYTHON=$PYTHON is not a working Python 3.11 or 3.12" "set PYTHON to a supported interpreter, or unset it"
     command -v "$PYTHON"
     return
   fi
@@ -39,7 +39,7 @@ check_machine() {
     fail "$free_gib GiB free here, the installation needs $NEEDED_DISK_GIB" "free some disk space, or check out onto a larger disk"
   memory_gib=$(($(awk '/^MemTotal/ {print $2}' /proc/meminfo) / 1048576))
   ((memory_gib >= WANTED_MEMORY_GIB)) ||
-    echo "setup: warning: $memory_gib GiB of memory; the demo's two samplers and two ranks want $WANTED_MEMORY_GIB" >&2
+    echo "setup: warning: $memory_gib GiB of memory; the demo's two samplers and two ranks need $WANTED_MEMORY_GIB GiB" >&2
 }
 
 stamp_of() { { "$1" --version; cat requirements/cpu.lock pyproject.toml scripts/setup.sh quorum/stack_install.py; } | sha256sum | cut -d' ' -f1; }
@@ -57,4 +57,4 @@ fi
 .venv/bin/python scripts/install_stack.py cpu
 .venv/bin/python -m pip install -qq --disable-pip-version-check --no-deps --no-build-isolation --editable .
 echo "$stamp" >.venv/quorum-setup-stamp
-echo "setup: done after $SECONDS s; .venv/bin/quorum doctor says what this machine can run"
+echo "setup: done after $SECONDS s; run .venv/bin/quorum doctor to check this machine"

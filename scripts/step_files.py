@@ -1,8 +1,7 @@
 #!/usr/bin/env python3
-"""Which files the driver runs through in one step, over simulated samplers.
+"""List the source files that the driver executes during a training step with simulated samplers.
 
-Counts every file of orchestration/ and quorum/ in which a function is called between the beginning and the end of a
-step, whatever calls it: the lines of those functions, then those of the whole file.
+For each such file in orchestration/ and quorum/, print the lines in the called functions and the total lines.
 """
 
 from __future__ import annotations
@@ -49,11 +48,12 @@ def main() -> None:
 
 def _print_files(ran: set[CodeType]) -> None:
     lines: dict[Path, set[int]] = {}
-    """By file: those of the functions that ran."""
+    """The line numbers of the functions that ran, by file."""
     for code in ran:
         path = Path(code.co_filename).resolve()
         if path.is_relative_to(ROOT) and path.relative_to(ROOT).parts[0] in COUNTED:
-            body, first = inspect.getsourcelines(code) if code.co_name[0] != "<" else ([], 0)  # no lambda by itself
+            # Skip lambdas and comprehensions.
+            body, first = inspect.getsourcelines(code) if code.co_name[0] != "<" else ([], 0)
             lines.setdefault(path, set()).update(range(first, first + len(body)))
     sizes = {path: len(path.read_text(encoding="utf-8").splitlines()) for path in sorted(lines)}
     for path, size in sizes.items():

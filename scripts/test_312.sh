@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
-# On Python 3.12: the base package installs from source, tests of each of its parts pass, and the CPU lock resolves.
-# Skipped, with a word, where there is no Python 3.12.
+# Check on Python 3.12 that the base package installs from source, its tests pass and the CPU lock resolves. If there is
+# no Python 3.12, print a note and succeed.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source scripts/find_python312.sh
 python=$python312
 if [[ -z $python ]]; then
-  echo "test-312: skipped, no working python3.12 with venv on PATH (PYTHON312=... names one)"
+  echo "test-312: skipped, no working python3.12 with venv on PATH (set PYTHON312 to one)"
   exit 0
 fi
 environment=.venv-312
 [[ -x $environment/bin/python ]] || "$python" -m venv "$environment"
-# The base package with the versions of the lock, then the test runner. uv is there after `make setup`, and faster.
+# Install the base package at the locked versions, and the test runner. Try uv first, because it is faster.
 grep -v '^torch==' requirements/cpu.lock >"$environment/constraints.txt"
 wanted=(--constraint "$environment/constraints.txt" . pytest pytest-timeout pytest-xdist hypothesis jsonschema)
 (source scripts/pip_settings.sh && .venv/bin/uv pip install --quiet --python "$environment/bin/python" \

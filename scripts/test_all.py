@@ -1,8 +1,8 @@
-"""`make test-all`: what `make test` leaves out, part by part. What passed is not run again until the source changes.
+"""`make test-all`: run the tests that `make test` leaves out, in resumable parts.
 
     python scripts/test_all.py [PART ...] [--list]
 
-Stopped or failed, it goes on where it was with the next call. PART is a part's name, or a word in it.
+A part that has passed is skipped until the source changes. PART is a part's name, or a word in the name.
 """
 
 from __future__ import annotations
@@ -22,25 +22,24 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 FOLDER = ROOT / ".test-all"
-"""Outcomes, and the run that nothing disturbs, which several parts compare with."""
+"""Holds the results, and the fault-free run that several parts compare with."""
 TWO_AT_ONCE = ("-n", "2", "--dist", "loadgroup", "--no-loadscope-reorder")
 MOST_SECONDS = 7200.0
-"""Of a part; each test has a limit of its own."""
+"""The time limit of one part. Each test also has its own limit."""
 NOT_COUNTED = 5
-"""pytest's exit code where no test was selected."""
+"""pytest's exit code when no test was selected."""
 
 
 @dataclass(frozen=True)
 class Part:
-    """One call of pytest."""
+    """One invocation of pytest."""
 
     name: str
     arguments: tuple[str, ...]
 
 
 def parts() -> list[Part]:
-    """More examples per property, further cases of kinds that `make test` has, and what only this command runs, by
-    file."""
+    """Return the parts: property tests with more examples, extra cases of regular tests, and one part per slow file."""
     found = [Part("properties", ("-m", "hypothesis and not stack and not all", "-n", "logical", "--maxprocesses", "8"))]
     cases, files = [], []
     for path in sorted((ROOT / "tests").rglob("test_*.py")):
@@ -54,7 +53,7 @@ def parts() -> list[Part]:
 
 
 def stamp() -> str:
-    """What tells this source from another one."""
+    """Return a hash of all files in the checkout except Markdown files."""
     command = ["git", "ls-files", "-co", "--exclude-standard"]
     listed = subprocess.check_output(command, cwd=ROOT, text=True, timeout=60).splitlines()
     digest = hashlib.blake2b(digest_size=16)
@@ -65,7 +64,7 @@ def stamp() -> str:
 
 
 def run(part: Part) -> tuple[bool, float]:
-    """(whether it passed, seconds)"""
+    """Run one part and return whether it passed and how many seconds it took."""
     began = time.monotonic()
     command = [sys.executable, "-m", "pytest", "--durations=10", *part.arguments]
     env = os.environ | {"HYPOTHESIS_PROFILE": "thorough", "QUORUM_TEST_KEPT": str(FOLDER / "kept")}
@@ -74,7 +73,7 @@ def run(part: Part) -> tuple[bool, float]:
 
 
 def table(chosen: Sequence[Part], results: dict[str, dict[str, object]]) -> str:
-    """A line per part: outcome and time of its last run, this source's or an older one's."""
+    """Format the outcome and duration of each part's last run, one part per line."""
     lines = []
     for part in chosen:
         result = results.get(part.name, {"outcome": "not run", "seconds": 0.0})
@@ -83,16 +82,16 @@ def table(chosen: Sequence[Part], results: dict[str, dict[str, object]]) -> str:
 
 
 def choose(found: Sequence[Part], words: Sequence[str]) -> list[Part]:
-    """Parts by name, or by a word in it where no part is called so; all of them without words."""
+    """Select parts by exact name, or else by substring. Select all parts if `words` is empty."""
     named = {part.name for part in found}
     return [p for p in found if not words or any(w == p.name or (w not in named and w in p.name) for w in words)]
 
 
 def main() -> int:
-    """Run what has not passed yet; 1 when a part failed."""
+    """Run the parts that have not passed yet. Return 1 if any part failed, otherwise 0."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0] if __doc__ else "")
     parser.add_argument("words", nargs="*", metavar="PART", help="run only these parts: names, or words in them")
-    parser.add_argument("--list", action="store_true", help="show the parts, how they ended and how long they took")
+    parser.add_argument("--list", action="store_true", help="list the parts with their last outcome and duration")
     given = parser.parse_args()
     chosen = choose(parts(), given.words)
     file = FOLDER / "results.json"

@@ -1,5 +1,5 @@
-"""The GPU path without a GPU: `make rehearse-gpu`.
+"""`make rehearse-gpu`: run the GPU code path on a machine without a GPU.
 
-torch's fake tensors have a device, a type and a shape and no data, so the code that a GPU would run runs, DeepSpeed's
-included, and operations and memory can be counted. What needs numbers, kernels or a second process stays unseen.
+torch's fake tensors have a device, dtype and shape but no data. With them, the GPU code of Quorum and DeepSpeed runs,
+and FLOPs and memory can be counted. Anything that needs real values, kernels or a second process is not tested.
 """

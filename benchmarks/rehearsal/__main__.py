@@ -1,4 +1,4 @@
-"""Runs the parts one after the other, each in a process of its own, and prints what came out."""
+"""Run each part of the GPU simulation in a separate process and print the results."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from quorum.benchmarks.harness import Side
 from quorum.errors import StageError
 
 MODELS = {"qwen2.5-7b": 4, "qwen3-14b": 8}
-"""Shape -> ranks that the preset srt trains it on."""
+"""Maps each model to the number of ranks on which the preset srt trains it."""
 TOKENS, COMPLETIONS = 1600, 10
-"""Of a completion, and per prompt; one prompt per rank, which fills a micro-batch."""
+"""Tokens per completion and completions per prompt. Each rank gets one prompt, which fills a micro-batch."""
 GIB = 2**30
 ENGINES = "engines"
 PART_SECONDS = 1800
 
 
 def engines() -> dict[str, Any]:
-    """By kind of sampler, what vLLM makes of it: a GPU of its own, in FP8 too; two; one or two shared ones."""
+    """Return the engine configuration that vLLM derives for dedicated, FP8, tensor-parallel and colocated samplers."""
     from vllm import platforms
     from vllm.platforms.cuda import NonNvmlCudaPlatform
     from vllm.usage.usage_lib import UsageContext
@@ -73,7 +73,7 @@ def engines() -> dict[str, Any]:
 
 
 def update(shape: str, overrides: list[str]) -> dict[str, Any]:
-    """A rank's step of the preset srt."""
+    """Simulate one rank's training step with the preset srt, and return its FLOPs and memory."""
     os.environ["TORCHDYNAMO_DISABLE"] = "1"
     from quorum.learner.zero import prepare_deepspeed
 
@@ -95,9 +95,9 @@ def update(shape: str, overrides: list[str]) -> dict[str, Any]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="make rehearse-gpu", description=__doc__)
-    parser.add_argument("--out", type=Path, default=Path("rehearsal.json"), help="where all results go, as JSON")
-    parser.add_argument("--only", choices=[ENGINES, *MODELS], help="one part")
-    parser.add_argument("overrides", nargs="*", help="settings over those of the preset srt, as section.name=value")
+    parser.add_argument("--out", type=Path, default=Path("rehearsal.json"), help="JSON file for the results")
+    parser.add_argument("--only", choices=[ENGINES, *MODELS], help="run only this part")
+    parser.add_argument("overrides", nargs="*", help="overrides for the preset srt, as section.name=value")
     options = parser.parse_args()
     results = {}
     for name in [options.only] if options.only else [ENGINES, *MODELS]:
@@ -113,7 +113,7 @@ def main() -> None:
 
 
 def serve_part(pipe: Connection, name: str, overrides: list[str]) -> None:
-    """Fake tensors and patched libraries are for one part, so each has a process of its own."""
+    """Run one part and send its result. Each part needs a separate process, because it patches libraries."""
     pipe.send(engines() if name == ENGINES else update(name, overrides))
 
 

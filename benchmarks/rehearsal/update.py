@@ -1,6 +1,4 @@
-"""One learner rank's step on a fake GPU: the project's own code and DeepSpeed's, from the passes before the update to
-the optimizer.
-"""
+"""Runs one learner rank's complete training step, with Quorum's and DeepSpeed's real code, on a fake GPU."""
 
 from __future__ import annotations
 
@@ -26,7 +24,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from quorum.benchmarks.models import SHAPES, Work, transformers_config
 from quorum.configs.schema import RunConfig
 
-# ---- A GPU that has shapes and no memory: what torch is told of it, and what it answers where code asks for a number.
+# ---- A fake GPU, whose tensors have shapes but no data
 
 GPU = SimpleNamespace(
     name="NVIDIA H100 80GB HBM3",
@@ -50,12 +48,12 @@ _ANSWERS = {
     "memory_allocated": 0,
     "max_memory_allocated": 0,
 }
-"""What functions of torch.cuda say."""
+"""The return values of the patched `torch.cuda` functions."""
 
 
 @contextmanager
 def patched_cuda() -> Iterator[None]:
-    """torch.cuda speaks of a GPU."""
+    """Patch `torch.cuda` to report H100 GPUs."""
     with ExitStack() as stack:
         for name, answer in _ANSWERS.items():
             stack.enter_context(mock.patch(f"torch.cuda.{name}", lambda *_, answer=answer, **__: answer))
@@ -64,8 +62,10 @@ def patched_cuda() -> Iterator[None]:
 
 @contextmanager
 def fake_gpu(world_size: int = 1) -> Iterator[None]:
-    """Tensors are fake inside, on any device, and collectives of `world_size` ranks return at once. Numbers read from
-    a tensor are 0, or false: nothing overflows and nothing is out of range."""
+    """Make all tensors fake, and make the collectives of `world_size` ranks return immediately.
+
+    Values that are read from a tensor are 0 or False, so overflow and range checks always pass.
+    """
     from torch.distributed._tools import fake_collectives  # noqa: F401 - teaches fake tensors the collectives
     from torch.testing._internal.distributed.fake_pg import FakeStore
 
@@ -92,7 +92,7 @@ def fake_gpu(world_size: int = 1) -> Iterator[None]:
 
 
 def move(module: nn.Module, device: str) -> nn.Module:
-    """`module.to`, which fake parameters do not take."""
+    """Move a module to a device. `module.to` does not work with fake parameters."""
     for part in module.modules():
         for name, own in part._parameters.items():
             if own is not None:
@@ -107,7 +107,7 @@ _own_tensor = torch.tensor
 
 
 def _tensor(data: Any, *, device: Any = None, **options: Any) -> Tensor:
-    """`torch.tensor`, which would copy the data to a real GPU."""
+    """Replace `torch.tensor`, which would copy the data to a real GPU."""
     made = _own_tensor(data, **options)
     return made if device is None else torch.empty(made.shape, dtype=made.dtype, device=device)
 
@@ -117,11 +117,11 @@ def _zeros(tensor: Tensor) -> Any:
     return np.zeros(tuple(tensor.shape), "float32" if name == "bfloat16" else name)
 
 
-# ---- Counts what passes through torch's dispatcher: operations of matrix products and attention, and memory in use.
+# ---- Counting FLOPs and memory through torch's dispatcher
 
 
 def count_operations() -> FlopCounterMode:
-    """Torch's own counter, which is told of the variable-length kernel."""
+    """Return torch's FLOP counter, extended with the variable-length attention kernel."""
     kernels = torch.ops.torch_attn
     return FlopCounterMode(
         display=False, custom_mapping={kernels._varlen_attn: _forward, kernels._varlen_attn_backward: _backward}
@@ -131,13 +131,15 @@ def count_operations() -> FlopCounterMode:
 def _forward(
     query: Tensor, key: Tensor, value: Tensor, bounds: Any, seen: Any, max_q: int, max_k: int, *_: Any, **__: Any
 ) -> int:
-    """Scores and values: 4 operations per query element and token that it sees, half of the longest in the mean. Right
-    for sequences of equal length; fake bounds tell no other."""
+    """Return the forward FLOPs of causal attention: 4 per query element and visible token.
+
+    Fake tensors hide the real lengths, so every sequence is assumed to have the maximum length.
+    """
     return 2 * query.numel() * max_k
 
 
 def _backward(gradient: Tensor, query: Tensor, *rest: Any, **options: Any) -> int:
-    """Five products where the forward pass has two."""
+    """Return the backward FLOPs of attention, which has five matrix products where the forward pass has two."""
     sizes = [one for one in rest if isinstance(one, int)]
     return 5 * query.numel() * sizes[1]
 
@@ -146,7 +148,7 @@ _forward._get_raw = _backward._get_raw = True  # type: ignore[attr-defined]
 
 
 class PeakMemory(TorchDispatchMode):
-    """Bytes of all storages on a device that are alive at once; those from before count too where they are `held`."""
+    """Tracks the current and peak bytes of live storages on a device. Add existing tensors with `hold`."""
 
     def __init__(self, device: str = "cuda") -> None:
         super().__init__()
@@ -154,7 +156,7 @@ class PeakMemory(TorchDispatchMode):
         self._seen: weakref.WeakSet[Any] = weakref.WeakSet()
 
     def hold(self, tensors: Any) -> None:
-        """Count storages that these tensors keep."""
+        """Count the storages of these tensors until they are freed."""
         for tensor in tensors:
             if isinstance(tensor, Tensor) and tensor.device.type == self.device:
                 storage = tensor.untyped_storage()
@@ -166,7 +168,7 @@ class PeakMemory(TorchDispatchMode):
                     weakref.finalize(storage, self._let_go, size)
 
     def forget_peak(self) -> None:
-        """Begin a new one."""
+        """Reset the peak to the current memory use."""
         self.peak = self.now
 
     def _let_go(self, size: int) -> None:
@@ -183,20 +185,20 @@ class PeakMemory(TorchDispatchMode):
 
 @dataclass(frozen=True, slots=True)
 class Counted:
-    """What a step came to on one rank."""
+    """The FLOPs and memory of one step on one rank."""
 
     num_tokens: int
-    """Prompt and completion tokens of its sequences."""
+    """The number of prompt and completion tokens in the rank's sequences."""
     operations: int
     peak_bytes: int
     kept_bytes: int
-    """After the step."""
+    """The memory that is still allocated after the step."""
     layers_kept: int
-    """That do not compute their activations again."""
+    """The number of layers that keep their activations instead of recomputing them."""
 
 
 def rehearse_step(config: RunConfig, shape: str, work: Work) -> Counted:
-    """Take three steps and count the last: the others make the optimizer's state and show how much memory is left."""
+    """Run three steps and measure the last. The first two allocate optimizer state and measure free memory."""
     from quorum.learner.plan import plan_step
     from quorum.learner.rank import Rank, RankSettings
 
@@ -224,7 +226,7 @@ def rehearse_step(config: RunConfig, shape: str, work: Work) -> Counted:
 
 
 def _fuse_norms(models: Iterable[nn.Module], device: str) -> None:
-    """Torch's norm in the place of liger-kernel's, which cannot start on tensors without data: it keeps as much."""
+    """Substitute torch's RMSNorm for Liger's, which cannot run on fake tensors. Both save the same activations."""
 
     def forward(norm: Any, states: Tensor) -> Tensor:
         return torch.nn.functional.rms_norm(states, norm.weight.shape, norm.weight, norm.variance_epsilon)
@@ -235,7 +237,7 @@ def _fuse_norms(models: Iterable[nn.Module], device: str) -> None:
 
 @contextmanager
 def _memory_told(memory: PeakMemory) -> Iterator[None]:
-    """torch.cuda knows what is counted."""
+    """Patch the memory statistics of `torch.cuda` to report the counts in `memory`."""
     total = GPU.total_memory
     with (
         mock.patch("torch.cuda.reset_peak_memory_stats", lambda *_: memory.forget_peak()),
@@ -248,8 +250,7 @@ def _memory_told(memory: PeakMemory) -> Iterator[None]:
 
 @contextmanager
 def _random_models(shape: str) -> Iterator[None]:
-    """Models come from their configuration. What the learner finds out by trials, which fake numbers cannot tell, is as
-    for Llama and its kin."""
+    """Build models from their configurations alone, and make the learner's runtime checks answer as for Llama."""
     from transformers import AutoModelForCausalLM
     from transformers.models.llama import modeling_llama  # noqa: F401 - imported now: fake tensors break imports
     from transformers.models.qwen2 import modeling_qwen2  # noqa: F401

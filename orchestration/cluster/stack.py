@@ -1,5 +1,4 @@
-"""The actors of a run: started side by side under one deadline (a rank after the sampler that it shares a GPU with),
-stopped together, every process id known."""
+"""Starts a run's Ray actors in parallel (colocated ranks wait for their samplers) and stops them together."""
 
 from __future__ import annotations
 
@@ -42,33 +41,33 @@ from quorum.voting.service import VotingService
 _LOG = logging.getLogger(__name__)
 
 ABANDON_SECONDS = 20.0
-"""For the other parts to give up after one failed to start."""
+"""The time that the other components get to abort after one has failed to start."""
 OWN_DEADLINE_MARGIN = 30.0
-"""Parts keep their own deadline and say who is late; this only bounds a part that does not."""
+"""Seconds added to the overall startup timeout, so that a component's own, more specific timeout error comes first."""
 
 
 @dataclass(frozen=True, slots=True)
 class StackRequest:
-    """What one run needs of its actors."""
+    """A description of the actors that one run needs."""
 
     config: RunConfig
     plan: ResourcePlan
     namespace: str
-    """In which they are named, where they are started for it."""
+    """The Ray namespace for newly started actors."""
     initial_version: int | None = None
-    """That the samplers hold; None: that of the base model, 0, or none where the plan has ranks."""
+    """The samplers' initial weight version. None means no version if the plan has a learner, otherwise 0 (base model).
+    """
     teacher: Teacher | None = None
-    """Whose samplers the plan has."""
+    """The teacher model, if the plan has teacher samplers."""
     checkpoint: Path | None = None
-    """That the ranks load while the samplers start; None: the base model."""
+    """A checkpoint that the ranks load while the samplers start. None starts from the base model."""
     times: StartTimes = field(default_factory=StartTimes.over)
-    """Is told how long Ray and each part took."""
+    """Records how long Ray and each component take to start."""
 
 
 @dataclass
 class Stack:
-    """Everything that runs beside the driver. `learner` is None where nothing is learned, `pool` where nothing is
-    generated."""
+    """A run's actors. `learner` is None if nothing is trained, and `pool` is None if nothing is generated."""
 
     config: RunConfig
     plan: ResourcePlan
@@ -78,14 +77,14 @@ class Stack:
     learner: LearnerRanks | None
     teachers: SamplerPool | None
     start_learner: Callable[[RunConfig, str, Path | None], LearnerRanks]
-    """In its places, for a configuration, a namespace and a checkpoint."""
+    """Starts the ranks in their reserved placement, given a configuration, a namespace and a checkpoint."""
 
     @classmethod
     def start(cls, request: StackRequest) -> Stack:
-        """Start Ray, then all actors side by side.
+        """Start Ray, then all actors in parallel.
 
         Raises:
-            QuorumError: of the first part that failed, with everything stopped again.
+            QuorumError: the error of the first component that failed. All actors have been stopped.
         """
         config, plan, teacher, times = with_absolute_model(request.config), request.plan, request.teacher, request.times
         if note := plan.unused_gpus_note():
@@ -118,12 +117,12 @@ class Stack:
                 parts["learner"] = executor.submit(_start_after, before, config.deadlines.start_seconds, start)
             for name, future in parts.items():
                 future.add_done_callback(partial(_note_seconds, times.parts, name, began))
-            turns = 2 if plan.colocate and plan.num_ranks else 1  # of deadlines.start_seconds each
+            turns = 2 if plan.colocate and plan.num_ranks else 1  # Each turn may take deadlines.start_seconds.
             loading = config.deadlines.save_seconds + read_seconds(request.checkpoint) if request.checkpoint else 0.0
             started = _all_or_first_error(parts, turns * config.deadlines.start_seconds + loading)
         except BaseException as error:
             if isinstance(error, QuorumError) and parts and cluster.logs:
-                error.add_note(f"what its processes wrote is in {cluster.logs}")
+                error.add_note(f"the workers' logs are in {cluster.logs}")
             _abandon(list(parts.values()))
             cluster.stop()
             raise
@@ -143,25 +142,28 @@ class Stack:
         )
 
     def restart_voting(self, config: RunConfig, namespace: str) -> None:
-        """End all voting replicas and start others for another `voting` section, in a namespace in which none was named
-        before. Raises ResourceError when they do not come up."""
+        """Replace all voting workers, using `config.voting` and a namespace that has had no voting workers before.
+
+        Raises:
+            ResourceError: the new workers did not start.
+        """
         self.voting.stop(config.deadlines.stop_seconds)
         self.voting = _start_voting(config, self.plan, namespace)
 
     def restart_learner(self, config: RunConfig, namespace: str, checkpoint: Path | None) -> None:
-        """End all ranks and start them again in their places; samplers and voters go on.
+        """Restart all learner ranks in their reserved placement. Samplers and voting workers keep running.
 
         Args:
-            config: may differ from the one before in operational fields of `learner`.
-            namespace: in which no rank was named before.
-            checkpoint: to load; None for the base model.
+            config: the configuration. Only learner settings that do not change the results may differ from before.
+            namespace: a Ray namespace that has had no ranks before.
+            checkpoint: the checkpoint to load, or None for the base model.
 
         Raises:
             ResourceError, DataError, LearnerError: see `LearnerRanks.start` and `load`.
         """
         assert self.learner is not None
         self.learner.kill()
-        self.learner.stop()  # kills nobody any more: waits until the processes are gone and their memory is free
+        self.learner.stop()  # This only waits until the processes have exited and their memory is free.
         self.give_gpus_to_learner()
         prepare_learner_nodes(config, self.cluster)
         self.learner = self.start_learner(with_absolute_model(config), namespace, checkpoint)
@@ -181,17 +183,19 @@ class Stack:
 
     @property
     def pools(self) -> list[SamplerPool]:
-        """Policy's samplers, then the teacher's."""
+        """The sampler pools of the policy and the teacher, in that order, as far as they exist."""
         return [pool for pool in (self.pool, self.teachers) if pool is not None]
 
     def pool_of(self, role: Role) -> SamplerPool:
-        """Who draws groups of a role."""
+        """Return the sampler pool that generates the groups of this role."""
         pool = self.teachers if role is Role.TEACHER and self.teachers is not None else self.pool
-        assert pool is not None, f"a {role.value} group was asked for, and nothing generates"
+        assert pool is not None, f"A {role.value} group was requested, but the run has no samplers."
         return pool
 
     def stop(self) -> None:
-        """End all actors within deadlines.stop_seconds, then the cluster, which kills what is left of a local one."""
+        """Stop all actors within `deadlines.stop_seconds`, then the cluster. This kills all processes of a local
+        cluster.
+        """
         deadline = self.config.deadlines.stop_seconds
         executor = ThreadPoolExecutor(max_workers=4, thread_name_prefix="stop")
         parts = [part for part in (*self.pools, self.voting, self.learner) if part is not None]
@@ -204,17 +208,17 @@ class Stack:
 
 @contextmanager
 def ranks_alone(config: RunConfig, purpose: str) -> Iterator[Callable[[], AbstractContextManager[LearnerRanks]]]:
-    """Ray with room for a run's learner ranks and nothing else.
+    """Start Ray with resources for a run's learner ranks only.
 
     Args:
-        config: of the run.
-        purpose: a word for the names in Ray.
+        config: the run's configuration.
+        purpose: a word for the name of the Ray namespace.
 
     Yields:
-        What starts a fresh learner, and stops it on leaving; one at a time.
+        A function whose context manager starts a new learner and stops it on exit. Use one learner at a time.
 
     Raises:
-        ResourceError: the ranks cannot be placed.
+        ResourceError: the ranks cannot be scheduled.
     """
     config = with_absolute_model(config)
     plan = make_plan(config, with_samplers=False, with_voters=False, cluster=in_all(nodes_at(config.cluster.address)))
@@ -238,7 +242,7 @@ def ranks_alone(config: RunConfig, purpose: str) -> Iterator[Callable[[], Abstra
 def _reserve(
     config: RunConfig, plan: ResourcePlan, cluster: Cluster, teacher: Teacher | None, times: StartTimes
 ) -> Places:
-    """Places of all actors, on nodes that have the models."""
+    """Reserve resources for all actors, and make sure that their nodes have the models."""
     places, models = reserve_places(cluster, plan), hub_models(config, teacher)
     if any(models.values()) or not cluster.is_local:
         reserve_samplers(cluster, plan, places)
@@ -295,21 +299,21 @@ def _start_learner(
 
 
 def with_absolute_model(config: RunConfig) -> RunConfig:
-    """The model as an absolute path: actors of an existing cluster do not start in the driver's directory."""
+    """Make a local model path absolute, because actors on an existing cluster have another working directory."""
     if not Path(config.model.path).is_dir():
         return config
     return changed(config, {"model.path": str(Path(config.model.path).absolute())})
 
 
 def _abandon(parts: list[Future[Any]]) -> None:
-    """Kill the actors made so far until every part that waits for one has given up: only then may Ray be left."""
+    """Kill the actors created so far until every component's startup has aborted. Only then can Ray be shut down."""
     import ray
 
     pending = set(parts)
     deadline = time.monotonic() + ABANDON_SECONDS
     while pending and time.monotonic() < deadline:
         for name in ray.util.list_named_actors():
-            with suppress(ValueError, ray.exceptions.RayError):  # it is gone already
+            with suppress(ValueError, ray.exceptions.RayError):  # The actor has already exited.
                 ray.kill(ray.get_actor(name))
         _, pending = wait(pending, timeout=0.5)
 
@@ -319,7 +323,7 @@ def _note_seconds(seconds: dict[str, float], name: str, began: float, _: Future[
 
 
 def _steps(started: dict[str, Any], parts: Mapping[str, float]) -> dict[str, dict[str, float]]:
-    """What the slowest actor of each part did."""
+    """Return the duration of each startup phase for the slowest actor of each component."""
     steps = {}
     for name, part in started.items():
         if isinstance(part, SamplerPool):
@@ -341,13 +345,12 @@ def _all_or_first_error(parts: dict[str, Future[Any]], deadline: float) -> dict[
 
 
 OpenStack = Callable[[StackRequest, StopSignals], AbstractContextManager[Stack]]
-"""Gives a run its actors, and takes them back when it ends."""
+"""A function whose context manager provides a run's actors and releases them when the run ends."""
 
 
 @contextmanager
 def own_stack(request: StackRequest, signals: StopSignals) -> Iterator[Stack]:
-    """Actors of this run alone. They are stopped whatever happens; an error in stopping never hides the one that led to
-    it."""
+    """Start actors for one run and always stop them afterwards. A shutdown error never hides an earlier error."""
     stack = Stack.start(request)
     try:
         yield stack

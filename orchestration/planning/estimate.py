@@ -94,8 +94,8 @@ def estimated(config: RunConfig, shape: ModelShape, hardware: Hardware, mean: fl
         sampler_tokens_per_second=mean / (mean * decoding / running + prefill),
         learner_tokens_per_second=LEARNER_SHARE * device.flops / learner_flops_per_token(config, shape, mean),
         mean_completion_tokens=mean,
-        source=f"estimated from the data sheet of {device.name}: decoding at {DECODE_SHARE:.0%} of the memory bandwidth "
-        f"with {running:,} concurrent completions, updates at {LEARNER_SHARE:.0%} of peak FLOPS",
+        source=f"estimated from the data sheet of {device.name}: decoding at {DECODE_SHARE:.0%} of peak bandwidth with "
+        f"{running:,} concurrent completions, updates at {LEARNER_SHARE:.0%} of peak FLOPS",
     )
 
 

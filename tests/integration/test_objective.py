@@ -192,9 +192,9 @@ def test_stopping_names_the_groups_of_the_update(model, rewards):
             ranks.step(make_batch(groups))
         with pytest.raises(NonFiniteLoss):
             ranks.answer(1, "step")
-    assert "in the update on groups 0, 1, 77; the optimizer was not stepped" in str(caught.value)
+    assert "in the update on groups 0, 1, 77; the optimizer step was skipped" in str(caught.value)
     assert ("groups 77)" in str(caught.value)) == (rewards is INFINITE)
-    assert str(caught.value).count("not stepped") == 1
+    assert str(caught.value).count("step was skipped") == 1
 
 
 def test_log_probabilities_of_the_samplers_that_are_no_numbers_end_the_run_even_where_updates_are_skipped(model):

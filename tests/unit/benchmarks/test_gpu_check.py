@@ -157,7 +157,7 @@ def test_the_codes_hash_changes_with_a_file_and_not_with_its_time(tmp_path: Path
 
 def test_a_stage_says_what_the_machine_lacks_and_a_bound_needs_its_figure() -> None:
     stage = Stage("", lambda *_: {}, min_gpu_gib=70, has_cpu_form=False)
-    assert stage.obstacle("cuda", [{"memory": "40960 MiB"}]) == "needs 70 GiB of GPU memory, there are 40"
+    assert stage.obstacle("cuda", [{"memory": "40960 MiB"}]) == "needs 70 GiB of GPU memory, this GPU has 40"
     assert stage.obstacle("cuda", [{"memory": "81559 MiB"}]) == ""
     assert stage.obstacle("cpu", []) == "has no form for a CPU"
     assert is_met("ratio <= 1.25", {"ratio": 1.25}) and not is_met("mfu >= 0.4", {"mfu": 0.3})

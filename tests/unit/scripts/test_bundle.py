@@ -80,7 +80,7 @@ def test_parts_are_verified_and_unpacked_without_installing_anything(
     monkeypatch.setattr(bundle, "carried_pins", lambda: ["Package==1"])
     assert bundle.part_problems(packed, 10_000) == []
     monkeypatch.setattr(bundle, "carried_pins", lambda: ["package==2"])
-    assert bundle.part_problems(packed, 10_000) == ["package==1 is of no pin", "package==2 is missing"]
+    assert bundle.part_problems(packed, 10_000) == ["package==1 is not in the lock", "package==2 is missing"]
     assert "quorum-gpu.part01" in bundle.part_problems(packed, 9_000)[0]
     (packed / "quorum-gpu.part03").write_bytes(b"damaged")
     assert "damaged" in bundle.part_problems(packed, 10_000)[0]

@@ -71,7 +71,7 @@ def test_more_samplers_than_the_memory_can_hold_are_refused(tmp_path: Path, monk
     monkeypatch.setattr("quorum.orchestration.planning.room.memory_bytes", lambda: (24_000_000_000, 20_000_000_000))
     sections = {"cluster": {"device": "cpu", "kv_cache_gib": 0.5}, "learner": {"num_ranks": 2}}
     few = config_of(tmp_path, rollout={"num_samplers": 4}, **sections)
-    assert "in all" in check_memory(few, make_plan(few), model(1_000_000), 100)[0][-1]
+    assert "total" in check_memory(few, make_plan(few), model(1_000_000), 100)[0][-1]
     many = config_of(tmp_path, rollout={"num_samplers": 40}, **sections)
     with pytest.raises(ResourceError, match="rollout.num_samplers"):
         check_memory(many, make_plan(many), model(1_000_000), 100)
