@@ -1,4 +1,4 @@
-"""Small builders of the objects that flow, for tests. Token ids and rewards are given; the rest has defaults."""
+"""Builders of prompts, completions and groups for tests. Everything except token IDs and rewards has a default."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from quorum.voting.rewards import receipt_of
 
 
 def run_config(path: Path | str = "unused", **sections: Mapping[str, Any]) -> RunConfig:
-    """Of a run in `path`, from the fields that a test names."""
+    """Return the configuration of a run in `path`, with the given fields."""
     needed: dict[str, Any] = {"run": {"dir": str(path)}, "model": {"path": "m"}, "data": {"train": [{"path": "p"}]}}
     return RunConfig.model_validate(needed | {name: needed.get(name, {}) | given for name, given in sections.items()})
 
 
 def make_prompt(index: int = 0, token_ids: Sequence[int] = (3, 4, 5), *, data_source: str = "unit") -> Prompt:
-    """A plain-text prompt whose text is its token ids."""
+    """Return a plain-text prompt whose text spells its token IDs."""
     return Prompt(
         prompt_id=prompt_id_of(data_source, str(index)),
         data_source=data_source,
@@ -49,7 +49,7 @@ def make_completion(
     finish_reason: str = "stop",
     version: int = 0,
 ) -> Completion:
-    """A completion; without `logprobs` every token has log-probability -1."""
+    """Return a completion. Without `logprobs`, every token has log-probability -1."""
     return Completion(
         index=index,
         token_ids=np.asarray(token_ids, dtype=np.int32),
@@ -69,7 +69,7 @@ def make_group(
     role: Role = Role.TRAIN,
     branch: int = 0,
 ) -> RolloutGroup:
-    """A rollout group of k completions, given as token ids or as made by `make_completion`."""
+    """Return a rollout group. Each completion is given as token IDs or as a result of `make_completion`."""
     prompt = prompt or make_prompt(group_id)
     made = [
         c if isinstance(c, Completion) else make_completion(i, c, text=texts[i] if texts else None)
@@ -94,7 +94,7 @@ def make_scored(
     train_mask: Sequence[bool] | None = None,
     kl_mask: bool = True,
 ) -> ScoredGroup:
-    """A scored group; reward 1 means agreement with the pseudo-label "1". Trains on all by default."""
+    """Return a scored group in which reward 1 means agreement with the label "1". By default, all are trained."""
     k = len(group.completions)
     answers = tuple("1" if reward > 0 else "0" for reward in rewards)
     names = tuple(dict.fromkeys(answers))
@@ -121,5 +121,5 @@ def make_scored(
 
 
 def make_receipt(scored: ScoredGroup) -> ScoreReceipt:
-    """The receipt a voter returns beside `scored`."""
+    """Return the metadata that a voting worker sends with `scored`."""
     return receipt_of(scored)

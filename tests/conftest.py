@@ -1,4 +1,4 @@
-"""Shared by all tests: offline, unit tests first, GPU tests skipped without a device, no process left behind."""
+"""Setup for all tests: run offline, run unit tests first, skip GPU tests without a GPU, and detect leaked processes."""
 
 import atexit
 import importlib.util
@@ -19,22 +19,23 @@ import pytest
 from quorum.orchestration.cluster.machine import device_here
 from quorum.rollout import watchdog
 
-# A run starts a dozen processes: what they import is compiled once, whatever the shell says.
+# A run starts a dozen processes, so always cache bytecode, even if the environment disables it.
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 os.environ.setdefault("HF_HUB_OFFLINE", "1")
 os.environ["XDG_CONFIG_HOME"] = tempfile.mkdtemp(prefix="quorum-test-config-")
-"""Consents that tests give are none of the developer's."""
+"""Keeps the trust approvals that tests give out of the developer's own configuration."""
 atexit.register(shutil.rmtree, os.environ["XDG_CONFIG_HOME"], ignore_errors=True)
 os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 MARK = watchdog.new_mark("tests")
-"""Every process that a test starts inherits it."""
-for _seed in ("RESUME_SEED", "CHAOS_SEED"):  # in tests' names: workers that share the tests out have to agree on them
+"""An environment marker that every process started by a test inherits."""
+# These seeds appear in test names, so all xdist workers must agree on them.
+for _seed in ("RESUME_SEED", "CHAOS_SEED"):
     os.environ.setdefault(_seed, str(int(time.time())))
 os.environ.update([MARK.split("=", 1), (watchdog.KEEP_ENVIRONMENT, "1")])
 
-# A shell has what it runs in the background ignore Ctrl-C, and nohup has it ignore a closed terminal.
+# Restore signals that may be ignored: SIGINT in a shell's background job, and SIGHUP under nohup.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
@@ -44,12 +45,12 @@ hypothesis.settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "quick"))
 
 _ORDER = ("unit", "contracts", "integration", "gpu")
 _GRACE_SECONDS = 15.0
-"""What the children of the last tests have to end in."""
+"""The time that child processes get to exit after the last test."""
 
 
 @pytest.fixture(scope="session")
 def warm_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
-    """See `tests.integration.warm_engine`. Whoever takes it calls `renew` first."""
+    """Provide the shared engine of `tests.integration.warm_engine`. Call its `renew` before use."""
     from tests.integration.warm_engine import WarmEngine
 
     made = WarmEngine.start(tmp_path_factory.mktemp("engine"))
@@ -61,7 +62,7 @@ _MODULE_MARKS = re.compile(r"^pytestmark = (\[.*?\]$|[^\[].*?$)", re.MULTILINE |
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Files none of whose tests are wanted are not imported: those of the stack import it, for half a minute."""
+    """Skip importing files whose tests are all deselected. Importing Ray, vLLM and DeepSpeed is slow."""
     if collection_path.suffix != ".py" or not collection_path.name.startswith("test_"):
         return None
     wanted, text = str(config.option.markexpr), collection_path.read_text(encoding="utf-8")
@@ -74,7 +75,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     _sort(items)
-    for item in items:  # with --dist loadgroup a worker gets whole files, and those that share an engine together
+    for item in items:  # With --dist loadgroup, one worker gets a whole file, and all files that share an engine.
         if item.get_closest_marker("xdist_group") is None:
             item.add_marker(pytest.mark.xdist_group(item.path.stem))
     if any(item.get_closest_marker("gpu") for item in items) and device_here() == "cpu":
@@ -85,8 +86,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Models of tests are too small for more than one thread, and others would wait awake beside other workers. Who may
-    start a Ray of their own find none."""
+    """Limit torch to one thread, and stop the shared Ray cluster before a test that may start its own.
+
+    The test models are too small for more threads, and idle threads would spin and slow down other workers.
+    """
     if (torch := sys.modules.get("torch")) is not None:
         torch.set_num_threads(1)
     if not hasattr(item.getparent(pytest.Module).obj, "local_ray"):
@@ -99,7 +102,7 @@ def _end_ray() -> None:
 
 
 def _sort(items: list[pytest.Item]) -> None:
-    """By kind; among files of a kind those first that may take longest, so that of several workers none ends alone."""
+    """Sort tests by kind, with the slowest files of each kind first, so that parallel workers finish together."""
     seconds: dict[Path, float] = {}
     for item in items:
         limit = item.get_closest_marker("timeout")
@@ -110,10 +113,10 @@ def _sort(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def no_process_is_left() -> Iterator[None]:
-    """Fails the session's last test when a test left a child process behind; ends what it left, by pid."""
+    """Fail the session if a test leaked a child process, and kill each leaked process by its ID."""
     yield
     if (warm := sys.modules.get("quorum.voting.workers")) is not None:
-        warm.end_all()  # what `vote` keeps for its next call
+        warm.end_all()  # `vote` keeps its workers running for the next call.
     _end_ray()
     if importlib.util.find_spec("psutil") is None:
         return
@@ -126,7 +129,7 @@ def no_process_is_left() -> Iterator[None]:
 
 
 def _children() -> dict[int, str]:
-    """Living processes that tests started, whoever their parent is by now: pid -> command line."""
+    """Return the command line of every live process that a test started, by process ID, including orphans."""
     import psutil
 
     found = {}
@@ -134,7 +137,8 @@ def _children() -> dict[int, str]:
         try:
             child = psutil.Process(pid)
             command = " ".join(child.cmdline())
-            is_server = "forkserver" in command and child.ppid() == os.getpid()  # what comes of it is called so too
+            # The fork server's children have the same command line.
+            is_server = "forkserver" in command and child.ppid() == os.getpid()
             if child.status() != psutil.STATUS_ZOMBIE and not is_server and "resource_tracker" not in command:
                 found[pid] = command[:120]
         except psutil.NoSuchProcess:

@@ -1,4 +1,4 @@
-"""Tiny random models of the families that users train, with a character-like tokenizer."""
+"""Tiny random models of the supported model families, with a character-level tokenizer."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ FAMILIES: dict[str, dict[str, Any]] = {
 
 
 def make_family(name: str, **sizes: int) -> Any:
-    """A model in bfloat16 whose vectors, norms and routers' biases among them, differ from their first values."""
+    """Return a bfloat16 model whose vectors, including norms and router biases, differ from their initial values."""
     import torch
     from transformers import AutoConfig, AutoModelForCausalLM
 
@@ -52,7 +52,7 @@ def make_family(name: str, **sizes: int) -> Any:
 
 
 def save_family(name: str, directory: Path, **sizes: int) -> Any:
-    """The model, once it and its tokenizer are in the directory."""
+    """Save a family's model and tokenizer to `directory`, and return the model."""
     model = make_family(name, **sizes)
     model.save_pretrained(directory)
     make_tokenizer().save_pretrained(directory)

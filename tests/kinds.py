@@ -1,4 +1,4 @@
-"""`make test` takes one case of each kind, `make test-all` the others."""
+"""Splits parametrized tests: `make test` runs one case of each kind, and `make test-all` runs the others."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ import pytest
 
 
 def others(*cases: Any) -> list[Any]:
-    """Further cases of a kind that has one already, as entries of `parametrize`. A tuple is one value per name."""
+    """Mark `parametrize` cases to run only in `make test-all`. A tuple holds one value per parameter."""
     return [pytest.param(*(case if isinstance(case, tuple) else (case,)), marks=pytest.mark.all) for case in cases]

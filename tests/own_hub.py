@@ -1,4 +1,4 @@
-"""A model hub of the test's own on loopback, as slow as it is told to be: one model, from a directory."""
+"""A local Hugging Face Hub stub that serves one model from a directory, with a configurable delay."""
 
 from __future__ import annotations
 
@@ -18,29 +18,29 @@ _PIECES = 20
 
 @dataclass
 class OwnHub:
-    """What it gives out, and what it was asked for."""
+    """The stub's settings and its record of requests."""
 
     directory: Path
     seconds: float
-    """That a weight file takes."""
+    """The time that downloading a weight file takes."""
     stalls: bool
-    """Whether it stops in the middle of one."""
+    """Whether the download of a weight file stalls halfway."""
     url: str = ""
     fetched: list[str] = field(default_factory=list)
-    """Weight files, each time that one was asked for as a whole."""
+    """The name of the weight file in each complete-file request."""
     is_over: threading.Event = field(default_factory=threading.Event)
 
     def environment(self, home: Path) -> dict[str, str]:
-        """For processes that are to ask this hub, with a cache of their own."""
+        """Return the environment that points a process to this hub, with a separate cache."""
         return {"HF_ENDPOINT": self.url, "HF_HOME": str(home), "HF_HUB_OFFLINE": "0", "HF_HUB_DISABLE_XET": "1"}
 
     @property
     def commit(self) -> str:
-        """Another one with other files."""
+        """Return the model's commit hash, which changes with its files."""
         return hashlib.sha1(" ".join(sorted(file.name for file in self.directory.iterdir())).encode()).hexdigest()
 
     def told(self, path: str) -> object:
-        """What its interface says there; None for what it does not know."""
+        """Return the API response for a path, or None if the path is unknown."""
         files = sorted(self.directory.iterdir())
         if path.startswith(f"/api/models/{NAME}/tree/"):
             return [{"type": "file", "path": file.name, "size": file.stat().st_size, "oid": "0"} for file in files]
@@ -52,7 +52,7 @@ class OwnHub:
 
 @contextmanager
 def own_hub(directory: Path, *, seconds: float = 0.0, stalls: bool = False) -> Iterator[OwnHub]:
-    """Serve the files of a model's directory as `NAME`."""
+    """Serve the files in `directory` as the model `NAME`."""
     hub = OwnHub(directory, seconds, stalls)
     server = ThreadingHTTPServer(("127.0.0.1", 0), type("Answers", (_Answers,), {"hub": hub}))
     server.daemon_threads = True
@@ -71,7 +71,7 @@ class _Answers(BaseHTTPRequestHandler):
     hub: OwnHub
 
     def log_message(self, *_: object) -> None:
-        """Says nothing."""
+        """Suppress request logging."""
 
     def do_HEAD(self) -> None:
         self._answer()
@@ -89,7 +89,7 @@ class _Answers(BaseHTTPRequestHandler):
             self.wfile.write(body[piece * size : (piece + 1) * size])
 
     def _answer(self) -> tuple[bytes, str]:
-        """Send the head of an answer; (its body, the name of the file)."""
+        """Send the response headers, and return the body and the file name."""
         path = self.path.partition("?")[0]
         file = self.hub.directory / path.rpartition("/")[2]
         is_file = path.startswith(f"/{NAME}/resolve/") and file.is_file()

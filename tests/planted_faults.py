@@ -1,4 +1,4 @@
-"""Faults that `make test` has to notice, one of each kind that the suite is for: what tests the tests.
+"""Deliberate bugs that `make test` must detect, one of each kind that the suite protects against.
 
 `tests/integration/test_planted_faults.py` plants each in a copy of the project and runs the tests that should fail.
 """
@@ -9,14 +9,14 @@ from typing import NamedTuple
 
 
 class Fault(NamedTuple):
-    """One piece of source replaced by another."""
+    """A bug, given as one replacement in a source file."""
 
     kind: str
     path: str
     right: str
     wrong: str
     noticed_by: str
-    """A test file, or a test in it, of `make test`."""
+    """The test file or test in `make test` that must fail."""
 
 
 _UNIT, _STACK = "tests/unit", "tests/integration"

@@ -1,4 +1,4 @@
-"""Requests for groups, and samplers with the fake engine to draw them."""
+"""Builders of group requests and of samplers that use the fake engine."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from quorum.types import GroupKey, GroupRequest, Prompt, Role, SamplingSettings,
 def make_request(
     group_id: int = 1, *, k: int = 4, tokens: int = 64, prompt: str = "p", version: int = 0, **more: Any
 ) -> GroupRequest:
-    """A group of k completions of at most so many tokens."""
+    """Return a request for one group of completions."""
     key = GroupKey(0, Role.TRAIN, group_id)
     values = {
         "key": key,
@@ -28,7 +28,7 @@ def make_request(
 
 
 def fake_sampler(name: str = "s0", version: int = 0, **engine_options: Any) -> SamplerSettings:
-    """Settings of one without a model."""
+    """Return the settings of a sampler that uses the fake engine and needs no model."""
     return SamplerSettings(
         sampler_id=name,
         model="none",
@@ -40,7 +40,7 @@ def fake_sampler(name: str = "s0", version: int = 0, **engine_options: Any) -> S
 
 
 class ListedPlacements:
-    """Placements of a pool (`rollout.roster.Placements`) that are there already; no more can be added."""
+    """A fixed list of sampler placements that implements `Placements`. It cannot grow."""
 
     needs_preparation = False
 
@@ -56,7 +56,7 @@ class ListedPlacements:
         return self.listed[slot]
 
     def release(self, slot: int) -> None:
-        """Nobody else wants it."""
+        """Do nothing, because the placement is not reused elsewhere."""
 
     def why_unplaced(self, slot: int) -> str:
         return f"it needs {self.listed[slot]}"

@@ -1,4 +1,4 @@
-"""Tables of right values, one JSON value a line, for tests that are parametrized with them."""
+"""Loads tables of expected values, with one JSON value per line, for parametrized tests."""
 
 from __future__ import annotations
 

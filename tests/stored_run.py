@@ -1,6 +1,6 @@
-"""What commit 5283677 left on disk: a run of three steps with its checkpoint, a table of labels, model and prompts.
+"""Files that commit 5283677 wrote: a three-step run with its checkpoint, a label table, a model and prompts.
 
-`expected.json` has what that commit's own resume made of it: the ledger's rows and figures of all five steps.
+`expected.json` holds the ledger rows and metrics of all five steps after that commit resumed the run itself.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ ARCHIVE = Path(__file__).parent / "data/run-5283677.tar.gz"
 
 
 def unpack(folder: Path) -> dict[str, Any]:
-    """Lay runs/old, labels/, base/ and prompts.jsonl into a folder; what is expected of them."""
+    """Unpack runs/old, labels/, base/ and prompts.jsonl into `folder`, and return the expected results."""
     with tarfile.open(ARCHIVE) as archive:
         archive.extractall(folder, filter="data")
     return json.loads((folder / "expected.json").read_text())

@@ -1,4 +1,4 @@
-"""What the driver tells through its loggers, as a test hears it."""
+"""Captures the driver's log messages in tests."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import logging
 
 
 class Told(list[str]):
-    """Messages from the moment on that it is made."""
+    """Collects the messages that are logged after it is created."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -17,7 +17,7 @@ class Told(list[str]):
         logger.addHandler(handler)
 
     def take(self) -> list[str]:
-        """Those since the last call."""
+        """Return the messages logged since the previous call."""
         taken = list(self)
         self.clear()
         return taken

@@ -1,4 +1,4 @@
-"""An event loop whose clock stands still but for sleeping: what should take seconds is over at once, and never late."""
+"""An event loop with a virtual clock that advances only by sleeping, so that timed tests are instant and exact."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class _Skipping(selectors.DefaultSelector):
 
 
 def run(make: Callable[[], Coroutine[Any, Any, Any]]) -> tuple[Any, float]:
-    """(result, seconds) of a coroutine that is made under this clock, which `time.monotonic` tells too."""
+    """Run a coroutine under the virtual clock, which `time.monotonic` also reads. Return (result, virtual seconds)."""
     selector = _Skipping()
     loop = asyncio.SelectorEventLoop(selector)
     loop.time = lambda: selector.now  # type: ignore[method-assign]

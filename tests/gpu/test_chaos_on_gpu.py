@@ -1,7 +1,7 @@
-"""In the engine's batch-invariant mode a run whose engine is killed on a shared GPU has the history of a calm one, bit
-for bit. Outside that mode tokens depend on what else the engine computes, and only what is on record is exact.
+"""Tests that killing a colocated engine leaves a run bitwise identical to a fault-free one in batch-invariant mode.
 
-The learner computes in float32, whose attention is the same every time; bfloat16's adds up gradients in any order.
+Without that mode, tokens depend on the rest of the batch, and only logged completions are reproduced exactly. The
+learner uses float32, because bfloat16 attention sums gradients in a nondeterministic order.
 """
 
 import os
@@ -43,7 +43,7 @@ WORDS = (
 
 
 def run(directory: Path, *, blows: int) -> list[str]:
-    """Train to the end under so many kills, the first one once groups come in. Returns what was killed."""
+    """Train to the end while killing engines, starting after the first groups arrive. Return the list of kills."""
     process, began = start(*WORDS, f"run.dir={directory}", env=os.environ | ENVIRONMENT), time.monotonic()
     chaos = Chaos(process.pid, directory, ("engine", "sampler"), SEED, (0.3, 1.0), blows)
     try:

@@ -1,7 +1,7 @@
-"""Whole runs on CUDA devices: one shared GPU (weights by CUDA IPC), and samplers and learner apart (NCCL).
+"""Complete runs on GPUs, both colocated (weights sent by CUDA IPC) and on dedicated GPUs (weights sent by NCCL).
 
-Every published version is compared tensor by tensor with the learner's checksums during the run (sync.verify_every
-is 1): a weight that did not arrive ends the run with exit code 5.
+`sync.verify_every=1` compares every transferred tensor with the learner's checksum. A mismatch ends the run with exit
+code 5.
 """
 
 from pathlib import Path

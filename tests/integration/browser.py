@@ -1,4 +1,4 @@
-"""A headless Chromium for tests: the page as it stands after its scripts, or a picture of it."""
+"""Runs headless Chromium to get a page's rendered DOM or a screenshot."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _SECONDS = 60.0
 
 
 def chromium(tmp_path: Path, *arguments: str) -> str:
-    """Output of the browser. Skips where there is none, but fails in continuous integration."""
+    """Run Chromium and return its output. If it is not installed, skip the test, or fail it in CI."""
     program = shutil.which("chromium")
     if program is None:
         (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(
@@ -33,7 +33,7 @@ def chromium(tmp_path: Path, *arguments: str) -> str:
 
 
 def picture(scratch: Path, url: str, path: Path, height: int = 900) -> bytes:
-    """A screenshot 1280 pixels wide, written to `path`. Returns its bytes; fails where the browser wrote none."""
+    """Write a screenshot 1280 pixels wide to `path` and return its bytes. Fail if the browser wrote none."""
     chromium(scratch, f"--window-size=1280,{height}", f"--screenshot={path}", url)
     assert path.is_file(), f"the browser took no picture of {url}"
     return path.read_bytes()

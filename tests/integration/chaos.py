@@ -1,6 +1,6 @@
-"""Kills parts of a live run at random and changes its number of samplers, and tells what it did.
+"""Injects faults into a live run: kills its processes at random and changes its number of samplers.
 
-Everything is found among the driver's descendants by name, and ended by process id.
+Targets are found by title among the driver's descendants, and killed by process ID.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from quorum.rollout.watchdog import shared_names
 from tests.integration.run_helpers import quorum
 
 TITLES = {"sampler": "ray::Sampler", "engine": "VLLM::EngineCore", "voter": "ray::Voter", "rank": "ray::Rank"}
-"""What the processes of each kind are called."""
+"""The process title of each kind of target."""
 
 
 def processes(driver: int, kind: str) -> list[psutil.Process]:
-    """Living processes of a kind below a driver."""
+    """Return the driver's live descendants of one kind."""
     found = []
     try:
         below = psutil.Process(driver).children(recursive=True)
@@ -44,19 +44,19 @@ def processes(driver: int, kind: str) -> list[psutil.Process]:
 
 @dataclass
 class Chaos:
-    """Ends processes of a run until it is stopped.
+    """Injects faults into a run until it is stopped.
 
     Args:
-        driver: process id of the run's `quorum train`.
-        run: its directory.
-        kinds: what to do, drawn with equal odds: sampler, engine, voter, rank (SIGKILL), hang (an engine is stopped),
-            scale (the number of samplers changes between 1 and 3).
-        seed: of the draws.
-        pause: shortest and longest time between two blows, seconds.
-        most: blows in all.
-        apart: rows that the ledger grows by between two blows, before the pause: a fast run is hit as often as a slow
-            one.
-        in_turn: whether `kinds` are taken one after the other instead of drawn.
+        driver: the process ID of the run's `quorum train`.
+        run: the run directory.
+        kinds: the faults to choose from with equal probability. "sampler", "engine", "voter" and "rank" send SIGKILL,
+            "hang" suspends an engine, and "scale" sets between 1 and 3 samplers.
+        seed: the random seed.
+        pause: the shortest and longest time between two faults, in seconds.
+        most: the total number of faults.
+        apart: the number of ledger rows to wait for before each pause, so that fast and slow runs get equally many
+            faults.
+        in_turn: whether to take `kinds` in order instead of at random.
     """
 
     driver: int
@@ -68,7 +68,7 @@ class Chaos:
     apart: int = 0
     in_turn: bool = False
     done: list[str] = field(default_factory=list)
-    """What was done, in order."""
+    """The injected faults, in order."""
 
     def __post_init__(self) -> None:
         self._rng = random.Random(self.seed)
@@ -85,7 +85,7 @@ class Chaos:
 
     @property
     def counts(self) -> Counter[str]:
-        """How often each kind was hit."""
+        """Count the injected faults by kind."""
         return Counter(blow.split()[0] for blow in self.done)
 
     def _work(self) -> None:
@@ -121,6 +121,6 @@ class Chaos:
 
 
 def ownerless_memory() -> set[str]:
-    """Shared memory and semaphores of Python on this machine that no living process has mapped."""
+    """Return this machine's Python shared memory segments and semaphores that no live process has mapped."""
     names = {name for name in os.listdir("/dev/shm") if name.startswith(("psm_", "sem.mp"))}
     return names - shared_names(psutil.pids())

@@ -1,4 +1,4 @@
-"""Shared by tests of whole runs."""
+"""Fixtures for tests of complete runs."""
 
 import json
 import os
@@ -17,23 +17,23 @@ from tests.integration.run_helpers import Finished, quorum
 
 @dataclass(frozen=True)
 class MainRun:
-    """The main job as a user starts it: two samplers and two ZeRO ranks, no labels. Nothing disturbs it."""
+    """A fault-free run with two samplers and two ZeRO ranks, started as a user would start it."""
 
     path: Path
     events: Path
-    """Where a sink wrote."""
+    """The file that the run's tracker wrote."""
     done: Finished
 
 
 @pytest.fixture(scope="session")
 def main_run(tmp_path_factory: pytest.TempPathFactory) -> MainRun:
-    """QUORUM_TEST_KEPT names a folder in which one call of pytest leaves it for the next."""
+    """Train the main run. If QUORUM_TEST_KEPT names a folder, cache the run there for later pytest sessions."""
     kept = os.environ.get("QUORUM_TEST_KEPT")
     root = Path(kept) if kept else tmp_path_factory.mktemp("main")
     told = root / "finished.json"
     if told.exists():
         return MainRun(root / "run", root / "events", Finished(**json.loads(told.read_text())))
-    shutil.rmtree(root, ignore_errors=True)  # of one that was interrupted
+    shutil.rmtree(root, ignore_errors=True)  # Remove the remains of an interrupted run.
     watchers = [f"report.sinks=[{{name: tensorboard, options: {{log_dir: {root / 'events'}}}}}]", "report.trace=3"]
     done = quorum(*plain_arguments(root / "run", *watchers, f"checkpoint.keep={STEPS}"))
     assert done.code == 0, done.output[-3000:]
@@ -43,7 +43,7 @@ def main_run(tmp_path_factory: pytest.TempPathFactory) -> MainRun:
 
 @pytest.fixture(scope="session")
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A tiny one for the learner's ranks."""
+    """Return a tiny model for learner tests."""
     from tests.integration.learner_processes import make_model
 
     return make_model(tmp_path_factory.mktemp("model"))
@@ -51,7 +51,9 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def trained(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Any]:
-    """Weights and sums of some steps, by their number and the learner's settings; each is trained once."""
+    """Return a cached function that trains some steps with given learner settings and returns weights and
+    statistics.
+    """
     from tests.integration.learner_processes import Ranks, make_config
     from tests.integration.test_learner_stack import batches
 
@@ -66,5 +68,5 @@ def trained(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Callable[.
 
 @pytest.fixture(scope="session")
 def undisturbed(main_run: MainRun) -> Path:
-    """To compare others with: what is watched of it changes no history."""
+    """Return the directory of the fault-free run. Its extra monitoring does not affect its results."""
     return main_run.path

@@ -10,13 +10,13 @@ from quorum.data.reasoning_gym_source import generate_rows
 
 
 def demo_rows(*, seed: int, size: int) -> list[dict[str, str]]:
-    """Rows {prompt, answer} of the demo's task."""
+    """Return {prompt, answer} rows of the demo's task."""
     source = load_config("demo").data.train[0].model_copy(update={"size": size, "seed": seed})
     return [{"prompt": row["question"], "answer": row["answer"]} for row in generate_rows(source)]
 
 
 def write_data(directory: Path, *, corrupted: bool = False, num_train: int = 512, num_held_out: int = 100) -> Path:
-    """Demo prompts with reference answers, train.jsonl and test.jsonl; corrupted ones are all wrong."""
+    """Write train.jsonl and test.jsonl with demo prompts. In corrupted files, every ground-truth answer is wrong."""
     directory.mkdir(exist_ok=True)
     wrong = {"answer": "-1"} if corrupted else {}
     for name, seed, size in (("train", 11, num_train), ("test", 12, num_held_out)):

@@ -1,4 +1,4 @@
-"""Sends weights over Gloo to one engine in this process: the learner's half, as small as it can be, without Ray."""
+"""A minimal stand-in for the learner that sends weights over Gloo to an engine in this process, without Ray."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ TIMEOUT_SECONDS = 30.0
 
 
 class EngineSender:
-    """Rank 0 of a Gloo group of two; the engine's worker is the other. Make a new one, with a new epoch, per failure.
+    """Rank 0 of a Gloo group whose other member is the engine's worker. After a failure, create a new sender.
 
     Args:
         engine: a started Engine.
-        epoch: membership number, higher than that of the sender before.
-        timeout_seconds: of every bucket.
+        epoch: the membership generation, which must exceed the previous sender's.
+        timeout_seconds: the timeout of each bucket.
     """
 
     def __init__(self, engine: Any, epoch: int, timeout_seconds: float = TIMEOUT_SECONDS) -> None:
@@ -68,7 +68,7 @@ class EngineSender:
         merges: tuple[AdapterMerge, ...] = (),
         verify: bool = False,
     ) -> WeightReceipt:
-        """One update, of all buckets or, to make it fail, of the first `num_buckets`."""
+        """Send one weight update. To make it fail, send only the first `num_buckets` buckets."""
         manifest = dataclasses.replace(manifest_of(weights, version, bucket_bytes), merges=merges)
         assert merges or len(manifest.buckets) > 3
         update = WeightUpdate(

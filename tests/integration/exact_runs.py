@@ -1,4 +1,4 @@
-"""The run that nothing disturbs, and what must be equal in one that kills, resumes and restarts have been through."""
+"""The fault-free baseline run, and assertions that a run with kills, resumes or restarts is identical to it."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ OF_THE_AUDIT = {f"eval/{name}_accuracy" for name in ("average", "majority", "pas
     "eval/num_prompts",
     "eval/completion_tokens_mean",
 }
-"""What the audit writes of an evaluation."""
+"""The evaluation metrics that depend on the ground truth."""
 FAST = ("deadlines.rollout_seconds=30", "deadlines.probe_seconds=5", "rollout.restart.max_backoff_seconds=2")
-"""Of runs whose parts are killed."""
+"""Short timeouts for runs whose processes are killed."""
 OF_THIS_RUN_ALONE = {
     "rollout/num_recovered",
     "rollout/prefilled_ratio",
@@ -37,27 +37,28 @@ OF_THIS_RUN_ALONE = {
     "sync/num_checked_tensors",
     "vote/num_replicas",
 }
-"""What a resumed run did not generate it did not prefill either; what became of the samplers is no history, nor are
-shares of time."""
+"""Metrics that may differ between identical runs: prefill counts after a resume, sampler events and time fractions."""
 
 
 @cache
 def data_folder(*, corrupted: bool = False) -> Path:
-    """train.jsonl, which these runs read four times, and test.jsonl; this process removes them at its end. Corrupted
-    ones have the same text and reference answers that are all wrong."""
+    """Return a temporary folder with train.jsonl, which these runs read four times, and test.jsonl.
+
+    Corrupted files have the same prompts, but every ground-truth answer is wrong.
+    """
     folder = Path(tempfile.mkdtemp(prefix="quorum-test-prompts-"))
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
     return write_data(folder, corrupted=corrupted, num_train=2 * PROMPTS)
 
 
 def data(*, corrupted: bool = False) -> tuple[str, str]:
-    """The overrides that name these files."""
+    """Return the overrides that select the files of `data_folder`."""
     folder = data_folder(corrupted=corrupted)
     return f"data.train=[{{path: {folder / 'train.jsonl'}}}]", f"evaluation.data=[{{path: {folder / 'test.jsonl'}}}]"
 
 
 def plain_arguments(run: Path, *overrides: str) -> list[str]:
-    """Of `quorum`, for a short run on the demo's model with two samplers and two ranks."""
+    """Return `quorum` arguments for a short run of the demo's model with two samplers and two ranks."""
     return [
         "train",
         "demo",
@@ -74,7 +75,7 @@ def plain_arguments(run: Path, *overrides: str) -> list[str]:
 
 
 def arguments(run: Path, *overrides: str) -> list[str]:
-    """For the same run, less watched, with ranks that can be sabotaged and by default one sampler."""
+    """Return arguments for the same run with less monitoring, fault injection in ranks, and one sampler by default."""
     return plain_arguments(
         run,
         "run.plugins=[tests.integration.saboteur]",
@@ -87,13 +88,13 @@ def arguments(run: Path, *overrides: str) -> list[str]:
 
 
 def environment(folder: Path) -> dict[str, str]:
-    """With the directory whose files say what is to fail."""
+    """Return an environment that names the folder whose files trigger faults."""
     folder.mkdir(exist_ok=True)
-    return os.environ | {"SABOTAGE": str(folder)}  # read by tests.integration.saboteur, in the ranks
+    return os.environ | {"SABOTAGE": str(folder)}  # The ranks read this in tests.integration.saboteur.
 
 
 def assert_same(run: Path, other: Path) -> None:
-    """Canonical ledger, groups, weights, and every metric that is no time."""
+    """Assert that two runs have the same canonical ledger, groups, weights and metrics, except for timings."""
     ours, theirs = history(run), history(other)
     assert ours.ledger == theirs.ledger
     assert ours.groups == theirs.groups
@@ -102,7 +103,7 @@ def assert_same(run: Path, other: Path) -> None:
 
 
 def measured(run: Path) -> list[dict[str, float]]:
-    """Every metric of a run's history, by step. What references say is no part of it."""
+    """Return a run's reproducible metrics by step, without those that depend on the ground truth."""
     timed = {name for name, spec in METRICS.items() if spec.unit in ("seconds", "tokens/s")}
     audited = {name for name in METRICS if name.startswith("audit/")} | OF_THE_AUDIT
     kept = {"step", *METRICS} - audited - timed - OF_THIS_RUN_ALONE

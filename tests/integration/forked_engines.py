@@ -1,5 +1,7 @@
-"""vLLM engines whose processes come from a fork server that has imported vLLM: that takes 10 s of CPU time, the rest of
-a start 3 s. What such a process writes is not overheard."""
+"""Starts vLLM engines from a fork server that has already imported vLLM, which is most of the startup time.
+
+The output of these processes is not captured.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +15,12 @@ from quorum.rollout.engines.vllm import VllmEngine
 from quorum.rollout.engines.vllm_options import VllmOptions
 
 _SERVER = forkserver.ForkServer()
-"""Beside the one that learner ranks come from, which has another environment."""
+"""A second fork server, because the one for learner ranks has another environment."""
 _SERVER.set_forkserver_preload(["vllm.v1.engine.core", "vllm.v1.worker.cpu_worker", "quorum.rollout.transfer.receiver"])
 
 
 class _Process(context.ForkServerProcess):
-    """Has the environment of who starts it, not the server's."""
+    """A process that inherits the environment of its creator instead of the fork server's."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -40,7 +42,7 @@ class _Context(context.ForkServerContext):
 
 
 async def start_engine(model: object, **settings: Any) -> VllmEngine:
-    """Of a small model."""
+    """Start an engine for a small model."""
     made = SamplerSettings(sampler_id="s", model=str(model), max_model_len=320, kv_cache_gib=0.25, **settings)
     engine = VllmEngine(made, VllmOptions())
     with mock.patch("vllm.v1.engine.utils.get_mp_context", _Context):

@@ -25,11 +25,11 @@ class AveragingRank(Rank):
         return self._models.average
 
     def average_weights(self) -> NDArray[np.float64]:
-        """[num_parameters] of the average, flat in name order. A collective."""
+        """Return the moving average's weights as one flat array in name order. This is a collective call."""
         return self._flat(self.average.module.model)
 
     def masters(self) -> NDArray[np.float64]:
-        """[num_parameters] float32 masters of the policy (not at stage 3), flat in name order. A collective."""
+        """Return the policy's float32 master weights, flat in name order. This is a collective call below stage 3."""
         import torch
 
         named = dict(self._model.named_parameters())
@@ -37,7 +37,7 @@ class AveragingRank(Rank):
         return torch.cat(parts).double().numpy()
 
     def average_logprobs(self) -> list[float]:
-        """Of three tokens under the average. A collective."""
+        """Return the log-probabilities of three tokens under the moving average. This is a collective call."""
         import torch
 
         tokens, positions = torch.tensor([[5, 9, 13, 22]]), torch.tensor([0, 1, 2])
@@ -60,7 +60,7 @@ class AveragingRank(Rank):
 
 
 class FrozenBaseRank(Rank):
-    """Measures the KL against a frozen copy of the base model, also where adapters could be turned off instead."""
+    """Measures the KL against a frozen copy of the base model, even if it could disable the adapters instead."""
 
     def _build(self, report: Any) -> None:
         from quorum.learner.policy import Forward, Policy, load_policy_model
@@ -74,14 +74,16 @@ class FrozenBaseRank(Rank):
 
 
 class MeasuringRank(Rank):
-    """Counts what reading the weights allocates."""
+    """Measures the memory that reading the weights allocates."""
 
     def read_bytes(self, dtype: str, max_bytes: int) -> dict[str, int]:
-        """Most bytes held at once by storages made meanwhile, and the largest weight. A collective."""
+        """Return the peak bytes allocated while reading the weights, and the largest weight. This is a collective
+        call.
+        """
         from quorum.learner.transfer import PolicyWeights
 
         weights = PolicyWeights(self._model, self._engine, dtype, max_bytes)
-        weights.read_checksums()  # gathers what stays gathered
+        weights.read_checksums()  # The first read gathers the parameters that stay gathered.
         with storage_counter() as counter:
             for _ in weights:
                 pass
@@ -90,7 +92,7 @@ class MeasuringRank(Rank):
 
 
 def storage_counter() -> Any:
-    """A context in which the bytes of every storage that an operator makes are counted for as long as it lives."""
+    """Return a context manager that tracks the bytes of all live storages created inside it."""
     from torch import Tensor
     from torch.multiprocessing.reductions import StorageWeakRef
     from torch.utils._python_dispatch import TorchDispatchMode
@@ -116,7 +118,7 @@ def storage_counter() -> Any:
 
 
 class ScoringRank(Rank):
-    """Scores groups that it is handed, without Ray."""
+    """Scores groups that are passed directly, without Ray."""
 
     def score_directly(self, groups: list[RolloutGroup]) -> list[GroupScores]:
         from quorum.learner.policy import score_groups
@@ -125,10 +127,10 @@ class ScoringRank(Rank):
 
 
 class BadGradientRank(Rank):
-    """Can make the policy's gradient, and no loss, not a number."""
+    """Can make the policy's gradient NaN while the loss stays finite."""
 
     def spoil(self, is_spoilt: bool) -> None:
-        """Spoil the gradient of the last norm's weight from now on, or no more."""
+        """Turn the NaN gradient of the final norm's weight on or off."""
         if not is_spoilt:
             self._hook.remove()
             return
@@ -137,7 +139,7 @@ class BadGradientRank(Rank):
 
 
 class ChunkingRank(Rank):
-    """Computes the logits of a few positions at a time, as a large vocabulary makes it."""
+    """Computes logits in small chunks, as happens with a large vocabulary."""
 
     def start(self, *address: Any) -> Any:
         devices.DEVICES["cpu"] = devices.DEVICES["cpu"]._replace(max_logits=4 * 64)

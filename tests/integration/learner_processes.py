@@ -1,7 +1,7 @@
-"""Learner ranks in plain processes, for tests of many small groups of them.
+"""Runs learner ranks in plain processes without Ray, for tests that start many small learners.
 
-A fork server imports torch, transformers and DeepSpeed once; a rank then starts in well under a second. The
-ranks are the actor class itself, called over pipes.
+A fork server imports torch, transformers and DeepSpeed once, so a rank starts quickly. The ranks are instances of the
+real actor class, called over pipes.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ PRELOAD = [
 
 
 def context() -> Any:
-    """A fork server with the heavy imports done; started on first use, shared by all tests."""
+    """Return the shared fork server with the heavy imports, starting it on first use."""
     os.environ["DS_ACCELERATOR"] = "cpu"
     os.environ["TORCHDYNAMO_DISABLE"] = "1"
     os.environ["OMP_NUM_THREADS"] = "1"
@@ -46,7 +46,7 @@ def context() -> Any:
 
 
 def make_model(directory: Path, *, hidden_size: int = 64, num_hidden_layers: int = 2, is_tied: bool = True) -> Path:
-    """A random Qwen2 with 64 tokens and its tokenizer; by default its embeddings are tied."""
+    """Save a random Qwen2 with a 64-token vocabulary and its tokenizer. Embeddings are tied by default."""
     import torch
     from tokenizers import Tokenizer, models
     from transformers import PreTrainedTokenizerFast, Qwen2Config, Qwen2ForCausalLM
@@ -71,7 +71,7 @@ def make_model(directory: Path, *, hidden_size: int = 64, num_hidden_layers: int
 
 
 def make_config(model: Path, *, num_ranks: int = 2, zero_stage: int = 2, **learner: Any) -> RunConfig:
-    """A run configuration in fp32 with a learning rate that moves the tiny model visibly."""
+    """Return a float32 configuration whose learning rate visibly changes the tiny model."""
     defaults = {"precision": "float32", "learning_rate": 1e-3, "max_tokens_per_micro_batch": 200}
     section = {**defaults, "num_ranks": num_ranks, "zero_stage": zero_stage, **learner}
     deadlines = {"start_seconds": SECONDS, "learn_seconds": SECONDS, "sync_seconds": 30, "stop_seconds": 20}
@@ -88,7 +88,7 @@ def make_config(model: Path, *, num_ranks: int = 2, zero_stage: int = 2, **learn
 
 
 def make_batch(groups: Sequence[ScoredGroup], step: int = 0) -> TrainingBatch:
-    """A training batch of scored groups with their receipts."""
+    """Return a training batch of these scored groups."""
     return TrainingBatch(
         step=step, branch=0, groups=tuple(one.group for one in groups), receipts=tuple(map(make_receipt, groups))
     )
@@ -107,7 +107,7 @@ def _serve(pipe: Any, settings: RankSettings, kind: type[Rank]) -> None:
 
 
 class Ranks:
-    """All ranks of one learner, started; use as a context manager. `kind` may add methods to look inside."""
+    """A context manager that starts all ranks of one learner. `kind` may be a Rank subclass with extra methods."""
 
     def __init__(self, config: RunConfig, kind: type[Rank] = Rank) -> None:
         self.config = config
@@ -135,18 +135,18 @@ class Ranks:
             process.join(5)
 
     def call(self, rank: int, method: str, *args: Any) -> Any:
-        """One rank's answer."""
+        """Call a method on one rank and return its result."""
         self.pipes[rank].send((method, args))
         return self.answer(rank, method)
 
     def all(self, method: str, *args: Any, each: Sequence[tuple[Any, ...]] | None = None) -> list[Any]:
-        """Every rank's answer to a collective call; `each` gives arguments per rank."""
+        """Call a method on all ranks and return their results. `each` gives separate arguments per rank."""
         for rank, pipe in enumerate(self.pipes):
             pipe.send((method, each[rank] if each else args))
         return [self.answer(rank, method) for rank in range(len(self.pipes))]
 
     def answer(self, rank: int, method: str) -> Any:
-        """What `rank` answers to the call made last."""
+        """Return the result of the most recent call to `rank`."""
         if not self.pipes[rank].poll(SECONDS):
             raise TimeoutError(f"rank {rank} did not answer {method}")
         succeeded, value = self.pipes[rank].recv()
@@ -155,7 +155,7 @@ class Ranks:
         return value
 
     def step(self, batch: TrainingBatch, max_tokens: int | None = None) -> Any:
-        """One step; returns the global sums, after checking that all ranks agree on them."""
+        """Train one step and return its global statistics, after checking that all ranks agree on them."""
         section = self.config.learner
         if max_tokens:
             section = section.model_copy(update={"max_tokens_per_micro_batch": max_tokens})
@@ -166,7 +166,7 @@ class Ranks:
         return answers[0]
 
     def save(self, directory: Path, client_state: dict[str, Any] | None = None) -> None:
-        """A whole checkpoint below `directory`."""
+        """Write a complete checkpoint under `directory`."""
         path = str(directory)
         clear_staging(directory)
         description = self.all("save", path, client_state or {})[0]
@@ -174,7 +174,7 @@ class Ranks:
         publish_checkpoint(directory, hashes, description)
 
     def weights(self, directory: Path) -> Any:
-        """[num_parameters] all weights, through an export, flat in name order."""
+        """Export the model and return all weights as one flat array in name order."""
         import torch
         from safetensors.torch import load_file
 

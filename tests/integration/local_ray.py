@@ -1,4 +1,4 @@
-"""A Ray for the tests of several files: a start takes 10 s of CPU time."""
+"""A Ray cluster that several test files share, because starting one is slow."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ _kept: list[Any] = []
 
 
 def local_ray() -> Any:
-    """The module `ray`, connected to a cluster on loopback. It goes on until a test comes whose file does not import
-    this function."""
+    """Return the `ray` module, connected to a local cluster.
+
+    The cluster runs until a test starts whose file does not import this function.
+    """
     if not _kept:
         import ray
 
@@ -23,6 +25,6 @@ def local_ray() -> Any:
 
 
 def end() -> None:
-    """Leave and end it, if there is one."""
+    """Disconnect from the shared cluster and stop it, if it is running."""
     while _kept:
         _kept.pop().shutdown()

@@ -1,9 +1,10 @@
-"""`make chaos`: one long run under many blows, the driver's death and a resume among them, beside a calm one.
+"""`make chaos`: compare a long run under many faults, including a killed driver and a resume, with a fault-free run.
 
-    python -m tests.integration.long_chaos [MINUTES [SEED]]
+Usage: `python -m tests.integration.long_chaos [MINUTES [SEED]]`
 
-Of 40 minutes 50 blows and more come of it, 15 or more of them on samplers and engines, one on a learner rank. Ledger
-and weights of both runs must be equal, no group quarantined, and no process or shared memory left. Ends with RESULT.
+A 40-minute run gets at least 50 faults, of which at least 15 hit samplers or engines and one hits a learner rank. Both
+runs must have the same ledger and weights. No group may be dropped, and no process or shared memory may leak. The last
+line of output is the RESULT line.
 """
 
 from __future__ import annotations
@@ -40,12 +41,12 @@ SETTINGS = (
 )
 PAUSE = (SECONDS_PER_BLOW / 4, SECONDS_PER_BLOW)
 MOST_FACTOR = 3.0
-"""A disturbed run may take so many times the minutes asked for."""
+"""The run with faults may take this many times the requested duration."""
 
 
 @dataclass
 class Disturbed:
-    """A run that is hit again and again, by one driver after the other."""
+    """A run under repeated faults, which spans two driver processes."""
 
     run: Path
     minutes: float
@@ -53,16 +54,16 @@ class Disturbed:
     env: dict[str, str]
     blows: list[str] = field(default_factory=list)
     seen: set[int] = field(default_factory=set)
-    """Processes that were ever there."""
+    """The IDs of all processes that the run has had."""
     began: float = field(default_factory=time.monotonic)
 
     @property
     def most(self) -> int:
-        """Blows in all, besides a rank's and the driver's."""
+        """The number of faults, not counting the killed rank and the killed driver."""
         return max(4, round(self.minutes * 60 / SECONDS_PER_BLOW))
 
     def until_the_driver_dies(self, words: list[str]) -> None:
-        """The first half; a learner rank is killed on the way, and at the end the driver with everything below it."""
+        """Run the first half. Kill one learner rank on the way, and finally the driver with all its descendants."""
         process = start(*words, env=self.env)
         blows = self._chaos(process, self.most // 2)
         rank_at = self.began + self.minutes * 10
@@ -81,7 +82,7 @@ class Disturbed:
         self.blows += ["driver", *blows.done]
 
     def to_the_end(self) -> str:
-        """The second half, resumed; returns what the run said."""
+        """Resume the run, finish the second half and return its output."""
         process = start("train", "--resume", str(self.run), env=self.env)
         blows = self._chaos(process, self.most - self.most // 2)
         while process.poll() is None and time.monotonic() - self.began < MOST_FACTOR * self.minutes * 60:
@@ -106,7 +107,7 @@ class Disturbed:
 
 
 def main(minutes: float, seed: int, root: Path) -> str:
-    """Run both and compare; returns the RESULT line."""
+    """Train both runs, compare them and return the RESULT line."""
     settings = (*SETTINGS, f"run.num_steps={max(8, round(minutes * STEPS_PER_MINUTE))}")
     calm = quorum(*arguments(root / "calm", *settings), env=environment(root / "peace"), timeout=minutes * 120)
     assert calm.code == 0, calm.output[-3000:]

@@ -1,4 +1,4 @@
-"""`python -m tests.integration.make_screenshots RUN`: the pictures of docs/images, of a run of the demo, anew."""
+"""`python -m tests.integration.make_screenshots RUN`: regenerate the images in docs/images from a run of the demo."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ IMAGES = Path(__file__).parents[2] / "docs" / "images"
 
 
 def main(run: Path) -> None:
-    """Take them all."""
+    """Take all screenshots."""
     server = InspectServer(run)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     index = server.runs[0].of(server.runs[0].roles[0])

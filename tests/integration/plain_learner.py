@@ -1,7 +1,7 @@
-"""A learner in one process and plain float64 torch: transformers, AdamW, and the gradient of the objective's reference.
+"""A reference learner in one process, built from transformers, AdamW and the reference objective in float64.
 
-Completions go through the model one by one. The reference differentiates the loss by the log-probabilities, autograd
-these by the weights.
+Completions pass through the model one at a time. The reference objective gives the gradient of the loss with respect to
+the log-probabilities, and autograd propagates it to the weights.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ from tests.unit.learner.objective_reference import (
 
 @dataclass(frozen=True)
 class StepResult:
-    """Means over a step's updates."""
+    """Statistics averaged over a step's updates."""
 
     loss: float
     grad_norm: float
     value_loss: float
-    """Weighted by tokens."""
+    """The critic's loss, weighted by tokens."""
 
 
 class PlainLearner:
-    """What real ranks must agree with."""
+    """The reference implementation that real learner ranks must match."""
 
     def __init__(self, path: Path, section: LearnerSection, limit: int) -> None:
         self.section, self.limit = section, limit
@@ -57,7 +57,7 @@ class PlainLearner:
         return torch.optim.AdamW(parameters, rate, betas=section.betas, weight_decay=section.weight_decay)
 
     def step(self, groups: Sequence[ScoredGroup]) -> StepResult:
-        """All updates of one step."""
+        """Run all updates of one step."""
         section = self.section
         with torch.no_grad():
             policy, reference = self._scores(self.policy, groups)[0], self._scores(self.reference, groups)[0]
@@ -105,12 +105,12 @@ class PlainLearner:
         return float(norm)
 
     def weights(self) -> Tensor:
-        """All weights, flat in name order."""
+        """Return all weights as one flat tensor in name order."""
         state = dict(self.policy.named_parameters())
         return torch.cat([state[name].detach().reshape(-1) for name in sorted(state)])
 
     def _scores(self, model: Any, groups: Sequence[ScoredGroup]) -> tuple[Tensor, Tensor]:
-        """([N] log-probabilities, [N] entropies)"""
+        """Return the [N] log-probabilities and [N] entropies of the completion tokens."""
         logprobs, entropies = [], []
         for prompt, completion in _sequences(groups):
             logits = model(torch.tensor([prompt + completion])).logits[0, len(prompt) - 1 : -1]

@@ -1,5 +1,5 @@
-"""Preloaded by the fork server that ranks come from: what each of them would work out anew while it loads its model."""
+"""The fork server for ranks imports this module, to do once what every rank would repeat while loading its model."""
 
 from transformers.conversion_mapping import get_checkpoint_conversion_mapping
 
-get_checkpoint_conversion_mapping("qwen2")  # makes the table of all types of models
+get_checkpoint_conversion_mapping("qwen2")  # This builds the table for all model types.

@@ -25,12 +25,12 @@ SIMULATED = (
     "rollout.engine={name: fake, options: {seconds_per_group: 0.3}}",
     "evaluation.data=[]",
 )
-"""A run of which everything is real but the engines: it draws and votes soon after its start, and learns nothing."""
+"""Overrides for a run with fake engines. It starts generating and voting quickly, and learns nothing."""
 
 
 @dataclass(frozen=True)
 class Finished:
-    """A `quorum` process that ended."""
+    """The result of a finished `quorum` process."""
 
     code: int
     output: str
@@ -43,7 +43,7 @@ class Finished:
 
 
 def start(*arguments: str, env: Mapping[str, str] | None = None, cwd: Path = ROOT) -> subprocess.Popen[str]:
-    """`quorum ARGUMENTS` in a session of its own, so that nothing is signalled by accident."""
+    """Start `quorum ARGUMENTS` in a new session, so that signals cannot reach other processes."""
     command = [sys.executable, "-m", "quorum", *arguments]
     return subprocess.Popen(
         command, cwd=cwd, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True
@@ -51,7 +51,7 @@ def start(*arguments: str, env: Mapping[str, str] | None = None, cwd: Path = ROO
 
 
 def finish(process: subprocess.Popen[str], began: float, timeout: float = RUN_SECONDS) -> Finished:
-    """Wait for the process; one that does not end in time is killed and fails the test."""
+    """Wait for the process. If it times out, kill it and fail the test."""
     try:
         output, _ = process.communicate(timeout=timeout)
     except subprocess.TimeoutExpired:
@@ -70,7 +70,7 @@ def quorum(
 
 
 def descendants(pid: int) -> list[int]:
-    """Process ids below `pid`, itself left out."""
+    """Return the process IDs of the descendants of `pid`."""
     children: dict[int, list[int]] = {}
     for entry in Path("/proc").iterdir():
         if not entry.name.isdigit():
@@ -89,7 +89,7 @@ def descendants(pid: int) -> list[int]:
 
 
 def alive(pids: list[int]) -> list[int]:
-    """Those that still run (zombies do not)."""
+    """Return the IDs of the processes that are still running. Zombies count as dead."""
     running = []
     for pid in pids:
         try:
@@ -102,7 +102,7 @@ def alive(pids: list[int]) -> list[int]:
 
 
 def seconds_until_gone(pids: list[int], limit: float) -> float:
-    """How long until every process is gone; fails after `limit` seconds naming those that stay."""
+    """Return the seconds until all processes have exited. After `limit` seconds, fail and name the remaining ones."""
     began = time.monotonic()
     while time.monotonic() - began < limit:
         if not alive(pids):
@@ -115,7 +115,7 @@ def seconds_until_gone(pids: list[int], limit: float) -> float:
 
 
 def wait_for_ledger(run: Path, num_rows: int, limit: float) -> None:
-    """Until the run has ended `num_rows` groups."""
+    """Wait until the run has finished `num_rows` groups."""
     began = time.monotonic()
     while time.monotonic() - began < limit:
         if (run / "run.json").exists() and len(read_ledger(run)) >= num_rows:
@@ -126,7 +126,7 @@ def wait_for_ledger(run: Path, num_rows: int, limit: float) -> None:
 
 @dataclass(frozen=True)
 class History:
-    """What must be equal between runs that should be one history."""
+    """The results that must be equal between two runs that should be bitwise identical."""
 
     ledger: list[LedgerRow]
     groups: list[tuple[object, ...]]
@@ -134,7 +134,9 @@ class History:
 
 
 def history(run: Path) -> History:
-    """Canonical ledger, tokens and rewards of every training group, and a hash of the final weights."""
+    """Return a run's canonical ledger, the tokens and rewards of its training groups, and a hash of its final
+    weights.
+    """
     table: pa.Table = read_groups(run)
     columns = ["step", "group_id", "prompt_id", "completions", "answers", "pseudo_label", "rewards", "end_state"]
     rows = table.select(columns).sort_by("group_id").to_pylist()

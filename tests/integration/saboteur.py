@@ -1,7 +1,7 @@
-"""A plug-in for tests of failing learner ranks: RLOO that fails when a file asks for it.
+"""A plug-in for tests of failing learner ranks: RLOO that fails when a trigger file exists.
 
-`SABOTAGE` in the environment names a directory. A file `die` there ends the first rank that finds it with SIGKILL, as
-many seconds later as the file says, in the middle of its update; each file `oom*` makes one update run out of memory.
+The environment variable `SABOTAGE` names a directory. The first rank that finds a file `die` there is killed with
+SIGKILL during its update, after the number of seconds in the file. Each file `oom*` makes one update run out of memory.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ VARIABLE = "SABOTAGE"
 
 
 def sabotaged(*arguments: Any) -> Any:
-    """RLOO's advantages, unless this rank is to fail; the driver asks too."""
+    """Return RLOO's advantages, or fail if this rank has been triggered. The driver also calls this function."""
     if "RANK" not in os.environ:
         return leave_one_out(*arguments)
     folder = Path(os.environ[VARIABLE])
@@ -32,7 +32,7 @@ def sabotaged(*arguments: Any) -> Any:
 
 
 def _take(folder: Path, name: str) -> Path | None:
-    """The file, for the one rank that gets it."""
+    """Claim a trigger file and return its path. Only one rank succeeds, and the others get None."""
     try:
         return (folder / name).rename(folder / f"taken-{name}")
     except FileNotFoundError:
@@ -40,5 +40,5 @@ def _take(folder: Path, name: str) -> Path | None:
 
 
 sabotaged.__module__ = leave_one_out.__module__
-"""So that steps are planned as for RLOO itself: to the bit the same run."""
+"""This makes the planner treat the plug-in as RLOO itself, so that runs are bitwise identical."""
 ALGORITHMS["sabotaged"] = Entry(Algorithm(sabotaged))

@@ -1,4 +1,4 @@
-"""Adapters that a learner trained, in a real vLLM engine: sent alone they give the answers of merged weights."""
+"""Tests that a real vLLM engine gives the same results for LoRA adapters sent separately and sent merged."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ pytestmark = [pytest.mark.stack, pytest.mark.timeout(600), pytest.mark.xdist_gro
 
 
 class BothWaysRank(Rank):
-    """Publishes in either way."""
+    """A rank that can send its adapters either merged or separately."""
 
     def publish_as(self, version: int, lora: str) -> tuple[WeightManifest, list[tuple[str, Any]]]:
-        """What is sent, and what it consists of."""
+        """Return the manifest and the tensors for one `sync.lora` mode."""
         config = self.settings.config
         sync = config.sync.model_copy(update={"lora": lora})
         self.settings = dataclasses.replace(self.settings, config=config.model_copy(update={"sync": sync}))
-        self._weights.clear()  # they were made for the way before
+        self._weights.clear()  # The cached weights belong to the previous mode.
         manifest = self.describe_version(version, 0)
         return manifest, [(name, tensor.clone()) for name, tensor in self._held(version, "policy")]
 
@@ -37,7 +37,7 @@ def warm(warm_engine: WarmEngine) -> Iterator[WarmEngine]:
 
 
 def take(warm: WarmEngine, ranks: Ranks, version: int, lora: str) -> tuple[Any, list[float]]:
-    """What the engine says it received, and its scores under it."""
+    """Send the weights to the engine, and return its acknowledgement and its log-probabilities."""
     manifest, weights = ranks.all("publish_as", version, lora)[0]
     pushing = warm.sender().push(weights, version, keeps_requests=False, merges=manifest.merges)
     return warm.run(pushing), warm.run(warm.engine.score(PROBE)).tolist()

@@ -1,4 +1,4 @@
-"""The policy's moving average on the real stack: under every ZeRO stage the same lerp, in float32, saved exactly."""
+"""Tests that the policy's moving average is computed in float32 and saved exactly, under every ZeRO stage."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whole runs whose teacher follows the policy as its moving average, with votes that the learner's scores weigh."""
+"""Complete runs whose teacher is the policy's moving average, with votes weighted by the learner's scores."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def averaged_run(root: Path) -> Finished:
 
 
 def test_the_teacher_samples_from_the_average_of_every_version(averaged_run: Finished, root: Path) -> None:
-    """Checksums of its weights are compared at each publish; its samplers refuse groups of another version."""
+    """Checksums are compared at every weight sync, and the teacher's samplers reject requests for other versions."""
     teachers = rows_of(root / "whole", Role.TEACHER)
     for step in range(STEPS):
         own = [row for row in teachers if row["step"] == step]

@@ -1,4 +1,4 @@
-"""Wrong input, as a user would give it: one line with the fix, the exit code of its class, nothing started."""
+"""Tests that invalid input gives a message with a fix and the right exit code, before anything starts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def prompts(tmp_path: Path) -> Path:
 
 
 def quorum(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str]:
-    """Exit code and stderr of one command in this process; --dry-run keeps anything from starting."""
+    """Run a command in this process with --dry-run, and return its exit code and stderr."""
     with pytest.raises(SystemExit) as ended:
         run(list(arguments))
     return int(ended.value.code or 0), capsys.readouterr().err
@@ -115,7 +115,7 @@ def test_a_quantized_model_is_refused_wherever_a_rank_would_load_it(
     for setting in ("model.path", "learner.critic.model", "learner.kl.reference"):
         found = quorum(capsys, *train(tmp_path, prompts, f"{setting}={quantized}"))
         check(found, 3, str(quantized), "mxfp4", "unsloth/gpt-oss-20b-BF16")
-    with pytest.raises(SystemExit) as ended:  # samplers alone can do with it
+    with pytest.raises(SystemExit) as ended:  # A rollout-only run accepts the quantized model.
         run(train(tmp_path, prompts, f"model.path={quantized}", "run.mode=rollout_only"))
     assert not ended.value.code
 
@@ -127,7 +127,8 @@ def test_what_would_stop_a_run_is_said_alike_before_it_and_by_doctor_and_install
 
     own_gpu(tmp_path / "bin", monkeypatch, driver="550.54.15", path="")
     monkeypatch.delenv("CC", raising=False)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)  # by NVML, whatever the driver's age
+    # torch counts GPUs through NVML, even with an outdated driver.
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
     words = train(tmp_path, tmp_path / "nowhere.jsonl", "cluster.device=cuda")
     said = {"train": quorum(capsys, *words)[1]}
     for command in (["doctor"], ["install", "cuda"]):
@@ -180,7 +181,7 @@ def test_a_model_that_states_no_limits_is_accepted(
 
 
 def begun_run(tmp_path: Path, prompts: Path) -> Path:
-    """The directory of a run that has begun with `prompts`, as a driver that was killed leaves it."""
+    """Return the directory of a run on `prompts`, as a killed driver would leave it."""
     from quorum.orchestration.driver.checks import preflight
     from quorum.orchestration.planning.registries import load_run_config
     from quorum.orchestration.records.run_dir import RunDir

@@ -1,7 +1,7 @@
-"""A run whose samplers, engines and voting replicas are killed has the history of one that nothing disturbed, bit for
-bit; overlapped with learning, it has every group once and no token too old.
+"""Tests that killing samplers, engines and voting workers leaves a run bitwise identical to a fault-free one.
 
-What is hit when is drawn by a seed that stands in the test's name; CHAOS_SEED=N draws it again.
+An asynchronous run must instead finish every group exactly once and respect the staleness limit. The faults are random.
+Their seed is in the test's name, and CHAOS_SEED=N repeats them.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from tests.integration.run_helpers import Finished, descendants, finish, quorum,
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(900)]
 
 WHO, PHASES = ("sampler", "rank0", "rank1"), ("init", "start", "update", "finish")
-"""See tests.integration.transfer_saboteur, which must not be imported here."""
+"""These mirror tests.integration.transfer_saboteur, which must not be imported here."""
 SEED = int(os.environ["CHAOS_SEED"])
 GONE_SECONDS = 15.0
 MOST_SECONDS = 600.0
 
 
 def disturbed(run: Path, words: list[str], chaos: dict[str, object], folder: Path) -> tuple[Finished, Chaos]:
-    """Run to the end under blows, the first one once groups come in; nothing of it is left afterwards."""
+    """Run to the end with faults, starting after the first groups arrive. Check that no process is left."""
     shared = ownerless_memory()
     process, began = start(*words, env=environment(folder)), time.monotonic()
     blows = Chaos(process.pid, run, **chaos)  # type: ignore[arg-type]
@@ -107,7 +107,7 @@ def test_too_few_samplers_save_a_checkpoint_and_say_so_and_a_resume_goes_on(undi
 
 
 def directed(run: Path, folder: Path, kills: tuple[str, ...], wait_rows: int) -> Finished:
-    """A run in which each of these dies at its moment of a transfer, one after the other."""
+    """Train a run in which each listed process is killed in turn, at its given phase of a weight transfer."""
     words = arguments(run, "rollout.num_samplers=2", "sync.bucket_mib=1", "sync.join_seconds=10", *FAST)
     plugins = "run.plugins=[tests.integration.saboteur,tests.integration.transfer_saboteur]"
     env = environment(folder)

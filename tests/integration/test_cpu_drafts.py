@@ -1,4 +1,4 @@
-"""Drafts from earlier answers (`rollout.speculate`) in a real engine: they change no bit."""
+"""Tests that speculative decoding from earlier answers (`rollout.speculate`) does not change a real engine's output."""
 
 from __future__ import annotations
 
@@ -28,8 +28,10 @@ def draw(warm: WarmEngine, one: GroupRequest) -> RolloutGroup:
 
 
 def test_answers_near_the_end_of_the_context_are_drafted_like_others(warm: WarmEngine) -> None:
-    """vLLM would draft zeros for every running request as soon as one of them comes near it. Before the other tests,
-    whose vain drafts lead to fewer ones."""
+    """vLLM would propose zeros for every running request once any of them nears the context limit.
+
+    This test runs first, because the rejected proposals of the other tests reduce the number of later ones.
+    """
     one = request(70, prompt_tokens=300, k=4, tokens=20)
     answers = [completion.token_ids for completion in draw(warm, one).completions]
     warm.run(warm.drafts())
@@ -40,7 +42,7 @@ def test_answers_near_the_end_of_the_context_are_drafted_like_others(warm: WarmE
 
 
 def test_earlier_answers_change_no_bit_and_are_drafted_from(warm: WarmEngine) -> None:
-    """Right ones, wrong ones, and some of another seed; with every way to sample that a run has."""
+    """This covers matching answers, wrong answers and answers from another seed, in every sampling mode."""
     for number, changes in enumerate(({}, {"top_p": 0.8}, {"temperature": 0.0}, {"temperature": 1.4})):
         one = request(60 + number, k=8, tokens=40)
         one = replace(one, sampling=replace(one.sampling, **changes))
@@ -90,7 +92,7 @@ def test_tokens_are_drawn_as_vllm_draws_them() -> None:
         wanted = theirs.forward_cpu(logits.clone(), one_by_one, k, p)
         found = ours.forward(logits.clone(), own, k, p)
         assert all(torch.equal(mine, other) for mine, other in zip(found, wanted, strict=True)), step
-        if step % 3 == 0:  # two more rows of request 1, of which the second is taken back
+        if step % 3 == 0:  # Request 1 gets two more rows, and the second is rejected.
             draft = torch.randn(2, 50)
             ours.forward(draft.clone(), {0: own[1], 1: own[1]}, None, None)
             ours.take_back(own[1], [1])

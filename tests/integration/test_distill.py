@@ -1,4 +1,4 @@
-"""Offline training on a tiny model: what each method raises, what ScPO's weights do, and what is written."""
+"""Tests of offline training on a tiny model: the effect of each method, ScPO's weights and the written files."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ OPTIONS = DistillOptions(method="sft", learning_rate=1e-3, batch_size=4, micro_b
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A run of one closed step: groups with votes 3 to 1, 2 to 1 to 1, and one that agrees. It has no data file."""
+    """Return a one-step run without a data file. Its groups have the votes 3:1, 2:1:1 and a unanimous one."""
     root = tmp_path_factory.mktemp("distill")
     model = make_model(root / "model")
     seven, three, two = r"\boxed{7}", r"\boxed{3}", r"\boxed{2}"

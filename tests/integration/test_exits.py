@@ -1,4 +1,4 @@
-"""How whole runs end: by request, with answers that cannot be read, on a full disk."""
+"""Tests of how complete runs end: on request, with unparsable answers, and on a full disk."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from tests.integration.run_helpers import (
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(1500)]
 
 GONE_SECONDS = 10.0
-"""After the driver's own end nothing of the run is alive for longer than this."""
+"""Every process of a run must exit within this time after the driver."""
 TRIALS = 27
 FEW = 8
 SMALL = (f"rollout.prompts_per_step={FEW}", "rollout.num_samplers=1", *SIMULATED, "report.audit=false")
@@ -44,7 +44,7 @@ SMALL = (f"rollout.prompts_per_step={FEW}", "rollout.num_samplers=1", *SIMULATED
 
 @pytest.fixture(scope="module")
 def unread(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Finished]:
-    """A run none of whose answers could be read."""
+    """Return a run in which no answer could be extracted."""
     run = tmp_path_factory.mktemp("unread") / "run"
     return run, quorum(*plain_arguments(run, *SMALL, "rollout.engine.options.answers=[He has 7 apples]"))
 
@@ -80,7 +80,7 @@ def test_resumed_it_goes_on_and_ctrl_c_saves_says_how_to_go_on_and_leaves_nothin
 
 
 def everyone(driver: int) -> list[int]:
-    """The driver, all below it, and the watchdogs, which are nobody's children."""
+    """Return the process IDs of the driver, its descendants and the detached watchdogs."""
     family = [driver, *descendants(driver)]
     found = set(family)
     for entry in Path("/proc").glob("[0-9]*"):
@@ -92,13 +92,13 @@ def everyone(driver: int) -> list[int]:
 
 
 def begin(run: Path, *words: str) -> subprocess.Popen[str]:
-    """A run that saves nothing before it is told to end."""
+    """Start a run that saves no checkpoint until it is stopped."""
     unsaved = ("run.num_steps=1000", "checkpoint.every_steps=1000", "evaluation.data=[]", "report.audit=false")
     return start(*plain_arguments(run, *unsaved, "rollout.completions_per_prompt=4", *words))
 
 
 def tell_all(process: subprocess.Popen[str]) -> Finished:
-    """SIGTERM to everyone at once, as systemd, `timeout` and Slurm send it; nobody may be left."""
+    """Send SIGTERM to all processes at once, as systemd, `timeout` and Slurm do. Check that none survives."""
     pids, began = everyone(process.pid), time.monotonic()
     for pid in pids:
         with suppress(ProcessLookupError):
@@ -127,7 +127,7 @@ def test_everyone_told_to_end_leaves_a_checkpoint_every_time(tmp_path: Path) -> 
 def test_before_the_first_step_it_says_that_there_is_nothing_to_save(tmp_path: Path) -> None:
     process = begin(tmp_path / "run", *SIMULATED, "rollout.engine.options.start_seconds=200")
     began = time.monotonic()
-    while not processes(process.pid, "voter"):  # Ray is there, and no group yet
+    while not processes(process.pid, "voter"):  # Wait until Ray is running, but before any group finishes.
         assert process.poll() is None and time.monotonic() - began < 240, finish(process, began, 10.0).output[-3000:]
         time.sleep(0.1)
     assert "before the first step finished" in tell_all(process).output
@@ -171,7 +171,7 @@ def test_a_signal_while_actors_start_ends_the_run_soon_and_leaves_nothing(
 
 @pytest.mark.all
 def test_a_run_on_an_existing_cluster_is_the_same_history(undisturbed: Path, tmp_path: Path) -> None:
-    """Its workers do not start in the driver's directory, and it goes on when the run is over."""
+    """The cluster's workers have another working directory, and the cluster outlives the run."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
     ray = [sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--block", "--num-cpus=8"]
@@ -209,7 +209,7 @@ def wait_until_reached(address: str, limit: float) -> None:
 
 
 def forget(address: str) -> None:
-    """`ray start` leaves its address to later clients of the machine, also when it is over."""
+    """Remove the address that `ray start` records for later clients, which stays even after the cluster stops."""
     current = Path(tempfile.gettempdir()) / "ray" / "ray_current_cluster"
     if current.exists() and current.read_text().strip() == address:
         current.unlink()

@@ -1,4 +1,4 @@
-"""An experiment on the real stack: its arms are ordinary runs, and its figures are what they measured."""
+"""Tests that an experiment's arms are ordinary runs, and that its summary metrics match theirs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""vLLM reads an exported model as it reads the one that it came from."""
+"""Tests that vLLM gives the same results for an exported model and for its source."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.integration.tiny_models import VOCABULARY, make_tokenizer  # noqa: E4
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(600)]
 
 TEXT = [3 + (i * i) % 50 for i in range(300)]
-"""So long that another rotary base shows."""
+"""The text is long enough to reveal a wrong RoPE base."""
 
 
 async def scores_of(directory: Path) -> np.ndarray:

@@ -1,4 +1,4 @@
-"""A part that cannot start: the run ends with the cause in one line, and with the folder that has the rest."""
+"""Tests that a component's startup failure ends the run with its cause and the location of the logs."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""A real vLLM engine of each model family that users train gets all of its weights from a learner."""
+"""Tests that a real vLLM engine receives all of its weights from the learner, for each supported model family."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ from tests.kinds import others
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(600), pytest.mark.xdist_group("engine")]
 
 FIRST = "deepseek_v3"
-"""Has what the others have: experts, a router's bias, weights that checkpoints call otherwise."""
+"""This family has every special feature: experts, a router bias, and weights with other names in checkpoints."""
 
 
 def fill_with_nan(worker: Any) -> None:
-    """Runs in the engine."""
+    """Fill all parameters with NaN. This runs in the engine's worker."""
     for parameter in worker.model_runner.model.parameters():
         parameter.data.fill_(float("nan"))
 
 
 def find_nan(worker: Any) -> list[str]:
-    """Runs in the engine: parameters that hold one."""
+    """Return the names of the parameters that contain NaN. This runs in the engine's worker."""
     return [name for name, one in worker.model_runner.model.named_parameters() if one.isnan().any()]
 
 
 async def scores_of(model: Any, directory: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """What an engine says of a text: at first, without its weights, and when they were sent anew."""
+    """Return an engine's log-probabilities of a text: initially, with erased weights, and after a weight sync."""
     engine = await start_engine(directory)
     try:
         first = await engine.score(PROBE)
@@ -56,7 +56,7 @@ def test_an_engine_that_lost_its_weights_answers_as_before_once_they_were_sent(
 ) -> None:
     import torch
 
-    monkeypatch.setenv("VLLM_ALLOW_INSECURE_SERIALIZATION", "1")  # it is sent functions
+    monkeypatch.setenv("VLLM_ALLOW_INSECURE_SERIALIZATION", "1")  # The test sends functions to the engine.
     model = save_family(name, tmp_path)
     first, without, again = asyncio.run(scores_of(model, tmp_path))
     assert np.isnan(without).all() and np.array_equal(first, again)

@@ -1,4 +1,6 @@
-"""A real run that collapses fast: rolled back once onto a new branch, then stopped, and stopped again when resumed."""
+"""Tests with a real run that collapses quickly: the guard rolls it back once, stops it, and stops it again on
+resume.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,7 @@ pytestmark = [
 
 
 def collapsing(run: Path) -> list[str]:
-    """The demo's model at ten times its learning rate: it leaves its right majorities within a few steps."""
+    """Return arguments for the demo at ten times its learning rate, which loses its correct majorities within steps."""
     return [
         *("train", "demo", f"run.dir={run}", "run.num_steps=16", "learner.learning_rate=1e-3"),
         *("rollout.num_samplers=1", "learner.num_ranks=1", "rollout.prompts_per_step=16"),

@@ -1,4 +1,4 @@
-"""Whole runs on the real stack with labels from elsewhere: a teacher, the other view, a table, the references."""
+"""Complete runs with external label sources: a teacher, a paraphrase, a table and the ground truth."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def arguments(run: Path, data: Path, steps: int, *overrides: str) -> list[str]:
 
 
 def taught(run: Path, data: Path, steps: int, *overrides: str) -> list[str]:
-    """Labels by the starting policy on a sampler of its own, dynamic sampling, votes of 8 and training on 4."""
+    """Return arguments for a run with the initial policy as teacher, dynamic sampling, 8 votes and 4 trained."""
     return arguments(
         run,
         data,

@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
 
 STEPS = 3
 ALONE = {"num_ranks": 1, "zero_stage": 0}
-"""What every other layout must come to."""
+"""The single-rank baseline that every other layout must match."""
 
 
 def make_groups(seed=0, num_groups=5, k=4):
@@ -111,7 +111,7 @@ def test_bfloat16_follows_float32(model, trained, zero_stage):
 
 
 class HoardingRank(Rank):
-    """Keeps what it frees for later, as ranks of a run do (`quorum.machine.KEPT_MEMORY`)."""
+    """A rank whose allocator keeps freed memory, as in a real run (`quorum.machine.KEPT_MEMORY`)."""
 
     def __init__(self, settings):
         super().__init__(settings)
@@ -127,14 +127,15 @@ class HoardingRank(Rank):
 
 
 def test_what_loading_a_model_took_beside_its_weights_is_given_back(tmp_path):
-    sizes = {"hidden_size": 256, "moe_intermediate_size": 512, "num_experts": 32}  # 100 MB, stacked while loading
+    # 100 MB of experts, which are stacked during loading.
+    sizes = {"hidden_size": 256, "moe_intermediate_size": 512, "num_experts": 32}
     save_family("qwen3_moe", tmp_path, **sizes)
     with Ranks(make_config(tmp_path, num_ranks=1), HoardingRank) as ranks:
         assert ranks.call(0, "hoarded_bytes") < 10e6
 
 
 class SharedRank(Rank):
-    """Behaves as if a sampler had its device between steps."""
+    """A rank that offloads between steps, as if it were colocated with a sampler."""
 
     _shares_gpu = True
 
@@ -147,7 +148,7 @@ class SharedRank(Rank):
     [("bfloat16", 3, 18 / 2), *others(("bfloat16", 2, 12 / 2 + 2), ("float32", 3, 12 / 2 + 4 / 2), ("float32", 0, 8))],
 )
 def test_memory_that_waits_on_the_host_between_steps_changes_no_bit(model, tmp_path, precision, zero_stage, share):
-    """Of each parameter `share` bytes: Adam's moments, masters, the gradient's share and the frozen reference."""
+    """`share` is the offloaded bytes per parameter: Adam's moments, masters, gradient shard and reference model."""
     config = make_config(
         model,
         num_ranks=2,
@@ -171,7 +172,7 @@ def test_memory_that_waits_on_the_host_between_steps_changes_no_bit(model, tmp_p
 
 
 class RoomyRank(Rank):
-    """Chooses what it recomputes as on a GPU that has room for one layer's activations and a half."""
+    """A rank that selects its recomputed layers as if its GPU had room for one and a half layers' activations."""
 
     def start(self, *address):
         def spare_bytes(device):
@@ -179,7 +180,7 @@ class RoomyRank(Rank):
 
         devices.spare_bytes = spare_bytes
         started = super().start(*address)
-        self._recomputation._num_tokens = 1  # no micro-batch is to come that is larger than those of the test
+        self._recomputation._num_tokens = 1  # Reserve no memory for larger micro-batches.
         return started
 
     def num_kept(self):
@@ -202,7 +203,7 @@ def test_layers_that_keep_their_activations_change_no_bit(tmp_path, zero_stage):
 
 
 def test_packing_and_dummies_do_not_change_the_step(model, tmp_path):
-    """One by one, planned, and with more ranks than completions: the same step to 1e-5."""
+    """Unpacked batches, packed batches and more ranks than completions all give the same step within 1e-5."""
     batch, lonely = batches(1)[0], make_batch([make_scored(make_group([[5, 6, 7], [8]]), [1, 0])])
     results = []
     for num_ranks, max_tokens in ((1, 1), (1, 10_000), (2, 64)):
@@ -214,7 +215,7 @@ def test_packing_and_dummies_do_not_change_the_step(model, tmp_path):
 
 
 def test_kl_that_is_only_measured_equals_the_penalised_one_and_changes_no_bit(model, tmp_path):
-    """At stage 3, where the base model's pass is a collective too."""
+    """This uses stage 3, where the reference model's forward pass is also a collective."""
     batch, results = make_batch(make_groups()), []
     for kl in ({}, {"measure": True}, {"coefficient": 1e-12}):
         with Ranks(make_config(model, zero_stage=3, learning_rate=1e-2, kl=kl, old_logprobs="recompute")) as ranks:

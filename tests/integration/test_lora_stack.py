@@ -1,4 +1,4 @@
-"""Adapters under ZeRO: what moves, what samplers and exports get, the base model as reference, exact continuation."""
+"""Tests of LoRA under ZeRO: trained weights, weight sync, export, the base model as KL reference, and exact resume."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TOKENS = torch.tensor([[5, 9, 13, 22, 40]])
 
 
 def train(model, directory, num_steps=2, **section):
-    """Weights and published names after some steps."""
+    """Train some steps, and return the weights and the names of the tensors sent to samplers."""
     with Ranks(make_config(model, lora=LORA, learning_rate=1e-2, **section)) as ranks:
         for batch in batches(num_steps):
             ranks.step(batch)
@@ -32,7 +32,7 @@ def train(model, directory, num_steps=2, **section):
 
 @pytest.fixture(scope="module")
 def trained(model, tmp_path_factory):
-    """An export of two steps of one rank at stage 0."""
+    """Return an export after two steps on one rank at stage 0."""
     directory = tmp_path_factory.mktemp("trained") / "model"
     train(model, directory, num_ranks=1, zero_stage=0)
     return directory
@@ -76,7 +76,7 @@ def test_the_merged_export_and_the_adapter_alone_give_the_same_logits(model, tra
 
 
 def test_a_fresh_learner_continues_saved_adapters_bit_for_bit(model, tmp_path):
-    """At stage 3, whose checkpoints hold the frozen weights in another way than those of the adapters."""
+    """This uses stage 3, whose checkpoints store frozen weights differently from adapters."""
     config = make_config(model, zero_stage=3, precision="bfloat16", lora=LORA, gradient_checkpointing=True)
     first, second = batches(2)
     with Ranks(config) as ranks:
@@ -91,7 +91,9 @@ def test_a_fresh_learner_continues_saved_adapters_bit_for_bit(model, tmp_path):
 
 
 def test_the_base_model_is_the_policy_with_adapters_off(model):
-    """The KL to it, measured and penalised, is that to a frozen copy; at stage 3, where its pass is a collective."""
+    """The measured and the penalized KL equal those to a frozen copy. This uses stage 3, where passes are
+    collectives.
+    """
     sums = []
     for kind, kl in ((Rank, {"measure": True}), (FrozenBaseRank, {"measure": True}), (Rank, {"coefficient": 0.1})):
         with Ranks(
@@ -102,4 +104,5 @@ def test_the_base_model_is_the_policy_with_adapters_off(model):
     assert shared[0].mean("kl") == pytest.approx(0, abs=1e-6) and shared[1].mean("kl") > 1e-4
     assert shared[1].mean("kl") == pytest.approx(frozen[1].mean("kl"), rel=1e-4)
     assert shared[1].grad_norm == pytest.approx(frozen[1].grad_norm, rel=1e-4)
-    assert penalised[1].mean("kl") == pytest.approx(frozen[1].mean("kl"), rel=1e-4)  # no penalty in the first step yet
+    # The first step has no penalty yet.
+    assert penalised[1].mean("kl") == pytest.approx(frozen[1].mean("kl"), rel=1e-4)

@@ -1,4 +1,6 @@
-"""The objective through real DeepSpeed ranks: against a plain float64 learner, across failures and restarts."""
+"""Tests of the objective on real DeepSpeed ranks: against a float64 reference learner, and across failures and
+restarts.
+"""
 
 from __future__ import annotations
 
@@ -75,8 +77,10 @@ LIKE_OTHERS = ("gspo, 8 updates, the samplers' old ones", "truncated importance"
 
 
 def make_groups(seed: int = 0, num_groups: int = 4, k: int = 3, reward: float | None = None):
-    """Completions of 1 to 8 tokens, near uniform at sampling as the random model is; one is untrained, one group has
-    no KL."""
+    """Return groups with completions of 1 to 8 tokens and near-uniform log-probabilities, like the random model's.
+
+    One completion is not trained on, and one group has no KL penalty.
+    """
     rng, groups = np.random.default_rng(seed), []
     for group_id in range(num_groups):
         completions = []
@@ -102,7 +106,7 @@ def config_for(model, **learner):
 @pytest.mark.parametrize(("num_ranks", "zero_stage", "max_tokens"), [(2, 2, 20), *others((1, 0, 10_000))])
 @pytest.mark.parametrize("name", [name for name in CONFIGURATIONS if name not in LIKE_OTHERS] + others(*LIKE_OTHERS))
 def test_real_ranks_agree_with_a_plain_learner_over_two_steps(model, tmp_path, name, num_ranks, zero_stage, max_tokens):
-    """Losses, gradient norms and weights, with 2 ranks and small micro-batches and with 1 rank and large ones."""
+    """Compare losses, gradient norms and weights, for 2 ranks with small micro-batches and 1 rank with large ones."""
     config = config_for(model, **CONFIGURATIONS[name])
     plain = PlainLearner(model, config.learner, LIMIT)
     before = plain.weights().clone()
@@ -122,15 +126,15 @@ def test_real_ranks_agree_with_a_plain_learner_over_two_steps(model, tmp_path, n
 
 
 def train(config, batches, directory):
-    """(sums of each step, weights after them)"""
+    """Train on the batches, and return each step's statistics and the final weights."""
     with Ranks(config) as ranks:
         return [ranks.step(batch) for batch in batches], ranks.weights(directory)
 
 
 INFINITE = [np.inf, 0.0]
-"""The loss is not finite."""
+"""Rewards that make the loss non-finite."""
 HUGE = [1.6e38, -1.6e38]
-"""The loss is 0 with advantages of 3.2e38, which float32 still holds; the gradient is not finite."""
+"""Rewards that give a loss of 0 but a non-finite gradient. The advantages of 3.2e38 still fit in float32."""
 
 
 def bad_group(rewards, group_id=77):
@@ -145,8 +149,10 @@ def bad_batch(rewards):
 def test_a_skipped_update_leaves_weights_and_optimizer_as_they_were_on_all_ranks(
     model, tmp_path, zero_stage, num_ranks
 ):
-    """Bit for bit: the next step equals one without it. So does the schedule, which counts updates that were made.
-    Three ranks have padding in their shares."""
+    """The next step is bitwise identical to one without the skipped update, including the learning rate schedule.
+
+    With three ranks, the shards contain padding.
+    """
     config = config_for(model, zero_stage=zero_stage, num_ranks=num_ranks, non_finite="skip", warmup_steps=4)
     good = [make_batch(make_groups(seed), seed) for seed in range(2)]
     _, wanted = train(config, good, tmp_path / "wanted")
@@ -174,7 +180,7 @@ def test_where_only_the_policys_gradient_is_bad_the_critic_is_not_stepped_either
 
 
 def test_within_a_step_only_the_update_that_is_not_finite_is_skipped(model):
-    """The second of two: its group is the infinite one."""
+    """The second of two updates contains the group with the infinite reward."""
     groups = [make_groups()[0], bad_group(INFINITE)]
     with Ranks(config_for(model, updates_per_step=2, non_finite="skip")) as ranks:
         sums = ranks.step(make_batch(groups))
@@ -185,7 +191,7 @@ def test_within_a_step_only_the_update_that_is_not_finite_is_skipped(model):
 
 @pytest.mark.parametrize("rewards", [INFINITE, HUGE])
 def test_stopping_names_the_groups_of_the_update(model, rewards):
-    """Of the infinite loss exactly the group it comes from, of the gradient all in the update."""
+    """An infinite loss names only its own group. A non-finite gradient names all groups of the update."""
     groups = [*make_groups(num_groups=2), bad_group(rewards)]
     with Ranks(config_for(model)) as ranks:
         with pytest.raises(NonFiniteLoss) as caught:
@@ -198,7 +204,7 @@ def test_stopping_names_the_groups_of_the_update(model, rewards):
 
 
 def test_log_probabilities_of_the_samplers_that_are_no_numbers_end_the_run_even_where_updates_are_skipped(model):
-    """The loss is finite, for it does without them."""
+    """The loss stays finite, because it does not use these log-probabilities."""
     group = make_groups()[0]
     group.group.completions[0].rollout_logprobs[0] = np.nan
     with Ranks(config_for(model, non_finite="skip", kl={"coefficient": 0.1})) as ranks:
@@ -210,7 +216,7 @@ def test_log_probabilities_of_the_samplers_that_are_no_numbers_end_the_run_even_
 
 @pytest.mark.parametrize("zero_stage", [2, *others(3)])
 def test_a_critic_and_an_adaptive_coefficient_continue_from_a_checkpoint_bit_for_bit(model, tmp_path, zero_stage):
-    """Weights, and every sum of the steps: the critic's loss, the KL, the coefficient in use."""
+    """Compare the weights and all statistics, including the critic's loss, the KL and the KL coefficient."""
     kl = {"coefficient": 0.1, "target": 1e-4, "horizon": 20}
     settings = {"algorithm": "ppo", "kl": kl, "updates_per_step": 2, "critic": {"learning_rate": 1e-3}}
     config = config_for(model, zero_stage=zero_stage, warmup_steps=5, **settings)

@@ -1,4 +1,4 @@
-"""The plan's prediction of a rank's memory beside real ranks. All of its cases: `quorum plan --check`."""
+"""Compares the planner's memory estimate with real ranks. `quorum plan --check` runs all cases."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every planted fault is noticed by the tests that are to notice it, as `make test` runs them."""
+"""Tests that each planted fault makes its designated tests in `make test` fail."""
 
 from __future__ import annotations
 

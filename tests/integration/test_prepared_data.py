@@ -1,4 +1,6 @@
-"""A prepared set through labelling, an easiest third, and a run on the real stack: ids hold, references stay apart."""
+"""Labels a prepared data set, selects its easiest third and trains on it. IDs stay stable and ground truth stays
+separate.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A pretrained model by its hub name, as a newcomer trains it: its own tokenizer, chat template and weights."""
+"""Trains a pretrained model by its Hub name, with its own tokenizer, chat template and weights."""
 
 from __future__ import annotations
 
@@ -20,18 +20,17 @@ pytestmark = [pytest.mark.stack, pytest.mark.timeout(600)]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 STEPS, PROMPTS = 2, 4
 LARGEST_GAP = 0.02
-"""Nats per token between samplers and learner, where both compute in bfloat16; in float32 it is below 1e-4."""
+"""The allowed sampler-learner mismatch in nats per token, in bfloat16. In float32, the mismatch is below 1e-4."""
 RENDERED = (
     "<|im_start|>system\nYou are a helpful AI assistant named SmolLM, trained by Hugging Face<|im_end|>\n"
     "<|im_start|>user\n{}<|im_end|>\n<|im_start|>assistant\n"
 )
-"""By the template that comes with the model."""
+"""The prompt as the model's own chat template renders it."""
 
 
 @pytest.fixture
 def online(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    """Environment of a process that may ask the hub, as tests else do not. Where it does not answer within seconds the
-    test is skipped."""
+    """Return an environment that allows Hub access. Skip the test if the Hub does not respond within seconds."""
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
     try:
         require_hub(ModelSection(path=MODEL))

@@ -1,5 +1,7 @@
-"""Learner ranks as Ray actors: they train, send, save and export. Where parties of a transfer die or hang, the others
-have the version, and who does not is told apart in time."""
+"""Tests of learner ranks as Ray actors: training, weight sync, checkpoints and export.
+
+If a sampler dies or hangs during a transfer, it must be detected in time and the others must receive the weights.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,7 @@ from tests.kinds import others
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(300), pytest.mark.xdist_group("ray")]
 
 DEADLINE = 4.0
-"""Seconds without a bucket."""
+"""The transfer's timeout for one bucket, in seconds."""
 JOIN_SECONDS = 20.0
 VERSIONS = itertools.count(1)
 
@@ -42,7 +44,7 @@ def ray():
 
 @pytest.fixture(scope="module")
 def config(tmp_path_factory):
-    """15 MB in float32: 15 buckets of at most 1 MiB, in shares on two ranks."""
+    """Return a two-rank configuration whose model has 15 MB in float32, sent in 15 buckets of at most 1 MiB."""
     model = make_model(tmp_path_factory.mktemp("model"), hidden_size=256, num_hidden_layers=4)
     made = make_config(model, zero_stage=3)
     return made.model_copy(update={"sync": made.sync.model_copy(update={"bucket_mib": 1})})
@@ -57,7 +59,7 @@ def learner(ray, config):
 
 @pytest.fixture(scope="module")
 def samplers(ray):
-    """Three that take a while for each bucket. The first that dies is s1."""
+    """Provide three samplers that load each bucket slowly. s1 is the first to be killed."""
     members = start_receivers(ray, 3, pause=0.1)
     yield members
     for member in members:
@@ -85,7 +87,7 @@ def test_they_train_send_save_and_export(ray, learner, samplers, tmp_path):
 
 
 def check_export(directory, checksums):
-    """transformers loads it, with the bytes that were published."""
+    """Check that transformers loads the export, and that its weights match the checksums."""
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     exported = AutoModelForCausalLM.from_pretrained(directory, dtype="auto")
@@ -114,7 +116,7 @@ def send(learner, members, **options):
 
 
 def strike(ray, witness, pid, how=signal.SIGKILL, num_buckets=3):
-    """End a process once a sampler has some buckets of the transfer that comes next."""
+    """Signal a process once a sampler has received some buckets of the next transfer."""
     seen = ray.get(witness.actor.num_buckets.remote(), timeout=60)
 
     def end():
@@ -153,14 +155,14 @@ def test_after_fifty_deaths_at_any_bucket_all_others_had_every_version(ray, lear
         thread.join(60)
         left.remove(victim)
         assert set(delivery.lost) <= {victim.sampler_id}
-        if delivery.failed:  # by the death of another: they take part again
+        if delivery.failed:  # Samplers that failed because another one died join again.
             delivery = send(learner, left)
         assert delivery.receipts.keys() - {victim.sampler_id} == {member.sampler_id for member in left}
         assert all(receipt.checksums == delivery.checksums for receipt in delivery.receipts.values())
 
 
 def test_one_that_is_gone_before_it_joins_holds_nobody_up(ray, learner, samplers):
-    with suppress(ProcessLookupError):  # it died in the test before
+    with suppress(ProcessLookupError):  # The previous test may have killed it already.
         os.kill(samplers[1].pid, signal.SIGKILL)
     began = time.monotonic()
     delivery = send(learner, samplers)

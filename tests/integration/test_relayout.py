@@ -1,5 +1,6 @@
-"""Checkpoints of a learner: damage is noticed; for other ranks or another ZeRO stage weights, Adam's moments and the
-count of updates carry over."""
+"""Tests that damaged checkpoints are detected, and that the optimizer state survives a change of ranks or ZeRO
+stage.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +20,7 @@ from tests.kinds import others  # noqa: E402
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
 
 LAYOUTS = {"0x1": (0, 1), "0x2": (0, 2), "1x2": (1, 2), "2x1": (2, 1), "2x2": (2, 2), "3x1": (3, 1), "3x2": (3, 2)}
-"""(ZeRO stage, ranks)"""
+"""Each layout is (ZeRO stage, number of ranks)."""
 
 
 def config_of(model, layout, **section):
@@ -29,7 +30,7 @@ def config_of(model, layout, **section):
 
 @pytest.fixture(scope="module")
 def saved(model, tmp_path_factory):
-    """By layout and precision: a checkpoint after two steps, and the weights after two and after four steps."""
+    """For a layout and precision, provide a checkpoint after two steps and the weights after two and four steps."""
     made = {}
 
     def save(layout, precision):
@@ -57,8 +58,10 @@ def saved(model, tmp_path_factory):
     ],
 )
 def test_another_layout_takes_over_and_continues_like_the_unbroken_run(model, saved, tmp_path, old, new):
-    """After two more steps the weights agree, measured by how far those two steps moved them: without the moments or
-    the count of updates Adam would move them by another amount."""
+    """After two more steps, the weights agree relative to how far those steps moved them.
+
+    Adam would move them by another amount if the moments or the update count were lost.
+    """
     directory, middle, end = saved(old, "float32")
     before = sorted(path.name for path in directory.iterdir())
     with Ranks(config_of(model, new)) as ranks:
@@ -87,12 +90,13 @@ def test_a_wrong_byte_in_any_file_is_noticed(model, tmp_path):
 
 
 class ManyConverters(Rank):
-    """Cuts a checkpoint up as if it were a large one."""
+    """A rank that converts a checkpoint with several processes, as if it were large."""
 
     def load(self, path):
         from quorum.learner import zero
 
-        multiprocessing.process.current_process()._config["daemon"] = False  # an actor may have children
+        # A Ray actor may start child processes, so allow that here too.
+        multiprocessing.process.current_process()._config["daemon"] = False
         zero.BYTES_PER_CONVERTER, zero.MOST_CONVERTERS = 1 << 16, 2
         return super().load(path)
 

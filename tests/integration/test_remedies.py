@@ -1,4 +1,4 @@
-"""A whole run under several remedies at once: what it stores, and that it is one history whatever ends it."""
+"""A complete run with several collapse mitigations: checks its stored data and its reproducibility after a kill."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ STEPS, PROMPTS, K, DELTA = 4, 8, 8, 0.25
 
 
 def remedied(run: Path, data: Path) -> list[str]:
-    """The same prompts in every step, so that labels have a past; RESTRAIN's rule, an entropy filter, a moving gate."""
+    """Return arguments for a run with RESTRAIN, an entropy filter and a scheduled agreement filter.
+
+    Every step uses the same prompts, so that they have a label history.
+    """
     return arguments(
         run,
         data,

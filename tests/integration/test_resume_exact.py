@@ -1,8 +1,8 @@
-"""Resume is exact, whatever ended the run before: the history is that of a run that nothing disturbed, bit for bit.
+"""Tests that a resumed run is bitwise identical to a fault-free one, however it was interrupted.
 
-A run whose reference answers are all wrong loses a sampler or its engine and a voting replica, is killed with -9,
-driver and all, and then loses a learner rank: at points drawn at random. Their seed stands in the test's name;
-RESUME_SEED=N draws them again.
+The run's ground-truth answers are all wrong. It loses a sampler or engine and a voting worker, is killed completely
+with SIGKILL, and then loses a learner rank. The moments are random. Their seed is in the test's name, and RESUME_SEED=N
+repeats them.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.timeout(900), pytest.mark.xdist_gro
 SEED = int(os.environ["RESUME_SEED"])
 LEG_SECONDS = 500.0
 GONE_SECONDS = 10.0
-"""Stated bound: after its driver every process of a run is gone within this time."""
+"""The documented time within which all processes of a run exit after its driver."""
 
 
 @pytest.fixture(scope="module")
@@ -50,7 +50,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_lost_parts_a_kill_a_lost_rank_and_wrong_references_leave_the_history_of_an_undisturbed_run(
     undisturbed: Path, root: Path, seed: int
 ) -> None:
-    """On two samplers, then on one, which draft from earlier answers."""
+    """The run starts on two samplers and resumes on one, with speculative decoding."""
     folder = root / "once"
     draw, run, env = random.Random(seed), folder / "run", environment(folder)
     unsaved = draw.choice((4, 5))
@@ -74,7 +74,7 @@ def test_lost_parts_a_kill_a_lost_rank_and_wrong_references_leave_the_history_of
 
 
 def kill_after(process: subprocess.Popen[str], run: Path, blows: Sequence[str], step: int) -> None:
-    """End a process of each kind of `blows`, and once `step` is done the driver with all that is left below it."""
+    """Kill one process of each kind in `blows`. After `step` finishes, kill the driver and all its descendants."""
     chaos = Chaos(process.pid, run, blows, seed=0, pause=(0.0, 0.1), most=len(blows), apart=PROMPTS, in_turn=True)
     began = time.monotonic()
 
@@ -106,14 +106,14 @@ def saved_steps(run: Path) -> int:
 
 
 def durable_groups(run: Path, copy: Path) -> Counter[int]:
-    """By step: finished training groups since the last checkpoint, counted in a copy of the stopped run's log."""
+    """Count the finished training groups since the last checkpoint, by step, in a copy of the stopped run's log."""
     shutil.copytree(run / "groups", copy / "groups")
     keys = GroupLogWriter(str(copy), incarnation=99).recover(0, Role.TRAIN, saved_steps(run))
     return Counter(key.group_id // PROMPTS for key in keys)
 
 
 def check_recovered(run: Path, incarnation: int, owed: Counter[int]) -> None:
-    """Every step that an incarnation ended took all groups that were durable before, and generated only the others."""
+    """Check that every step of a restarted run reused all logged groups and generated only the missing ones."""
     rows = [row for row in read_rows(run / "metrics.jsonl") if row["incarnation"] == incarnation]
     steps = {row["step"]: row["rollout/num_recovered"] for row in rows if "rollout/num_recovered" in row}
     assert steps == {step: owed[step] for step in steps}

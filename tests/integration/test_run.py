@@ -1,6 +1,6 @@
-"""Whole runs on the real stack: Ray, two vLLM samplers, two ZeRO ranks, as a user starts them.
+"""Complete runs with Ray, two vLLM samplers and two ZeRO ranks, started as a user would start them.
 
-Runs of one configuration should be one history, bit for bit. test_resume_exact.py has those that are stopped or killed.
+test_resume_exact.py covers runs that are stopped or killed.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ def test_the_report_says_that_the_run_is_finished(main_run: MainRun) -> None:
 
 @pytest.mark.all
 def test_the_trained_model_is_evaluated_by_its_own_command(main_run: MainRun, tmp_path: Path) -> None:
-    """Through vLLM, which so loads the exported directory; twice the same seed, greedy and sampled."""
+    """The evaluation loads the exported model in vLLM. It repeats one seed, with greedy decoding and with sampling."""
     words = ["eval", str(main_run.path / "model"), str(data_folder() / "test.jsonl"), "--n", "8"]
     words += ["--temperature", "1", "--temperature", "0", "--out"]
     done = quorum(*words, str(tmp_path / "eval"), "rollout.max_completion_tokens=24", "data.max_prompt_tokens=24")

@@ -1,4 +1,4 @@
-"""What a real engine draws, besides what every engine does: prefill once, greedy completions, stop strings."""
+"""Tests of generation in a real engine beyond the engine contract: shared prefill, greedy decoding and stop strings."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_the_end_of_text_token_is_kept_and_a_stop_string_is_not(warm: WarmEngine
 
 
 def test_a_token_that_the_prompt_names_ends_a_completion_and_is_trained_on(warm: WarmEngine) -> None:
-    """As the end of a turn does where the model's own files do not name it."""
+    """This is how an end-of-turn token works if the model's files do not list it."""
     one = request(52, k=8, tokens=20)
     whole = next(completion for completion in draw(warm, one).completions if len(completion.token_ids) > 3)
     end = int(whole.token_ids[2])

@@ -1,4 +1,4 @@
-"""Entropies and self-certainty of finished groups, by real ranks, against transformers alone."""
+"""Compares the entropies and self-certainty that real ranks compute with plain transformers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
 
 
 def expected(model, group):
-    """(entropy, KL(uniform || p)) of each completion, mean over its tokens, in float64."""
+    """Return each completion's mean entropy and mean KL(uniform || p) over its tokens, in float64."""
     from transformers import AutoModelForCausalLM
 
     policy = AutoModelForCausalLM.from_pretrained(model, dtype=torch.float64)
@@ -34,7 +34,9 @@ def expected(model, group):
 
 @pytest.mark.parametrize(("num_ranks", "zero_stage", "together"), [(1, 0, 1), (2, 3, 1), (4, 2, 2)])
 def test_scores_are_those_of_the_whole_token_distributions(model, num_ranks, zero_stage, together):
-    """Of two parties one has three groups, the other two and dummy passes; of four ranks two share each row."""
+    """One data-parallel shard has three groups, the other two plus dummy passes. With four ranks, two share each
+    row.
+    """
     groups = [scored.group for scored in make_groups()]
     layout = {"num_ranks": num_ranks, "zero_stage": zero_stage, "sequence_parallel_size": together}
     count = num_ranks // together

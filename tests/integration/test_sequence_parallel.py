@@ -1,4 +1,4 @@
-"""Ranks that share sequences (Ulysses) train like one rank that has them whole."""
+"""Tests that sequence parallelism (Ulysses) gives the same training results as a single rank."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ WITH_CRITIC = {"algorithm": {"name": "ppo"}, "kl": {"coefficient": 0.1}}
     ],
 )
 def test_ranks_that_share_sequences_equal_one(model, trained, num_ranks, size, zero_stage, section):
-    """Four ranks: two groups of two, and one of four, where each of the model's two key heads serves two ranks."""
+    """Four ranks form two groups of two, or one group of four in which each of the two KV heads serves two ranks."""
     layout = {"num_ranks": num_ranks, "zero_stage": zero_stage, "sequence_parallel_size": size}
     weights, sums = trained(3, **layout, **section, gradient_checkpointing=zero_stage > 1)
     expected, expected_sums = trained(3, num_ranks=1, zero_stage=0, **section)

@@ -1,4 +1,4 @@
-"""A checkpoint on a slow disk: its ranks are waited for as long as it grows, and a disk that stalls is named."""
+"""Tests that saving to a slow disk continues while the checkpoint grows, and that a stalled disk is reported."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.timeout(120), pytest.mark.xdist_gro
 
 
 class SlowRank:
-    """Writes a byte every half second, so many of them, and then hangs."""
+    """A rank that writes a given number of bytes, one every half second, and then hangs."""
 
     def __init__(self, num_bytes: int, hangs: bool) -> None:
         self.num_bytes, self.hangs = num_bytes, hangs

@@ -1,4 +1,4 @@
-"""Vote-only completions that stop, from sampler to reward: fewer tokens, and what is trained on knows nothing of it."""
+"""Tests that stopping vote-only completions early saves tokens without affecting the trained completions."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.timeout(240), pytest.mark.xdist_gro
 VOTES, TRAINED, GROUPS = 64, 32, 4
 DEADLINES = DeadlineSection(start_seconds=120, vote_seconds=60, stop_seconds=20, rollout_seconds=60)
 VOTING = VotingSection.model_validate({"train": {"num_completions": TRAINED, "choose": "random"}})
-# Answers agree by 0.8 on average; lengths differ much, as those of reasoning do. 16 completions make tokens at a time.
+# Agreement averages 0.8, and lengths vary widely, as in reasoning tasks. 16 completions generate at a time.
 ENGINE = {
     "answers": (r"\boxed{1}", r"\boxed{2}", r"\boxed{3}"),
     "weights": (0.8, 0.1, 0.1),
@@ -36,7 +36,7 @@ ENGINE = {
 
 @dataclass(frozen=True)
 class Vote:
-    """One group to its rewards."""
+    """Takes one group from generation through voting to its rewards."""
 
     group: RolloutGroup
     tally: Tally

@@ -1,4 +1,4 @@
-"""Runs that go on elsewhere: one that commit 5283677 stored, and one whose disk is lost, from its copy in a store."""
+"""Tests of resuming a run that commit 5283677 stored, and of resuming from a remote copy after losing the disk."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.timeout(900)]
 
 @pytest.fixture(scope="module")
 def resumed(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, Any], Finished]:
-    """The run of that commit, which goes on until all its processes are told to end; what is expected of it."""
+    """Resume the stored run and stop it with SIGTERM. Return its directory, the expected results and the process."""
     folder = tmp_path_factory.mktemp("stored")
     expected, run = unpack(folder), folder / "runs/old"
     process = start("train", "--resume", "runs/old", "run.num_steps=100000", cwd=folder)

@@ -1,5 +1,7 @@
-"""Every task of reasoning-gym put to the swapped-answer test, in the worker processes that votes run in. Only another
-version of reasoning-gym can change the outcome: run it with `make test-all` when the lock has one."""
+"""Runs the swapped-answer test on every reasoning-gym task, in real voting worker processes.
+
+Only a new version of reasoning-gym can change the outcome. Run `make test-all` after updating it in the lock file.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +19,9 @@ pytestmark = pytest.mark.all
 pytest.importorskip("cellpylib", reason="reasoning-gym is part of the full stack")
 
 _CPU_SECONDS = 20.0
-"""For one task; the slowest takes 2 s."""
+"""The CPU time limit for one task. The slowest takes 2 s."""
 _MAY_RUN_LATE = {"codeio"}
-"""To make a prompt it runs a program, and some of them do not end."""
+"""These tasks run programs to make their prompts, and some of the programs never finish."""
 
 
 def test_the_fair_tasks_are_those_whose_scorer_passes_the_swapped_answer_test() -> None:

@@ -1,4 +1,4 @@
-"""Runs taken apart on the real stack: a replay equals its run, and rollout and training done apart equal one step."""
+"""Tests that a replay matches its run, and that separate rollout and training runs match one ordinary step."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def ordinary(root: Path, data: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def runs(root: Path, data: Path, ordinary: Path) -> dict[str, Finished]:
-    """One that only rolls out, and, with the data gone, one that only learns from what that one left."""
+    """Run a rollout-only job, delete the data, and run a train-only job on the stored rollouts."""
     modes = {
         "rolled": ["run.mode=rollout_only", "run.num_steps=2"],
         "learned": ["run.mode=train_only", f"data.groups={root / 'rolled'}", "run.num_steps=1"],
@@ -64,7 +64,7 @@ def runs(root: Path, data: Path, ordinary: Path) -> dict[str, Finished]:
 
 
 def learner_state(checkpoint: Path) -> dict[str, object]:
-    """All that the learner saved, by place; tensors as their bytes. (The file's own bytes tell where weights lay.)"""
+    """Return the learner's saved state by key, with tensors as bytes. The raw files also encode the storage layout."""
     import torch
     from torch.utils._pytree import keystr, tree_flatten_with_path
 

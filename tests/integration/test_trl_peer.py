@@ -1,16 +1,15 @@
-"""TRL's GRPO and RLOO trainers as peers: the same model, prompts, completions and rewards come to the same weights.
+"""Tests that Quorum reaches the same weights as TRL's GRPO and RLOO trainers on the same model and rollouts.
 
-Where settings coincide the loss is the same too. Known differences, and what brings the two together:
-
-- GRPO: TRL adds 1e-4 to the standard deviation; `grpo` takes it as `epsilon` (1e-6 by default).
-- `bnpo` and `dapo` are both `token_mean` where a step is one micro-batch; over several TRL's `bnpo` averages their
-  means, while `token_mean` always divides by the tokens of the whole update.
-- RLOO: TRL's loss is -mean(ratio of the sequence x A), ours per token: with `sequence_constant` over length 1 the
-  gradient at ratio 1 is the same, but the reported value counts each completion as often as it has tokens. The KL in
-  its reward is k1.
-- The Hugging Face trainer leaves norms and biases out of weight decay; here it is told not to.
-- KL in TRL's GRPO is always k3 in the loss and not clamped. By default TRL multiplies it by the ratio
-  (`use_bias_correction_kl`, arXiv 2512.02556), whose gradient counts even where it is 1; the learner does not.
+The losses also match where the settings coincide. The tests account for these known differences:
+    GRPO: TRL adds 1e-4 to the standard deviation. Quorum's `grpo` takes this as `epsilon` (1e-6 by default).
+    Aggregation: TRL's `bnpo` and `dapo` equal `token_mean` for a single micro-batch. With several, `bnpo` averages
+        their means, while `token_mean` divides by the tokens of the whole update.
+    RLOO: TRL's loss is -mean(sequence ratio * A), and Quorum's is per token. With `sequence_constant` and length 1, the
+        gradients match at ratio 1, but Quorum's reported loss counts each completion once per token. TRL uses the k1
+        estimator for the KL in the reward.
+    Weight decay: the Hugging Face trainer exempts norms and biases. The tests turn this exemption off.
+    KL: TRL's GRPO always uses unclamped k3 in the loss. By default it multiplies this by the ratio
+        (`use_bias_correction_kl`, arXiv 2512.02556), which changes the gradient even at ratio 1. Quorum does not.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ COMMON = {"learning_rate": 1e-3, "weight_decay": 0.01, "max_grad_norm": 1.0}
 
 
 def make_steps(num_steps: int = STEPS) -> list[list[Any]]:
-    """Scored groups of each step; prompts of 2 to 6 tokens, completions of 1 to 24 that differ within a group."""
+    """Return each step's scored groups, with prompts of 2 to 6 tokens and varied completions of 1 to 24 tokens."""
     rng, steps = np.random.default_rng(0), []
     for step in range(num_steps):
         groups = []
@@ -52,7 +51,7 @@ def make_steps(num_steps: int = STEPS) -> list[list[Any]]:
 
 
 class Fed:
-    """A trainer that is given completions instead of sampling them, and keeps its losses."""
+    """A TRL trainer mixin that uses given completions instead of sampling, and records its losses."""
 
     tells_logprobs = True
 
@@ -87,7 +86,7 @@ class Fed:
 
 @pytest.fixture(scope="module")
 def peers() -> dict[str, tuple[Any, Any]]:
-    """Algorithm -> (trainer, class of its settings). TRL takes long to import."""
+    """Return TRL's trainer and configuration classes by algorithm. The import is deferred because it is slow."""
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", message="TRL currently supports vLLM versions")
         from trl import GRPOConfig, GRPOTrainer, RLOOConfig, RLOOTrainer
@@ -100,7 +99,7 @@ def flat(state: dict[str, Any]) -> Any:
 
 
 def train_with_trl(model: Any, steps: list[list[Any]], directory: Any, peer: tuple[Any, Any], **settings: Any):
-    """(losses, weights before, weights after)"""
+    """Train with TRL, and return the losses, the initial weights and the final weights."""
     from datasets import Dataset
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
@@ -175,14 +174,14 @@ CASES = {
 
 
 def train_with_ours(model: Any, batches: list[Any], directory: Any, **learner: Any) -> tuple[list[Any], Any]:
-    """(sums of each step, weights after)"""
+    """Train with Quorum, and return each step's statistics and the final weights."""
     with Ranks(make_config(model, num_ranks=1, **COMMON, **learner)) as ranks:
         sums = [ranks.step(batch) for batch in batches]
         return sums, ranks.weights(directory / "ours")
 
 
 def relative_difference(ours: Any, theirs: Any, before: Any) -> float:
-    """|w_ours - w_theirs| / |w_theirs - w_before|; 3e-6 to 5e-5 was seen."""
+    """Return |ours - theirs| / |theirs - before| for the weights. Typical values are 3e-6 to 5e-5."""
     return float((ours - theirs).norm() / (theirs - before).norm())
 
 
@@ -208,7 +207,7 @@ def test_grpo_takes_the_same_three_updates(peers, model, tmp_path, name):
 
 @pytest.mark.parametrize("beta", [0.05, *others(0.0)])
 def test_rloo_takes_the_same_three_updates(peers, model, tmp_path, beta):
-    """Its value is another: ours counts a completion as often as it has tokens. The weights are the same."""
+    """The weights match, but the reported loss differs, because Quorum counts each completion once per token."""
     steps = make_steps()
     losses, before, theirs = train_with_trl(model, steps, tmp_path, peers["rloo"], beta=beta)
     learner = {

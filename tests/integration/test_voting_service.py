@@ -1,4 +1,4 @@
-"""The voting service on a real Ray cluster: placement, votes, deaths, and nobody left behind."""
+"""Tests of the voting service on a real Ray cluster: placement, voting, worker failures and cleanup."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def test_a_group_that_kills_one_replica_after_the_other_ends_by_name(tmp_path: P
 
 
 def test_many_groups_with_answers_that_hang_take_long_and_end_well() -> None:
-    """They take turns, so the first one ends late; meanwhile jobs are settled, and that is progress."""
+    """The groups are interleaved, so even the first finishes late. Each finished job counts as progress."""
     chosen = VotingSection(
         extractor=Plugin(name="regex", options={"pattern": CATASTROPHE[0], "group": 0}),
         service={"cpu_seconds": 0.25, "group_seconds": 2.4},
@@ -145,7 +145,7 @@ def test_more_groups_than_a_replica_may_hold_wait_in_the_driver_and_a_replica_is
         assert sum(ticket.ref is not None for ticket in tickets) == 2
         assert {service.fetch(ticket).sizes for ticket in tickets} == {(1,)}
         assert "Added voting replica voter-1" in told[0]
-        while service.num_replicas < 2:  # its imports may take longer than all the answers
+        while service.num_replicas < 2:  # The new worker's imports may take longer than all the votes.
             service.pump()
             time.sleep(0.1)
     finally:

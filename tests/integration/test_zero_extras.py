@@ -45,7 +45,7 @@ def test_logits_in_parts_teach_the_same_as_all_at_once(tmp_path, zero_stage, is_
 
 @pytest.mark.parametrize("lora", [{}, *others({"rank": 8})])
 def test_weights_on_their_way_take_no_more_than_two_buckets_and_the_largest_weight(tmp_path, lora):
-    """Under ZeRO-3, of 13 MB float32 weights, the largest 0.8 MB, into buckets in the samplers' type."""
+    """This uses ZeRO-3 and 13 MB of float32 weights, the largest 0.8 MB. The buckets have the samplers' dtype."""
     model = make_model(tmp_path / "model", hidden_size=256, num_hidden_layers=4)
     with Ranks(make_config(model, zero_stage=3, lora=lora), MeasuringRank) as ranks:
         for dtype in ("float32", "bfloat16"):

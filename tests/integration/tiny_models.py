@@ -1,4 +1,4 @@
-"""Random models of a few thousand parameters with a character-like tokenizer, and their weights ready to be sent."""
+"""Random models with a few thousand parameters and a character-level tokenizer, for weight transfer tests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ BUCKET_BYTES = 60_000
 
 
 def make_tokenizer() -> Any:
-    """Character-like, of VOCABULARY tokens."""
+    """Return a character-level tokenizer with `VOCABULARY` tokens."""
     from tokenizers import Tokenizer, models
     from transformers import PreTrainedTokenizerFast
 
@@ -22,7 +22,7 @@ def make_tokenizer() -> Any:
 
 
 def save_models(root: Path, *, is_tied: bool) -> tuple[Path, Path]:
-    """A random model and the same one with every weight moved by 0.02; character-like tokenizer."""
+    """Save a random model and a copy whose weights are all perturbed by 0.02. Return both paths."""
     import torch
     from transformers import Qwen2Config, Qwen2ForCausalLM
 
@@ -60,7 +60,7 @@ def load_weights(path: Path) -> list[tuple[str, Any]]:
 
 
 def manifest_of(weights: list[tuple[str, Any]], version: int, bucket_bytes: int = BUCKET_BYTES) -> WeightManifest:
-    """Buckets so small that layers are split over several."""
+    """Return a manifest whose buckets are so small that a layer spans several."""
     buckets: list[tuple[TensorMeta, ...]] = [()]
     size = 0
     for name, tensor in weights:

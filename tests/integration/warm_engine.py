@@ -1,4 +1,4 @@
-"""One vLLM engine for the tests of several files."""
+"""One vLLM engine that several test files share."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ PROBE = [3 + (i * 5) % 50 for i in range(64)]
 
 @dataclass
 class WarmEngine:
-    """Runs in this process; its core, which has the model, is the process `pid`."""
+    """An engine in this process. Its core, which holds the model, runs in the process `pid`."""
 
     engine: VllmEngine
     run: Callable[[Coroutine[Any, Any, Any]], Any]
     model: Path
     base: list[tuple[str, Any]]
-    """The weights that it starts with."""
+    """The engine's initial weights."""
     perturbed: list[tuple[str, Any]]
     pid: int
     scores: np.ndarray = field(default_factory=lambda: np.empty(0))
-    """Of a fixed text, when the engine was new."""
+    """The log-probabilities of a fixed text under the initial weights."""
     epochs: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
     @classmethod
@@ -49,19 +49,21 @@ class WarmEngine:
         return made
 
     def sender(self, **options: Any) -> EngineSender:
-        """A new sender in an epoch of its own, connected."""
+        """Return a new, connected weight sender with a new epoch."""
         sender = EngineSender(self.engine, next(self.epochs), **options)
         self.run(sender.connect())
         return sender
 
     async def drafts(self) -> list[int]:
-        """Tokens drafted and accepted since the last call."""
+        """Return the numbers of speculative tokens proposed and accepted since the previous call."""
         [receipt] = await self.engine._llm.collective_rpc("quorum_receipt")
         return receipt["drafts"]
 
     def renew(self) -> EngineSender:
-        """For the next file: the first weights, sent anew, and nothing that runs. Fails where it is not as when new;
-        a core that a test killed is started again."""
+        """Reset the engine for the next test file, and fail if it does not then behave like a new one.
+
+        This sends the initial weights again and leaves no running request. A killed engine core is restarted.
+        """
         if not psutil.pid_exists(self.pid):
             self.stop()
             self.__dict__.update(vars(WarmEngine.start(self.model.parent)))
@@ -74,14 +76,14 @@ class WarmEngine:
     def stop(self) -> None:
         if psutil.pid_exists(self.pid):
             os.kill(self.pid, signal.SIGCONT)
-        for _ in range(2):  # the second does nothing
+        for _ in range(2):  # The second call must do nothing.
             self.run(self.engine.stop())
 
 
 def request(
     group_id: int, *, prompt_tokens: int = 40, k: int = 16, tokens: int = 250, allows_newer: bool = False
 ) -> GroupRequest:
-    """k completions of a prompt of its own, under the weights that a renewed engine holds."""
+    """Return a request for k completions of a unique prompt, for the weight version of a renewed engine."""
     key = GroupKey(0, Role.TRAIN, group_id)
     token_ids = np.array([3 + (group_id * 7 + i * i) % 50 for i in range(prompt_tokens)], dtype=np.int32)
     return GroupRequest(
@@ -95,7 +97,7 @@ def request(
 
 
 def transformers_scores(weights: list[tuple[str, Any]], model: Path) -> np.ndarray:
-    """Log-probabilities of the same text by transformers, in float32."""
+    """Return the log-probabilities of the fixed text, computed by transformers in float32."""
     import torch
     from transformers import AutoModelForCausalLM
 

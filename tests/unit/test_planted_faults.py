@@ -1,4 +1,4 @@
-"""The planted faults can still be planted: each names one place of the source, and a test that there is."""
+"""Tests that each planted fault still matches exactly one place in the source and names an existing test."""
 
 import pytest
 

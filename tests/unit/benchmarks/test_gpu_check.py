@@ -1,4 +1,4 @@
-"""`make gpu-check` with stages that measure nothing: what is run, what is kept, and how it ends."""
+"""Tests of `make gpu-check` with fake stages: which stages run, which results are kept, and the exit code."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ Check = Callable[..., int]
 
 @pytest.fixture
 def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Check]:
-    """A check whose stages are fakes: returns the exit code."""
+    """Return a function that runs the check with fake stages and returns its exit code."""
     (tmp_path / "fake_check.py").write_text(FAKE)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(map(str, (ROOT, tmp_path))))
@@ -159,7 +159,7 @@ def test_a_stage_says_what_the_machine_lacks_and_a_bound_needs_its_figure() -> N
     stage = Stage("", lambda *_: {}, min_gpu_gib=70, has_cpu_form=False)
     assert stage.obstacle("cuda", [{"memory": "40960 MiB"}]) == "needs 70 GiB of GPU memory, this GPU has 40"
     assert stage.obstacle("cuda", [{"memory": "81559 MiB"}]) == ""
-    assert stage.obstacle("cpu", []) == "has no form for a CPU"
+    assert stage.obstacle("cpu", []) == "cannot run on a CPU"
     assert is_met("ratio <= 1.25", {"ratio": 1.25}) and not is_met("mfu >= 0.4", {"mfu": 0.3})
     assert not is_met("mfu >= 0.4", {})
 
@@ -167,9 +167,9 @@ def test_a_stage_says_what_the_machine_lacks_and_a_bound_needs_its_figure() -> N
 def test_an_updates_operations_are_counted_by_hand() -> None:
     pytest.importorskip("transformers")
     shape = make_shape("tiny", model_sizes(8, 16, 2, 2, 1, 10, model_type="llama", tie_word_embeddings=True))
-    # q, k and v, o, the three of the feed-forward layer and its two norms; the last norm
+    # The parameters: the q, k, v and o projections, three MLP matrices, two layer norms and the final norm.
     body = 2 * (8 * 8 + 2 * 8 * 4 + 8 * 8 + 3 * 8 * 16 + 2 * 8) + 8
-    # 5 tokens, 3 of them scored; attention: 6 layers hidden T^2
+    # There are 5 tokens, of which 3 are scored. Attention costs 6 * layers * hidden * T^2.
     assert training_operations(shape, [2, 3], 3) == 6 * body * 5 + 6 * 80 * 3 + 6 * 2 * 8 * (4 + 9)
     assert training_operations(shape, [5], 0, adapters=7) == 4 * body * 5 + 6 * 2 * 8 * 25 + 6 * 7 * 5
 

@@ -1,4 +1,4 @@
-"""Memory: what ran out of it, and what waits on the host."""
+"""Tests of out-of-memory errors, CPU offload and selective activation checkpointing."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_offload_to_a_full_host_fails_and_leaves_the_state_intact(monkeypatch):
 
 @pytest.mark.parametrize(("num_tokens", "num_kept"), [(64, 3), (1, 1)])
 def test_layers_keep_their_activations_only_where_a_full_micro_batch_fits_too(monkeypatch, num_tokens, num_kept):
-    """There is room for two layers and a half at the peak of a step whose largest micro-batch had so many tokens."""
+    """At the peak of a step with this micro-batch size, the free memory holds two and a half layers."""
     model = make_family("llama", num_hidden_layers=4)
     model.gradient_checkpointing_enable()
     made = Recomputation(model.train(), 64, "cpu")

@@ -1,4 +1,4 @@
-"""What a rank does otherwise on a GPU, with torch's calls recorded instead of made."""
+"""Tests of a rank's GPU-only behavior. Calls to torch are recorded instead of executed."""
 
 from types import SimpleNamespace
 

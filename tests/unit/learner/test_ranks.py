@@ -1,4 +1,4 @@
-"""The driver's side of the ranks: whoever does not heed Ray's order to end is killed."""
+"""Tests that stopping the learner also kills a rank that does not react to `ray.kill`."""
 
 from __future__ import annotations
 

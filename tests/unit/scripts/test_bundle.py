@@ -1,4 +1,4 @@
-"""The bundle: what travels, how it is cut, and that a damaged part is refused before anything is unpacked."""
+"""Tests of the offline bundle: its contents, its parts, and the rejection of damaged parts before unpacking."""
 
 import os
 import subprocess
@@ -17,7 +17,7 @@ FAKE_PYTHON = """#!/bin/sh
 
 @pytest.fixture
 def packed(tmp_path: Path) -> Path:
-    """A bundle of a small folder of bytes that do not compress, in parts of 10,000 bytes."""
+    """Pack a small folder of incompressible bytes into parts of 10,000 bytes."""
     site = tmp_path / "site"
     (site / "package").mkdir(parents=True)
     (site / "package" / "data.bin").write_bytes(os.urandom(35_000))

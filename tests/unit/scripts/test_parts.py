@@ -1,4 +1,4 @@
-"""The parts of `make test-all`: none of the tests that only it runs is forgotten, and what passed is remembered."""
+"""Tests that `make test-all` covers every slow test and remembers which parts have passed."""
 
 from __future__ import annotations
 

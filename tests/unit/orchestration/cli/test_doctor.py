@@ -1,4 +1,4 @@
-"""The doctor: every check has a verdict and a fix, and a stranger's package is noticed."""
+"""Tests of `quorum doctor`: every check has a status and a fix, and incompatible packages are detected."""
 
 import importlib.metadata
 import re
@@ -40,7 +40,7 @@ def test_a_cluster_that_is_not_there_is_missing_within_the_deadline() -> None:
 
 
 def installed_are(monkeypatch: pytest.MonkeyPatch, versions: dict[str, str]) -> None:
-    """Make the standard library's package metadata say that exactly these are installed."""
+    """Patch `importlib.metadata` to report exactly these package versions."""
 
     def version(name: str) -> str:
         if name not in versions:

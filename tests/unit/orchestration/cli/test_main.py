@@ -1,4 +1,4 @@
-"""The command line: help is instant, errors are one line with their exit code."""
+"""Tests of the command line's help, error messages and exit codes."""
 
 import errno
 import io

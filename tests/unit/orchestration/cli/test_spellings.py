@@ -1,4 +1,4 @@
-"""Where one thing has two names on the command line, both do the same."""
+"""Tests that alternative spellings of a command-line argument behave the same."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a step costs, and settings that were left open."""
+"""Tests of step time estimates, GPU splits and automatic defaults."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ RATES = Rates(sampler_tokens_per_second=1000.0, learner_tokens_per_second=500.0,
 
 
 def make_config(rollout: dict[str, Any] | None = None, **learner: Any) -> RunConfig:
-    """16 x 16 completions of a step."""
+    """Return a configuration with 16 prompts and 16 completions per prompt in each step."""
     learner = {"importance": {"mode": "truncate"}, "old_logprobs": "current", **learner}
     return run_config(rollout=rollout or {}, learner=learner)
 
@@ -133,7 +133,7 @@ def test_samplers_that_would_emulate_bfloat16_are_told_of() -> None:
 
 
 NO_PROCESSORS = "quorum.orchestration.planning.left_open.processors_of", lambda *_, **__: []
-"""In place of what a cluster tells of its nodes: no test asks one that is not its own."""
+"""The function that queries a cluster's nodes. Tests patch it so that they never contact a real cluster."""
 
 
 def types_of(config: RunConfig) -> tuple[str, str]:
@@ -174,7 +174,8 @@ def test_steps_on_cpus_are_small_unless_they_are_told_otherwise(monkeypatch) -> 
     for given, expected in (
         (on_cpus, small),
         (on_cpus | {"rollout": {"completions_per_prompt": 32}, "learner": {"learning_rate": 1e-4}}, (8, 32, 256, 1e-4)),
-        (on_cpus | {"voting": {"train": {"num_completions": 12}}}, large),  # of 8 completions nobody can train on 12
+        # Training on 12 of 8 completions is impossible.
+        (on_cpus | {"voting": {"train": {"num_completions": 12}}}, large),
         ({"cluster": {"device": "cuda"}}, large),
         ({"cluster": {"address": "head:6379", "device": "cpu"}}, small),
     ):
@@ -211,7 +212,7 @@ OVERLAP = ["rollout.max_off_policy_steps=1", "learner.importance.mode=truncate"]
     ],
 )
 def test_a_layout_left_open_is_made_for_the_gpus_that_are_there(gpus, given, expected) -> None:
-    """A named one stays as it is."""
+    """An explicit layout is kept."""
     found = laid_out(load_config("srt", given), gpus)
     assert (found.rollout.num_samplers, found.learner.num_ranks, found.cluster.colocate) == expected
     assert config_identity_hash(found) == config_identity_hash(load_config("srt", given)), "it is the same history"

@@ -1,4 +1,4 @@
-"""What the plan says of memory: ZeRO's arithmetic, the KV cache, and the setting named when something is too large."""
+"""Tests of memory estimates: ZeRO sharding, the KV cache, and the settings suggested when a run does not fit."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_a_model_without_configuration_is_an_error_that_says_what_is_needed(tmp_
 
 @pytest.mark.parametrize(("stage", "per_parameter"), [(0, 16), (1, 8 + 8 / 4), (2, 2 + 4 / 4 + 12 / 4), (3, 18 / 4)])
 def test_zero_divides_optimizer_gradients_and_weights(large: ModelShape, stage: int, per_parameter: float) -> None:
-    """Stages 0 and 1 keep float32 weights without masters; from stage 2 on bfloat16 ones beside float32 masters."""
+    """Stages 0 and 1 keep only float32 weights. Stages 2 and 3 keep bfloat16 weights and float32 master weights."""
     memory = learner_memory(make_config(num_ranks=4, zero_stage=stage), large, on_gpu=True, load=LOAD)
     names = ("weights", "gradients", "master weights", "Adam's moments")
     assert sum(map(memory.named, names)) == pytest.approx(per_parameter * large.num_parameters)
@@ -73,7 +73,7 @@ def test_checkpointing_keeps_one_hidden_state_per_layer_and_token(shape: ModelSh
 
 
 def with_remedy(config: RunConfig, words: str) -> RunConfig:
-    """The configuration with the settings that a refusal names."""
+    """Return the configuration with the settings that an error message suggests."""
     named = words.rpartition(" set ")[2].split()
     pairs = (one.split("=") for one in named)
     prefix = "rollout.engine.options."

@@ -1,4 +1,4 @@
-"""Every preset of the papers fits 8 GPUs by `quorum plan`'s arithmetic; no GPU, no weights, no network."""
+"""Tests that `quorum plan` fits every paper preset on 8 GPUs. They need no GPU, weights or network."""
 
 from __future__ import annotations
 

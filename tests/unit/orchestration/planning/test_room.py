@@ -1,4 +1,4 @@
-"""Whether disk and memory take a run is known before it starts."""
+"""Tests of the disk and memory checks before a run."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def model(num_parameters: int | None) -> ModelFacts:
 
 @pytest.fixture
 def free(monkeypatch: pytest.MonkeyPatch) -> dict[str, float]:
-    """GB of the disk."""
+    """Patch the free disk space. Tests set it in GB through the returned dictionary."""
     there = {"gb": 1000.0}
     usage = namedtuple("usage", "free")
     monkeypatch.setattr("quorum.orchestration.planning.room.shutil.disk_usage", lambda path: usage(there["gb"] * 1e9))
