@@ -59,7 +59,7 @@ def run(directory: Path, *, blows: int) -> list[str]:
     return chaos.done
 
 
-def test_a_run_whose_engine_is_killed_has_the_history_of_a_calm_one_in_batch_invariant_mode(tmp_path: Path) -> None:
+def test_killed_engine_does_not_change_the_results_in_batch_invariant_mode(tmp_path: Path) -> None:
     run(tmp_path / "calm", blows=0)
     killed = run(tmp_path / "chaos", blows=2)
     assert killed, "nothing was killed before the run ended"

@@ -43,7 +43,7 @@ def take(warm: WarmEngine, ranks: Ranks, version: int, lora: str) -> tuple[Any, 
     return warm.run(pushing), warm.run(warm.engine.score(PROBE)).tolist()
 
 
-def test_an_engine_answers_alike_whether_its_adapters_came_merged_or_alone(warm: WarmEngine) -> None:
+def test_merged_and_separate_adapters_give_the_same_logprobs(warm: WarmEngine) -> None:
     config = make_config(warm.model, lora={"rank": 4, "alpha": 8}, learning_rate=1e-2)
     config = config.model_copy(update={"rollout": config.rollout.model_copy(update={"dtype": "bfloat16"})})
     with Ranks(config, BothWaysRank) as ranks:

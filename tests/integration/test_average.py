@@ -80,7 +80,7 @@ def test_an_average_is_loaded_by_other_ranks_at_another_stage(model, tmp_path):
             assert np.array_equal(ranks.all("average_weights")[0], saved)
 
 
-def test_the_kl_to_the_average_is_that_to_the_base_model_while_it_hardly_moves_and_none_where_it_follows(model):
+def test_kl_to_the_average_matches_the_base_model_if_slow_and_is_zero_if_instant(model):
     found = {}
     for name, settings in {
         "base": {"kl": {"measure": True}},

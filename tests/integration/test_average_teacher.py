@@ -52,7 +52,7 @@ def test_the_teacher_samples_from_the_average_of_every_version(averaged_run: Fin
         assert len(own) == PROMPTS and spans == {step}
 
 
-def test_scores_weigh_the_policys_votes_and_jurors_count_one(averaged_run: Finished, root: Path) -> None:
+def test_scores_weight_the_policy_votes_and_each_external_vote_counts_one(averaged_run: Finished, root: Path) -> None:
     for row in rows_of(root / "whole"):
         assert row["weights"] == row["self_certainties"] and len(row["weights"]) == K
         assert all(weight > 0 for weight in row["weights"]) and all(entropy > 0 for entropy in row["entropies"])

@@ -72,7 +72,7 @@ def test_data_that_is_missing_empty_or_unreadable_is_named(
 
 
 @pytest.mark.parametrize(("missing", "named"), [("*.safetensors", "weights"), ("tokenizer*", "tokenizer")])
-def test_a_model_directory_that_is_not_whole_is_named(
+def test_incomplete_model_directory_is_named(
     tmp_path: Path, prompts: Path, capsys: pytest.CaptureFixture[str], missing: str, named: str
 ) -> None:
     bare = tmp_path / "bare"
@@ -90,7 +90,7 @@ def test_every_problem_is_reported_at_once(tmp_path: Path, capsys: pytest.Captur
     ("words", "code", "named"),
     [(["train", "--resume", "none"], 3, "none"), (["train"], 2, "preset"), (["train", "demmo"], 2, "demo")],
 )
-def test_what_there_is_nothing_to_train_of_is_named(
+def test_configuration_with_nothing_to_train_is_refused(
     capsys: pytest.CaptureFixture[str], words: list[str], code: int, named: str
 ) -> None:
     check(quorum(capsys, *words), code, named)
@@ -98,7 +98,7 @@ def test_what_there_is_nothing_to_train_of_is_named(
 
 @pytest.mark.stack
 @pytest.mark.xdist_group("engine")
-def test_what_the_cpu_engine_cannot_do_is_refused(
+def test_features_that_the_cpu_engine_lacks_are_refused(
     tmp_path: Path, prompts: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     words = ["cluster.device=cpu", "rollout.engine={name: vllm, options: {enable_chunked_prefill: true}}"]
@@ -120,7 +120,7 @@ def test_a_quantized_model_is_refused_wherever_a_rank_would_load_it(
     assert not ended.value.code
 
 
-def test_what_would_stop_a_run_is_said_alike_before_it_and_by_doctor_and_install(
+def test_preflight_doctor_and_install_report_the_same_problems(
     tmp_path: Path, prompts: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import torch
@@ -222,7 +222,7 @@ def test_resuming_with_another_number_of_ranks_says_what_that_changes(tmp_path: 
     assert "saved by 2 ranks at ZeRO stage 2 and is converted to 3 ranks at stage" in notes[1]
 
 
-def test_resuming_a_finished_run_says_how_to_go_on(
+def test_resuming_a_finished_run_explains_how_to_extend_it(
     tmp_path: Path, prompts: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     begun = begun_run(tmp_path, prompts)

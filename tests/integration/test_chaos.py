@@ -56,9 +56,7 @@ def disturbed(run: Path, words: list[str], chaos: dict[str, object], folder: Pat
 
 
 @pytest.mark.parametrize("seed", [SEED])
-def test_kills_hangs_and_changes_of_number_leave_the_history_of_a_calm_run(
-    undisturbed: Path, tmp_path: Path, seed: int
-) -> None:
+def test_kills_hangs_and_rescaling_do_not_change_the_results(undisturbed: Path, tmp_path: Path, seed: int) -> None:
     words = arguments(tmp_path / "run", "rollout.num_samplers=2", *FAST)
     kinds = random.Random(seed).sample(("sampler", "engine", "voter", "hang", "scale"), 5)
     chaos = {"kinds": kinds, "seed": seed, "pause": (0.0, 0.5), "most": 5, "apart": PROMPTS, "in_turn": True}
@@ -70,7 +68,7 @@ def test_kills_hangs_and_changes_of_number_leave_the_history_of_a_calm_run(
 
 
 @pytest.mark.parametrize("seed", [SEED])
-def test_overlapped_every_group_ends_once_and_no_token_is_too_old(tmp_path: Path, seed: int) -> None:
+def test_asynchronous_run_finishes_every_group_once_within_the_staleness_limit(tmp_path: Path, seed: int) -> None:
     overlap = ("rollout.max_off_policy_steps=1", "rollout.carried_groups=8", "learner.importance.mode=truncate")
     words = arguments(tmp_path / "run", "rollout.num_samplers=2", *overlap, *FAST)
     chaos = {"kinds": ("sampler", "engine"), "seed": seed, "pause": (0.0, 0.5), "most": 2, "apart": PROMPTS}
@@ -85,7 +83,7 @@ def test_overlapped_every_group_ends_once_and_no_token_is_too_old(tmp_path: Path
     assert max(row["rollout/staleness_max"] for row in metrics if "rollout/staleness_max" in row) == 1
 
 
-def test_too_few_samplers_save_a_checkpoint_and_say_so_and_a_resume_goes_on(undisturbed: Path, tmp_path: Path) -> None:
+def test_run_with_too_few_samplers_saves_a_checkpoint_and_can_resume(undisturbed: Path, tmp_path: Path) -> None:
     run, env = tmp_path / "run", environment(tmp_path / "sabotage")
     words = arguments(run, "rollout.restart.max_restarts=0", "checkpoint.every_steps=0", *FAST)
     process, began = start(*words, env=env), time.monotonic()

@@ -41,7 +41,7 @@ def test_answers_near_the_end_of_the_context_are_drafted_like_others(warm: WarmE
     assert 0 < accepted <= drafted < sum(map(len, answers))
 
 
-def test_earlier_answers_change_no_bit_and_are_drafted_from(warm: WarmEngine) -> None:
+def test_earlier_answers_are_used_as_drafts_without_changing_the_output(warm: WarmEngine) -> None:
     """This covers matching answers, wrong answers and answers from another seed, in every sampling mode."""
     for number, changes in enumerate(({}, {"top_p": 0.8}, {"temperature": 0.0}, {"temperature": 1.4})):
         one = request(60 + number, k=8, tokens=40)
@@ -60,21 +60,21 @@ def test_earlier_answers_change_no_bit_and_are_drafted_from(warm: WarmEngine) ->
 
 
 @pytest.mark.parametrize("num_tokens", [1, 32, 33])
-def test_prompts_of_whole_blocks_that_are_cached_go_on_with_one_token(warm: WarmEngine, num_tokens: int) -> None:
+def test_fully_cached_prompt_continues_with_one_token(warm: WarmEngine, num_tokens: int) -> None:
     one = request(90 + num_tokens, prompt_tokens=num_tokens, k=8, tokens=12)
     first = draw(warm, one)
     again = draw(warm, replace(one, past=tuple(completion.token_ids for completion in first.completions)))
     assert [c.token_ids.tolist() for c in again.completions] == [c.token_ids.tolist() for c in first.completions]
 
 
-def test_drafts_are_drawn_in_pieces_of_whole_requests() -> None:
+def test_drafts_are_sampled_in_chunks_of_complete_requests() -> None:
     from quorum.rollout.engines.cpu_drafts import _pieces
 
     assert list(_pieces([3, 0, 2, 9, 1], 5)) == [range(2), range(2, 3), range(3, 4), range(4, 5)]
     assert list(_pieces([3, 0, 2], 100)) == [range(3)]
 
 
-def test_tokens_are_drawn_as_vllm_draws_them() -> None:
+def test_sampled_tokens_match_the_vllm_sampler() -> None:
     import torch
     from vllm.v1.sample.ops.topk_topp_sampler import TopKTopPSampler
 

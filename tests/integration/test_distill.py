@@ -92,7 +92,7 @@ def test_preference_training_raises_the_margin_of_chosen_over_rejected(run: Path
     assert margin(after.path, pairs) > margin(base, pairs) + 0.1
 
 
-def test_the_same_seed_gives_the_same_weights_and_the_facts_are_written(run: Path, made: Any, tmp_path: Path) -> None:
+def test_same_seed_gives_the_same_weights_and_metadata_is_written(run: Path, made: Any, tmp_path: Path) -> None:
     options = replace(OPTIONS, method="scpo", min_votes=1)
     again = distill(run, tmp_path / "again", options)
     first = made(options)

@@ -59,7 +59,7 @@ def test_a_run_of_unreadable_answers_ends_before_its_second_step(unread: tuple[P
     assert set(read_groups(run, step=0).column("prompt_id").to_pylist()) == {row.prompt_id for row in rows}
 
 
-def test_resumed_it_goes_on_and_ctrl_c_saves_says_how_to_go_on_and_leaves_nothing(
+def test_ctrl_c_after_a_resume_saves_prints_the_resume_command_and_leaves_no_process(
     unread: tuple[Path, Finished],
 ) -> None:
     run, _ = unread
@@ -110,7 +110,7 @@ def tell_all(process: subprocess.Popen[str]) -> Finished:
 
 
 @pytest.mark.all
-def test_everyone_told_to_end_leaves_a_checkpoint_every_time(tmp_path: Path) -> None:
+def test_sigterm_to_all_processes_always_leaves_a_checkpoint(tmp_path: Path) -> None:
     run, seen, chance = tmp_path / "run", 0, random.Random(TRIALS)
     for trial in range(TRIALS):
         process = start("train", "--resume", str(run)) if trial else begin(run)
@@ -124,7 +124,7 @@ def test_everyone_told_to_end_leaves_a_checkpoint_every_time(tmp_path: Path) -> 
         seen = saved
 
 
-def test_before_the_first_step_it_says_that_there_is_nothing_to_save(tmp_path: Path) -> None:
+def test_stop_before_the_first_step_reports_nothing_to_save(tmp_path: Path) -> None:
     process = begin(tmp_path / "run", *SIMULATED, "rollout.engine.options.start_seconds=200")
     began = time.monotonic()
     while not processes(process.pid, "voter"):  # Wait until Ray is running, but before any group finishes.
@@ -170,7 +170,7 @@ def test_a_signal_while_actors_start_ends_the_run_soon_and_leaves_nothing(
 
 
 @pytest.mark.all
-def test_a_run_on_an_existing_cluster_is_the_same_history(undisturbed: Path, tmp_path: Path) -> None:
+def test_run_on_an_existing_cluster_gives_the_same_results(undisturbed: Path, tmp_path: Path) -> None:
     """The cluster's workers have another working directory, and the cluster outlives the run."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"

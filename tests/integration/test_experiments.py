@@ -34,7 +34,7 @@ FILE = {
 }
 
 
-def test_equal_arms_have_equal_histories_and_the_figures_are_what_the_runs_measured(tmp_path: Path) -> None:
+def test_identical_arms_give_identical_results_and_the_summary_matches_the_runs(tmp_path: Path) -> None:
     file, out = tmp_path / "three.yaml", tmp_path / "three"
     file.write_text(write_yaml(FILE))
     done = quorum("experiment", str(file), "--out", str(out))

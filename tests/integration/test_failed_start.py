@@ -26,7 +26,7 @@ if sys.argv[0].endswith("default_worker.py"):
 
 
 @pytest.mark.xdist_group("engine")
-def test_an_engine_that_does_not_know_the_model_says_what_it_lacks(tmp_path):
+def test_unsupported_model_reports_the_engine_error(tmp_path):
     from transformers import LlamaConfig, LlamaForCausalLM
 
     shape = json.loads((ROOT / "data/demo/base/config.json").read_text())

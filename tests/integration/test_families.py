@@ -51,7 +51,7 @@ async def scores_of(model: Any, directory: Path) -> tuple[np.ndarray, np.ndarray
 
 
 @pytest.mark.parametrize("name", [FIRST, *others(*(name for name in FAMILIES if name != FIRST))])
-def test_an_engine_that_lost_its_weights_answers_as_before_once_they_were_sent(
+def test_weight_sync_restores_an_engine_with_erased_weights(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import torch

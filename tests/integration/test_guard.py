@@ -35,7 +35,7 @@ def collapsing(run: Path) -> list[str]:
     ]
 
 
-def test_a_collapse_is_rolled_back_once_then_ends_the_run_by_name_and_again_when_resumed(tmp_path: Path) -> None:
+def test_collapse_is_rolled_back_once_then_stops_the_run_even_after_a_resume(tmp_path: Path) -> None:
     run = tmp_path / "run"
     done = quorum(*collapsing(run), timeout=500)
     assert done.code == 6, done.output[-3000:]
@@ -71,7 +71,7 @@ def test_a_collapse_is_rolled_back_once_then_ends_the_run_by_name_and_again_when
     assert replayed.code == 0 and json.loads(replayed.output.splitlines()[-1].removeprefix("RESULT "))["alarm_step"]
 
 
-def test_a_rollback_that_switches_the_vote_goes_on_with_anchored_labels_and_so_does_a_resume(tmp_path: Path) -> None:
+def test_switch_to_anchored_labels_survives_the_rollback_and_a_resume(tmp_path: Path) -> None:
     run, actions = tmp_path / "run", "guard.on_alarm=[switch_vote, rollback]"
     words = [word for word in collapsing(run) if not word.startswith("guard.on_alarm")]
     done = quorum(*words, actions, "guard.when_spent=log", "run.num_steps=8", timeout=500)

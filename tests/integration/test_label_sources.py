@@ -61,9 +61,7 @@ def taught_run(root: Path) -> Finished:
     return done
 
 
-def test_a_teacher_makes_the_labels_and_membership_of_its_winning_cluster_is_paid(
-    taught_run: Finished, root: Path
-) -> None:
+def test_teacher_sets_the_labels_and_its_winning_cluster_is_rewarded(taught_run: Finished, root: Path) -> None:
     rows, teachers = rows_of(root / "taught"), rows_of(root / "taught", Role.TEACHER)
     assert len(teachers) == len(rows)
     assert {len(row["completions"]) for row in teachers} == {TEACHER_K}
@@ -79,7 +77,7 @@ def test_a_teacher_makes_the_labels_and_membership_of_its_winning_cluster_is_pai
         assert sum(row["train_mask"]) == TRAINED
 
 
-def test_dropped_groups_are_drawn_again_and_stand_in_the_ledger(taught_run: Finished, root: Path) -> None:
+def test_dropped_groups_are_replaced_and_recorded_in_the_ledger(taught_run: Finished, root: Path) -> None:
     ends = Counter((row.step, row.end_state.value.partition(":")[0]) for row in read_ledger(root / "taught"))
     assert {step: ends[step, "trained"] for step in range(3)} == {0: PROMPTS, 1: PROMPTS, 2: PROMPTS}
     assert sum(ends[step, "dropped"] for step in range(3)) > 0
@@ -111,7 +109,7 @@ def test_views_label_each_other(root: Path) -> None:
         assert answers == theirs
 
 
-def test_labels_made_by_a_model_are_trained_on_whatever_the_references_say(root: Path) -> None:
+def test_label_table_is_used_regardless_of_the_ground_truth(root: Path) -> None:
     data = root / "data" / "train.jsonl"
     made = quorum(
         "label", "data/demo/base", str(data), f"evaluation.data.0.size={2 * PROMPTS}", "--n", "16", "--preset", "demo",

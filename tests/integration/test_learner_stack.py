@@ -62,7 +62,7 @@ def test_every_layout_takes_the_same_three_steps(model, trained, zero_stage, num
     assert distance(weights, trained(STEPS, **ALONE)[0], read_weights(model)) <= 1e-4
 
 
-def test_partitioned_experts_take_the_same_steps_and_are_published_as_saved(tmp_path):
+def test_sharded_experts_train_identically_and_are_sent_in_checkpoint_format(tmp_path):
     save_family("glm4_moe", tmp_path / "start")
     exported, published = [], []
     for num_ranks, zero_stage in ((1, 0), (2, 3)):
@@ -126,7 +126,7 @@ class HoardingRank(Rank):
         return held - process.memory_info().rss
 
 
-def test_what_loading_a_model_took_beside_its_weights_is_given_back(tmp_path):
+def test_temporary_memory_of_model_loading_is_released(tmp_path):
     # 100 MB of experts, which are stacked during loading.
     sizes = {"hidden_size": 256, "moe_intermediate_size": 512, "num_experts": 32}
     save_family("qwen3_moe", tmp_path, **sizes)
@@ -147,7 +147,7 @@ class SharedRank(Rank):
     ("precision", "zero_stage", "share"),
     [("bfloat16", 3, 18 / 2), *others(("bfloat16", 2, 12 / 2 + 2), ("float32", 3, 12 / 2 + 4 / 2), ("float32", 0, 8))],
 )
-def test_memory_that_waits_on_the_host_between_steps_changes_no_bit(model, tmp_path, precision, zero_stage, share):
+def test_offloading_between_steps_does_not_change_the_results(model, tmp_path, precision, zero_stage, share):
     """`share` is the offloaded bytes per parameter: Adam's moments, masters, gradient shard and reference model."""
     config = make_config(
         model,
@@ -188,7 +188,7 @@ class RoomyRank(Rank):
 
 
 @pytest.mark.parametrize("zero_stage", [3, *others(2)])
-def test_layers_that_keep_their_activations_change_no_bit(tmp_path, zero_stage):
+def test_keeping_activations_does_not_change_the_results(tmp_path, zero_stage):
     deep = make_model(tmp_path / "deep", num_hidden_layers=4)
     config = make_config(deep, zero_stage=zero_stage, gradient_checkpointing=True)
     weights = []
@@ -214,7 +214,7 @@ def test_packing_and_dummies_do_not_change_the_step(model, tmp_path):
         assert np.asarray(other) == pytest.approx(np.asarray(results[0]), rel=1e-5)
 
 
-def test_kl_that_is_only_measured_equals_the_penalised_one_and_changes_no_bit(model, tmp_path):
+def test_measuring_kl_without_a_penalty_gives_the_same_value_and_leaves_training_unchanged(model, tmp_path):
     """This uses stage 3, where the reference model's forward pass is also a collective."""
     batch, results = make_batch(make_groups()), []
     for kl in ({}, {"measure": True}, {"coefficient": 1e-12}):

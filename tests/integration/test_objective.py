@@ -162,7 +162,7 @@ def test_a_skipped_update_leaves_weights_and_optimizer_as_they_were_on_all_ranks
 
 
 @pytest.mark.parametrize("offload", ["none", "optimizer"])
-def test_where_only_the_policys_gradient_is_bad_the_critic_is_not_stepped_either(model, tmp_path, offload):
+def test_non_finite_policy_gradient_also_skips_the_critic_step(model, tmp_path, offload):
     settings = {"algorithm": "ppo", "critic": {"learning_rate": 1e-3}, "offload": offload}
     config = config_for(model, non_finite="skip", **settings)
     first, second, third = [make_batch(make_groups(seed), seed) for seed in range(3)]
@@ -203,7 +203,7 @@ def test_stopping_names_the_groups_of_the_update(model, rewards):
     assert str(caught.value).count("step was skipped") == 1
 
 
-def test_log_probabilities_of_the_samplers_that_are_no_numbers_end_the_run_even_where_updates_are_skipped(model):
+def test_nan_sampler_logprobs_end_the_run_even_if_bad_updates_are_skipped(model):
     """The loss stays finite, because it does not use these log-probabilities."""
     group = make_groups()[0]
     group.group.completions[0].rollout_logprobs[0] = np.nan

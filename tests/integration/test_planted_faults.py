@@ -25,7 +25,7 @@ def copy(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=[fault.kind for fault in FAULTS])
-def test_it_is_noticed(copy: Path, fault: Fault) -> None:
+def test_planted_fault_is_detected(copy: Path, fault: Fault) -> None:
     source = copy / fault.path
     text = source.read_text(encoding="utf-8")
     source.write_text(text.replace(fault.right, fault.wrong), encoding="utf-8")

@@ -39,9 +39,7 @@ def online(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if name != "HF_HUB_OFFLINE"}
 
 
-def test_a_pretrained_model_is_asked_through_its_own_template_and_learns(
-    tmp_path: Path, online: dict[str, str]
-) -> None:
+def test_pretrained_model_uses_its_own_chat_template_and_learns(tmp_path: Path, online: dict[str, str]) -> None:
     from huggingface_hub import try_to_load_from_cache
     from safetensors.torch import load_file
 

@@ -66,7 +66,7 @@ def samplers(ray):
         ray.kill(member.actor)
 
 
-def test_they_train_send_save_and_export(ray, learner, samplers, tmp_path):
+def test_ranks_train_send_save_and_export(ray, learner, samplers, tmp_path):
     empty = learner.update(make_batch([]))
     assert (empty.num_updates, empty.version) == (0, 0)
     batch = batches(1)[0]
@@ -96,7 +96,7 @@ def check_export(directory, checksums):
     assert AutoTokenizer.from_pretrained(directory).eos_token == "1"
 
 
-def test_a_start_that_cannot_succeed_says_why(ray, config, tmp_path):
+def test_impossible_start_reports_its_cause(ray, config, tmp_path):
     soon = config.model_copy(update={"deadlines": config.deadlines.model_copy(update={"start_seconds": 2.0})})
     with pytest.raises(ResourceError, match=r"rank 0 \(needs 64 CPU\).*could not be placed"):
         LearnerRanks.start(soon, device="cpu", actor_options=[{"num_cpus": 64}] * 2)
@@ -130,7 +130,7 @@ def strike(ray, witness, pid, how=signal.SIGKILL, num_buckets=3):
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, *others(signal.SIGSTOP)])
-def test_one_that_ends_in_a_transfer_is_lost_and_the_others_have_the_version(ray, learner, samplers, how):
+def test_sampler_that_fails_during_a_transfer_is_dropped_and_the_others_get_the_weights(ray, learner, samplers, how):
     thread = strike(ray, samplers[1], samplers[1].pid, how)
     delivery = send(learner, samplers)
     thread.join(60)
@@ -144,7 +144,7 @@ def test_one_that_ends_in_a_transfer_is_lost_and_the_others_have_the_version(ray
 
 @pytest.mark.all
 @pytest.mark.timeout(1800)
-def test_after_fifty_deaths_at_any_bucket_all_others_had_every_version(ray, learner, request):
+def test_surviving_samplers_get_every_version_through_fifty_kills(ray, learner, request):
     chance, left = random.Random(0), []
     request.addfinalizer(lambda: [ray.kill(member.actor) for member in left])
     for kill in range(50):
@@ -161,7 +161,7 @@ def test_after_fifty_deaths_at_any_bucket_all_others_had_every_version(ray, lear
         assert all(receipt.checksums == delivery.checksums for receipt in delivery.receipts.values())
 
 
-def test_one_that_is_gone_before_it_joins_holds_nobody_up(ray, learner, samplers):
+def test_sampler_that_died_before_joining_does_not_delay_the_transfer(ray, learner, samplers):
     with suppress(ProcessLookupError):  # The previous test may have killed it already.
         os.kill(samplers[1].pid, signal.SIGKILL)
     began = time.monotonic()

@@ -57,7 +57,7 @@ def saved(model, tmp_path_factory):
         *others(("2x1", "2x2"), ("3x1", "3x2"), ("0x2", "1x2"), ("3x2", "0x1")),
     ],
 )
-def test_another_layout_takes_over_and_continues_like_the_unbroken_run(model, saved, tmp_path, old, new):
+def test_resume_in_another_layout_matches_the_uninterrupted_run(model, saved, tmp_path, old, new):
     """After two more steps, the weights agree relative to how far those steps moved them.
 
     Adam would move them by another amount if the moments or the update count were lost.
@@ -102,7 +102,7 @@ class ManyConverters(Rank):
 
 
 @pytest.mark.all
-def test_several_processes_cut_up_a_large_checkpoint(model, saved, tmp_path):
+def test_several_processes_convert_a_large_checkpoint(model, saved, tmp_path):
     directory, middle, _ = saved("2x2", "float32")
     with Ranks(config_of(model, "3x2"), ManyConverters) as ranks:
         ranks.all("load", str(directory))

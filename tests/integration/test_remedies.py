@@ -84,16 +84,14 @@ def test_groups_are_weighed_penalised_filtered_and_their_labels_remembered(whole
     assert any(row["vote/penalised_share"] > 0 for row in logged)
 
 
-def test_a_replay_knows_the_past_of_the_prompts(
-    whole: Finished, root: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_replay_restores_the_label_history(whole: Finished, root: Path, capsys: pytest.CaptureFixture[str]) -> None:
     load_command("replay").main([str(root / "whole"), "--steps", f"1..{STEPS - 1}"], standalone_mode=False)
     result = json.loads(capsys.readouterr().out.splitlines()[-1].removeprefix("RESULT "))
     assert result["equal"] is True and result["weights_compared"] is True
     assert result["num_differing_tensors"] == result["num_differing_votes"] == 0 < result["num_tensors"]
 
 
-def test_killed_and_resumed_it_is_the_same_history(whole: Finished, root: Path) -> None:
+def test_killed_and_resumed_run_gives_the_same_results(whole: Finished, root: Path) -> None:
     run = root / "killed"
     process = start(*remedied(run, root / "data"))
     wait_for_ledger(run, 2 * PROMPTS, 200)

@@ -47,7 +47,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("seed", [SEED])
-def test_lost_parts_a_kill_a_lost_rank_and_wrong_references_leave_the_history_of_an_undisturbed_run(
+def test_kills_resumes_and_wrong_ground_truth_do_not_change_the_results(
     undisturbed: Path, root: Path, seed: int
 ) -> None:
     """The run starts on two samplers and resumes on one, with speculative decoding."""
@@ -135,7 +135,7 @@ def test_a_replay_of_several_steps_equals_the_next_checkpoint_bit_for_bit(
     assert after == before, "a replay changes nothing of its run"
 
 
-def test_what_cannot_be_exported_is_said_at_once(undisturbed: Path, tmp_path: Path) -> None:
+def test_invalid_export_fails_immediately(undisturbed: Path, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="exists"):
         export(str(undisturbed), tmp_path)
     with pytest.raises(DataError, match="2, 4, 6, 8"):
@@ -143,7 +143,7 @@ def test_what_cannot_be_exported_is_said_at_once(undisturbed: Path, tmp_path: Pa
 
 
 @pytest.mark.all
-def test_a_checkpoint_is_exported_as_the_model_that_the_run_left(undisturbed: Path, root: Path) -> None:
+def test_exported_checkpoint_equals_the_final_model(undisturbed: Path, root: Path) -> None:
     done = quorum("export", str(undisturbed), str(root / "exported"), env=environment(root / "peace"))
     assert done.code == 0, done.output[-3000:]
     for name in ("model.safetensors", "config.json", "tokenizer.json"):
@@ -151,7 +151,7 @@ def test_a_checkpoint_is_exported_as_the_model_that_the_run_left(undisturbed: Pa
 
 
 @pytest.mark.all
-def test_out_of_memory_halves_the_budget_once_and_a_resume_knows(root: Path) -> None:
+def test_out_of_memory_halves_the_micro_batch_and_a_resume_keeps_it(root: Path) -> None:
     run, env = root / "memory", environment(root / "small")
     (root / "small" / "oom1").touch()
     process, began = start(*arguments(run), env=env), time.monotonic()
@@ -169,7 +169,7 @@ def test_out_of_memory_halves_the_budget_once_and_a_resume_knows(root: Path) -> 
 
 
 @pytest.mark.all
-def test_without_restarts_a_dead_rank_ends_the_run_by_name(root: Path) -> None:
+def test_without_restarts_a_dead_rank_ends_the_run_and_is_named(root: Path) -> None:
     env = environment(root / "strict")
     (root / "strict" / "die").write_text("0")
     done = quorum(*arguments(root / "none", "learner.max_restarts=0"), env=env)

@@ -28,7 +28,7 @@ def test_a_run_improves_the_tiny_model_without_labels(main_run: MainRun) -> None
     assert result["majority_after"] >= result["majority_before"] - 0.03
 
 
-def test_a_run_leaves_what_the_docs_promise(main_run: MainRun) -> None:
+def test_run_writes_the_documented_files(main_run: MainRun) -> None:
     run = main_run.path
     for name in ("config.yaml", "run.json", "metrics.jsonl", "ledger.jsonl", "report.html", "model/config.json"):
         assert (run / name).is_file(), name
@@ -46,7 +46,7 @@ def test_sampler_and_learner_agree_on_every_step(main_run: MainRun) -> None:
     assert all(row["sync/num_checked_tensors"] > 0 for row in rows), "checksums compared on both samplers each step"
 
 
-def test_the_timeline_shows_every_group_of_its_step_on_the_sampler_that_drew_it(main_run: MainRun) -> None:
+def test_timeline_shows_each_group_on_the_sampler_that_generated_it(main_run: MainRun) -> None:
     run = main_run.path
     files = sorted((run / "trace").iterdir())
     assert [file.name.split(".")[0] for file in files] == ["step-000000", "step-000003", "step-000006"]
@@ -61,7 +61,7 @@ def test_the_timeline_shows_every_group_of_its_step_on_the_sampler_that_drew_it(
     assert len({event["pid"] for event in events}) == 3, "driver and learner, two samplers"
 
 
-def test_a_sink_gets_every_step_and_top_shows_how_the_run_ended(main_run: MainRun) -> None:
+def test_tracker_gets_every_step_and_top_shows_how_the_run_ended(main_run: MainRun) -> None:
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     events = EventAccumulator(str(main_run.events / main_run.path.name)).Reload()

@@ -48,7 +48,7 @@ def test_a_groups_prompt_is_prefilled_once(warm: WarmEngine) -> None:
 
 
 @pytest.mark.parametrize("num_tokens", [1, 2, BLOCK - 1, BLOCK, BLOCK + 1, BLOCK + 2, 3 * BLOCK + 7])
-def test_completions_that_share_a_prompt_are_those_that_each_would_be_alone(warm: WarmEngine, num_tokens: int) -> None:
+def test_completions_with_a_shared_prompt_equal_those_generated_alone(warm: WarmEngine, num_tokens: int) -> None:
     one = request(100 + num_tokens, prompt_tokens=num_tokens, k=8, tokens=12)
     together, num_prefilled = warm.run(warm.engine.generate(one, 0))
     assert num_tokens <= num_prefilled <= num_tokens + 7 * BLOCK
@@ -61,7 +61,7 @@ def test_completions_that_share_a_prompt_are_those_that_each_would_be_alone(warm
             assert mine.rollout_logprobs.tobytes() == alone.rollout_logprobs.tobytes()
 
 
-def test_a_group_shows_its_tokens_while_it_runs_and_leaves_nothing_when_it_is_abandoned(warm: WarmEngine) -> None:
+def test_running_group_reports_its_tokens_and_an_aborted_one_is_cleaned_up(warm: WarmEngine) -> None:
     one = request(43, k=64, tokens=279)
 
     async def abandoned() -> None:
@@ -92,7 +92,7 @@ def test_the_end_of_text_token_is_kept_and_a_stop_string_is_not(warm: WarmEngine
     assert cut.finish_reason == "stop" and mark not in cut.text and len(cut.token_ids) < len(whole.token_ids)
 
 
-def test_a_token_that_the_prompt_names_ends_a_completion_and_is_trained_on(warm: WarmEngine) -> None:
+def test_stop_token_of_the_prompt_ends_a_completion_and_is_trained_on(warm: WarmEngine) -> None:
     """This is how an end-of-turn token works if the model's files do not list it."""
     one = request(52, k=8, tokens=20)
     whole = next(completion for completion in draw(warm, one).completions if len(completion.token_ids) > 3)

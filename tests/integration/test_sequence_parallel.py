@@ -26,7 +26,7 @@ WITH_CRITIC = {"algorithm": {"name": "ppo"}, "kl": {"coefficient": 0.1}}
         *others((2, 2, 0, WITH_KL), (2, 2, 3, WITH_CRITIC), (4, 4, 1, WITH_KL)),
     ],
 )
-def test_ranks_that_share_sequences_equal_one(model, trained, num_ranks, size, zero_stage, section):
+def test_sequence_parallel_ranks_match_a_single_rank(model, trained, num_ranks, size, zero_stage, section):
     """Four ranks form two groups of two, or one group of four in which each of the two KV heads serves two ranks."""
     layout = {"num_ranks": num_ranks, "zero_stage": zero_stage, "sequence_parallel_size": size}
     weights, sums = trained(3, **layout, **section, gradient_checkpointing=zero_stage > 1)

@@ -65,7 +65,7 @@ def test_a_checkpoint_that_grows_is_waited_for(ray: Any, tmp_path: Path) -> None
     group.kill()
 
 
-def test_a_disk_that_takes_nothing_more_ends_the_run_and_not_the_learner_alone(ray: Any, tmp_path: Path) -> None:
+def test_stalled_disk_ends_the_run_instead_of_restarting_the_learner(ray: Any, tmp_path: Path) -> None:
     group = group_of(ray, tmp_path, num_bytes=1, hangs=True)
     with pytest.raises(StorageError, match="deadlines.save_seconds"):
         group.save(str(tmp_path), {})

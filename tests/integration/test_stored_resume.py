@@ -32,7 +32,7 @@ def resumed(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, A
     return run, expected, tell_all(process)
 
 
-def test_its_next_step_is_the_one_that_it_would_have_made(resumed: tuple[Path, dict[str, Any], Finished]) -> None:
+def test_resumed_old_run_takes_the_expected_next_step(resumed: tuple[Path, dict[str, Any], Finished]) -> None:
     run, expected, _ = resumed
     assert [[row.group_id, row.step, row.prompt_id] for row in read_ledger(run)[:8]] == [
         [group_id, step, prompt_id] for group_id, step, _, _, prompt_id, _ in expected["ledger"][:8]
@@ -42,16 +42,14 @@ def test_its_next_step_is_the_one_that_it_would_have_made(resumed: tuple[Path, d
     assert {name: made[name] for name in wanted} == pytest.approx(wanted, rel=1e-4)
 
 
-def test_everyone_told_to_end_leaves_a_checkpoint(resumed: tuple[Path, dict[str, Any], Finished]) -> None:
+def test_sigterm_to_all_processes_leaves_a_checkpoint(resumed: tuple[Path, dict[str, Any], Finished]) -> None:
     run, _, ended = resumed
     assert "--resume" in ended.output and read_info(run).state == "interrupted"
     assert max(checkpoint_steps(run)) > 3, "where the stored run ended"
 
 
 @pytest.mark.all
-def test_a_learner_that_goes_on_from_a_copy_ends_with_the_weights_of_an_undisturbed_run(
-    undisturbed: Path, tmp_path: Path
-) -> None:
+def test_resume_from_a_remote_copy_gives_the_weights_of_a_fault_free_run(undisturbed: Path, tmp_path: Path) -> None:
     run, back, url = tmp_path / "run", tmp_path / "back", f"file://{tmp_path / 'store'}"
     process, began = start(*plain_arguments(run, f"run.copy_to={url}")), time.monotonic()
     while not (tmp_path / "store" / "checkpoints" / "latest").exists():

@@ -73,7 +73,7 @@ def learner_state(checkpoint: Path) -> dict[str, object]:
     return {keystr(at): one.numpy().tobytes() if isinstance(one, torch.Tensor) else one for at, one in leaves}
 
 
-def test_rollout_only_votes_and_pays_but_trains_nothing(runs: dict[str, Finished], root: Path) -> None:
+def test_rollout_only_votes_and_rewards_but_does_not_train(runs: dict[str, Finished], root: Path) -> None:
     rolled = root / "rolled"
     rows = read_ledger(rolled)
     assert len(rows) == 2 * PROMPTS and all(row.versions == (0,) for row in rows)
@@ -89,9 +89,7 @@ def test_rollout_only_votes_and_pays_but_trains_nothing(runs: dict[str, Finished
     assert "Nothing was learned" in " ".join(runs["rolled"].output.split())
 
 
-def test_rollout_and_training_done_apart_equal_one_step_of_an_ordinary_run(
-    runs: dict[str, Finished], root: Path
-) -> None:
+def test_separate_rollout_and_training_equal_one_step_of_an_ordinary_run(runs: dict[str, Finished], root: Path) -> None:
     ordinary = [row for row in read_ledger(root / "ordinary") if row.step == 0]
     rolled = [row for row in read_ledger(root / "rolled") if row.step == 0]
     assert [replace(row, end_state=EndState.TRAINED) if row.reward_hash else row for row in rolled] == ordinary

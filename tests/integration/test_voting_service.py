@@ -74,7 +74,7 @@ def test_groups_are_tallied_resolved_and_rewarded_across_replicas() -> None:
         service.tally(refs[0])
 
 
-def test_a_replicas_death_loses_nothing_and_its_processes_end_with_it() -> None:
+def test_dead_worker_loses_no_group_and_leaves_no_process() -> None:
     told, service = Told(), start(section(num_replicas=2))
     try:
         before = service.pids
@@ -91,7 +91,7 @@ def test_a_replicas_death_loses_nothing_and_its_processes_end_with_it() -> None:
         service.stop(timeout=10)
 
 
-def test_a_group_that_kills_one_replica_after_the_other_ends_by_name(tmp_path: Path, monkeypatch: Any) -> None:
+def test_group_that_repeatedly_kills_workers_fails_and_is_named(tmp_path: Path, monkeypatch: Any) -> None:
     (tmp_path / "deadly_extractor.py").write_text(
         "import os\n"
         "from quorum.registry import Options\n"
@@ -116,7 +116,7 @@ def test_a_group_that_kills_one_replica_after_the_other_ends_by_name(tmp_path: P
         service.stop(timeout=10)
 
 
-def test_many_groups_with_answers_that_hang_take_long_and_end_well() -> None:
+def test_many_groups_with_hanging_answers_finish_without_a_timeout() -> None:
     """The groups are interleaved, so even the first finishes late. Each finished job counts as progress."""
     chosen = VotingSection(
         extractor=Plugin(name="regex", options={"pattern": CATASTROPHE[0], "group": 0}),
@@ -133,7 +133,7 @@ def test_many_groups_with_answers_that_hang_take_long_and_end_well() -> None:
         service.stop(timeout=10)
 
 
-def test_more_groups_than_a_replica_may_hold_wait_in_the_driver_and_a_replica_is_added(monkeypatch: Any) -> None:
+def test_excess_groups_queue_in_the_driver_and_a_worker_is_added(monkeypatch: Any) -> None:
     monkeypatch.setattr("quorum.voting.service.GROW_SECONDS", 0.5)
     chosen = VotingSection(
         extractor=Plugin(name="regex", options={"pattern": CATASTROPHE[0], "group": 0}),
@@ -152,7 +152,7 @@ def test_more_groups_than_a_replica_may_hold_wait_in_the_driver_and_a_replica_is
         service.stop(timeout=10)
 
 
-def test_replicas_that_cannot_be_placed_are_named_and_none_is_left() -> None:
+def test_unschedulable_workers_are_reported_and_cleaned_up() -> None:
     import ray
 
     deadlines = DEADLINES.model_copy(update={"start_seconds": 2})

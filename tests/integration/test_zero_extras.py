@@ -32,7 +32,7 @@ def test_offloading_changes_where_state_lives_not_what_is_learned(model, trained
 
 
 @pytest.mark.parametrize(("zero_stage", "is_tied"), [(2, True), (3, False), *others((1, True), (3, True))])
-def test_logits_in_parts_teach_the_same_as_all_at_once(tmp_path, zero_stage, is_tied):
+def test_chunked_logits_give_the_same_update_as_unchunked_logits(tmp_path, zero_stage, is_tied):
     model = make_model(tmp_path / "model", is_tied=is_tied)
     found = {}
     for name, kind, stage in (("whole", Rank, 0), ("parts", ChunkingRank, zero_stage)):
@@ -44,7 +44,7 @@ def test_logits_in_parts_teach_the_same_as_all_at_once(tmp_path, zero_stage, is_
 
 
 @pytest.mark.parametrize("lora", [{}, *others({"rank": 8})])
-def test_weights_on_their_way_take_no_more_than_two_buckets_and_the_largest_weight(tmp_path, lora):
+def test_weight_sync_needs_at_most_two_buckets_plus_the_largest_weight(tmp_path, lora):
     """This uses ZeRO-3 and 13 MB of float32 weights, the largest 0.8 MB. The buckets have the samplers' dtype."""
     model = make_model(tmp_path / "model", hidden_size=256, num_hidden_layers=4)
     with Ranks(make_config(model, zero_stage=3, lora=lora), MeasuringRank) as ranks:

@@ -88,7 +88,7 @@ def ran(here: Path) -> list[str]:
     return (here / "ran").read_text().split()
 
 
-def test_bounds_decide_the_exit_code_and_what_ended_is_not_run_again(
+def test_bounds_decide_the_exit_code_and_finished_stages_are_not_repeated(
     tmp_path: Path, check: Check, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert check("fast", "wide") == 0
@@ -110,7 +110,7 @@ def test_bounds_decide_the_exit_code_and_what_ended_is_not_run_again(
     assert ran(tmp_path) == ["fast", "slow", "fail", "fail"]
 
 
-def test_a_killed_check_takes_its_stage_along(tmp_path: Path, check: Check) -> None:
+def test_killing_the_check_kills_its_running_stage(tmp_path: Path, check: Check) -> None:
     first = subprocess.Popen([sys.executable, "-c", "import fake_check; fake_check.main(200.0, '--only', 'hang')"])
     end = time.monotonic() + WAIT_SECONDS
     while not (tmp_path / "pids").exists():
@@ -122,16 +122,14 @@ def test_a_killed_check_takes_its_stage_along(tmp_path: Path, check: Check) -> N
     assert not (tmp_path / "r.json").exists()
 
 
-def test_a_stage_ends_at_its_limit_and_one_that_the_budget_cuts_is_not_written_down(
-    tmp_path: Path, check: Check
-) -> None:
+def test_stage_times_out_and_is_not_recorded_if_the_budget_interrupts_it(tmp_path: Path, check: Check) -> None:
     assert check("hang", "--budget=2", limit=3.0) == 75
     assert not (tmp_path / "r.json").exists()
     assert check("hang", limit=3.0) == 5
     assert stages(tmp_path)["hang"]["outcome"] == "timed out"
 
 
-def test_another_file_is_not_written_over(tmp_path: Path, check: Check) -> None:
+def test_unrelated_file_is_not_overwritten(tmp_path: Path, check: Check) -> None:
     (tmp_path / "r.json").write_text("[1]")
     with pytest.raises(DataError, match="r.json"):
         check("fast")
@@ -144,7 +142,7 @@ def test_without_a_gpu_the_check_ends_with_4() -> None:
     assert subprocess.run(words, env=env, timeout=60).returncode == 4
 
 
-def test_the_codes_hash_changes_with_a_file_and_not_with_its_time(tmp_path: Path) -> None:
+def test_code_hash_depends_on_content_and_not_on_modification_time(tmp_path: Path) -> None:
     (tmp_path / "learner").mkdir()
     source = tmp_path / "learner" / "a.py"
     source.write_text("x = 1\n")
@@ -155,7 +153,7 @@ def test_the_codes_hash_changes_with_a_file_and_not_with_its_time(tmp_path: Path
     assert code_hash(tmp_path) != first
 
 
-def test_a_stage_says_what_the_machine_lacks_and_a_bound_needs_its_figure() -> None:
+def test_stage_reports_missing_hardware_and_a_missing_figure_fails_its_bound() -> None:
     stage = Stage("", lambda *_: {}, min_gpu_gib=70, has_cpu_form=False)
     assert stage.obstacle("cuda", [{"memory": "40960 MiB"}]) == "needs 70 GiB of GPU memory, this GPU has 40"
     assert stage.obstacle("cuda", [{"memory": "81559 MiB"}]) == ""
@@ -164,7 +162,7 @@ def test_a_stage_says_what_the_machine_lacks_and_a_bound_needs_its_figure() -> N
     assert not is_met("mfu >= 0.4", {})
 
 
-def test_an_updates_operations_are_counted_by_hand() -> None:
+def test_update_flops_match_a_worked_example() -> None:
     pytest.importorskip("transformers")
     shape = make_shape("tiny", model_sizes(8, 16, 2, 2, 1, 10, model_type="llama", tie_word_embeddings=True))
     # The parameters: the q, k, v and o projections, three MLP matrices, two layer norms and the final norm.

@@ -30,7 +30,7 @@ def test_running_out_of_memory_names_rank_and_step(error: Exception) -> None:
     assert "\n" not in str(caught.value)
 
 
-def test_a_real_refusal_of_the_host_allocator_is_recognised() -> None:
+def test_host_allocation_failure_is_recognized() -> None:
     with pytest.raises(LearnerOutOfMemory, match="rank 0"):
         with out_of_memory_named(0, "the update of step 0"):
             torch.empty(1 << 60, dtype=torch.uint8)
@@ -43,7 +43,7 @@ def test_another_error_passes_unchanged() -> None:
 
 
 @pytest.mark.parametrize(("available", "times"), [(30, 0), (20, 1)])
-def test_what_is_kept_for_the_next_step_is_given_back_where_memory_is_short(monkeypatch, available, times):
+def test_freed_memory_is_returned_to_the_system_when_memory_is_low(monkeypatch, available, times):
     calls = []
     monkeypatch.setattr("quorum.learner.devices.trim_heap", lambda: calls.append(0))
     monkeypatch.setattr("quorum.learner.devices.memory_bytes", lambda: (100, available))

@@ -27,7 +27,7 @@ def test_releasing_gpu_memory_empties_the_cache_and_offloads_only_on_request(mon
     assert bytes_at_empty_cache == [0 if offload else 16]
 
 
-def test_a_restored_step_count_lies_where_the_fused_optimizer_reads_it(monkeypatch):
+def test_restored_step_count_is_on_the_device_of_the_fused_optimizer(monkeypatch):
     engine = ZeroEngine.__new__(ZeroEngine)
     engine._engine = SimpleNamespace(module=torch.nn.Linear(2, 1, bias=False))
     states = [{"exp_avg": torch.zeros(2, device="meta")}, {"exp_avg": torch.zeros(2)}]
@@ -51,19 +51,19 @@ def settings_on_a_gpu(*, colocate: bool) -> RankSettings:
         (True, {}, {"PYTORCH_CUDA_ALLOC_CONF": EXACT_PINNED}),
     ],
 )
-def test_memory_grows_in_place_unless_samplers_map_it_or_the_user_says_otherwise(monkeypatch, colocate, own, expected):
+def test_expandable_segments_are_used_unless_colocated_or_configured_by_the_user(monkeypatch, colocate, own, expected):
     environ = dict(own)
     monkeypatch.setattr("quorum.learner.rank.os.environ", environ)
     Rank(settings_on_a_gpu(colocate=colocate))
     assert {name: value for name, value in environ.items() if "ALLOC_CONF" in name} == expected
 
 
-def test_gradients_travel_in_float32_and_no_timer_waits_for_the_device():
+def test_gradients_are_reduced_in_float32_and_timers_are_off():
     config = deepspeed_config(settings_on_a_gpu(colocate=False).config.learner, "cuda")
     assert config["communication_data_type"] == "fp32" and not config["timers"]["throughput"]["enabled"]
 
 
-def test_the_users_deepspeed_settings_lie_over_ours():
+def test_user_deepspeed_settings_override_the_defaults():
     options = {"zero_optimization": {"overlap_comm": False, "zero_hpz_partition_size": 8}, "zero_allow_untested": True}
     config = deepspeed_config(LearnerSection(zero_stage=3, num_ranks=2, deepspeed=options), "cuda")
     assert config["zero_optimization"]["stage"] == 3 and config["zero_allow_untested"]

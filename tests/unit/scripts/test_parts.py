@@ -12,7 +12,7 @@ from scripts import test_all as runner
 from tests.source_rules import ROOT
 
 
-def test_every_file_with_such_a_test_is_in_one_part() -> None:
+def test_every_file_with_slow_tests_is_in_one_part() -> None:
     named = [word for part in runner.parts() for word in part.arguments if word.startswith("tests/")]
     texts = {path: path.read_text(encoding="utf-8") for path in (ROOT / "tests").rglob("test_*.py")}
     marked = [path for path, text in texts.items() if "mark.all" in text or "*others(" in text]
@@ -27,7 +27,7 @@ def test_a_part_is_chosen_by_its_name_or_else_by_a_word() -> None:
     assert runner.choose(parts, []) == parts
 
 
-def test_what_passed_is_not_run_again_and_what_failed_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_failed_parts_are_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ran, broken = [], {"b"}
     monkeypatch.setattr(runner, "FOLDER", tmp_path / "kept")
     monkeypatch.setattr(runner, "parts", lambda: [runner.Part(name, ()) for name in "abc"])

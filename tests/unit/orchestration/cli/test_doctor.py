@@ -18,7 +18,7 @@ from tests.builders import make_completion, make_group
 from tests.own_gpu import own_gpu
 
 
-def test_every_check_has_a_verdict_and_what_is_wrong_has_a_fix() -> None:
+def test_every_check_has_a_detail_and_every_failure_has_a_fix() -> None:
     checks = list(machine.check_machine())
     assert len({check.name for check in checks}) == len(checks) >= 15
     for check in checks:
@@ -26,7 +26,7 @@ def test_every_check_has_a_verdict_and_what_is_wrong_has_a_fix() -> None:
         assert (check.status == "ok") or check.fix, check.name
 
 
-def test_a_complete_machine_is_ready_and_an_incomplete_one_is_told_the_fix(capsys: pytest.CaptureFixture[str]) -> None:
+def test_report_says_ready_or_prints_the_fixes(capsys: pytest.CaptureFixture[str]) -> None:
     assert report([Check("torch", "ok", "2.13")])
     assert "Ready" in capsys.readouterr().out
     assert not report([Check("torch", "missing", "none", "make setup"), Check("disk", "warn", "1 GiB", "free some")])
@@ -34,7 +34,7 @@ def test_a_complete_machine_is_ready_and_an_incomplete_one_is_told_the_fix(capsy
     assert "MISSING" in text and "fix: make setup" in text and "missing: 1, warnings: 1" in text
 
 
-def test_a_cluster_that_is_not_there_is_missing_within_the_deadline() -> None:
+def test_unreachable_cluster_is_reported_within_the_timeout() -> None:
     check = machine.check_cluster("127.0.0.1:1", seconds=0.2)
     assert check.status == "missing" and "127.0.0.1:1 did not answer in 0.2 s" in check.detail and check.fix
 
@@ -115,7 +115,7 @@ def test_driver_and_gpu_must_be_new_enough_for_the_cuda_that_torch_was_built_for
     assert [check.name for check in machine.missing(machine.check_driver(torch))] == lacking
 
 
-def test_a_gpu_takes_a_compiler_and_pythons_headers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_runs_need_a_compiler_and_python_headers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("CC", raising=False)
     own_gpu(tmp_path / "bin", monkeypatch, path="")
     monkeypatch.setattr(sysconfig, "get_path", lambda *_: str(tmp_path))
@@ -128,7 +128,7 @@ def test_a_gpu_takes_a_compiler_and_pythons_headers(tmp_path: Path, monkeypatch:
     assert machine.check_compiler("cuda").status == "ok"
 
 
-def test_a_stack_for_cpus_beside_a_gpu_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cpu_only_torch_on_a_gpu_machine_gives_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     own_gpu(tmp_path, monkeypatch, driver="550.54.15", torch="2.13.0+cpu")
     assert machine.device_here() == "cpu"
     check = machine.check_devices()
@@ -145,7 +145,7 @@ def test_determinism_requests_are_always_the_same_and_fit() -> None:
         assert one.sampling.num_completions == COMPLETIONS_PER_PROMPT
 
 
-def test_the_verdict_counts_tokens_and_logprob_bits_apart() -> None:
+def test_verdict_counts_token_and_logprob_differences_separately() -> None:
     alone = [make_group([make_completion(0, [1, 2]), make_completion(1, [3])], group_id=7)]
     same = [make_group([make_completion(0, [1, 2]), make_completion(1, [3])], group_id=7)]
     last_bit = float(np.nextafter(np.float32(-1.0), np.float32(0)))
@@ -160,7 +160,7 @@ def test_the_verdict_counts_tokens_and_logprob_bits_apart() -> None:
     )
 
 
-def test_the_job_server_s_address_is_no_cluster_and_the_fix_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_server_address_is_rejected_with_a_fix(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAY_ADDRESS", "http://127.0.0.1:8265")
     with pytest.raises(ResourceError, match="RAY_ADDRESS"):
         nodes_at("auto")

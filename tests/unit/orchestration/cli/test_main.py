@@ -79,7 +79,7 @@ def test_a_mistyped_command_names_the_right_one(capsys: pytest.CaptureFixture[st
         ("--resume_from_checkpoint", "--resume RUN"),
     ],
 )
-def test_a_setting_typed_as_an_option_is_answered_with_how_it_is_written(typed, written, capsys) -> None:
+def test_setting_passed_as_an_option_shows_the_correct_syntax(typed, written, capsys) -> None:
     with pytest.raises(SystemExit) as ended:
         run(["train", "demo", typed, "3"])
     assert ended.value.code == 2 and f"write {written}" in capsys.readouterr().err
@@ -98,7 +98,7 @@ def test_the_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
     assert re.fullmatch(r"quorum \d+\.\d+\.\d+\n", capsys.readouterr().out)
 
 
-def test_output_that_nobody_reads_any_more_is_no_error() -> None:
+def test_closed_output_pipe_is_not_an_error() -> None:
     reading, writing = os.pipe()
     os.close(reading)
     words = [sys.executable, "-m", "quorum", "experiment", "--list"]
@@ -107,7 +107,7 @@ def test_output_that_nobody_reads_any_more_is_no_error() -> None:
     assert (done.returncode, done.stderr) == (128 + signal.SIGPIPE, b"")
 
 
-def test_an_error_is_told_on_a_full_disk(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_is_reported_on_a_full_disk(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     class Full(io.StringIO):
         def flush(self) -> None:
             raise OSError(errno.ENOSPC, "No space left on device")

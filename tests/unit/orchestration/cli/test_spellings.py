@@ -51,7 +51,7 @@ def test_completions_per_prompt_by_both_names(monkeypatch: pytest.MonkeyPatch, o
 
 
 @pytest.mark.parametrize("words", [["learner.loss=gspo"], ["--set", "learner.loss=gspo"]])
-def test_replay_takes_settings_like_others(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, words: list[str]) -> None:
+def test_replay_accepts_setting_overrides(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, words: list[str]) -> None:
     seen = []
 
     def stop(_: Path, overrides: list[str]) -> None:

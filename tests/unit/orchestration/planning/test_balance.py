@@ -39,7 +39,7 @@ def make_config(rollout: dict[str, Any] | None = None, **learner: Any) -> RunCon
     return run_config(rollout=rollout or {}, learner=learner)
 
 
-def test_a_strict_step_is_the_sum_and_an_overlapped_one_the_slower_side() -> None:
+def test_step_time_is_the_sum_if_synchronous_and_the_maximum_if_asynchronous() -> None:
     strict = expected_step(make_config({"num_samplers": 2}, num_ranks=4), RATES, 1.0)
     overlapped = expected_step(make_config({"num_samplers": 2, "max_off_policy_steps": 1}, num_ranks=4), RATES, 1.0)
     assert (strict.rollout_seconds, strict.learn_seconds) == (12.8, 12.8)
@@ -61,7 +61,7 @@ def test_the_best_split_balances_both_sides_and_gives_ranks_the_memory_that_they
     assert best(1e9) is None
 
 
-def test_a_samplers_rate_is_that_of_its_busy_seconds() -> None:
+def test_sampler_rate_excludes_idle_time() -> None:
     row = {
         "rollout/tokens_per_second": 300.0,
         "rollout/num_samplers": 2.0,
@@ -73,7 +73,7 @@ def test_a_samplers_rate_is_that_of_its_busy_seconds() -> None:
     assert busy_rate(row, overlaps=True) == 300.0  # 6,000
 
 
-def test_of_a_mixture_the_experts_that_a_token_is_sent_to_compute_and_each_is_published_by_itself() -> None:
+def test_moe_counts_only_routed_experts_as_active_and_sends_each_expert_separately() -> None:
     sizes = {"model_type": "qwen3_moe", "hidden_size": 64, "moe_intermediate_size": 32, "num_hidden_layers": 2}
     sizes |= {"vocab_size": 512, "num_experts": 16}
     few, all_of_them = (make_shape("mixture", sizes | {"num_experts_per_tok": used}) for used in (4, 16))
@@ -96,7 +96,7 @@ def test_a_cost_that_grows_with_the_samplers_is_fitted_from_a_benchmarks_output(
         fit_of_file(path)
 
 
-def test_what_does_not_grow_with_the_gpus_takes_a_larger_share_of_a_larger_run(monkeypatch) -> None:
+def test_shared_resources_take_a_larger_fraction_of_the_step_in_larger_runs(monkeypatch) -> None:
     monkeypatch.setattr("quorum.orchestration.planning.scale_study.MODELS", {"1.5B": 1})
     cells = [[cell.strip() for cell in line.split("|")[1:-1]] for line in study().splitlines() if "1.5B" in line]
     shares, seconds = [int(row[7].rstrip("%")) for row in cells], [float(row[4]) for row in cells]
@@ -123,7 +123,7 @@ def test_bfloat16_units_are_read_from_the_processors_flags(description: str, has
     assert has_bfloat16_units(description) == has_units
 
 
-def test_samplers_that_would_emulate_bfloat16_are_told_of() -> None:
+def test_emulated_bfloat16_in_samplers_gives_a_warning() -> None:
     config = load_config("demo", ["rollout.dtype=bfloat16"])
     [note] = dtype_notes(config, "cpu", has_units=False)
     assert "rollout.dtype=float32" in note
@@ -149,13 +149,13 @@ def types_of(config: RunConfig) -> tuple[str, str]:
         ({"learner": {"precision": "bfloat16"}}, False, ("float32", "bfloat16")),
     ],
 )
-def test_types_left_open_are_those_that_the_processor_is_fast_with(monkeypatch, given, has_units, expected) -> None:
+def test_unset_dtypes_default_to_the_fastest_for_the_cpu(monkeypatch, given, has_units, expected) -> None:
     monkeypatch.setattr("quorum.orchestration.planning.left_open.has_bfloat16_units", lambda: has_units)
     config = run_config(cluster={"device": "cpu"}, **given)
     assert types_of(settled(config)) == expected
 
 
-def test_a_run_keeps_the_types_that_it_began_with() -> None:
+def test_resumed_run_keeps_its_dtypes() -> None:
     config, run = run_config(), run_config(rollout={"dtype": "float16"}, learner={"precision": "float32"})
     assert types_of(settled_as(config, run)) == ("float16", "float32")
     assert settled_as(run, config) == run
@@ -167,7 +167,7 @@ def sizes_of(config: RunConfig) -> tuple[int, int, int, float]:
     return *sizes, config.learner.learning_rate
 
 
-def test_steps_on_cpus_are_small_unless_they_are_told_otherwise(monkeypatch) -> None:
+def test_cpu_steps_are_small_by_default(monkeypatch) -> None:
     monkeypatch.setattr(*NO_PROCESSORS)
     small, large = (8, 8, 256, 5e-6), (16, 16, 1024, 1e-6)
     on_cpus = {"cluster": {"device": "cpu"}}
@@ -211,7 +211,7 @@ OVERLAP = ["rollout.max_off_policy_steps=1", "learner.importance.mode=truncate"]
         (8, ["rollout.fleet=[{num_samplers: 2}]"], (1, 1, False)),
     ],
 )
-def test_a_layout_left_open_is_made_for_the_gpus_that_are_there(gpus, given, expected) -> None:
+def test_unset_layout_is_chosen_for_the_available_gpus(gpus, given, expected) -> None:
     """An explicit layout is kept."""
     found = laid_out(load_config("srt", given), gpus)
     assert (found.rollout.num_samplers, found.learner.num_ranks, found.cluster.colocate) == expected
@@ -241,7 +241,7 @@ def test_settings_that_the_layout_contradicts_are_refused_once_it_is_known(monke
                 settled(load_config("srt", wanted))
 
 
-def test_a_teacher_has_gpus_of_its_own() -> None:
+def test_teacher_gets_dedicated_gpus() -> None:
     config = make_config({"max_off_policy_steps": 1})
     labels = {"name": "anchored", "options": {"num_samplers": 2}}
     taught = config.model_copy(update={"voting": config.voting.model_validate({"labels": labels})})

@@ -40,7 +40,7 @@ def make_config(rollout: dict[str, Any] | None = None, **learner: Any) -> RunCon
     return run_config(data={"max_prompt_tokens": 1024}, rollout=rollout, learner=learner)
 
 
-def test_parameters_are_counted_from_the_configuration_alone_tied_ones_once(tmp_path: Path) -> None:
+def test_parameters_are_counted_from_the_configuration_and_tied_ones_only_once(tmp_path: Path) -> None:
     counts = []
     for tied in (True, False):
         (tmp_path / "config.json").write_text(json.dumps(SIZES | {"tie_word_embeddings": tied}))
@@ -82,7 +82,7 @@ def with_remedy(config: RunConfig, words: str) -> RunConfig:
     return changed(config, values | ({prefix.rstrip("."): options} if options else {}))
 
 
-def test_a_sampler_without_room_is_told_to_take_more_workers(large: ModelShape) -> None:
+def test_sampler_that_does_not_fit_gets_a_larger_tensor_parallel_size_suggested(large: ModelShape) -> None:
     config, room = changed(make_config(), {"run.mode": "rollout_only"}), Hardware(gpus=8, gpu_bytes=20e9)
     words = refusal(config, large, room)
     assert words is not None and "per GPU for its KV cache" in words and "rollout.tensor_parallel_size=2" in words
@@ -98,7 +98,7 @@ def test_a_sampler_without_room_is_told_to_take_more_workers(large: ModelShape) 
         ({"num_ranks": 8, "gradient_checkpointing": True}, {"colocate": True}, 8, 45, "learner.zero_stage=3"),
     ],
 )
-def test_the_remedy_names_settings_that_make_all_fit(
+def test_suggested_settings_make_the_run_fit(
     large: ModelShape, learner: dict[str, Any], cluster: dict[str, Any], gpus: int, gigabytes: int, wanted: str
 ) -> None:
     config, room = make_config(**learner), Hardware(gpus=gpus, gpu_bytes=1e9 * gigabytes)
@@ -109,7 +109,7 @@ def test_the_remedy_names_settings_that_make_all_fit(
     assert refusal(after, large, room) is None and num_gpus(after) <= gpus
 
 
-def test_a_remedy_that_shares_gpus_has_a_rank_beside_every_worker(large: ModelShape) -> None:
+def test_colocated_suggestion_has_one_rank_per_sampler_worker(large: ModelShape) -> None:
     config, room = make_config(num_ranks=1), Hardware(gpus=16, gpu_bytes=24e9)
     words = refusal(config, large, room)
     assert words is not None
@@ -118,7 +118,7 @@ def test_a_remedy_that_shares_gpus_has_a_rank_beside_every_worker(large: ModelSh
     assert not after.cluster.colocate or workers == after.learner.num_ranks
 
 
-def test_what_no_setting_makes_fit_says_so(large: ModelShape) -> None:
+def test_error_says_when_no_setting_makes_the_run_fit(large: ModelShape) -> None:
     words = refusal(make_config(num_ranks=1, zero_stage=3), large, Hardware(gpus=64, gpu_bytes=1e9))
     assert words is not None and "No setting makes it fit" in words
 
@@ -175,7 +175,7 @@ def test_fp8_plan_counts_and_reports_the_learners_extra_pass(large: ModelShape, 
     assert (fp8_note(fp8, Planner(large, hardware, mean_tokens=3072)) is not None) == (learn_ratio > 1)
 
 
-def test_on_a_shared_gpu_what_stays_of_the_learner_counts_beside_the_sampler(large: ModelShape) -> None:
+def test_resident_learner_memory_counts_against_a_colocated_sampler(large: ModelShape) -> None:
     config = make_config(num_ranks=8, zero_stage=3, gradient_checkpointing=True)
 
     def told(gigabytes: int, share: float, colocate: bool = True) -> str | None:
@@ -189,7 +189,7 @@ def test_on_a_shared_gpu_what_stays_of_the_learner_counts_beside_the_sampler(lar
 
 
 @pytest.mark.parametrize(("labels", "is_kept"), [("ema_teacher", True), ("anchored", False), ("vote", False)])
-def test_a_teacher_that_follows_the_policy_is_the_learners(shape: ModelShape, labels: str, is_kept: bool) -> None:
+def test_moving_average_teacher_counts_as_learner_memory(shape: ModelShape, labels: str, is_kept: bool) -> None:
     config = make_config()
     taught = config.model_copy(update={"voting": config.voting.model_validate({"labels": labels})})
     parts = {part.name for part in learner_memory(taught, shape, load=LOAD, on_gpu=True).parts}

@@ -47,7 +47,7 @@ def free(monkeypatch: pytest.MonkeyPatch) -> dict[str, float]:
     return there
 
 
-def test_a_disk_for_some_is_told_of_and_what_lies_there_counts(tmp_path: Path, free: dict[str, float]) -> None:
+def test_low_disk_space_warns_and_existing_checkpoints_are_counted(tmp_path: Path, free: dict[str, float]) -> None:
     free["gb"] = 300
     [note] = check_room(config_of(tmp_path), model(SEVEN))
     assert "up to 5 checkpoints of about 106.4 GB each" in note and f"{tmp_path} has only 300.0 GB free" in note
@@ -56,7 +56,7 @@ def test_a_disk_for_some_is_told_of_and_what_lies_there_counts(tmp_path: Path, f
     assert check_room(config_of(tmp_path), model(SEVEN)) == []
 
 
-def test_a_disk_for_none_is_refused(tmp_path: Path, free: dict[str, float]) -> None:
+def test_disk_without_space_for_one_checkpoint_is_refused(tmp_path: Path, free: dict[str, float]) -> None:
     free["gb"] = 100
     with pytest.raises(ResourceError, match=r"100\.0 GB free, but one checkpoint of this model takes about 106\.4"):
         check_room(config_of(tmp_path), model(SEVEN))
@@ -77,7 +77,7 @@ def test_more_samplers_than_the_memory_can_hold_are_refused(tmp_path: Path, monk
         check_memory(many, make_plan(many), model(1_000_000), 100)
 
 
-def test_a_run_of_half_a_billion_parameters_takes_what_it_was_seen_to_take(tmp_path: Path) -> None:
+def test_estimate_for_half_a_billion_parameters_matches_a_measurement(tmp_path: Path) -> None:
     pytest.importorskip("transformers")
     rollout = {"dtype": "float32", "prompts_per_step": 2, "completions_per_prompt": 4, "max_completion_tokens": 48}
     config = config_of(tmp_path, rollout=rollout, learner={"precision": "float32"}, cluster={"device": "cpu"})
