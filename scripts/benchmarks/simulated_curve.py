@@ -64,7 +64,7 @@ def _overrides(root: Path, address: str) -> list[str]:
         f"rollout.prompts_per_step={PROMPTS}",
         f"rollout.completions_per_prompt={COMPLETIONS}",
         f"rollout.max_completion_tokens={len(ANSWER) + 1}",
-        f"rollout.dispatch.max_completions_per_sampler={COMPLETIONS}",
+        f"rollout.dispatch.max_completions_per_sampler={2 * COMPLETIONS}",  # A queued group hides the call latency.
         "voting.equivalence=exact",
     ]
 
