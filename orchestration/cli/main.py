@@ -46,7 +46,7 @@ COMMANDS = {
     "trust": ("runs:trust", "Approve the code and downloads that someone else's run uses."),
     "inspect": ("runs:inspect", "Browse a run's rollouts in a local web page."),
     "plan": ("plan:plan", "Estimate a run's memory, GPU split and cost before it starts."),
-    "bench": ("bench:bench", "Measure the speed of your run or of Quorum's components."),
+    "bench": ("bench:bench", "Measure the throughput of your configuration, or of one component."),
     "install": ("install:install", "Install the pinned vLLM, DeepSpeed, Ray and their dependencies."),
     "doctor": ("doctor:doctor", "Check this machine and show how to fix what is missing."),
 }
