@@ -1,4 +1,4 @@
-"""Writes docs/reference/settings.md from the configuration's own types, defaults and descriptions."""
+"""Generates docs/reference/settings.md from the configuration's types, defaults and descriptions."""
 
 from __future__ import annotations
 
@@ -23,24 +23,25 @@ from quorum.registry import Registry  # noqa: E402
 PAGE = ROOT / "docs/reference/settings.md"
 TOP = """# Settings
 
-Every key of a configuration file, by its dotted name: `learner.learning_rate=1e-6` on the command line is
-`learner: {learning_rate: 1e-6}` in a file. `quorum train CONFIG --dry-run` shows what a run would have.
+This page lists every setting by its dotted name. `learner.learning_rate=1e-6` on the command line is the same as
+`learner: {learning_rate: 1e-6}` in a YAML file. `quorum train CONFIG --dry-run` prints the values that a run would use.
 
-A setting that takes a plug-in is a name, `rule: soft`, or a name and options,
-`rule: {name: soft, options: {weight: mean_logprob}}`; [plugins.md](plugins.md) says how to add one. A setting that may
-change from step to step is a number or `{start, end, steps, begin, shape}`: from `start` to `end` within so many
-`steps` from step `begin` on, `shape` linear or cosine.
+A setting that selects a plug-in takes either a name, as in `rule: soft`, or a name with options, as in
+`rule: {name: soft, options: {weight: mean_logprob}}`. You can also [write your own](../how-to/write-plugins.md).
 
-This page is written by `python scripts/settings_page.py`.
+A setting that can change during a run takes either a number or a schedule, `{start, end, steps, begin, shape}`. The
+value moves from `start` to `end` over `steps` steps, beginning at step `begin`. The `shape` is linear or cosine.
+
+`python scripts/settings_page.py` generates this page. Some settings also have an [alias](upgrading.md#setting-aliases).
 """
 FOR_TESTS = ("fake",)
 """Plug-ins whose options only tests need."""
 SAME_AS = {"voting.labels": "guard.safe_labels"}
-"""Fields that share a registry: the first has its table."""
+"""Pairs of settings that share a registry. Only the first setting of a pair gets the table of options."""
 
 
 def page() -> str:
-    """The whole page."""
+    """Return the text of the page."""
     plugins = registries()
     parts = [TOP]
     for name, field in RunConfig.model_fields.items():
@@ -53,7 +54,7 @@ def page() -> str:
 
 
 def _settings(section: type[BaseModel], prefix: str) -> Iterator[tuple[str, str, str]]:
-    """(name, default, meaning) of a section's fields, those of sections within it under their dotted names."""
+    """Yield the dotted name, default and description of each field in a section and its subsections."""
     for name, field in section.model_fields.items():
         inner = _model_of(field)
         if inner in (None, Plugin, Ramp):
@@ -70,10 +71,10 @@ def _settings(section: type[BaseModel], prefix: str) -> Iterator[tuple[str, str,
 
 
 def _plugins(key: str, registry: Registry) -> str:
-    """What `key` can name, and the options of each."""
+    """Return the plug-ins that the setting `key` accepts, with tables of their options."""
     same = next((first for first, one in SAME_AS.items() if key == one), None)
     if same:
-        return f"\n`{key}` takes what `{same}` takes.\n"
+        return f"\n`{key}` accepts the same values as `{same}`.\n"
     text = f"\n`{key}` is one of {_listed(registry)}.\n"
     alike: dict[tuple[str, ...], dict[str, type[BaseModel]]] = {}
     for name, entry in registry.items():
@@ -100,14 +101,14 @@ def _listed(names: Iterable[str]) -> str:
 
 
 def _table(first: str, rows: Any) -> str:
-    lines = [f"| {first} | default | what it is |", "|---|---|---|"]
+    lines = [f"| {first} | default | description |", "|---|---|---|"]
     lines += [f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in row)} |" for row in rows]
     return "\n".join(lines) + "\n"
 
 
 def _default(field: FieldInfo) -> str:
     if field.is_required():
-        return "(needed)"
+        return "(required)"
     value = field.get_default(call_default_factory=True)
     if value is PydanticUndefined or value is None:
         return ""
@@ -121,7 +122,7 @@ def _default(field: FieldInfo) -> str:
 
 
 def _meaning(field: FieldInfo) -> str:
-    """The description, after the values that a choice has."""
+    """Return the field's description, preceded by its allowed values if it has a fixed set."""
     choices = [value for kind in (field.annotation, *get_args(field.annotation)) for value in _choices(kind)]
     said = _sentence(field.description)
     return f"{_listed(choices)}. {said}" if choices else said
@@ -137,7 +138,7 @@ def _sentence(text: str | None) -> str:
 
 
 def _model_of(field: FieldInfo) -> type[BaseModel] | None:
-    """The section that a field holds, one or several."""
+    """Return the section class that a field holds, alone or in a list, or None for a plain value."""
     for kind in (field.annotation, *get_args(field.annotation)):
         if isinstance(kind, type) and issubclass(kind, BaseModel):
             return kind
