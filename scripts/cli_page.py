@@ -30,9 +30,9 @@ that take a configuration accept [settings](settings.md) as `section.field=value
 | 2 | The configuration or the command line is invalid. Nothing was started. |
 | 3 | Prompts, ground truth, a model directory or a run directory cannot be used. |
 | 4 | CPUs, GPUs, memory, disk space or ports are insufficient, or the cluster does not answer. |
-| 5 | A stage of the run failed, and the last checkpoint is kept. Commands that compare results use it for a failed comparison. |
+| 5 | A stage of the run failed (the last checkpoint is kept), or a command that compares results found a mismatch. |
 | 6 | The collapse guard stopped the run and saved a checkpoint. |
-| 129, 130, 143 | SIGHUP, Ctrl-C or SIGTERM stopped the command. A run saves a checkpoint first, unless it gets a second signal. |
+| 129, 130, 143 | SIGHUP, Ctrl-C or SIGTERM arrived. A run first saves a checkpoint, unless a second signal follows. |
 
 ## Commands
 
