@@ -14,9 +14,10 @@ from quorum.orchestration.cli.main import load_command
 from quorum.orchestration.planning.registries import load_run_config
 from tests.unit.docs.pages import ROOT, blocks, is_setting
 
-TEXTS = {page.name: page.read_text("utf-8") for page in (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))}
-WITH_MODULES_OF_THEIR_OWN = "plugins.md"
-WITH_NAMES_OF_OTHERS = "coming-from.md"
+PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
+TEXTS = {page.relative_to(ROOT).as_posix(): page.read_text("utf-8") for page in PAGES}
+WITH_MODULES_OF_THEIR_OWN = "docs/plugins.md"
+WITH_NAMES_OF_OTHERS = "docs/coming-from.md"
 NO_SETTINGS = {"run.json", "guard.jsonl", "report.html", "voting.election.lot"}
 CONFIGURATIONS = [
     pytest.param(block, id=f"{name}-{index}")
