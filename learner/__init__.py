@@ -1,3 +1,3 @@
-"""Learner: DeepSpeed ranks that turn voted groups into the next weights."""
+"""The learner: DeepSpeed ranks that train the policy on rewarded groups of completions."""
 
 import quorum  # noqa: F401  # Needed if a program imports this folder as a top-level package.

@@ -1,4 +1,4 @@
-"""What setuptools adds to a wheel besides the packages."""
+"""A setuptools build command that adds a .pth file to the wheel."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from pathlib import Path
 from setuptools.command.build_py import build_py
 
 START_FILE = "quorum-old-names.pth"
-"""Python reads it at every start, so that `import voting` finds `quorum.voting` where nothing else has the name."""
+"""Python runs this file at startup, so that `import voting` finds `quorum.voting` unless another package has that name."""
 
 
 class BuildPackages(build_py):
-    """Adds the file to what is installed. A checkout needs none: its folders have the old names."""
+    """Adds `START_FILE` to a regular build. A checkout does not need it, because its folders have the old names."""
 
     def run(self) -> None:
         if not self.editable_mode:
-            shutil.rmtree(self.build_lib, ignore_errors=True)  # what an earlier build left would be installed too
+            shutil.rmtree(self.build_lib, ignore_errors=True)  # Files from an earlier build would be installed too.
         super().run()
         if not self.editable_mode:
             Path(self.build_lib, START_FILE).write_text("import quorum\n", encoding="utf-8")

@@ -1,8 +1,8 @@
-"""Finds the lines of learner and samplers that only a GPU runs, for the list in tests/gpu/only_on_a_gpu.txt.
+"""Lists the learner and sampler lines that run only on a GPU.
 
     python -m tests.gpu_lines > tests/gpu/only_on_a_gpu.txt
 
-A line counts where a condition names a GPU or its transports before it, or where it calls `torch.cuda` itself.
+A line is listed if it calls `torch.cuda`, or if its condition tests for a GPU or a GPU transport.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 FOLDERS = ("learner", "rollout")
 NAMES = {"cuda", "nccl", "ipc"}
-"""Values that a condition compares with."""
+"""A comparison with one of these strings marks a condition as GPU-only."""
 ASKED = {"is_cuda", "has_varlen_kernel", "_gives_memory_up"}
-"""What holds on a GPU alone."""
+"""Attributes and functions that are true only on a GPU."""
 HARMLESS = {"is_available", "device_count"}
 
 
@@ -27,7 +27,7 @@ def main() -> None:
 
 
 def gpu_lines() -> list[str]:
-    """`file: function: line`, without what is nested in it."""
+    """Return each GPU-only statement as `file: function: line`, without its nested statements."""
     found = []
     for path in sorted(path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py")):
         text = path.read_text("utf-8")
@@ -58,7 +58,7 @@ def _only_on_gpu(node: ast.AST, where: str) -> Iterator[tuple[str, ast.AST]]:
 
 
 def _asks_for_gpu(test: ast.expr) -> bool | None:
-    """Whether a condition holds on a GPU alone (True) or anywhere but there (False)."""
+    """Return True if a condition holds only on a GPU, False if it holds only without one, and otherwise None."""
     for node in ast.walk(test):
         if isinstance(node, ast.Compare) and any(getattr(one, "value", None) in NAMES for one in node.comparators):
             return isinstance(node.ops[0], ast.Eq)

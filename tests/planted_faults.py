@@ -29,7 +29,7 @@ FAULTS = (
         f"{_UNIT}/orchestration/records/test_group_log.py",
     ),
     Fault(
-        "finished groups are drawn again after a resume",
+        "finished groups are generated again after a resume",
         "orchestration/records/group_log.py",
         "        return sorted(found.places)\n",
         "        return sorted(found.places)[1:]\n",
@@ -71,7 +71,7 @@ FAULTS = (
         f"{_UNIT}/quorum/test_types.py",
     ),
     Fault(
-        "a wrong answer is paid",
+        "a wrong answer is rewarded",
         "voting/rules.py",
         "number == decided.label_cluster for number in tally.cluster]",
         "number >= decided.label_cluster for number in tally.cluster]",
@@ -92,7 +92,7 @@ FAULTS = (
         f"{_UNIT}/data/test_prepared.py",
     ),
     Fault(
-        "a wait has no end",
+        "a wait has no timeout",
         "voting/workers.py",
         "self._process.wait(timeout=timeout)",
         "self._process.wait()",

@@ -1,4 +1,6 @@
-"""Reads our source as syntax trees: waits without a deadline, swallowed errors, imports, sizes."""
+"""Static checks of the source's syntax trees: waits without a timeout, swallowed errors, imports and function
+length.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ ROOT = Path(__file__).parent.parent
 PACKAGES = ("quorum", "configs", "data", "rollout", "voting", "learner", "orchestration", "benchmarks")
 
 _NEED_ARGUMENT = frozenset({"get", "join", "wait", "result", "acquire", "communicate", "select"})
-"""Methods that block for ever when called without any argument."""
+"""Methods that can block forever if they are called without an argument."""
 _NEED_TIMEOUT = frozenset(
     {
         "ray.get",
@@ -39,14 +41,14 @@ _NEED_TIMEOUT = frozenset(
         "socket.create_connection",
     }
 )
-"""Functions that block for ever unless `timeout=` is given."""
+"""Functions that can block forever unless `timeout=` is given."""
 _STORES = frozenset({"TCPStore", "FileStore", "PrefixStore", "ProcessGroupGloo", "ProcessGroupNCCL"})
 _TIMEOUT_WORDS = ("timeout", "timeout_seconds", "timeout_s", "timeout_ms", "wait_timeout")
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One broken rule."""
+    """One violation of a rule."""
 
     line: int
     text: str
@@ -54,7 +56,7 @@ class Finding:
 
 @cache
 def sources(*packages: str) -> tuple[Path, ...]:
-    """Python files of the given packages (default: all of ours), sorted."""
+    """Return the sorted Python files of the given packages, by default all of Quorum's."""
     return tuple(sorted(path for package in packages or PACKAGES for path in (ROOT / package).rglob("*.py")))
 
 
@@ -64,7 +66,7 @@ def parse(path: Path) -> ast.Module:
 
 
 def dotted_name(node: ast.expr) -> str:
-    """`a.b.c` of a name or attribute chain; "" for anything else at its root."""
+    """Return a name or attribute chain as "a.b.c". A root that is not a name becomes an empty string."""
     parts: list[str] = []
     while isinstance(node, ast.Attribute):
         parts.append(node.attr)
@@ -73,7 +75,7 @@ def dotted_name(node: ast.expr) -> str:
 
 
 def endless_waits(tree: ast.AST) -> list[Finding]:
-    """Calls that may wait for ever, in line order."""
+    """Return the calls that may block forever, in line order."""
     return sorted(_waits(tree, bounded=False, function=tree), key=lambda finding: finding.line)
 
 
@@ -140,7 +142,7 @@ def _has_timeout(call: ast.Call) -> bool:
 
 
 def _only_asks_to_block(call: ast.Call) -> bool:
-    """No argument, or only `block=True`, `blocking=True`, `True`, `None`, `timeout=None`."""
+    """Return whether a call has no arguments except `block=True`, `blocking=True`, `True`, `None` or `timeout=None`."""
     values = [*call.args, *(word.value for word in call.keywords)]
     named = all(word.arg in ("block", "blocking", *_TIMEOUT_WORDS) for word in call.keywords)
     return named and all(_is_constant(value, True) or _is_constant(value, None) for value in values)
@@ -166,7 +168,7 @@ def _calls_any(node: ast.AST, methods: tuple[str, ...]) -> bool:
 
 
 def swallowed_errors(tree: ast.AST) -> list[Finding]:
-    """Handlers of everything that do nothing about it."""
+    """Return the catch-all exception handlers that ignore the error."""
     found = []
     for node in ast.walk(tree):
         if isinstance(node, ast.ExceptHandler) and _is_broad(node.type):
@@ -190,7 +192,7 @@ def _is_docstring(node: ast.stmt) -> bool:
 
 
 def imported(tree: ast.AST, *, at_import_time: bool = False) -> list[tuple[int, str]]:
-    """(line, full module name) of every import; only those run when the module is imported, if asked."""
+    """Return the (line, full module name) of every import, or optionally only of those that run at import time."""
     found: list[tuple[int, str]] = []
     for node in _nodes_run_at_import(tree) if at_import_time else ast.walk(tree):
         if isinstance(node, ast.Import):
@@ -206,7 +208,7 @@ def imported(tree: ast.AST, *, at_import_time: bool = False) -> list[tuple[int, 
 
 
 def _in_tree(module: str) -> str:
-    """Where it lies in the repository: quorum/ has only links to the folders of the stages."""
+    """Return a module's name relative to the repository root, where the folders that quorum/ links to are."""
     room = module.removeprefix("quorum.")
     return room if room.partition(".")[0] in PACKAGES else module
 
@@ -222,7 +224,7 @@ def _nodes_run_at_import(node: ast.AST) -> Iterator[ast.AST]:
 
 
 def long_functions(tree: ast.AST, limit: int) -> list[Finding]:
-    """Functions of more than `limit` lines, from `def` to their last line."""
+    """Return the functions with more than `limit` lines, counted from `def` to the last line."""
     return [
         Finding(node.lineno, f"{node.name} has {length} lines")
         for node in ast.walk(tree)

@@ -1,5 +1,5 @@
-/* What torch's CUDA build asks of a driver before it makes or differentiates a fake tensor on "cuda": one device that
-   does nothing. Built as libcuda.so.1 and preloaded by scripts/rehearse_gpu.sh. */
+/* A stub CUDA driver with one device that does nothing. torch's CUDA build needs a driver even to create or
+   differentiate fake tensors. scripts/rehearse_gpu.sh builds this as libcuda.so.1 and preloads it. */
 #include <string.h>
 
 #define DOES_NOTHING(name, arguments) \
@@ -37,7 +37,7 @@ int cuGetProcAddress_v2(const char *symbol, void **function, int version, unsign
   return *function ? 0 : 500; /* CUDA_ERROR_NOT_FOUND */
 }
 
-/* vLLM's libraries only want them to be there. */
+/* vLLM's libraries only need these symbols to exist. */
 #define IS_REFUSED(name) \
   int name(void) { return 801; } /* CUDA_ERROR_NOT_SUPPORTED */
 IS_REFUSED(cuCtxGetCurrent)
