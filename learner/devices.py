@@ -42,7 +42,7 @@ ALLOCATOR = {"PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF"}
 """The environment variables that configure torch's CUDA allocator."""
 EXACT_PINNED = "pinned_max_round_threshold_mb:1"
 """The allocator option that stops torch from rounding pinned host allocations up to a power of two."""
-SHORT = 0.25
+LOW_MEMORY_FRACTION = 0.25
 """When less than this fraction of the machine's memory is available, a CPU rank releases its freed memory."""
 MARGIN = 0.08
 """The fraction of a GPU that is left free for fragmentation and other processes."""
@@ -63,7 +63,7 @@ def allocator(device: str, environ: Mapping[str, str], *, is_shared: bool) -> di
 def trim_heap_if_short(device: str) -> None:
     """Return a CPU rank's freed memory to the system if the machine has little left. See `machine.KEPT_MEMORY`."""
     total, available = memory_bytes()
-    if device == "cpu" and available < SHORT * total:
+    if device == "cpu" and available < LOW_MEMORY_FRACTION * total:
         trim_heap()
 
 

@@ -18,7 +18,12 @@ from quorum.machine import memory_bytes
 
 logger = logging.getLogger(__name__)
 
-_SIGNS = ("can't allocate memory", "out of memory", "CUBLAS_STATUS_ALLOC_FAILED", "CUDNN_STATUS_ALLOC_FAILED")
+_OUT_OF_MEMORY_TEXTS = (
+    "can't allocate memory",
+    "out of memory",
+    "CUBLAS_STATUS_ALLOC_FAILED",
+    "CUDNN_STATUS_ALLOC_FAILED",
+)
 """Texts that mark a plain RuntimeError as an allocation failure on the host or in CUDA, NCCL, cuBLAS or cuDNN."""
 
 
@@ -29,7 +34,7 @@ def out_of_memory_named(rank: int, doing: str) -> Iterator[None]:
         yield
     except (torch.OutOfMemoryError, MemoryError, RuntimeError) as error:
         is_out = isinstance(error, torch.OutOfMemoryError | MemoryError)
-        if not is_out and not any(sign in str(error) for sign in _SIGNS):
+        if not is_out and not any(sign in str(error) for sign in _OUT_OF_MEMORY_TEXTS):
             raise
         raise LearnerOutOfMemory(f"learner rank {rank} ran out of memory in {doing}: {first_line(error)}") from error
 

@@ -80,7 +80,7 @@ def value_losses(values: Tensor, old_values: Tensor, returns: Tensor, clip: floa
 # differently, so the run is no longer bitwise identical to an uninterrupted one. DeepSpeed's own loader is not used,
 # because it cannot load converted stage 2 checkpoints into stage 3.
 
-_PATIENCE = timedelta(hours=12)
+_CONVERSION_TIMEOUT = timedelta(hours=12)
 _load = functools.partial(torch.load, mmap=True, map_location="cpu")
 """Loads a checkpoint file into host memory. By default, tensors would return to the GPU that saved them."""
 
@@ -105,7 +105,7 @@ def load_any_layout(engine: ZeroEngine, directory: Path, manifest: Mapping[str, 
         engine.restore(lambda name: {"fp32": saved["module"][name], **states[numbers[name]]})
         return dict(saved["quorum"])
     # Conversion can exceed the training group's timeout, so wait in a separate group. The driver has its own timeout.
-    waiting = dist.new_group(backend="gloo", timeout=_PATIENCE)
+    waiting = dist.new_group(backend="gloo", timeout=_CONVERSION_TIMEOUT)
     dist.barrier(waiting)  # After this, every rank has verified its files.
     parts = directory.with_name(f"{directory.name}.parts")
     if dist.get_rank() == 0:

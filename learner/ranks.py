@@ -32,7 +32,7 @@ MEANWHILE_SECONDS = 0.02
 GRACE_SECONDS = 5.0
 """The time to wait for the other ranks' errors after one fails, so that a dead rank is reported as the cause."""
 PROBE_SECONDS = 10.0
-HEED_SECONDS = 2.0
+KILL_GRACE_SECONDS = 2.0
 """The time a local rank has to exit after `ray.kill` before it gets SIGKILL. A suspended process would never exit."""
 SLOW_DISK = 50e6
 """The slowest disk throughput, in bytes per second, that the checkpoint timeouts allow for."""
@@ -136,7 +136,7 @@ class LearnerRanks:
         self.pids = self._collect(refs, "placement", left())
         placed = time.monotonic() - began
         [address] = self._collect([self.actors[0].open_rendezvous.remote()], "the rendezvous", left())
-        started: list[tuple[dict[str, float], bool]] = self._all("start", *address, limit=left())
+        started: list[tuple[dict[str, float], bool]] = self._call_all("start", *address, limit=left())
         self._may_share = started[0][1]
         slowest = max((took for took, _ in started), key=lambda took: sum(took.values()))
         self.start_seconds = {"process": placed, **slowest}
@@ -166,7 +166,7 @@ class LearnerRanks:
             actor.update.remote(replace(orders, groups=_references(batch, orders), factors=self.factors))
             for actor, orders in zip(self.actors, planned, strict=True)
         ]
-        sums: StepSums = self._collect(refs, f"the update of step {batch.step}", self._learning(), meanwhile)[0]
+        sums: StepSums = self._collect(refs, f"the update of step {batch.step}", self._update_timeout(), meanwhile)[0]
         self._version += bool(sums.num_updates)
         seconds = time.monotonic() - start
         return UpdateStats(
@@ -187,11 +187,11 @@ class LearnerRanks:
                 "learn/num_micro_batches": float(sum(len(share.micro_batches) for share in planned[0].updates)),
                 "learn/tokens_per_second": sums.num_tokens / seconds,
                 "learn/num_skipped_updates": float(sums.num_skipped),
-                **self._optional(sums),
+                **self._optional_metrics(sums),
             },
         )
 
-    def _optional(self, sums: StepSums) -> dict[str, float]:
+    def _optional_metrics(self, sums: StepSums) -> dict[str, float]:
         """Return the metrics of the optional features that this configuration enables."""
         section = self.config.learner
         shown: dict[str, float] = {}
@@ -218,7 +218,7 @@ class LearnerRanks:
         together = self.config.learner.sequence_parallel_size  # Sequence-parallel ranks score the same groups.
         count = len(self.actors) // together
         refs = [actor.score.remote(list(groups[i // together :: count])) for i, actor in enumerate(self.actors)]
-        parts = self._collect(refs, "the scoring pass", self._learning())[::together]
+        parts = self._collect(refs, "the scoring pass", self._update_timeout())[::together]
         return [parts[i % count][i // count] for i in range(len(groups))]
 
     def release_gpu_memory(self, *, offload: bool) -> None:
@@ -227,18 +227,18 @@ class LearnerRanks:
         Raises:
             LearnerError: a rank failed, or its host has no room for the state.
         """
-        self._all("release_gpu_memory", offload, limit=self._learning())
+        self._call_all("release_gpu_memory", offload, limit=self._update_timeout())
 
     def describe_version(self, version: int, incarnation: int, of: WeightsOf = "policy") -> WeightManifest:
         """Label the current weights as `version` and return their manifest. They can be sent until the next update."""
-        manifest = self._all("describe_version", version, incarnation, of, limit=self._syncing())[0]
+        manifest = self._call_all("describe_version", version, incarnation, of, limit=self._sync_timeout())[0]
         if of == "policy":
             self._version = version
         return manifest
 
     def checksums(self, version: int) -> dict[str, str]:
         """Return the checksum of every tensor of the current weight version, by name."""
-        return self._all("checksums", version, limit=self._syncing())[0]
+        return self._call_all("checksums", version, limit=self._sync_timeout())[0]
 
     def send(self, sending: Sending) -> Callable[[float], Delivery | None]:
         """Start sending the most recently described weight version to the samplers.
@@ -256,7 +256,7 @@ class LearnerRanks:
             done, pending = ray.wait(refs, num_returns=len(refs), timeout=seconds)
             if pending and time.monotonic() < ends and not any(map(_error_of, done)):
                 return None
-            return self._collect(refs, "the weight transfer", self._syncing())[0]
+            return self._collect(refs, "the weight transfer", self._sync_timeout())[0]
 
         return wait
 
@@ -302,11 +302,11 @@ class LearnerRanks:
                 stage.
             StorageError: reading is slower than `SLOW_DISK`.
         """
-        return self._all("load", path, limit=self._storing(read_seconds(Path(path))))[0]
+        return self._call_all("load", path, limit=self._storing(read_seconds(Path(path))))[0]
 
     def export(self, path: str) -> None:
         """Write the policy as a Hugging Face directory with its tokenizer, in the samplers' precision."""
-        self._all("export", path, limit=self._storing(growing=path))
+        self._call_all("export", path, limit=self._storing(growing=path))
 
     def stop(self, timeout: float | None = None) -> None:
         """Ask all ranks to stop, then kill them. Return when their processes have exited, or after `timeout`."""
@@ -319,9 +319,9 @@ class LearnerRanks:
             ray.wait(refs, num_returns=len(refs), timeout=max(0.0, (deadline - time.monotonic()) / 2))
         self.kill()
         pids = self.pids if self.config.cluster.address == "local" else []
-        heeded = time.monotonic() + HEED_SECONDS
+        kill_at = time.monotonic() + KILL_GRACE_SECONDS
         while (left := [pid for pid in pids if psutil.pid_exists(pid)]) and time.monotonic() < deadline:
-            for pid in left if time.monotonic() > heeded else ():
+            for pid in left if time.monotonic() > kill_at else ():
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
             time.sleep(0.05)
@@ -343,7 +343,7 @@ class LearnerRanks:
                 ray.kill(actor, no_restart=True)
         self.actors = []
 
-    def _all(self, method: str, *args: Any, limit: Limit) -> list[Any]:
+    def _call_all(self, method: str, *args: Any, limit: Limit) -> list[Any]:
         return self._collect([getattr(one, method).remote(*args) for one in self.actors], method, limit)
 
     def _collect(
@@ -420,10 +420,10 @@ class LearnerRanks:
             return cause
         return RankFailure(f"learner rank {rank} failed during {phase}: {type(cause).__name__}: {cause}")
 
-    def _learning(self) -> Limit:
+    def _update_timeout(self) -> Limit:
         return Limit(self.config.deadlines.learn_seconds, "deadlines.learn_seconds", progress=self.progress)
 
-    def _syncing(self) -> Limit:
+    def _sync_timeout(self) -> Limit:
         return Limit(self.config.deadlines.sync_seconds, "deadlines.sync_seconds")
 
     def _storing(self, more_seconds: float = 0.0, growing: str | None = None) -> Limit:

@@ -139,7 +139,7 @@ def _check_zero_options(options: dict[str, Any], section: LearnerSection) -> Non
         raise DataError(f"learner.deepspeed.zero_optimization: DeepSpeed rejects {said}") from error
 
 
-def _cut_up(module: nn.Module, config: dict[str, Any], device: str) -> None:
+def _shard_module(module: nn.Module, config: dict[str, Any], device: str) -> None:
     """Shard a module for ZeRO-3, one parameter at a time.
 
     `deepspeed.initialize` would first move the whole module to the device, where a large model does not fit.
@@ -165,7 +165,7 @@ class ZeroEngine:
         config = deepspeed_config(section, device)
         _check_zero_options(config["zero_optimization"], section)
         if section.stage == 3:
-            _cut_up(module, config, device)
+            _shard_module(module, config, device)
         trained = [p for p in module.parameters() if p.requires_grad]
         sizes = [getattr(p, "ds_numel", p.numel()) for p in trained]
         largest = max(sizes) if section.stage in (1, 2) else 0
@@ -175,7 +175,7 @@ class ZeroEngine:
         is_float32 = weights_dtype(section) == torch.float32
         if is_float32 and section.stage and section.offload == "none":
             self._drop_masters()
-        self._is_alone = section.stage == 0 and self.world_size == 1
+        self._skips_reduction = section.stage == 0 and self.world_size == 1
         """Whether to skip gradient reduction. DeepSpeed would copy every gradient even for a single rank."""
         self._coalesces = section.stage == 2 and is_float32 and gradient_bytes <= MAX_COALESCED_BYTES
 
@@ -220,7 +220,7 @@ class ZeroEngine:
         if not loss.requires_grad:
             return
         self._engine.set_gradient_accumulation_boundary(is_last)
-        with self._engine.no_sync() if self._is_alone else contextlib.nullcontext():
+        with self._engine.no_sync() if self._skips_reduction else contextlib.nullcontext():
             self._engine.backward(loss * self.world_size, scale_wrt_gas=False)  # DeepSpeed averages over ranks
 
     def step(self, learning_rate: float) -> float:
@@ -233,7 +233,7 @@ class ZeroEngine:
             for parameter in self.trained().values():
                 if parameter.grad is None:  # This makes Adam keep state for every parameter.
                     parameter.grad = torch.zeros_like(parameter)
-            norm = self._whole_norm()
+            norm = self._unsharded_norm()
             if not math.isfinite(norm):
                 self._engine.zero_grad()
                 raise NonFiniteLoss(f"the gradient's norm is {norm}; {NOT_STEPPED}")
@@ -252,10 +252,10 @@ class ZeroEngine:
     def has_finite_gradient(self) -> bool:
         """Return whether the accumulated gradient is finite on all ranks. This is a collective call."""
         if self.section.stage == 0:
-            return math.isfinite(self._whole_norm())
+            return math.isfinite(self._unsharded_norm())
         return not self._engine.optimizer.has_overflow(self.section.stage >= 2)
 
-    def _whole_norm(self) -> float:
+    def _unsharded_norm(self) -> float:
         """Return the gradient norm at stage 0, where every rank has the full gradient."""
         return float(torch.nn.utils.get_total_norm(self._gradients()))
 
@@ -475,7 +475,7 @@ class FrozenModule:
         config = deepspeed_config(section, device)
         del config["optimizer"]
         config["bf16"]["enabled"] = next(module.parameters()).dtype == torch.bfloat16
-        _cut_up(module, config, device)
+        _shard_module(module, config, device)
         self._call, *_ = deepspeed.initialize(model=module, config=config)
 
     def release(self) -> None:

@@ -165,13 +165,13 @@ class PeakMemory(TorchDispatchMode):
                     size = storage.nbytes()
                     self.now += size
                     self.peak = max(self.peak, self.now)
-                    weakref.finalize(storage, self._let_go, size)
+                    weakref.finalize(storage, self._release, size)
 
     def forget_peak(self) -> None:
         """Reset the peak to the current memory use."""
         self.peak = self.now
 
-    def _let_go(self, size: int) -> None:
+    def _release(self, size: int) -> None:
         self.now -= size
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -204,7 +204,13 @@ def rehearse_step(config: RunConfig, shape: str, work: Work) -> Counted:
 
     section = config.learner
     kernels = mock.patch("quorum.learner.devices.speed_up", _fuse_norms)
-    with fake_gpu(section.num_ranks), _random_models(shape), PeakMemory() as memory, _memory_told(memory), kernels:
+    with (
+        fake_gpu(section.num_ranks),
+        _random_models(shape),
+        PeakMemory() as memory,
+        _patched_memory_stats(memory),
+        kernels,
+    ):
         rank = Rank(RankSettings(config, 0, "cuda"))
         rank._build(lambda phase: None)
         batch = work.batch()
@@ -236,7 +242,7 @@ def _fuse_norms(models: Iterable[nn.Module], device: str) -> None:
 
 
 @contextmanager
-def _memory_told(memory: PeakMemory) -> Iterator[None]:
+def _patched_memory_stats(memory: PeakMemory) -> Iterator[None]:
     """Patch the memory statistics of `torch.cuda` to report the counts in `memory`."""
     total = GPU.total_memory
     with (

@@ -114,7 +114,7 @@ class _Command(TyperCommand):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         if any(parameter.name == "overrides" for parameter in self.params):
             options = {name for parameter in self.params for name in (*parameter.opts, *parameter.secondary_opts)}
-            with _reported():
+            with _report_errors():
                 _refuse_settings([word for word in args if word.partition("=")[0] not in options])
         return super().parse_args(ctx, args)
 
@@ -132,7 +132,7 @@ def _refuse_settings(words: list[str]) -> None:
 def load_command(name: str) -> Any:
     """Import one entry of `COMMANDS` and return its click command, wrapped in `one_line_errors`."""
     module, _, function = COMMANDS[name][0].partition(":")
-    with nothing_begun(), _reported():
+    with nothing_begun(), _report_errors():
         target = getattr(importlib.import_module(f"{__package__}.{module}"), function)
     plain: Any = {"add_completion": False, "rich_markup_mode": None, "pretty_exceptions_enable": False}
     if isinstance(target, typer.Typer):
@@ -148,11 +148,11 @@ def load_command(name: str) -> Any:
 
 def one_line_errors(function: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `function` so that an error prints a message on stderr and exits with the error's exit code."""
-    return _reported()(function)
+    return _report_errors()(function)
 
 
 @contextmanager
-def _reported() -> Iterator[None]:
+def _report_errors() -> Iterator[None]:
     """Turn an error in the body into a message and an exit code. Print a traceback only with --traceback."""
     try:
         yield
@@ -160,13 +160,13 @@ def _reported() -> Iterator[None]:
     except (SystemExit, typer.Exit, typer.Abort, typer.BadParameter):
         raise
     except BaseException as error:  # noqa: BLE001 - Ctrl-C too
-        _end(error)
+        _exit_with_error(error)
 
 
-def _end(error: BaseException) -> NoReturn:
+def _exit_with_error(error: BaseException) -> NoReturn:
     if _show_traceback:
         traceback.print_exception(error)
-    if isinstance(error, BrokenPipeError) and _is_unread():
+    if isinstance(error, BrokenPipeError) and _discard_output_if_pipe_closed():
         raise typer.Exit(128 + signal.SIGPIPE) from None
     if isinstance(error, KeyboardInterrupt):
         say("interrupted")
@@ -185,7 +185,7 @@ def _end(error: BaseException) -> NoReturn:
     raise typer.Exit(code) from None
 
 
-def _is_unread() -> bool:
+def _discard_output_if_pipe_closed() -> bool:
     """Return whether the reader of stdout (such as `head`) has closed the pipe. If so, discard further output."""
     poller = select.poll()
     poller.register(sys.stdout.fileno(), 0)
@@ -197,14 +197,14 @@ def _is_unread() -> bool:
 
 def _unforeseen(error: BaseException) -> str:
     text = " ".join(str(error).split()) or "no message"
-    if isinstance(error, ModuleNotFoundError) and _is_of_the_stack(error.name or ""):
+    if isinstance(error, ModuleNotFoundError) and _is_training_dependency(error.name or ""):
         return f"{error.name} is not installed. Run `quorum install` to install the training dependencies."
     if isinstance(error, ModuleNotFoundError):
         return f"{text}. Run `quorum doctor` to see what is missing, or add --traceback for details."
     return f"unexpected {type(error).__name__}: {text} (add --traceback for details)"
 
 
-def _is_of_the_stack(module: str) -> bool:
+def _is_training_dependency(module: str) -> bool:
     from quorum.stack_install import pins
 
     return module.partition(".")[0].replace("_", "-") in pins("cuda")
@@ -254,11 +254,11 @@ def run(arguments: list[str] | None = None) -> None:
         app([word for word in words if word != "--traceback"], prog_name="quorum")
     except SystemExit as end:
         if arguments is None and end.code in _STOPPED:
-            _leave(int(end.code))
+            _exit_immediately(int(end.code))
         raise
 
 
-def _leave(code: int) -> NoReturn:
+def _exit_immediately(code: int) -> NoReturn:
     """Exit without the normal interpreter shutdown, which can crash after a signal has interrupted an import."""
     atexit._run_exitfuncs()
     with suppress(OSError, ValueError):  # The reader may have closed the pipe.

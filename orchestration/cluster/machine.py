@@ -35,15 +35,15 @@ if TYPE_CHECKING:
 
 GIB, MIB = 1 << 30, 1 << 20
 INSTALL_STACK = "quorum install"
-FOR_DATA = ("datasets", "reasoning-gym")
+DATA_PACKAGES = ("datasets", "reasoning-gym")
 """Packages that only some prompt sources need."""
 BASE = ("numpy", "pyarrow", "pydantic", "math-verify")
 _COMPANIONS = ("torchvision", "torchaudio", "torchcodec")
 _VLLM_RANGE = ((0, 32), (0, 33))
 _NVIDIA_SMI_SECONDS = 20
-LEAST_DRIVER = {12: 525, 13: 580}
+MIN_DRIVER = {12: 525, 13: 580}
 """The oldest NVIDIA driver for each major CUDA version (docs.nvidia.com/deploy/cuda-compatibility)."""
-LEAST_CAPABILITY = 7.5
+MIN_CAPABILITY = 7.5
 """The lowest compute capability that CUDA 13 supports (Turing)."""
 BFLOAT16_CAPABILITY = 8.0
 """The lowest compute capability for bfloat16 in vLLM and for FlashAttention in the learner (Ampere)."""
@@ -77,7 +77,7 @@ def check_machine(address: str | None = None) -> Iterator[Check]:
     yield Check("quorum", "ok", f"{quorum.__version__} at {Path(quorum.__file__).parent}")
     yield from (check_package(name, "pip install .") for name in BASE)
     yield from check_packages()
-    yield from (check_package(name) for name in FOR_DATA)
+    yield from (check_package(name) for name in DATA_PACKAGES)
     yield check_devices()
     yield from check_host(device_here())
     yield from check_amounts()
@@ -87,7 +87,9 @@ def check_machine(address: str | None = None) -> Iterator[Check]:
 def check_packages() -> Iterator[Check]:
     """Check the training dependencies that `quorum install` installs."""
     torch, version = check_package("torch"), _version("torch")
-    yield replace(torch, detail=f"{version} ({'CPU' if _is_for_cpus(version) else 'CUDA'} build)") if version else torch
+    yield (
+        replace(torch, detail=f"{version} ({'CPU' if _is_cpu_build(version) else 'CUDA'} build)") if version else torch
+    )
     yield from check_companions()
     yield check_vllm()
     yield from (check_package(name) for name in ("deepspeed", "transformers", "ray"))
@@ -125,7 +127,7 @@ def what_stops(device: Device, without: Collection[str] = ()) -> list[Check]:
 
 def device_here() -> Device:
     """Return "cuda" if this machine has a GPU and no CPU-only torch is installed, otherwise "cpu"."""
-    return "cuda" if cuda_devices() and not _is_for_cpus(_version("torch")) else "cpu"
+    return "cuda" if cuda_devices() and not _is_cpu_build(_version("torch")) else "cpu"
 
 
 # ---- Packages
@@ -140,7 +142,7 @@ def check_package(name: str, fix: str = INSTALL_STACK) -> Check:
 
 def check_companions() -> Iterator[Check]:
     """Check for CUDA builds of torchvision and similar packages, which break transformers with a CPU-only torch."""
-    if not _is_for_cpus(_version("torch")):
+    if not _is_cpu_build(_version("torch")):
         return
     wrong = [name for name in _COMPANIONS if (version := _version(name)) and not version.endswith("+cpu")]
     if wrong:
@@ -155,14 +157,14 @@ def check_vllm() -> Check:
     version = cpu or cuda
     if version is None:
         return replace(check_package("vllm"), name="vLLM")
-    build = "CPU" if cpu or _is_for_cpus(version) else "CUDA"
+    build = "CPU" if cpu or _is_cpu_build(version) else "CUDA"
     low, high = (".".join(map(str, bound)) for bound in _VLLM_RANGE)
-    if not _VLLM_RANGE[0] <= _numbers(version) < _VLLM_RANGE[1]:
+    if not _VLLM_RANGE[0] <= _major_minor(version) < _VLLM_RANGE[1]:
         fix = f"install a vLLM version that is at least {low} and below {high}"
         return Check("vLLM", "warn", f"{version} ({build} build)", fix)
-    if torch is not None and _is_for_cpus(torch) != (build == "CPU"):
+    if torch is not None and _is_cpu_build(torch) != (build == "CPU"):
         # A CPU build of torch may lack the "+cpu" suffix, so without GPUs the mismatch is uncertain.
-        is_certain = _is_for_cpus(torch) or cuda_devices()
+        is_certain = _is_cpu_build(torch) or cuda_devices()
         detail = f"{version} is a {build} build, but torch is not"
         return Check("vLLM", "missing" if is_certain else "warn", detail, INSTALL_STACK)
     return Check("vLLM", "ok", f"{version} ({build} build)")
@@ -175,11 +177,11 @@ def _version(distribution: str) -> str | None:
         return None
 
 
-def _is_for_cpus(version: str | None) -> bool:
+def _is_cpu_build(version: str | None) -> bool:
     return (version or "").endswith("+cpu")
 
 
-def _numbers(version: str) -> tuple[int, int]:
+def _major_minor(version: str) -> tuple[int, int]:
     found = re.match(r"(\d+)\.(\d+)", version)
     return (int(found[1]), int(found[2])) if found else (0, 0)
 
@@ -217,9 +219,9 @@ class Gpu:
 
 def cuda_devices() -> tuple[Gpu, ...]:
     """Return every GPU of this machine, or none if nvidia-smi does not answer."""
-    rows = _ask_nvidia_smi("name", "driver_version", "memory.total")
+    rows = _query_nvidia_smi("name", "driver_version", "memory.total")
     # Old drivers reject a query that contains compute_cap, so it is asked for separately.
-    known = [float(value) for (value,) in _ask_nvidia_smi("compute_cap") if re.fullmatch(r"\d+\.\d", value)]
+    known = [float(value) for (value,) in _query_nvidia_smi("compute_cap") if re.fullmatch(r"\d+\.\d", value)]
     capabilities = known if len(known) == len(rows) else [max(known, default=None)] * len(rows)
     return tuple(
         Gpu(name, driver, memory, capability, memory_bytes()[0], len(rows))
@@ -259,7 +261,7 @@ def query_gpu_nodes() -> list[tuple[object, ...]]:
     return [astuple(gpu) for gpus in offered for gpu in gpus]
 
 
-def _ask_nvidia_smi(*fields: str) -> list[list[str]]:
+def _query_nvidia_smi(*fields: str) -> list[list[str]]:
     """Query these fields and return one row per GPU. Return no rows if nvidia-smi is missing or fails."""
     program = shutil.which("nvidia-smi")
     if program is None:
@@ -296,11 +298,11 @@ def check_driver(torch: str | None) -> Iterator[Check]:
     # PyPI builds have no CUDA suffix. They use the CUDA version in the lock file.
     said = re.search(r"\+cu(\d\d)", torch or "")
     cuda = int(said[1] if said else pins("cuda")["cuda-toolkit"].partition(".")[0])
-    devices, least = cuda_devices(), LEAST_DRIVER.get(cuda, 0)
+    devices, least = cuda_devices(), MIN_DRIVER.get(cuda, 0)
     if not devices:
         return
     driver = devices[0].driver
-    if 0 < _numbers(driver)[0] < least and _cuda_of_driver() < cuda:
+    if 0 < _major_minor(driver)[0] < least and _cuda_of_driver() < cuda:
         fix = (
             f"install NVIDIA's driver {least} or newer on the host (`apt-get install cuda-drivers` from NVIDIA's "
             f"repository) and reboot. On data-centre GPUs, you can instead run `apt-get install cuda-compat-{cuda}-0` "
@@ -310,8 +312,8 @@ def check_driver(torch: str | None) -> Iterator[Check]:
     else:
         yield Check("driver", "ok", f"{driver}, for CUDA {cuda}")
     newest = max(device.capability or 0 for device in devices)
-    if cuda >= 13 and 0 < newest < LEAST_CAPABILITY:
-        detail = f"compute capability {newest}; CUDA {cuda} needs {LEAST_CAPABILITY} or newer"
+    if cuda >= 13 and 0 < newest < MIN_CAPABILITY:
+        detail = f"compute capability {newest}; CUDA {cuda} needs {MIN_CAPABILITY} or newer"
         yield Check("GPU", "missing", detail, "use a newer GPU, or run `quorum install cpu` in a separate environment")
     elif 0 < newest < BFLOAT16_CAPABILITY:
         detail = f"compute capability {newest}; bfloat16 needs {BFLOAT16_CAPABILITY} or newer"
@@ -385,19 +387,21 @@ def check_amounts() -> Iterator[Check]:
     detail = f"{min(allowed, quota or allowed):g} usable cores"
     detail += f" (container limit {quota:g} of {allowed})" if quota else ""
     fix = "use at least 2 cores; on one core the demo runs at about half the speed"
-    yield Check("CPU", _enough(usable_cores(), 2), detail, fix)
+    yield Check("CPU", _status_of_amount(usable_cores(), 2), detail, fix)
     total, available = memory_bytes()
     fix = "close other programs or use fewer samplers; the demo needs 10 GiB (3 per sampler, 1 per rank, 2 for Ray)"
     detail = f"{available / GIB:.1f} GiB free of {total / GIB:.1f} GiB"
-    yield Check("memory", _enough(available, 10 * GIB), detail, fix)
+    yield Check("memory", _status_of_amount(available, 10 * GIB), detail, fix)
     free = shutil.disk_usage(Path.cwd()).free
     fix = "free some space or set run.dir to another disk; a checkpoint takes 14 bytes per parameter"
-    yield Check("disk", _enough(free, 5 * GIB), f"{free / GIB:.1f} GiB free in {Path.cwd()}", fix)
+    yield Check("disk", _status_of_amount(free, 5 * GIB), f"{free / GIB:.1f} GiB free in {Path.cwd()}", fix)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    yield Check("open files", _enough(soft, 1024), f"limit {soft}", f"ulimit -n {max(4096, min(hard, 65536))}")
+    yield Check(
+        "open files", _status_of_amount(soft, 1024), f"limit {soft}", f"ulimit -n {max(4096, min(hard, 65536))}"
+    )
 
 
-def _enough(have: float, wanted: float) -> Status:
+def _status_of_amount(have: float, wanted: float) -> Status:
     return "ok" if have >= wanted else "warn"
 
 

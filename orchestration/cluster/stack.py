@@ -116,14 +116,14 @@ class Stack:
                 start = partial(start_learner, config, request.namespace, request.checkpoint)
                 parts["learner"] = executor.submit(_start_after, before, config.deadlines.start_seconds, start)
             for name, future in parts.items():
-                future.add_done_callback(partial(_note_seconds, times.parts, name, began))
+                future.add_done_callback(partial(_record_seconds, times.parts, name, began))
             turns = 2 if plan.colocate and plan.num_ranks else 1  # Each turn may take deadlines.start_seconds.
             loading = config.deadlines.save_seconds + read_seconds(request.checkpoint) if request.checkpoint else 0.0
             started = _all_or_first_error(parts, turns * config.deadlines.start_seconds + loading)
         except BaseException as error:
             if isinstance(error, QuorumError) and parts and cluster.logs:
                 error.add_note(f"the workers' logs are in {cluster.logs}")
-            _abandon(list(parts.values()))
+            _abort_startup(list(parts.values()))
             cluster.stop()
             raise
         finally:
@@ -305,7 +305,7 @@ def with_absolute_model(config: RunConfig) -> RunConfig:
     return changed(config, {"model.path": str(Path(config.model.path).absolute())})
 
 
-def _abandon(parts: list[Future[Any]]) -> None:
+def _abort_startup(parts: list[Future[Any]]) -> None:
     """Kill the actors created so far until every component's startup has aborted. Only then can Ray be shut down."""
     import ray
 
@@ -318,7 +318,7 @@ def _abandon(parts: list[Future[Any]]) -> None:
         _, pending = wait(pending, timeout=0.5)
 
 
-def _note_seconds(seconds: dict[str, float], name: str, began: float, _: Future[Any]) -> None:
+def _record_seconds(seconds: dict[str, float], name: str, began: float, _: Future[Any]) -> None:
     seconds[name] = time.monotonic() - began
 
 

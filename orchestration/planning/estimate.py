@@ -39,11 +39,11 @@ from quorum.orchestration.planning.remedies import (
 )
 from quorum.orchestration.planning.shape import ModelShape
 
-DECODE_SHARE = 0.6
+DECODE_EFFICIENCY = 0.6
 """The fraction of the GPU's memory bandwidth that decoding is assumed to reach."""
-PREFILL_SHARE = 0.5
+PREFILL_EFFICIENCY = 0.5
 """The fraction of the GPU's peak FLOPS that prefill is assumed to reach."""
-LEARNER_SHARE = 0.4
+LEARNER_EFFICIENCY = 0.4
 """The fraction of the GPU's peak FLOPS that an update is assumed to reach."""
 FP8_SPEEDUP = 2.0
 """The best case for FP8 samplers: weights are read and multiplied twice as fast. The KV cache is unchanged."""
@@ -87,15 +87,15 @@ def estimated(config: RunConfig, shape: ModelShape, hardware: Hardware, mean: fl
     speedup = FP8_SPEEDUP if _is_fp8(config) else 1.0
     read = width * shape.num_parameters / workers / speedup
     read += running * (prompt + mean / 2) * kv_bytes_per_token(shape, workers, width)
-    per_token = 2 * shape.num_active / (workers * device.flops * speedup * PREFILL_SHARE)
+    per_token = 2 * shape.num_active / (workers * device.flops * speedup * PREFILL_EFFICIENCY)
     prefill = per_token * prompt / rollout.completions_per_prompt
-    decoding = max(read / (device.bandwidth * DECODE_SHARE), running * per_token)
+    decoding = max(read / (device.bandwidth * DECODE_EFFICIENCY), running * per_token)
     return Rates(
         sampler_tokens_per_second=mean / (mean * decoding / running + prefill),
-        learner_tokens_per_second=LEARNER_SHARE * device.flops / learner_flops_per_token(config, shape, mean),
+        learner_tokens_per_second=LEARNER_EFFICIENCY * device.flops / learner_flops_per_token(config, shape, mean),
         mean_completion_tokens=mean,
-        source=f"estimated from the data sheet of {device.name}: decoding at {DECODE_SHARE:.0%} of peak bandwidth with "
-        f"{running:,} concurrent completions, updates at {LEARNER_SHARE:.0%} of peak FLOPS",
+        source=f"estimated from the data sheet of {device.name}: decoding at {DECODE_EFFICIENCY:.0%} of memory "
+        f"bandwidth with {running:,} concurrent completions, updates at {LEARNER_EFFICIENCY:.0%} of peak FLOPS",
     )
 
 
@@ -203,7 +203,7 @@ OVERLAPPED = {
     "learner.importance.mode": "truncate",
     "sync.kv_cache": "keep",
 }
-MUCH_FASTER = 4 / 3
+MIN_SUGGESTED_SPEEDUP = 4 / 3
 """The speedup from which a faster layout is suggested before a run."""
 
 
@@ -340,7 +340,7 @@ def faster_layout(config: RunConfig, shape: ModelShape, hardware: Hardware) -> s
     """Return a note if another layout of the same GPUs is much faster with the same training schedule."""
     planner = Planner(shape, hardware)
     best, now = None if config.rollout.fleet else planner.fastest_layout(config), planner.step(config).seconds
-    if best is None or now < MUCH_FASTER * best[1].seconds:
+    if best is None or now < MIN_SUGGESTED_SPEEDUP * best[1].seconds:
         return None
     return (
         f"`quorum plan` estimates {now:.0f} s per step, but only {best[1].seconds:.0f} s with {named(config, best[0])}"

@@ -120,7 +120,7 @@ def full_load(config: RunConfig, device: str) -> Load:
     return Load(-(-tokens // part), -(-(tokens * completion // longest) // part))
 
 
-def _kind(section: LearnerSection) -> str:
+def _precision_mode(section: LearnerSection) -> str:
     """Return the precision mode: "float32", "bfloat16", or "autocast" (float32 weights, bfloat16 matrix products)."""
     if section.precision != "bfloat16":
         return "float32"
@@ -151,7 +151,7 @@ def _layer_bytes(shape: ModelShape, kind: str, on_gpu: bool) -> float:
 
 def activations(section: LearnerSection, shape: ModelShape, load: Load, *, on_gpu: bool) -> Iterator[Part]:
     """Yield the activation memory of one micro-batch: saved tensors, and the temporary peak of each pass."""
-    kind, tokens = _kind(section), load.num_tokens
+    kind, tokens = _precision_mode(section), load.num_tokens
     size, inner = HALF if kind == "bfloat16" else FLOAT, FLOAT if kind == "float32" else HALF
     copies = 2 * inner * shape.kv_size * load.num_repeated_tokens
     layer = _layer_bytes(shape, kind, on_gpu) * tokens + copies
@@ -254,7 +254,7 @@ def learner_memory(config: RunConfig, shape: ModelShape, *, on_gpu: bool, load: 
     parts = [*policy.state(), *_buckets(policy, shape, on_gpu), *policy.gathered()]
     load = load or full_load(config, "cuda" if on_gpu else "cpu")
     parts += activations(section, shape, load, on_gpu=on_gpu)
-    if _kind(section) == "autocast":
+    if _precision_mode(section) == "autocast":
         parts.append(Part("bfloat16 copies of the weights", HALF * (policy.trained + policy.frozen), phase="passes"))
     if needs_scores(config):
         parts.append(Part("scoring pass for the vote", _scoring_bytes(policy, shape, load, on_gpu), phase="score"))
@@ -271,7 +271,7 @@ def needs_scores(config: RunConfig) -> bool:
 
 def _scoring_bytes(policy: _Sharded, shape: ModelShape, load: Load, on_gpu: bool) -> float:
     """Return the peak of a forward pass without gradients, which holds one layer's activations at a time."""
-    kind = _kind(policy.section)
+    kind = _precision_mode(policy.section)
     layer = _layer_bytes(shape, kind, on_gpu) * load.num_tokens
     logits, _ = _logits(shape, load.num_completion_tokens, FLOAT if kind == "float32" else HALF, on_gpu)
     return _total(policy.gathered()) + layer + logits

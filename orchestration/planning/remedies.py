@@ -111,16 +111,16 @@ def refusal(config: RunConfig, shape: ModelShape, room: Hardware) -> str | None:
     problems = " ".join(what_is_too_large(config, shape, room))
     if not problems:
         return None
-    if (found := _remedy(config, shape, room)) is not None:
+    if (found := _find_overrides(config, shape, room)) is not None:
         return f"{problems} To make it fit, set {named(config, found)}"
-    if (found := _remedy(config, shape, replace(room, host_bytes=math.inf))) is None:
+    if (found := _find_overrides(config, shape, replace(room, host_bytes=math.inf))) is None:
         return f"{problems} No setting makes it fit. Use LoRA (learner.lora.rank), a smaller model or more GPUs."
     needed = math.ceil(_host_bytes(changed(config, found), shape, room) / GB)
     settings = f", and set {words}" if (words := named(config, found)) else "."
     return f"{problems} To make it fit, use nodes with at least {needed} GB of host memory{settings}"
 
 
-def _remedy(config: RunConfig, shape: ModelShape, room: Hardware) -> dict[str, Any] | None:
+def _find_overrides(config: RunConfig, shape: ModelShape, room: Hardware) -> dict[str, Any] | None:
     """Return a minimal set of overrides that makes the run fit, or None if there is none.
 
     The result uses no more GPUs than are available or already configured. The run's own layout is tried first. CPU
@@ -128,7 +128,7 @@ def _remedy(config: RunConfig, shape: ModelShape, room: Hardware) -> dict[str, A
     """
     most = max(room.gpus, num_gpus(config))
     others = [] if config.rollout.fleet else layouts(config, shape, room.gpus)
-    places = [{}, *_of_engines(config, shape, room.gpu_bytes), *others]
+    places = [{}, *_engine_overrides(config, shape, room.gpu_bytes), *others]
 
     def fits(values: dict[str, Any]) -> bool:
         after = changed(config, values)
@@ -140,7 +140,7 @@ def _remedy(config: RunConfig, shape: ModelShape, room: Hardware) -> dict[str, A
         for layout in places:
             given = layout | offload
             values = given
-            for one in ({}, *_of_ranks(changed(config, given))):
+            for one in ({}, *_rank_overrides(changed(config, given))):
                 values = values | one
                 if fits(values):
                     for name in [name for name in values if name not in given]:
@@ -152,17 +152,17 @@ def _remedy(config: RunConfig, shape: ModelShape, room: Hardware) -> dict[str, A
 
 def layouts(config: RunConfig, shape: ModelShape, most_gpus: int) -> Iterator[dict[str, Any]]:
     """Yield overrides for each GPU layout: default layouts before dedicated GPUs, small tensor parallel sizes first."""
-    widths = [{"rollout.tensor_parallel_size": width, "rollout.fleet": ()} for width in _widths(shape)]
+    widths = [{"rollout.tensor_parallel_size": width, "rollout.fleet": ()} for width in _tensor_parallel_sizes(shape)]
     yield from (usual | layout_for(changed(config, usual), most_gpus) for usual in widths)
     for apart in [one | {"cluster.colocate": False} for one in widths]:
         yield apart | layout_for(changed(config, apart), most_gpus, may_share=False)
 
 
-def _widths(shape: ModelShape) -> list[int]:
+def _tensor_parallel_sizes(shape: ModelShape) -> list[int]:
     return [width for width in (1, 2, 4, 8) if shape.heads % width == 0]
 
 
-def _of_engines(config: RunConfig, shape: ModelShape, gpu_bytes: float) -> Iterator[dict[str, Any]]:
+def _engine_overrides(config: RunConfig, shape: ModelShape, gpu_bytes: float) -> Iterator[dict[str, Any]]:
     """Yield engine settings that may fit: smaller memory limits, or more GPUs per sampler."""
     options = config.rollout.engine.options
     cleared = {**options, **dict.fromkeys(options.keys() & _ENGINE_LIMITS)}
@@ -177,10 +177,10 @@ def _of_engines(config: RunConfig, shape: ModelShape, gpu_bytes: float) -> Itera
         yield limited_to(share_left(config, shape, gpu_bytes, offloads=False))
     elif not config.rollout.fleet:
         size = config.rollout.tensor_parallel_size
-        yield from ({"rollout.tensor_parallel_size": width} for width in _widths(shape) if width > size)
+        yield from ({"rollout.tensor_parallel_size": width} for width in _tensor_parallel_sizes(shape) if width > size)
 
 
-def _of_ranks(config: RunConfig) -> Iterator[dict[str, Any]]:
+def _rank_overrides(config: RunConfig) -> Iterator[dict[str, Any]]:
     """Yield cumulative overrides that reduce a rank's memory, starting with those that slow training least."""
     tokens = config.learner.max_tokens_per_micro_batch
     while tokens > config.max_model_len:  # Halve the micro-batch, down to one sequence of maximum length.

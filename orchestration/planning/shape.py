@@ -13,7 +13,7 @@ from quorum.configs.schema import ModelSection
 from quorum.data.model_files import require_hub, require_there
 from quorum.errors import ConfigError, DataError
 
-KEEPING = ("full_attention", "sliding_attention", "chunked_attention")
+KV_CACHE_LAYER_TYPES = ("full_attention", "sliding_attention", "chunked_attention")
 """The transformers layer types that have a KV cache. Other types, such as linear attention, have a fixed-size state."""
 
 _EXPERTS = ".experts."
@@ -54,12 +54,12 @@ class ModelShape:
     @property
     def num_published(self) -> int:
         """The number of tensors in a weight sync. A layer's fused experts are sent as separate tensors."""
-        return sum(_saved_as(name, shape) for name, shape in self.parameters)
+        return sum(_num_saved_tensors(name, shape) for name, shape in self.parameters)
 
     @property
     def largest_published(self) -> int:
         """The number of elements in the largest tensor that is sent to the samplers."""
-        return max(math.prod(shape) // _saved_as(name, shape) for name, shape in self.parameters)
+        return max(math.prod(shape) // _num_saved_tensors(name, shape) for name, shape in self.parameters)
 
     @property
     def query_size(self) -> int:
@@ -155,7 +155,7 @@ def make_shape(name: str, sizes: Sizes) -> ModelShape:
     return shape_of(AutoConfig.for_model(**sizes), name)
 
 
-def _saved_as(name: str, shape: tuple[int, ...]) -> int:
+def _num_saved_tensors(name: str, shape: tuple[int, ...]) -> int:
     if _EXPERTS not in name or len(shape) < 3:
         return 1
     return shape[0] * (2 if "gate_up" in name else 1)
@@ -205,7 +205,7 @@ def shape_of(config: Any, name: str, *, trust_remote_code: bool = False) -> Mode
         parameters=tuple((name, tuple(parameter.shape)) for name, parameter in model.named_parameters()),
         linears=tuple(linears),
         used_experts=_used_experts(text),
-        kv_layers=sum(kind in KEEPING for kind in kinds) if kinds else text.num_hidden_layers,
+        kv_layers=sum(kind in KV_CACHE_LAYER_TYPES for kind in kinds) if kinds else text.num_hidden_layers,
     )
 
 
