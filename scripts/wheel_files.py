@@ -8,7 +8,7 @@ from pathlib import Path
 from setuptools.command.build_py import build_py
 
 START_FILE = "quorum-old-names.pth"
-"""Python runs this file at startup, so that `import voting` finds `quorum.voting` unless another package has that name."""
+"""Python runs this file at startup, so that `import voting` finds `quorum.voting` unless that name is taken."""
 
 
 class BuildPackages(build_py):

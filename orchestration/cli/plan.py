@@ -26,6 +26,10 @@ RatesSource = Annotated[
         help="Use measured rates from a result of `quorum bench run --json`, a JSON file of rates, or a run.",
     ),
 ]
+HostMemory = Annotated[
+    float | None,
+    typer.Option("--host-memory", min=1, help="Host memory per node in GB (10^9 bytes). Not checked by default."),
+]
 
 
 def plan(
@@ -41,10 +45,7 @@ def plan(
     gpus_per_node: Annotated[
         int | None, typer.Option("--gpus-per-node", min=1, help="Number of GPUs on each node. Defaults to 8.")
     ] = None,
-    host_memory: Annotated[
-        float | None,
-        typer.Option("--host-memory", min=1, help="Host memory per node in GB (10^9 bytes). Not checked by default."),
-    ] = None,
+    host_memory: HostMemory = None,
     device_name: Annotated[
         str | None, typer.Option("--device-name", help="GPU type for the estimates: h100 (default), h200 or a100.")
     ] = None,
