@@ -309,7 +309,8 @@ class ClusterSection(Section):
     """The Ray cluster, and the placement and resources of the actors."""
 
     address: str = "local"
-    """`local` starts Ray on this machine. `auto` or `HOST:PORT` connects to an existing Ray cluster."""
+    """`local` starts Ray on this machine. `auto` or `HOST:PORT` connects to an existing Ray cluster. Inside a Ray job,
+    the default is `auto`."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
     """Device to train and generate on. `auto` uses CUDA if the cluster has GPUs."""
     cpus_per_sampler: PositiveInt = 1
@@ -359,7 +360,8 @@ class DeadlineSection(Section):
     sync_seconds: PositiveFloat = 300
     """Timeout for one weight sync."""
     save_seconds: PositiveFloat = 600
-    """Timeout for writing one record to the group log, and for a checkpoint or export that has stopped growing."""
+    """Timeout for writing one record to the group log, and for a checkpoint or export that has stopped growing.
+    The final upload to `run.copy_to` fails after this long without progress."""
     stop_seconds: PositiveFloat = 30
     """Timeout for actors to shut down at the end of the run. After it, they are killed."""
 
