@@ -46,8 +46,8 @@ COMMANDS = {
     "trust": ("runs:trust", "Approve the code and downloads that someone else's run uses."),
     "inspect": ("runs:inspect", "Browse a run's rollouts in a local web page."),
     "plan": ("plan:plan", "Estimate a run's memory, GPU split and cost before it starts."),
-    "bench": ("bench:bench", "Measure the throughput of your configuration, or of one component."),
-    "install": ("install:install", "Install the pinned vLLM, DeepSpeed, Ray and their dependencies."),
+    "bench": ("bench:bench", "Measure the throughput of your run or of one component."),
+    "install": ("install:install", "Install the pinned versions of vLLM, DeepSpeed and Ray."),
     "doctor": ("doctor:doctor", "Check this machine and show how to fix what is missing."),
 }
 """Maps each command name to its "module:function" in this package and its one-line help."""

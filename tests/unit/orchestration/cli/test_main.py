@@ -42,6 +42,7 @@ def test_help_lists_every_command_with_examples(capsys: pytest.CaptureFixture[st
     assert caught.value.code == 0
     assert all(re.search(rf"^  {name} +\w", text, re.MULTILINE) for name in COMMANDS)
     assert set(re.findall(r"quorum (\w+)", text.partition("Examples:")[2])) == set(COMMANDS)
+    assert all(summary in text for _, summary in COMMANDS.values()), "a summary is too long and was cut off"
     assert "quorum train demo" in text and "Exit codes" in text
 
 
