@@ -20,10 +20,10 @@ from quorum.benchmarks.results import Figures, Median
 from quorum.benchmarks.rollout import build_step_requests, generate_groups, load_prompt_order
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
-from quorum.orchestration import train
 from quorum.orchestration.cluster.cluster import Cluster
 from quorum.orchestration.cluster.fleet import reserve_places, sampler_fleet
 from quorum.orchestration.cluster.plan import make_plan
+from quorum.orchestration.driver.training import train
 from quorum.orchestration.planning.registries import load_run_config
 from quorum.rollout.pool import SamplerPool
 

@@ -20,7 +20,7 @@ from quorum.benchmarks.scale import ENGINE, HostedSampler, SamplerHost, sampler_
 from quorum.benchmarks.startup import figures as startup_figures
 from quorum.benchmarks.trl_side import majority_rewards, padded_batch
 from quorum.errors import StageError
-from quorum.learner import algorithms as rloo
+from quorum.learner.algorithms import leave_one_out
 from quorum.orchestration.planning.registries import load_run_config
 from quorum.orchestration.planning.shape import make_shape
 from quorum.orchestration.records.jsonl import Ledger, LedgerRow
@@ -75,7 +75,7 @@ def test_trl_gets_the_same_tokens_and_advantages_as_quorum() -> None:
     assert padded["num_items_in_batch"] == sum(map(len, rows))
     assert work.num_tokens() == batch.num_tokens + 4 * sum(one.prompt_tokens for one in batch.receipts)
     everyone = np.ones(4, dtype=bool)
-    ours = [rloo.leave_one_out(np.asarray(one.rewards), everyone, Options()) for one in batch.receipts]
+    ours = [leave_one_out(np.asarray(one.rewards), everyone, Options()) for one in batch.receipts]
     assert padded["advantages"] == pytest.approx(np.concatenate(ours))
 
 

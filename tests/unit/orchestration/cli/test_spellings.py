@@ -14,11 +14,11 @@ from quorum.orchestration.cli.main import app
 from quorum.orchestration.driver import export_model
 from quorum.orchestration.offline import evaluate_model
 from quorum.orchestration.offline import replay as replay_span
-from quorum.orchestration.watch.guard import detectors as registry
+from quorum.orchestration.watch.guard import guard as registry
 
 RUNNER = CliRunner()
 DETECTOR = """
-from quorum.orchestration.watch.guard.detectors import DETECTORS
+from quorum.orchestration.watch.guard.guard import DETECTORS
 DETECTORS["of_mine"] = DETECTORS["reward"]
 """
 
