@@ -1,1 +1,1 @@
-"""One training run, from its checks to its last step."""
+"""The driver: the process that runs one training run, from the pre-run checks to the last step."""

@@ -14,29 +14,29 @@ from quorum.types import (
 
 @dataclass
 class Buffer:
-    """Admission and batch formation: it alone owns the staleness bound.
+    """Decides when training groups may start and which step trains on them. It alone enforces the staleness bound.
 
-    In the strict schedule a step's groups start when it does; with max_off_policy_steps as soon as there is room, while
-    the learner still works on earlier ones. At most (max_off_policy_steps + 1) * prompts_per_step groups are in flight.
-    Another may start when the version trained on one is published, or when one is dropped. In the order of admission a
-    group then has its turn within max_off_policy_steps steps, whatever comes between, and nothing is drawn in vain to
-    keep the bound.
+    In synchronous training, a step's groups start when the step does. In asynchronous training (`max_off_policy_steps`
+    > 0), a group starts as soon as a slot is free, while the learner still works on earlier groups. There are
+    (max_off_policy_steps + 1) * prompts_per_step slots. A slot is freed when its group is dropped, or when the weights
+    trained on the group have been synced. Steps take groups in the order of admission, so every group is used within
+    `max_off_policy_steps` steps and none has to be discarded as stale.
 
-    Where later groups may overtake, a step takes those that finished first, except that it waits for as many of the old
-    ones as the steps to come could no longer take in time. With all slots in use that is every one of them: fewer are
-    used, one less for each group that may be carried over.
+    With `num_carried` > 0, a step takes the groups that finished first and defers slow ones to later steps. It still
+    waits for any old group that later steps could not take within the bound. If all slots were in use, that would apply
+    to every old group. The buffer therefore leaves `num_carried` slots unused.
     """
 
     prompts_per_step: int
     max_off_policy_steps: int = 0
     num_carried: int = 0
-    """Groups that later ones may overtake; 0 takes all in the order of admission."""
+    """Number of slow groups that later groups may overtake. With 0, groups are taken in the order of admission."""
     next_group_id: int = 0
-    """Lowest id that is not ended; survives resume."""
+    """The ID of the next group to admit. A resumed run sets it to the checkpoint's `first_unended`."""
     ended_ahead: frozenset[int] = frozenset()
-    """Ids above it that are ended; they are not admitted again."""
+    """Higher IDs that were already trained on or dropped before a resume. They are not admitted again."""
     groups: Groups = field(default_factory=Groups)
-    """The run's own have a place here, in order of admission, until they are released."""
+    """The driver's group table. Training groups stay in it, in the order of admission, until they are released."""
     _ended: set[int] = field(default_factory=set)
 
     @property
@@ -48,12 +48,12 @@ class Buffer:
         return (self.max_off_policy_steps + 1) * self.prompts_per_step - self.num_carried
 
     def num_free(self, steps_left: int) -> int:
-        """Groups that may start now; towards the end of a run no more than its last steps can take."""
+        """Return how many groups may start now, without exceeding what the remaining steps can train on."""
         return min(self.capacity, steps_left * self.prompts_per_step) - len(self._held)
 
     @property
     def first_unended(self) -> int:
-        """Lowest id that is not ended: where a resume goes on."""
+        """The lowest group ID that has been neither trained on nor dropped. A resumed run continues from this ID."""
         first = min((key.group_id for key in self._held), default=self.next_group_id)
         while first in self.ended_ahead:
             first += 1
@@ -61,13 +61,13 @@ class Buffer:
 
     @property
     def ended_beyond(self) -> tuple[int, ...]:
-        """Ids above `first_unended` that are ended."""
+        """The group IDs above `first_unended` that have already been trained on or dropped."""
         first = self.first_unended
         return tuple(sorted(group_id for group_id in self._ended | self.ended_ahead if group_id > first))
 
     def admit(self, branch: int, step: int) -> Group:
-        """Make room for the next group, after `step` steps. Ids are admitted in order and each once."""
-        assert len(self._held) < self.capacity, "admission beyond the staleness bound"
+        """Reserve a slot for the next group ID and return its record. `step` is the number of completed steps."""
+        assert len(self._held) < self.capacity, "Admitting another group would exceed the staleness bound."
         while self.next_group_id in self.ended_ahead:
             self._ended.add(self.next_group_id)
             self.next_group_id += 1
@@ -77,7 +77,7 @@ class Buffer:
         return group
 
     def pending_groups(self, count: int, step: int) -> list[GroupKey]:
-        """Groups that a step which needs `count` more still has to wait for; empty when it can take them."""
+        """Return the groups that must finish before `step` can take `count` more. Empty means that it need not wait."""
         if not self.num_carried:
             return [group.key for group in self.in_flight[:count] if group.place is None]
         chosen, late = self._choose(count, step)
@@ -86,9 +86,11 @@ class Buffer:
         return [group.key for group in late]
 
     def take(self, count: int, step: int) -> list[Group]:
-        """The step's next groups, in group order, every one of them finished or given up: `count` at most, fewer where
-        no more are in flight."""
-        assert not (late := self.pending_groups(count, step)), f"groups {late} taken before they were finished"
+        """Assign up to `count` groups to the step and return them in ID order.
+
+        Each group is finished or was dropped after repeated failures. Call this only when `pending_groups` is empty.
+        """
+        assert not (late := self.pending_groups(count, step)), f"Groups {late} have not finished yet."
         taken = self._choose(count, step)[0] if self.num_carried else self.in_flight[:count]
         for group in taken:
             if group.state is GroupState.FINISHED:
@@ -96,14 +98,17 @@ class Buffer:
         return sorted(taken, key=lambda group: group.key)
 
     def _choose(self, count: int, step: int) -> tuple[list[Group], list[Group]]:
-        """Finished groups for this step, first those that the steps to come could not take in time; and those of these
-        that are not finished."""
+        """Choose finished groups for this step, starting with those that would be too stale for later steps.
+
+        Returns:
+            The chosen groups, and the unfinished groups that the step must wait for to keep the staleness bound.
+        """
         bound, per_step = self.max_off_policy_steps, self.prompts_per_step
         finished = sorted(
             (group for group in self.in_flight if group.place is not None), key=lambda group: group.place or 0
         )
         chosen: list[Group] = []
-        for last in range(step, step + bound + 1):  # the last step that may take groups admitted up to last - bound
+        for last in range(step, step + bound + 1):  # Groups admitted by step `last - bound` are due by step `last`.
             old = [group for group in self.in_flight if group.admitted_at + bound <= last]
             missing = len(old) - (last - step) * per_step - sum(group.admitted_at + bound <= last for group in chosen)
             there = [group for group in finished if group.admitted_at + bound <= last and group not in chosen]
@@ -114,7 +119,7 @@ class Buffer:
         return chosen, []
 
     def release(self, keys: Sequence[GroupKey]) -> None:
-        """Groups were trained on and published, or dropped: others may start."""
+        """Free the slots of groups that were dropped, or that were trained on and whose weights have been synced."""
         self.groups.forget(keys)
         self._ended |= {key.group_id for key in keys}
         first = self.first_unended
@@ -122,5 +127,5 @@ class Buffer:
 
     @property
     def in_flight(self) -> list[Group]:
-        """Groups that no step has taken."""
+        """The admitted groups that no step has taken yet."""
         return [group for group in self._held.values() if group.state is not GroupState.TAKEN]

@@ -1,4 +1,4 @@
-"""Everything that can be known to be wrong before anything starts, reported at once; what is odd; and the plan."""
+"""Pre-run checks. They report all detectable errors at once, warn about unusual settings and format the run plan."""
 
 from __future__ import annotations
 
@@ -51,11 +51,11 @@ from quorum.voting.library import Voting
 from quorum.voting.resolve import check as check_voting
 from quorum.voting.subset import stop_problems
 
-# ---- Whether the models of a run can do what its settings ask of them.
+# ---- Checks that the models support the settings
 
 
 def check_weights(config: RunConfig, mode: str) -> None:
-    """Raises DataError where learner ranks would load a quantized model; samplers alone can do with one."""
+    """Raise `DataError` if the learner would have to load a quantized model. Only samplers support those."""
     if mode == "rollout_only":
         return
     check_trainable(config.model)
@@ -66,18 +66,19 @@ def check_weights(config: RunConfig, mode: str) -> None:
 
 
 def check_tokens(sets: Sequence[PromptSet | None], model: ModelFacts, tokenizer: Any) -> None:
-    """An engine dies of a token that the model has no embedding for."""
+    """Raise `DataError` if a prompt contains a token without an embedding, which would crash the engine."""
     found = next((one for prompts in sets if prompts and (one := prompts.first_token_from(model.vocab_size))), None)
     if found is not None:
         place, token = found
         raise DataError(
-            f"prompt {place} has token {token:,} ({tokenizer.convert_ids_to_tokens(token)!r}), and {model.path} has "
-            f"embeddings for {model.vocab_size:,} tokens: resize them (`resize_token_embeddings`) and save it again"
+            f"Prompt {place} contains token {token:,} ({tokenizer.convert_ids_to_tokens(token)!r}), but {model.path} "
+            f"has embeddings for only {model.vocab_size:,} tokens. Call `resize_token_embeddings` on the model and "
+            "save it again."
         )
 
 
 def check_fit(config: RunConfig, model: ModelFacts) -> None:
-    """Raises ConfigError where its heads or its context do not allow what the run wants."""
+    """Raise `ConfigError` if the parallel sizes do not divide the attention heads, or the context is too long."""
     sizes = {
         "rollout.tensor_parallel_size": config.rollout.tensor_parallel_size,
         "learner.sequence_parallel_size": config.learner.sequence_parallel_size,
@@ -90,7 +91,7 @@ def check_fit(config: RunConfig, model: ModelFacts) -> None:
         if model.num_attention_heads is not None and model.num_attention_heads % size:
             raise ConfigError(
                 f"{name} {size} does not divide the model's {model.num_attention_heads} attention heads "
-                f"({config.model.path})"
+                f"({config.model.path}). Choose a divisor of {model.num_attention_heads}."
             )
     if model.max_positions is None or config.max_model_len <= model.max_positions:
         return
@@ -98,32 +99,33 @@ def check_fit(config: RunConfig, model: ModelFacts) -> None:
     if config.rollout.max_model_len is not None:
         what = f"rollout.max_model_len {config.rollout.max_model_len:,} exceeds"
     else:
-        what = f"prompt {prompt:,} + completion {completion:,} tokens exceed"
+        what = f"{prompt:,} prompt tokens plus {completion:,} completion tokens exceed"
     room = model.max_positions - prompt
     half = model.max_positions // 2
-    fix = f"set rollout.max_completion_tokens to at most {room:,}"
+    fix = f"Set rollout.max_completion_tokens to at most {room:,}"
     if room <= 0:
-        fix = f"set data.max_prompt_tokens={half} rollout.max_completion_tokens={half}, say"
-    raise ConfigError(f"{what} the model's {model.max_positions:,} positions ({config.model.path}): {fix}")
+        fix = f"For example, set data.max_prompt_tokens={half} rollout.max_completion_tokens={half}"
+    raise ConfigError(f"{what} the model's {model.max_positions:,} positions ({config.model.path}). {fix}.")
 
 
-# ---- Whether the vote reads what a run's prompts ask for: tried on examples, before anything is drawn.
+# ---- Checks that the extractor can read the answer format that the prompts request
 
 _REASONING = "3 + 4"
-"""Of the examples; no answer has it."""
+"""The reasoning text in the example completions. An extracted answer that contains it is wrong."""
 _FREE = AskedForm("", f"{_REASONING} = 7.", "7")
-"""What a model may answer that is asked for no form."""
+"""An example completion for a prompt that requests no answer format."""
 
 
 def asked_answers(
     config: RunConfig, prompts: PromptSet, sources: Sequence[DataSource], section: str
 ) -> tuple[tuple[str, ...], bool, list[str]]:
-    """What the first prompt of each source asks for, and whether the vote would read it. `section` is the setting that
-    lists the sources.
+    """Check whether the extractor can read the answer format that the first prompt of each source requests.
+
+    `section` is the name of the setting that lists `sources`, for use in the notes.
 
     Returns:
-        Forms of answer that the very first prompt asks for, none where it leaves that to the model; whether the vote
-        reads one; and a note for each source whose answers it would not read.
+        The formats that the first source requests (possibly none), whether its extractor reads at least one of them,
+            and a note for each source whose requested formats cannot be read.
     """
     parts = prompts.facts.parts if prompts.facts is not None else ()
     firsts = [(index, part.start) for index, part in enumerate(parts) if part.stop > part.start] or [(0, 0)]
@@ -139,7 +141,8 @@ def asked_answers(
             found.append((names, is_read))
             if names and not is_read:
                 notes.append(
-                    f"prompts ask for an answer as {' or '.join(names)}, which "
+                    f"The prompts ask for an answer as {' or '.join(names)}, which "
+                    f"{setting}={own or config.voting.extractor.name} cannot extract. Set "
                     f"{setting}={own or config.voting.extractor.name} does not read: set "
                     f"{setting}={ANY_FORM}"
                 )
@@ -154,83 +157,87 @@ def _is_read(form: AskedForm, tally: Tally) -> bool:
 # ---- All checks
 
 MOST_DISTINCT = 0.8
-"""Share of different texts up to which equal ones are told of."""
+"""A note about duplicate prompts is shown if the fraction of distinct texts is at most this value."""
 _TOLD = {
-    Remark.CARRIES_TEMPLATE: "training prompts carry the chat template already: they are left as they are, but for "
-    "data.prompt_suffix",
-    Remark.CARRIES_ANOTHER: "training prompts look as if another model's chat template were in them",
-    Remark.NO_HEADER: "training prompts end without the header of an answer: the model may go on with the question",
-    Remark.ENDED: "training prompts end with a token that ends texts; does the tokenizer append one?",
-    Remark.PARTS_APART: "training prompts have choices, a context, a history or tools in other columns, which the "
-    "model is not shown",
-    Remark.ANSWER_LEFT_OUT: "training prompts are conversations with their answer, which is left out",
-    Remark.ASKED_ALREADY: "training prompts ask for a form of answer themselves: what data.prompt_suffix asks for is "
-    "left out there",
+    Remark.CARRIES_TEMPLATE: "training prompts already contain the chat template. They are used unchanged, except "
+    "for data.prompt_suffix.",
+    Remark.CARRIES_ANOTHER: "training prompts appear to contain another model's chat template.",
+    Remark.NO_HEADER: "training prompts end without an assistant header, so the model may continue the question.",
+    Remark.ENDED: "training prompts end with an end-of-text token. Check whether the tokenizer appends one.",
+    Remark.PARTS_APART: "training prompts have choices, context, history or tools in other columns, which the "
+    "model does not see.",
+    Remark.ANSWER_LEFT_OUT: "training prompts are conversations that end with an answer. That answer is removed.",
+    Remark.ASKED_ALREADY: "training prompts already request an answer format, so the format instruction in "
+    "data.prompt_suffix is not added to them.",
 }
 _LITERAL_BREAK = re.compile(r"\\n(?![a-z])")
-"""LaTeX has commands that begin with n."""
+"""Matches a literal backslash-n that was probably meant as a newline, but not a LaTeX command that starts with n."""
 HIGH_RATE = 0.1
-"""A learning rate from here on has trained no language model."""
+"""Learning rates at or above this value are assumed to be typing mistakes."""
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class Preflight:
-    """What the checks produced on their way."""
+    """The resource plan, prompts and notes that the pre-run checks produce for the run."""
 
     plan: ResourcePlan
     model: ModelFacts
     train: PromptSet
     evaluation: PromptSet | None
     dispenser: Dispenser | None = None
-    """Of labels that the configuration reveals."""
+    """Provides the ground-truth or table labels used in training, if any."""
     teacher: Teacher | None = None
     source: GroupSource | None = None
-    """Of the groups of a run without samplers."""
+    """The stored groups to train on in `train_only` mode."""
     base_agreements: Mapping[str, float] = field(default_factory=dict)
-    """By prompt id, of the table that weighs prompts."""
+    """The agreement of each prompt ID in `voting.prompts.table`, used to weight prompts."""
     notes: tuple[str, ...] = ()
-    """What is no error and should be known."""
+    """Warnings for the user that do not prevent the run."""
     memory: tuple[str, ...] = ()
-    """Who will hold how much of the GPUs' memory, or of this machine's; empty where nobody knows."""
+    """Lines that describe each component's estimated GPU or host memory. Empty if there is no estimate."""
     sample: PromptSample | None = None
-    """The first prompt as the model gets it."""
+    """The first prompt, exactly as the model receives it."""
 
     @property
     def prompts_hash(self) -> str:
-        """What a resumed run must find again."""
+        """The hash of the training prompts, which must be unchanged when the run is resumed."""
         return self.train.content_hash() if self.source is None else self.source.content_hash
 
 
 @dataclass
 class _Problems:
-    """Of one run, so that all are said at once."""
+    """Collects the errors of all checks, so that they can be reported together."""
 
     of_machine: list[QuorumError] = field(default_factory=list)
     others: list[QuorumError] = field(default_factory=list)
 
     def attempt(self, check: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T | None:
-        """What the check returns; None where it found a problem, or cannot be made on this machine."""
+        """Run a check and return its result. If it raises a `QuorumError`, record the error and return None.
+
+        An `ImportError` also gives None if a problem with this machine has already been recorded.
+        """
         try:
             return check(*args, **kwargs)
         except QuorumError as exc:
             self.others.append(exc)
         except ImportError:
-            if not self.of_machine:  # else it is among these
+            if not self.of_machine:  # Otherwise the missing package is already reported.
                 raise
         return None
 
 
 def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True) -> Preflight:
-    """Check configuration, model, data and resources together.
+    """Check the configuration, model, data and resources before any actor starts.
 
     Args:
-        new_run: whether its directory must not exist yet.
-        with_learner: False for an evaluation, which has samplers and no learner whatever `run.mode` says.
+        new_run: whether this is a new run, whose directory must not exist yet.
+        with_learner: False for a standalone evaluation, which has samplers but no learner regardless of `run.mode`.
 
     Raises:
-        ConfigError, DataError, ResourceError: the first kind that was found, in this order, naming all problems.
+        ConfigError, DataError, ResourceError: one error that lists all problems. Its type is the first of these three
+            that occurred.
     """
     problems = _Problems()
     attempt = problems.attempt
@@ -289,7 +296,7 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True) ->
 def _sample(
     config: RunConfig, train: PromptSet, evaluation: PromptSet | None, tokenizer: Any
 ) -> tuple[PromptSample | None, list[str]]:
-    """The first prompt, and a note for each source whose prompts ask for answers that the vote does not read."""
+    """Return a preview of the first prompt, and a note for each source whose answer format cannot be extracted."""
     for name, prompts, sources in (
         ("data.train", train, config.data.train),
         ("evaluation.data", evaluation, config.evaluation.data),
@@ -302,7 +309,7 @@ def _sample(
 
 
 def _combined(problems: list[QuorumError]) -> QuorumError:
-    """One error of the most basic kind, with every problem in it."""
+    """Merge errors into one. Its type is the first of `ConfigError`, `DataError` and `ResourceError` that occurs."""
     for kind in (ConfigError, DataError, ResourceError):
         if any(isinstance(problem, kind) for problem in problems):
             break
@@ -317,19 +324,19 @@ def _combined(problems: list[QuorumError]) -> QuorumError:
 
 
 def _what_stops(config: RunConfig, plan: ResourcePlan | None, mode: str) -> list[QuorumError]:
-    """What this machine lacks for the run; the nodes of a cluster are asked before an actor starts there."""
+    """Return an error for each requirement of a local run that this machine lacks. Cluster nodes are checked later."""
     if config.cluster.address != "local":
         return []
     without = needless(config, draws=mode != "train_only", learns=mode != "rollout_only")
     found = what_stops(device_here() if plan is None else plan.device, without)
-    return [ResourceError(f"this machine cannot run it: {check}") for check in found]
+    return [ResourceError(f"This machine cannot run this configuration: {check}") for check in found]
 
 
 def _check_run_dir(config: RunConfig) -> None:
     if "://" in config.run.dir:
         raise ConfigError(
-            f"run.dir is {config.run.dir}: a run needs locks and renames, which object stores lack; give a path, on a "
-            "cluster one that is mounted on all nodes"
+            f"run.dir={config.run.dir} is a URL, but a run needs file locks and renames, which object stores lack. "
+            "Use a file system path. On a cluster, it must be mounted on all nodes."
         )
     path = config.run_path.absolute()
     if path.exists():
@@ -355,46 +362,46 @@ def _plan(config: RunConfig, mode: str, num_teachers: int) -> tuple[ResourcePlan
 
 
 def _teacher(config: RunConfig) -> Teacher | None:
-    """The teacher, if any; refuses who votes, or by what, where the mode has no such stage."""
+    """Return the run's teacher model, if any. Raise `ConfigError` if the vote needs a stage that `run.mode` omits."""
     check_pairs(config)
     teacher, mode, labels = teacher_of(config), config.run.mode, config.voting.labels.name
     if mode == "train_only" and (teacher is not None or needs_pairs(config)):
         raise ConfigError(
-            f"voting.labels={labels} asks others that answer too, and run.mode=train_only has no samplers to ask; use "
-            "voting.labels=vote, table or ground_truth"
+            f"voting.labels={labels} needs extra generated answers, but run.mode=train_only has no samplers. Use "
+            "voting.labels=vote, table or ground_truth."
         )
     if mode == "rollout_only" and teacher is not None and teacher.is_average:
         raise ConfigError(
-            f"voting.labels={labels} asks the policy's moving average, which run.mode=rollout_only has no learner to "
-            "keep; use voting.labels=teacher or vote"
+            f"voting.labels={labels} needs a moving average of the policy, but run.mode=rollout_only has no learner to "
+            "maintain it. Use voting.labels=teacher or vote."
         )
     if mode == "rollout_only" and needs_scores(config):
         raise ConfigError(
-            f"voting.rule={config.voting.rule.name} or voting.train.entropy_iqr votes by scores that the learner "
-            "makes, and run.mode=rollout_only has none; leave them out, and use them when training"
+            f"voting.rule={config.voting.rule.name} or voting.train.entropy_iqr needs scores from the learner, but "
+            "run.mode=rollout_only has no learner. Remove these settings, or use them in a run that trains."
         )
     may_switch = "switch_vote" in config.guard.actions or GuardRecord(config.run_path).is_vote_switched
     return _safe_teacher(config, teacher) if may_switch else teacher
 
 
 def _safe_teacher(config: RunConfig, teacher: Teacher | None) -> Teacher:
-    """Whom the guard may switch the vote to, or has; the vote must fit there too."""
+    """Return the teacher that the guard's `switch_vote` action uses, after checking that the switched vote is valid."""
     labels, safe = config.voting.labels.name, config.guard.safe_labels.name
     if teacher is not None or needs_pairs(config):
-        raise ConfigError(f"guard: voting.labels={labels} asks others already; leave switch_vote out")
+        raise ConfigError(f"voting.labels={labels} already uses external votes. Remove switch_vote from the guard's actions.")
     after, rollout = switched(config), config.rollout
     found = teacher_of(after)
     if found is None:
-        raise ConfigError(f"guard.safe_labels={safe} asks no teacher; use anchored, teacher, ema_teacher or momentum")
+        raise ConfigError(f"guard.safe_labels={safe} has no teacher. Use anchored, teacher, ema_teacher or momentum.")
     k, seconds = rollout.completions_per_prompt, config.deadlines.vote_seconds
     problems = [*after.voting.problems(k, vote_seconds=seconds, stop_decided=rollout.stop_decided)]
     if problems := problems + check_voting(after.voting):
-        raise ConfigError([f"after guard's switch_vote: {problem}" for problem in problems])
+        raise ConfigError([f"After the guard's switch_vote action: {problem}" for problem in problems])
     return found
 
 
 def _training_prompts(config: RunConfig, tokenizer: Any) -> tuple[PromptSet, GroupSource | None]:
-    """Prompts of the data, or those of the stored groups that a run without samplers trains on."""
+    """Load the training prompts. In `train_only` mode, they come from the stored groups, which are also returned."""
     if config.run.mode == "train_only":
         source = find_groups(config, tokenizer)
         return source.prompts, source
@@ -417,7 +424,7 @@ def _load(config: RunConfig, sources: Sequence[DataSource], tokenizer: Any) -> P
 
 
 def _with_prompts(config: RunConfig, teacher: Teacher | None) -> Teacher | None:
-    """A teacher of another model reads the prompts with its own tokenizer."""
+    """Return the teacher with the training prompts in its own tokenization, if it is not the policy's model."""
     if teacher is None or teacher.model == config.model.path:
         return teacher
     section = ModelSection(path=teacher.model, trust_remote_code=config.model.trust_remote_code)
@@ -427,12 +434,12 @@ def _with_prompts(config: RunConfig, teacher: Teacher | None) -> Teacher | None:
 
 
 def _check_engine(config: RunConfig, plan: ResourcePlan | None) -> None:
-    """Engine arguments are checked only where there are some: the check imports vLLM."""
+    """Validate the user's vLLM options. The check imports vLLM, so it is skipped if there are none."""
     if config.rollout.engine.name != "vllm" or not config.rollout.engine.options:
         return
     from quorum.rollout.engines.vllm_options import validate_engine_options
 
-    devices: list[str | None] = [None]  # not known: the plan could not be made
+    devices: list[str | None] = [None]  # The device is unknown if planning failed.
     if plan is not None:
         devices = [sampler.device for sampler in plan.samplers] or [plan.device]
     options, length = config.rollout.engine.options, config.max_model_len
@@ -446,7 +453,7 @@ def _check_engine(config: RunConfig, plan: ResourcePlan | None) -> None:
 def _check_sinks(config: RunConfig) -> None:
     needed = [getattr(SINKS[sink.name].target, "package", None) for sink in config.report.sinks]
     missing = [package for package in needed if package and not find_spec(package)]
-    problems = [f"report.sinks: {name} is not installed: `pip install {name}`, or leave it out" for name in missing]
+    problems = [f"report.sinks: {name} is not installed. Run `pip install {name}` or remove the sink." for name in missing]
     if problems := problems + lost_stores(config.report.sinks, Path.cwd()):
         raise ConfigError(problems)
 
@@ -464,21 +471,21 @@ def _check_port(config: RunConfig) -> None:
         return
     for port in range(config.sync.port, config.sync.port + (4 if config.rollout.fleet else 2)):  # see `WeightSync`
         with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as the learner: a run may just have left it
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Like the learner, accept a just-closed port.
             try:
                 probe.bind(("127.0.0.1", port))
             except (OSError, OverflowError) as exc:
-                what = "" if port == config.sync.port else f": port {port}, for transfers beside the first,"
+                what = "" if port == config.sync.port else f" also needs port {port} for additional transfers, which"
                 raise ResourceError(
                     f"sync.port {config.sync.port}{what} cannot be used on 127.0.0.1 "
-                    f"({getattr(exc, 'strerror', None) or exc}); choose another, or 0 for any free one"
+                    f"({getattr(exc, 'strerror', None) or exc}). Choose another port, or 0 for any free port."
                 ) from exc
 
 
 def prompt_notes(train: PromptSet, evaluation: PromptSet | None) -> list[str]:
-    """A line each for prompts that were too long, and for those that are trained on and measured on."""
+    """Return notes on prompts that are too long, malformed, duplicated or used for both training and evaluation."""
     notes = [
-        f"{prompts.num_dropped_too_long:,} {kind} prompts are longer than data.max_prompt_tokens and left out"
+        f"{prompts.num_dropped_too_long:,} {kind} prompts are longer than data.max_prompt_tokens and are skipped."
         for kind, prompts in {"training": train, "evaluation": evaluation}.items()
         if prompts is not None and prompts.num_dropped_too_long
     ]
@@ -488,14 +495,14 @@ def prompt_notes(train: PromptSet, evaluation: PromptSet | None) -> list[str]:
     trained = train.texts_among(measured)
     if num_shared := sum(text in trained for text in measured):
         notes.append(
-            f"{num_shared:,} of {len(measured):,} evaluation prompts are trained on too: what is measured on them is "
-            "no held-out accuracy"
+            f"{num_shared:,} of {len(measured):,} evaluation prompts are also training prompts, so their accuracy is "
+            "not a held-out result."
         )
     return notes
 
 
 def _remarks(train: PromptSet) -> list[str]:
-    """What was odd about the training prompts while they were rendered."""
+    """Return notes on unusual training prompts that were found while the chat template was applied."""
     facts, count = train.facts, len(train.prompts)
     if facts is None:
         return []
@@ -506,48 +513,51 @@ def _remarks(train: PromptSet) -> list[str]:
 
 
 def _repeats(prompts: PromptSet, kind: str) -> list[str]:
-    """A line where many prompts are the same text."""
+    """Return a note if many of the prompts have identical text."""
     facts, count = prompts.facts, len(prompts.prompts)
     if facts is None or not count or facts.num_distinct > MOST_DISTINCT * count:
         return []
-    return [f"{count:,} {kind} prompts, different texts among them: {facts.num_distinct:,}; equal ones are asked again"]
+    return [f"The {count:,} {kind} prompts contain only {facts.num_distinct:,} distinct texts. Duplicates are kept."]
 
 
 def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
-    """A line for a learning rate that must be a slip, and for steps that take more prompts or updates than there are;
-    none for an evaluation, which has no prompts to train on."""
+    """Return notes on settings that are probably mistakes, such as a huge learning rate or a step larger than the data.
+
+    There are no notes if `num_prompts` is 0, as in a standalone evaluation.
+    """
     if not num_prompts:
         return []
     rate, wanted = config.learner.learning_rate, config.rollout.prompts_per_step
     notes = []
     if rate >= HIGH_RATE:
-        notes.append(f"learner.learning_rate {rate:g} destroys a language model in one step; 1e-6 to 1e-3 are usual")
+        notes.append(f"learner.learning_rate {rate:g} will destroy the model in one step. Use 1e-6 to 1e-3.")
     for name, text in (
         ("data.prompt_suffix", config.data.prompt_suffix),
         *(("rollout.stop", s) for s in config.rollout.stop),
     ):
         if _LITERAL_BREAK.search(text):
-            notes.append(f'{name}: {text!r} has a backslash and an n, no line break; YAML reads "\\n" in double quotes')
+            notes.append(f"{name}: {text!r} contains a backslash followed by n, not a line break. For a line break, put the "
+                "value in double quotes in YAML.")
     if config.data.prompt_suffix[:1].isalnum():
         notes.append(
-            "data.prompt_suffix begins without a blank, and so right behind the question's last word; to have "
-            "one, write data.prompt_suffix='\" ...\"'"
+            "data.prompt_suffix does not begin with a space, so it is joined to the question's last word. To add "
+            "a space, write data.prompt_suffix='\" ...\"'"
         )
     if num_prompts < wanted:
-        notes.append(f"a step takes {wanted:,} prompts and there are {num_prompts:,}: some are in it more than once")
+        notes.append(f"Each step takes {wanted:,} prompts, but the data has only {num_prompts:,}. Some repeat within a step.")
     updates = config.learner.updates_per_step // config.learner.epochs_per_step
     if updates > wanted:
         notes.append(
-            f"learner.updates_per_step: an epoch over {wanted:,} prompts takes {wanted:,} updates at most, not "
-            f"{updates:,}: the completions of a prompt stay together"
+            f"learner.updates_per_step asks for {updates:,} updates per epoch, but {wanted:,} prompts allow at most "
+            f"{wanted:,}, because a prompt's completions stay in one update."
         )
     return notes
 
 
 def answer_notes(trained: Iterable[DataSource], evaluated: Iterable[DataSource] = ()) -> list[str]:
-    """A line for each source whose first row lacks the column of answers: nothing could be measured on it.
+    """Return a note for each source whose first row has no ground-truth column, so that accuracy cannot be measured.
 
-    Without `columns.answer` that is told of evaluation data alone: prompts to train on need none.
+    Training data needs no ground truth, so it gets a note only if `columns.answer` is set.
     """
     notes = []
     for given, is_evaluated in [*((one, False) for one in trained), *((one, True) for one in evaluated)]:
@@ -562,14 +572,14 @@ def answer_notes(trained: Iterable[DataSource], evaluated: Iterable[DataSource] 
             notes.append(f"{first.where}: no column {name!r} (setting columns.answer); {describe(first.columns, name)}")
         else:
             notes.append(
-                f"{first.where}: no reference answers found, so no accuracy is measured on it; columns.answer names "
-                f"their column ({describe(first.columns, 'answer')})"
+                f"{first.where}: no ground-truth answers were found, so accuracy cannot be measured on this data. "
+                f"Set columns.answer to the column that holds them ({describe(first.columns, 'answer')})"
             )
     return notes
 
 
 def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
-    """Actors, memory, disk, what a step draws, and what should be known."""
+    """Yield the lines of the `--dry-run` plan: actors, memory, disk, prompts, step size and notes."""
     yield from checked.plan.describe()
     for index, line in enumerate(checked.memory):
         yield f"{'' if index else 'memory':<16} {line}"
@@ -585,17 +595,17 @@ def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
     times = steps * prompts / max(1, there_are)
     often = f"{times:,.0f}" if times >= 10 else f"{times:.3g}"
     seen = f"each prompt is seen {often} times" if times >= 1 else f"{times:.0%} of the prompts are seen once"
-    yield f"in all           {steps:,} steps; {seen}"
+    yield f"total            {steps:,} steps; {seen}"
     for note in checked.notes:
         yield f"note             {note}"
 
 
 def sample_lines(sample: PromptSample, most_tokens: int) -> Iterator[str]:
-    """The first prompt, its sources and what ends an answer, as text for a terminal."""
+    """Yield the plan's lines about the prompt sources, the first prompt and the stop conditions."""
     if len(sample.sources) > 1:
         yield "by source        " + ", ".join(f"{count:,} from {inert(path)}" for path, count in sample.sources)
-    yield f"first prompt     {sample.num_tokens:,} tokens, as the model gets them:"
+    yield f"first prompt     {sample.num_tokens:,} tokens, exactly as the model receives them:"
     yield from (f"  | {line}" for line in inert(sample.text).split("\n"))
-    yield f"it asks for      {asked_shown(sample)}"
-    yield f"its last tokens  {tokens_shown(sample.last_tokens)}"
-    yield f"an answer ends   with {ends_shown(sample)}, or after {most_tokens:,} tokens"
+    yield f"answer format    {asked_shown(sample)}"
+    yield f"last tokens      {tokens_shown(sample.last_tokens)}"
+    yield f"generation stops at {ends_shown(sample)}, or after {most_tokens:,} tokens"

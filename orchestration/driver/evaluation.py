@@ -1,7 +1,7 @@
-"""Evaluation through the same samplers and voters: groups are drawn, tallied and logged here; the audit scores them.
+"""Generates, tallies and logs evaluation groups, using the same samplers and voting workers as training.
 
-The driver never sees a reference answer: the audit process reads the closed groups and writes `audit/eval.jsonl`.
-What the driver says of an evaluation compares answers with answers (`watch/guard/probe_set.py`).
+The driver never sees ground truth. The audit process scores the logged groups and writes `audit/eval.jsonl`. The
+metrics computed here only compare the model's answers with each other and with earlier evaluations.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from quorum.types import GroupKey, Prompt, Role, Tally
 
 
 class Evaluator:
-    """Draws and logs the evaluation groups of one run. A group's id is its prompt's index, so seeds repeat."""
+    """Runs the evaluations of one run. A group's ID is its prompt's index, so every evaluation uses the same seeds."""
 
     def __init__(
         self,
@@ -32,17 +32,19 @@ class Evaluator:
         incarnation: int = 0,
         is_compared: bool = False,
     ) -> None:
-        """With `is_compared` answers are kept in the run's directory, and later ones compared with them.
+        """Prepare to evaluate on `prompts`.
+
+        With `is_compared`, each evaluation's answers are stored in the run directory and compared with earlier ones.
 
         Raises:
-            StorageError: what is evaluated on cannot be noted there.
+            StorageError: the evaluation setup could not be recorded in the run directory.
         """
         self._config, self._rollout, self._log = config, rollout, log
         self._branch, self._incarnation, self._prompts = branch, incarnation, prompts
         section, limit, stop = config.evaluation, config.rollout.max_completion_tokens, config.rollout.stop
         how = partial(evaluation_sampling, max_completion_tokens=limit, stop=stop)
         self._draws = {Role.EVAL: how(section)}
-        """How all prompts are drawn, once for each role."""
+        """The sampling settings for each pass over the prompts, by the role of its groups."""
         self._book = None
         if is_compared and prompts:
             second = section.second_temperature
@@ -53,11 +55,12 @@ class Evaluator:
 
     @property
     def roles(self) -> tuple[Role, ...]:
-        """Of the groups that an evaluation draws."""
+        """The roles of an evaluation's groups: EVAL, and also PROBE if a second temperature is configured."""
         return tuple(self._draws)
 
     def is_due(self, step: int, *, is_suspect: bool = False) -> bool:
-        """Whether to evaluate after `step` steps; for `is_suspect` see `Guarding.suspects`."""
+        """Return whether to evaluate after `step` steps. `is_suspect` means that the guard has asked for an evaluation.
+        """
         section = self._config.evaluation
         if not self._prompts:
             return False
@@ -71,9 +74,9 @@ class Evaluator:
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None = None,
         show_progress: Callable[[int], None] = lambda done: None,
     ) -> dict[str, float]:
-        """Draw all evaluation groups after `step` steps, with the policy's `version`, and close their file.
+        """Evaluate policy `version` after `step` steps and write the groups to disk.
 
-        See `RolloutManager.run`. Returns metrics that need no reference answer.
+        See `RolloutManager.run` for `recovered` and `show_progress`. The returned metrics need no ground truth.
         """
         drawn = {role: self._draw(role, step, version, recovered, show_progress) for role in self.roles}
         tallies = drawn[Role.EVAL]
@@ -97,7 +100,7 @@ class Evaluator:
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None,
         show_progress: Callable[[int], None],
     ) -> dict[int, Tally]:
-        """One draw of all prompts, in its closed file; tallies by the prompt's index."""
+        """Generate one group per prompt and write the groups to disk. Return their tallies by prompt index."""
         requests = [
             self._rollout.request(GroupKey(self._branch, role, index), prompt, self._draws[role], version)
             for index, prompt in enumerate(self._prompts)

@@ -1,4 +1,4 @@
-"""Weights out of the learner: model/ at the end of a run, and any checkpoint as a Hugging Face directory."""
+"""Exports the final policy, or any checkpoint, as a Hugging Face model directory."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from quorum.storage import fsync_dir, storage_errors
 
 
 def write_model(learner: LearnerRanks, final: Path, config: RunConfig) -> None:
-    """Write the policy as a Hugging Face directory, whole or not at all; one that is there is replaced.
+    """Write the policy to a temporary directory, then move it to `final`, replacing any existing directory.
 
     Raises:
-        LearnerError, StorageError: it was not written.
+        LearnerError, StorageError: the model could not be written.
     """
     beside = final.with_name(f".{final.name}.tmp")
     with storage_errors(final):
@@ -37,29 +37,29 @@ def write_model(learner: LearnerRanks, final: Path, config: RunConfig) -> None:
 
 
 def export(run: str, out: str | Path, *, step: int | None = None, overrides: Sequence[str] = ()) -> LoopState:
-    """Write a checkpoint of a run as a Hugging Face directory, with the run's learner ranks and nothing else started.
+    """Export a run's checkpoint as a Hugging Face directory. Of the run's actors, only the learner ranks are started.
 
     Args:
-        run: directory or name.
-        out: directory to make.
-        step: steps done when the checkpoint was saved; None takes the newest.
-        overrides: `section.field=value` of operational fields: where the ranks run.
+        run: the run's directory or name.
+        out: the directory to create.
+        step: the step of the checkpoint. None selects the latest one.
+        overrides: operational settings in the form `section.field=value`, such as where the ranks run.
 
     Returns:
-        State of the loop in that checkpoint.
+        The training loop's state in that checkpoint.
 
     Raises:
-        ConfigError, DataError: `out` exists, there is no such checkpoint, or it is damaged.
-        ResourceError: the ranks cannot be placed.
-        LearnerError, StorageError: it could not be loaded or written.
+        ConfigError, DataError: `out` already exists, or the checkpoint is missing or damaged.
+        ResourceError: the ranks cannot be scheduled.
+        LearnerError, StorageError: the checkpoint could not be loaded or the model could not be written.
     """
     path, final = resolve_run(run), Path(out).absolute()
     config = load_run_config(path / "config.yaml", overrides)
     if final.exists():
-        raise ConfigError(f"{final} exists: name a directory that does not")
+        raise ConfigError(f"{final} already exists. Choose a new output directory.")
     found = latest_checkpoint(path) if step is None else checkpoint_of_step(path, step)
     if found is None:
-        raise DataError(f"run {path} has no checkpoint yet; they are saved every checkpoint.every_steps steps")
+        raise DataError(f"Run {path} has no checkpoint yet. Wait for the first one (see checkpoint.every_steps).")
     checkpoint, state = found
     with storage_errors(final):
         final.parent.mkdir(parents=True, exist_ok=True)

@@ -1,7 +1,7 @@
-"""The guard in a run: it sees every row before it is written, and acts between steps.
+"""Connects the collapse guard to the training loop and carries out its actions.
 
-consumes: metric rows.  waits for: nothing.  unblocked by: nothing.  produces: `guard/score`, events, factors for the
-learner; RollbackOrdered or StoppedByGuard out of the loop.
+The guard sees every row of metrics before it is written, and acts only between steps. It can log an alarm, scale the
+learning rate or the KL coefficient, or end the attempt by raising `RollbackOrdered` or `StoppedByGuard`.
 """
 
 from __future__ import annotations
@@ -32,21 +32,21 @@ _LOG = logging.getLogger(__name__)
 
 WARNING, ALARM = "warning", "alarm"
 JUMP = DriftOptions(metric="learn/kl_mean", factor=3.0, change=0.02, sigmas=0.0, window=10, min_history=6)
-"""A step whose KL is that far from the last ones: no sign of a collapse by itself, but most begin with it."""
+"""Detects a sudden change of the KL from recent steps. A jump does not prove a collapse, but most begin with one."""
 LEAVING = frozenset({"stop", "rollback", "switch_vote"})
-"""Actions that leave the course that the run is on."""
+"""The guard actions that end the current attempt."""
 
 
 class RollbackOrdered(Exception):  # noqa: N818
-    """The guard wants the run to go on from an earlier step: no error, it leaves the loop as one that is over."""
+    """Raised to leave the training loop and continue from the checkpoint at `step`. It does not indicate a failure."""
 
     def __init__(self, step: int) -> None:
-        super().__init__(f"go on from the checkpoint after {step} steps")
+        super().__init__(f"Roll back to the checkpoint at step {step}.")
         self.step = step
 
 
 class Guarding:
-    """The guard of one attempt, set up as far as the metrics of the steps before say."""
+    """Runs the collapse detectors during one attempt and applies the configured actions."""
 
     def __init__(
         self,
@@ -57,27 +57,29 @@ class Guarding:
         settle: Callable[[], None],
         incarnation: int = 0,
     ) -> None:
-        """Take in what was, from the metrics of the steps before `step`.
+        """Restore the detectors' state by replaying the stored metrics of the steps before `step`.
 
-        `settle` completes the checkpoint that is being written, so that the choice of one does not depend on the disk's
-        speed."""
+        `settle` waits for a checkpoint that is being written, so that the rollback target does not depend on disk
+        speed.
+        """
         self._section, self._run_path, self._branch, self._incarnation = section, run_path, branch, incarnation
         self._settle = settle
         self._record = GuardRecord(run_path)
         self._guard = Guard(section.detectors, section.alarm_at)
         self._standing: dict[str, tuple[int, int]] = {}
-        """Kind of what stands now -> steps done when it was last acted on, and `Verdict.newest` then."""
+        """For an active warning or alarm, the step of the last action on it and `Verdict.newest` at that time."""
         self._verdict: Verdict | None = None
         self._kl, self._has_jumped = Drift(JUMP), False
         self._evaluated_at = 0
-        """Steps done at the last evaluation."""
+        """The step of the latest evaluation."""
         rows = rows_of_run(run_path, branch)
         self._catch_up([(at, row) for at, row in rows if at < step])
         self._evaluation_here = next((row for at, row in rows if at == step and is_evaluation(row)), None)
-        """That an earlier attempt made after these steps."""
+        """The metrics of an earlier attempt's evaluation at this attempt's first step, or None."""
 
     def _catch_up(self, rows: Rows) -> None:
-        """Be where the attempt was that wrote these rows: an evaluation's is of the steps before it."""
+        """Replay stored rows of metrics without taking any action, to reach the state of the attempt that wrote them.
+        """
         done = 0
         for at, row in rows:
             now = at if is_evaluation(row) else at + 1
@@ -87,25 +89,31 @@ class Guarding:
             self.see(at, row)
 
     def see(self, step: int, values: Mapping[str, float | None]) -> float:
-        """Take a row in before it is written. Returns its guard/score."""
+        """Feed one row of metrics to the detectors and return its `guard/score`. Call this before writing the row."""
         self._verdict = self._guard.update(values, step)
         if is_evaluation(values):
             self._evaluated_at = step
         kl = values.get(JUMP.metric)
-        if kl is not None and math.isfinite(kl):  # as the table keeps it, which a resume reads
+        if kl is not None and math.isfinite(kl):  # Match the stored metrics, which a resume replays.
             reading = self._kl.update({JUMP.metric: kl}, step)
             self._has_jumped = reading is not None and reading.level >= 1.0
         return self._verdict.score
 
     def recall(self, step: int) -> None:
-        """Take in the evaluation that an earlier attempt made after `step` steps, the first of this one: it is not made
-        again, as the last one of a run is not that goes on for more steps."""
+        """Feed the detectors the evaluation that an earlier attempt ran at `step`, if there is one.
+
+        Call this at an attempt's first step if that evaluation is not repeated, for example when a finished run is
+        extended.
+        """
         if self._evaluation_here is not None:
             self.see(step, self._evaluation_here)
 
     def suspects(self, step: int) -> bool:
-        """Whether a warning stands after `step` steps, or the KL jumped in the last one, and no evaluation of the last
-        patience_steps has looked into it. While an alarm stands that nothing is done about, none has to."""
+        """Return whether the guard wants an extra evaluation after `step` steps.
+
+        It does if a warning is active or the KL has just jumped, and the last evaluation is at least `patience_steps`
+        old. It does not during an alarm for which no actions are configured.
+        """
         verdict = self._verdict
         if verdict is None or (verdict.is_alarmed and not self._section.on_alarm):
             return False
@@ -113,31 +121,32 @@ class Guarding:
         return is_hinted and step - self._evaluated_at >= self._section.patience_steps
 
     def factors(self, step: int) -> StepFactors:
-        """For the learner's step after `step` steps."""
+        """Return the guard's multipliers for the learning rate and the KL coefficient in the update after `step` steps.
+        """
         return self._record.factors(self._section, self._branch, step)
 
     @property
     def learns_alike_since(self) -> int:
-        """See `GuardRecord`."""
+        """The first attempt since which the guard's changes to training match the current ones. See `GuardRecord`."""
         return self._record.learns_alike_since(self._branch)
 
     def act(self, step: int) -> None:
-        """Say and do what the newest row asks for, after `step` steps.
+        """Log, record and carry out the actions for any warning or alarm that is due after `step` steps.
 
         Raises:
-            RollbackOrdered: the run goes on from an earlier step; it is recorded.
-            StoppedByGuard: the run ends.
+            RollbackOrdered: the run must continue from an earlier step. The rollback is already recorded.
+            StoppedByGuard: the run must stop.
             StorageError: the intervention could not be recorded.
         """
         due = self._due(step)
         if self._record.withdraw(self._branch, step, due[-1] if due else None, self._incarnation):
-            _LOG.info(f"guard: what it did after {step} steps is undone: they were made again, and it did not speak")
+            _LOG.info(f"guard: the actions taken after {step} steps are undone, because the repeated steps did not trigger them.")
         if not due or self._verdict is None:
             return
         verdict, kind = self._verdict, due[-1]
         wanted = self._wanted(due)
         known = self._record.at(self._branch, step, kind)
-        # What the budget refused is asked for again once a resume has raised it.
+        # Retry a rollback that guard.max_rollbacks prevented, if a resume has raised that limit.
         refused = frozenset[str]() if self._is_spent else {"rollback", "switch_vote"}
         asked = {action for row in known for action in row.wanted} - refused
         more = [action for action in wanted if action not in asked]
@@ -145,12 +154,12 @@ class Guarding:
             self._record.add(self._intervention(kind, step, verdict, more))
             known = self._record.at(self._branch, step, kind)
         row = known[-1]
-        # A resume may take back what ended the run before: the configuration counts, not the record.
+        # The current configuration decides whether to stop, so that a resume can override a recorded stop.
         may_stop = "stop" in wanted or ("rollback" in wanted and self._is_spent and self._section.when_spent == "stop")
         done_here = dict.fromkeys(action for one in known for action in one.actions)
         actions = [action for action in done_here if action != "stop" or may_stop]
-        done = ", ".join(actions) or f"nothing is done about it (guard.on_{kind})"
-        _LOG.info(f"guard: {kind} after {step} steps, score {row.score:.2f}: {row.reason}: {done}")
+        done = ", ".join(actions) or f"none (see guard.on_{kind})"
+        _LOG.info(f"guard: {kind} after {step} steps (score {row.score:.2f}): {row.reason.rstrip('.')}. Actions: {done}.")
         if row.rollback_to is not None:
             raise RollbackOrdered(row.rollback_to)
         if "stop" in actions:
@@ -158,7 +167,10 @@ class Guarding:
             raise StoppedByGuard(self._farewell(step, due, row, best), best)
 
     def _wanted(self, due: Sequence[str]) -> list[str]:
-        """Actions of what is due. Where an alarm says how the run goes back or ends, a warning beside it does not."""
+        """Return the configured actions for the due warning and alarm.
+
+        If both would end the attempt, only the alarm's way of ending it is kept.
+        """
         alarm = self._section.on_alarm if ALARM in due else ()
         warning = self._section.on_warning if WARNING in due else ()
         if not LEAVING.isdisjoint(alarm):
@@ -166,8 +178,10 @@ class Guarding:
         return [*warning, *alarm]
 
     def _due(self, step: int) -> list[str]:
-        """What the newest row shows and is to be acted on now, the alarm last: it is new, or has stood for too long.
-        Both at once where the score jumps past the warning."""
+        """Return which of "warning" and "alarm" need action now, in that order, and mark them as handled at `step`.
+
+        Each needs action when it is new, and again after it has lasted `patience_steps`.
+        """
         verdict = self._verdict
         if verdict is None:
             return []
@@ -177,7 +191,7 @@ class Guarding:
             acted = self._standing.get(kind)
             if not stands[kind]:
                 self._standing.pop(kind, None)
-            # What no row has measured since is no reason to do more.
+            # Act again only if the detectors have seen a new measurement since the last action.
             elif acted is None or (step - acted[0] >= self._section.patience_steps and verdict.newest > acted[1]):
                 self._standing[kind] = step, verdict.newest
                 due.append(kind)
@@ -185,7 +199,7 @@ class Guarding:
 
     @property
     def _is_spent(self) -> bool:
-        """Whether no rollback is left."""
+        """Whether the run has used all of its `guard.max_rollbacks` rollbacks."""
         return self._record.branch >= self._section.max_rollbacks
 
     def _intervention(self, kind: str, step: int, verdict: Verdict, wanted: Sequence[str]) -> Intervention:
@@ -209,8 +223,10 @@ class Guarding:
         )
 
     def _healthiest(self, step: int, verdict: Verdict) -> int:
-        """Steps done in the checkpoint to go back to: of those that are kept, and the base model, the healthiest.
-        Without evaluations the last one before the trouble began."""
+        """Return the step of the earlier checkpoint with the highest estimated accuracy, where 0 is the base model.
+
+        Without evaluations, return the last checkpoint from before the first sign of collapse.
+        """
         self._settle()
         health = health_of_run(self._run_path, self._branch)
         kept = [0, *(one for one in checkpoint_steps(self._run_path) if one < step)]
@@ -218,7 +234,8 @@ class Guarding:
             return max(one for one in kept if one <= max(verdict.healthy_until, 0))
 
         def rank(one: int) -> tuple[float, bool, int]:
-            """One that was not evaluated itself is as healthy as the evaluation before it, but less surely so."""
+            """Rank a checkpoint by the latest evaluation up to its step. On ties, prefer one that was itself evaluated.
+            """
             measured = max((at for at in health if at <= one), default=None)
             return (0.0 if measured is None else health[measured], measured == one, one)
 
@@ -228,15 +245,16 @@ class Guarding:
         model = f"`quorum export {as_word(self._run_path)} OUT --step {best}`" if best else "the base model"
         emptied = " ".join(f"guard.on_{kind}=[]" for kind in due if not LEAVING.isdisjoint(self._wanted([kind])))
         return (
-            f"the guard ended the run after {step} steps: {row.reason}; the healthiest policy, by eval/health, is that "
-            f"after {best} steps: {model}; to go on regardless, resume with {emptied}"
+            f"The guard stopped the run after {step} steps: {row.reason.rstrip('.')}. The policy with the best "
+            f"estimated accuracy (eval/health) is from step {best}: {model}. To continue anyway, resume with {emptied}"
         )
 
 
 def settle_rollback(run_path: Path) -> None:
-    """Complete a rollback that is recorded: checkpoints of the branch that was left go, `latest` names the one before.
+    """Complete a recorded rollback: remove the checkpoints after its target and point `latest` at the target.
 
-    Nothing to do when none is recorded, or the newer branch has its own checkpoints already. Raises StorageError.
+    The call does nothing if there is no rollback, or if the run has saved a checkpoint since. It may raise
+    `StorageError`.
     """
     record = GuardRecord(run_path)
     last = record.last_rollback
@@ -245,12 +263,12 @@ def settle_rollback(run_path: Path) -> None:
 
 
 def with_safe_labels(config: RunConfig, run_path: Path) -> RunConfig:
-    """The configuration that a run goes on with: after `switch_vote` labels come from guard.safe_labels."""
+    """Return the configuration with `guard.safe_labels` as its label source if the guard has applied `switch_vote`."""
     return switched(config) if GuardRecord(run_path).is_vote_switched else config
 
 
 def switched(config: RunConfig) -> RunConfig:
-    """With labels from guard.safe_labels."""
+    """Return a copy of the configuration that uses `guard.safe_labels` as its label source."""
     return config.model_copy(update={"voting": config.voting.model_copy(update={"labels": config.guard.safe_labels})})
 
 

@@ -1,5 +1,7 @@
-"""What a configuration wants of labels besides a group's own answers: other views, the learner's scores, a table, or
-references."""
+"""Determines which inputs a vote needs besides the group's own answers.
+
+These can be a paraphrase's answers, the learner's scores, a label table or ground truth.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +17,15 @@ from quorum.voting.sources import GroundTruthOptions, TableOptions, make_source
 
 
 def needs_pairs(config: RunConfig) -> bool:
-    """Whether the two views of a prompt must come in one step."""
+    """Return whether a prompt and its paraphrase must be in the same step, because each votes on the other."""
     return make_source(config.voting.labels)[0].supply == "views"
 
 
 def check_pairs(config: RunConfig) -> None:
-    """Refuse what would part the two views of a prompt, whose groups stand side by side: each would lack its jury.
+    """Reject settings that could separate a prompt from its paraphrase, which would leave both without votes.
 
     Raises:
-        ConfigError: a step or a further round of drawing may take an odd number of groups.
+        ConfigError: a step or an extra sampling round could take an odd number of groups.
     """
     if not needs_pairs(config):
         return
@@ -31,36 +33,38 @@ def check_pairs(config: RunConfig) -> None:
     problems = []
     if count % 2:
         problems.append(
-            f"voting.labels={name} needs both views of a prompt in one step, and "
-            f"rollout.prompts_per_step={count} is odd; use {count + 1}"
+            f"voting.labels={name} needs a prompt and its paraphrase in the same step, but "
+            f"rollout.prompts_per_step={count} is odd. Set it to {count + 1}."
         )
     if config.voting.batch.max_rounds > 1:
         problems.append(
-            f"voting.labels={name} needs both views of a prompt in one step, and voting.batch.max_rounds draws single "
-            "groups for those that were dropped; set it to 1"
+            f"voting.labels={name} needs a prompt and its paraphrase in the same step, but voting.batch.max_rounds "
+            "replaces dropped groups one at a time. Set voting.batch.max_rounds=1."
         )
     if problems:
         raise ConfigError(problems)
 
 
 def needs_scores(config: RunConfig) -> bool:
-    """Whether the learner scores the groups of a step before they vote."""
+    """Return whether the vote needs the learner's entropy or self-certainty scores for each group."""
     rule, options = make_rule(config.voting.rule)
     return config.voting.train.entropy_iqr is not None or bool(rule.needs_scores(options))
 
 
 def check_label_table(labels: Plugin) -> None:
-    """Raise DataError where labels come from a table that cannot be read."""
+    """Raise `DataError` if the label source is a table that cannot be read."""
     _, options = make_source(labels)
     if isinstance(options, TableOptions):
         load_label_table(options.path, options.min_agreement)
 
 
 def make_dispenser(config: RunConfig, prompts: PromptSet | Sequence[Prompt]) -> Dispenser | None:
-    """Issues the labels that the configuration reveals; None where it reveals none. Reads references only then.
+    """Create the provider of ground-truth or table labels for training, or return None if the run uses neither.
+
+    Ground truth is read only if the label source is `ground_truth`.
 
     Raises:
-        DataError: nothing of what it names has a label.
+        DataError: none of the selected training prompts has a label.
     """
     _, options = make_source(config.voting.labels)
     known = prompts if isinstance(prompts, PromptSet) else PromptSet(prompts)
@@ -68,7 +72,7 @@ def make_dispenser(config: RunConfig, prompts: PromptSet | Sequence[Prompt]) -> 
         table = load_label_table(options.path, options.min_agreement)
         ids = [prompt_id for prompt_id, _ in known.identities()]
         dispenser = Dispenser(table, ids, provenance="table", noise=options.noise, seed=options.seed)
-        where = f"{options.path} has no label for any training prompt; was it made from other data?"
+        where = f"{options.path} has no label for any training prompt. Create it from this run's training data."
     elif isinstance(options, GroundTruthOptions):
         ids = [
             prompt_id
@@ -78,7 +82,7 @@ def make_dispenser(config: RunConfig, prompts: PromptSet | Sequence[Prompt]) -> 
         ]
         references = load_references(config.data.train)
         dispenser = Dispenser(references, ids, noise=options.noise, seed=options.seed, share=options.share)
-        where = "no chosen training prompt has a reference answer; name their column (data.train.N.columns.answer)"
+        where = "no selected training prompt has a ground-truth answer. Set data.train.N.columns.answer to its column."
     else:
         return None
     if not dispenser.num_allowed:

@@ -1,8 +1,8 @@
-"""The training loop: draw, vote, learn, publish, tell. It knows stages, not algorithms.
+"""The training loop. It runs the stages of each step and contains no algorithm-specific code.
 
-consumes: prompts by admission number.  waits for: samplers, voters, ranks, each under its deadline.
-unblocked by: published weights, which make room for further groups.  produces: one policy version, one ledger entry
-per group, one Parquet file and one metrics row per step.
+A step generates groups, selects pseudo-labels, computes rewards, updates the policy and syncs the weights. It writes
+one ledger entry per group, one Parquet file and one row of metrics. Every wait for a sampler, voting worker or learner
+rank has a timeout.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ from quorum.voting.resolve import StepContext, recalled, recalls, resolve
 
 
 class TrainingLoop:
-    """One attempt at a run, from the last checkpoint to the last step."""
+    """Runs one attempt of a training run, from the latest checkpoint until the last step, a failure or a rollback."""
 
     def __init__(self, run: Run, cleanup: ExitStack) -> None:
-        """Go back to the last checkpoint, ready to train; `cleanup` gets what has to be closed."""
+        """Restore the driver's state from the latest checkpoint. Resources that need closing are added to `cleanup`."""
         config, run_dir, stack, checked = run.config, run.run_dir, run.stack, run.checked
         incarnation = run_dir.info.incarnation
         self.run, self.config, self.run_dir, self.stack = run, config, run_dir, stack
@@ -48,7 +48,7 @@ class TrainingLoop:
         cleanup.callback(self.log.close)
         self.ledger = Ledger(run_dir.path, incarnation)
         self.state, self.history, recovered = restore(config, run_dir, stack, self.log)
-        """The history has the last label of every prompt, and its past where the vote asks for it."""
+        """`history` holds each prompt's latest pseudo-label, and its earlier votes if the voting settings need them."""
         branch, self._first_step = self.state.branch, self.state.step
         run.display.steps_done = self._first_step
         self.clock = StepClock()
@@ -65,7 +65,7 @@ class TrainingLoop:
         )
         prompts = checked.evaluation.prompts if checked.evaluation else ()
         self.evaluator = Evaluator(config, self.rollout, self.log, prompts, branch, incarnation, is_compared=True)
-        # Checkpoints and guard compare earlier evaluations with this attempt's, which the evaluator has noted.
+        # Create these after the evaluator. They use its record of the evaluation setup to find comparable results.
         self.checkpoints = Checkpoints(run_dir.path, config.checkpoint, stack.learner)
         self.guard = Guarding(config.guard, run_dir.path, branch, self.state.step, self.checkpoints.settle, incarnation)
         self.reporter = StepReporter(run, self.state, self.guard, self.rollout, tracer)
@@ -80,25 +80,28 @@ class TrainingLoop:
             self.rollout.groups,
         )
         available = with_stored_groups(checked.source, recovered, branch)
-        is_shuffled = config.data.shuffle and checked.source is None  # stored groups keep their order
+        is_shuffled = config.data.shuffle and checked.source is None  # Stored groups keep their order.
         order = checked.train.order(config.run.seed, is_shuffled, in_pairs=needs_pairs(config))
         self.scheduler = PromptScheduler(
             config, self.rollout, order, self.weights, branch, buffer, available, run.teacher
         )
         self.can_checkpoint = True
-        """Whether weights and `state` are of the same step: False from the update until the step is in the ledger."""
+        """Whether the weights and `state` belong to the same step. It is False from an update until its commit."""
         self._eval_metrics: Mapping[str, float] = {}
-        """Metrics of the evaluation after the steps done so far; empty without one."""
+        """The metrics of the evaluation at the current step, or an empty mapping if there was none."""
 
     def train(self) -> None:
-        """Train until `run.num_steps` steps are done. Raises the first stage's error."""
+        """Train until `run.num_steps` steps are complete, evaluating and checkpointing between steps.
+
+        The first error of any stage propagates to the caller.
+        """
         with self.run.signals.deferred():
             self.run.signals.check()
             self.publish_start()
             self._evaluate_if_due()
             self.run.times.mark(EVALUATION)
             self._apply_guard_actions()
-            if self.state.step and self._eval_metrics:  # one that was saved on a signal, before its evaluation
+            if self.state.step and self._eval_metrics:  # A checkpoint saved on a signal lacks this evaluation.
                 self._begin_save()
             while self.state.step < self.config.run.num_steps:
                 self._wake_samplers_after_save()
@@ -118,14 +121,14 @@ class TrainingLoop:
             self.checkpoints.settle()
 
     def _record_startup_times(self, *, has_updated: bool) -> None:
-        """Take a step's phases for the last ones of the start, which is over with the first update."""
+        """Add this step's phases to the startup timings. Startup ends with the first policy update."""
         ended = {span.name: span.ended for span in self.clock.spans}
         self.run.times.mark(GROUPS, ended["vote"])
         if has_updated:
             self.run.times.end(self.run_dir.path, ended["learn"])
 
     def step(self) -> dict[str, float]:
-        """One step. Returns its metrics."""
+        """Run one training step, log its metrics and return them."""
         self.clock.begin()
         vote = self._generate_and_score()
         stats = self._learn(vote)
@@ -134,10 +137,13 @@ class TrainingLoop:
         return self.reporter.report(self.state.step - 1, vote, visits, stats, synced, self.clock)
 
     def _generate_and_score(self) -> StepVote:
-        """Groups of one step with their votes: further prompts are drawn for those dropped, round after round."""
+        """Collect one step's groups with their pseudo-labels and rewards.
+
+        Dropped groups are replaced with further prompts, for up to `voting.batch.max_rounds` rounds.
+        """
         step, pool, vote = self.state.step, self.stack.pool, StepVote()
         if pool is not None:
-            pool.take_idle_share()  # what was before, an evaluation perhaps, belongs to no step
+            pool.take_idle_share()  # Reset the counter, so that time between steps is not included.
         while vote.num_rounds < self.config.voting.batch.max_rounds:
             missing = self.config.rollout.prompts_per_step - len(vote.kept)
             if not missing:
@@ -147,7 +153,7 @@ class TrainingLoop:
                 groups = self.scheduler.next_groups(missing, step, partial(self._show_rollout, step, missing))
             drawn = [group for group in groups if not group.is_quarantined]
             with self.clock.phase("vote"):
-                self.run.display.phase("vote", "resolve and reward")
+                self.run.display.phase("vote", "selecting pseudo-labels and computing rewards")
                 self._select_labels_and_reward(drawn)
             vote.groups += drawn
             vote.quarantined += [group for group in groups if group.is_quarantined]
@@ -157,11 +163,13 @@ class TrainingLoop:
         return vote
 
     def _select_labels_and_reward(self, groups: Sequence[Group]) -> None:
-        """Resolve the tallies of a round, all at once and in group order, and have those groups paid that stay.
+        """Select each group's pseudo-label, then compute rewards for the groups that pass filtering.
+
+        Labels are selected for the whole round at once, in group order, because filters compare groups with each other.
 
         Raises:
-            VotingError: a replica failed or was late.
-            StorageError: the durable log could not be written.
+            VotingError: a voting worker failed or timed out.
+            StorageError: the write-ahead log could not be written.
         """
         if not groups:
             return
@@ -181,11 +189,14 @@ class TrainingLoop:
         rewards = [receipt for ticket in voting.reward(decided) for receipt in voting.fetch(ticket)]
         for group, receipt in zip(kept, rewards, strict=True):
             group.rewards = receipt
-        self.log.settle()  # tallies are on disk before anything is learned from them
+        self.log.settle()  # Tallies must be on disk before the policy is trained on them.
 
     def _abort_if_answers_unparsed(self, vote: StepVote) -> None:
-        """End a run whose first answers cannot be read, before more are paid for. They are kept, to be voted on again;
-        a resume goes on all the same. Raises NothingToLearn."""
+        """Save the first step's groups and raise `NothingToLearn` if almost none of their answers could be extracted.
+
+        Stopping early avoids wasted generation, and the saved groups can be voted on again with other settings. A
+        resumed run skips this check.
+        """
         is_first = self.state.step == self.run_dir.info.incarnation == 0
         may_end = self.config.run.max_empty_steps <= self.config.run.num_steps
         if is_first and may_end and is_unread(self.config, vote):
@@ -194,7 +205,8 @@ class TrainingLoop:
             raise unread(self.config, vote, self.log)
 
     def _learn(self, vote: StepVote) -> UpdateStats:
-        """Update the policy on the groups that the vote kept."""
+        """Update the policy on the groups that passed filtering. Raise after `run.max_empty_steps` steps without an
+        update."""
         step = self.state.step
         groups, receipts = tuple(group.ref for group in vote.kept), tuple(vote.receipts)
         self.run.display.phase("learn", f"step {step}: {len(groups)} groups")
@@ -204,10 +216,10 @@ class TrainingLoop:
             stats = self._update(TrainingBatch(step=step, branch=self.state.branch, groups=groups, receipts=receipts))
         empty = self._num_empty_steps(stats, vote)
         if empty >= self.config.run.max_empty_steps:
-            self.can_checkpoint = True  # without an update the weights are still those of `state`
+            self.can_checkpoint = True  # There was no update, so the weights still match `state`.
             if is_unread(self.config, vote):
                 raise unread(self.config, vote, self.log)
-            raise StageError(f"{empty} steps in a row {why_empty(vote, stats)}, or raise run.max_empty_steps")
+            raise StageError(f"{empty} steps in a row {why_empty(vote, stats)} To tolerate more, raise run.max_empty_steps.")
         return stats
 
     def _update(self, batch: TrainingBatch) -> UpdateStats:
@@ -227,12 +239,18 @@ class TrainingLoop:
         self.stack.give_gpus_to_learner(check)
 
     def _sync_weights(self, stats: UpdateStats) -> dict[str, float]:
-        """Give the samplers the new weights, if there are any. Returns the metrics of that."""
+        """Send the new weights to the samplers if the step changed them. Return the sync metrics."""
         with self.clock.phase("sync"):
             return self.weights.publish(self.weights.version + 1) if stats.num_updates else {}
 
     def _commit_step(self, vote: StepVote, stats: UpdateStats) -> list[Visit]:
-        """Write the step down; from then on it counts as done, and its groups make room for others."""
+        """Write the step to disk and advance the loop state and the label history, so that it can be checkpointed.
+
+        The step's buffer slots are freed. In asynchronous training, new groups start in them immediately.
+
+        Returns:
+            For each group, how its vote compares with the earlier votes on the same prompt.
+        """
         step, buffer = self.state.step, self.scheduler.buffer
         self._write_step(vote, has_learner=self.stack.learner is not None, left_out=stats.left_out)
         buffer.release([group.key for group in vote.kept])
@@ -263,18 +281,18 @@ class TrainingLoop:
     def _show_rollout(self, step: int, count: int, num_pending: int) -> None:
         self.run.display.phase("rollout", f"step {step}: {max(0, count - num_pending)}/{count} groups")
 
-    # ---- between steps
+    # ---- Work between steps
 
     def publish_start(self) -> None:
-        """Give every sampler the weights to start from."""
-        self.run.display.phase("sync", "first weights to all samplers")
+        """Send the initial weights to every sampler."""
+        self.run.display.phase("sync", "sending the initial weights to the samplers")
         self.stack.give_gpus_to_samplers()
         self.run.times.mark(FILES)
         self.weights.publish(self.state.version)
         self.run.times.mark(WEIGHTS)
 
     def _evaluate_if_due(self) -> None:
-        """Evaluate after the steps done so far, if it is due."""
+        """Evaluate the current policy and log the results, if the schedule or the guard calls for an evaluation."""
         step = self.state.step
         is_same_again = self.config.run.mode == "rollout_only" and step > 0
         if is_same_again or not self.evaluator.is_due(step, is_suspect=self.guard.suspects(step)):
@@ -292,19 +310,19 @@ class TrainingLoop:
         self._eval_metrics = self.reporter.report_evaluation(step, values)
 
     def _recover_evaluation_groups(self) -> Mapping[GroupKey, RecoveredGroup | None]:
-        """Groups of this evaluation that an earlier incarnation finished."""
+        """Return the groups of this evaluation that an earlier attempt finished with the same policy."""
         since = max(alike_since(self.run_dir.path), self.guard.learns_alike_since)
-        # Where late groups are carried, steps that are made again take others, and the policy is another one.
+        # With deferred groups, a repeated step may train on other groups and so produce a different policy.
         is_other_policy = self.config.rollout.carried_groups > 0 and self.state.step != self._first_step
         if since == self.run_dir.info.incarnation or is_other_policy:
             return {}
         return self.log.recover(self.state.branch, self.evaluator.roles, self.state.step, since)
 
     def _apply_guard_actions(self) -> None:
-        """What the guard does between two steps. Raises RollbackOrdered, StoppedByGuard."""
+        """Apply the collapse guard's actions between two steps. May raise `RollbackOrdered` or `StoppedByGuard`."""
         self.guard.act(self.state.step)
         if self.guard.learns_alike_since == self.run_dir.info.incarnation and self.config.data.groups is None:
-            self.scheduler.recovered = {}  # of policies that learnt otherwise
+            self.scheduler.recovered = {}  # They came from policies trained with other settings.
         if self.stack.learner is not None:
             self.stack.learner.factors = self.guard.factors(self.state.step)
 

@@ -26,10 +26,11 @@ from quorum.voting.subset import vote_only_indices
 
 @dataclass
 class PromptScheduler:
-    """Admits training groups, and hands a step's over when they are there.
+    """Requests a group for the next training prompt whenever the buffer has a free slot, and collects each step's
+    groups.
 
-    consumes: prompts by admission number, room in the buffer.  waits for: the groups that the next step takes.
-    unblocked by: samplers; weight sync, which makes room.  produces: finished groups with their tallies under way.
+    The training loop calls `next_groups`, which blocks until the samplers have finished the groups. Slots become free
+    when the loop commits a step or drops a group.
     """
 
     config: RunConfig
@@ -39,25 +40,25 @@ class PromptScheduler:
     branch: int
     buffer: Buffer
     recovered: Mapping[GroupKey, RecoveredGroup | None]
-    """Groups an earlier incarnation finished; all of them, in a run without samplers."""
+    """Groups that need no generation: those that an earlier attempt finished, or all groups in `train_only` mode."""
     teacher: Teacher | None = None
     _failure: VotingError | None = None
-    """Of what went on beside an update."""
+    """A voting error that occurred during a learner update. The next `next_groups` call raises it."""
 
     @property
     def is_async(self) -> bool:
-        """Whether groups of later steps are drawn while the learner works."""
+        """Whether groups for later steps are generated while the learner updates the policy."""
         return self.buffer.max_off_policy_steps > 0
 
     def admit(self, step: int) -> None:
-        """Start as many groups as the buffer has room for after `step` steps."""
+        """Submit a group for every free slot of the buffer. `step` is the number of completed steps."""
         free, ahead = self.buffer.num_free(self.config.run.num_steps - step), len(self.buffer.in_flight)
         requests = [request for _ in range(max(0, free)) for request in self._admit_next_group(step)]
-        # Whichever step takes a group, it is not a later one than the log is told: a resume looks from its step on.
+        # Log each group under the last step that may take it, because a resume searches from its own step onwards.
         label = step + self.buffer.max_off_policy_steps
         self.rollout.submit(requests, label, self.recovered, self._oldest_versions(requests, ahead))
         for group in (self.buffer.groups[request.key] for request in requests):
-            if group.receipt is not None:  # it was recovered: the older its tokens, the sooner comes its turn
+            if group.receipt is not None:  # The group was recovered. The staler it is, the sooner it is due.
                 group.admitted_at -= self._staleness(group.receipt)
 
     def next_groups(self, count: int, step: int, show_progress: Callable[[int], None]) -> list[Group]:
@@ -84,24 +85,29 @@ class PromptScheduler:
         return groups
 
     def teacher_groups(self, groups: Iterable[Group]) -> list[Group]:
-        """Those of a teacher by which a step's groups were judged."""
+        """Return the finished teacher groups that supplied the votes for the given training groups."""
         judges = (self.buffer.groups.get(group.key._replace(role=Role.TEACHER)) for group in groups)
         return [group for group in judges if group is not None and group.is_drawn]
 
     def poll_during_update(self, seconds: float) -> None:
-        """Move rollout on while somebody else is waited for. What has failed there is told of at the next wait."""
+        """Poll rollouts for up to `seconds` during a learner update.
+
+        Sampler and voting errors are deferred to the next `next_groups` call, so that they do not interrupt the update.
+        """
         if self._failure is not None:
             return
         try:
             self.rollout.pump(seconds)
-        except RolloutError:  # the pool says it again
+        except RolloutError:  # The pool raises this error again at the next poll.
             return
         except VotingError as error:
             self._failure = error
 
     def _oldest_versions(self, requests: list[GroupRequest], ahead: int) -> dict[GroupKey, int]:
-        """Oldest version that the tokens of each group may have, by the step that has to take it; `ahead` groups come
-        before the first. A run that only learns takes what there is."""
+        """Return the oldest policy version that each requested group may contain without exceeding the staleness bound.
+
+        `ahead` is the number of groups queued before the first request. In `train_only` mode there is no limit.
+        """
         if self.config.run.mode == "train_only":
             return {}
         keys = [request.key for request in requests if request.key.role is Role.TRAIN]
@@ -109,7 +115,7 @@ class PromptScheduler:
         return {key: self.weights.version + (ahead + i) // per_step - bound for i, key in enumerate(keys)}
 
     def _admit_next_group(self, step: int) -> list[GroupRequest]:
-        """For the next group, and for its teacher's."""
+        """Reserve a buffer slot for the next prompt. Return its request, followed by the teacher's request if any."""
         key = self.buffer.admit(self.branch, step).key
         prompt = self.order.prompt_at(key.group_id)
         own = self.rollout.request(key, prompt, train_sampling(self.config), self.weights.version)
@@ -124,12 +130,13 @@ class PromptScheduler:
         return [replace(request, allows_newer=self.is_async) for request in requests]
 
     def _staleness(self, receipt: Receipt) -> int:
-        """Versions that its oldest token is behind the policy."""
+        """Return the number of policy versions between a group's oldest token and the current policy."""
         return max(0, self.weights.version - min(receipt.versions, default=self.weights.version))
 
     def _check_staleness(self, group: Group) -> None:
         if group.age > self.buffer.max_off_policy_steps and self.config.run.mode != "train_only":
             raise StageError(
-                f"group {group.key.group_id} has tokens {group.age} versions old, rollout.max_off_policy_steps is "
-                f"{self.buffer.max_off_policy_steps}: the buffer's bound was broken; report this"
+                f"Group {group.key.group_id} has tokens that are {group.age} policy versions old, which exceeds "
+                f"rollout.max_off_policy_steps={self.buffer.max_off_policy_steps}. This is a bug in Quorum. Please "
+                "report it."
             )

@@ -1,4 +1,4 @@
-"""Continuing a run: which configuration it goes on with, what a resume cannot change, and where it goes on from."""
+"""Resumes a run: resolves its configuration, rejects changes that a resume cannot make and restores its state."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ _LOG = logging.getLogger(__name__)
 def config_of_run(
     config: str | Path | RunConfig | None, overrides: Sequence[str], resume: str | Path | None
 ) -> tuple[RunConfig, Path | None]:
-    """The configuration to run, and the run directory when it continues one."""
+    """Return the resolved configuration, and the run directory if this resumes a run (otherwise None)."""
     if resume is None:
         if config is None and not overrides:
-            raise ConfigError("nothing to train: name a preset or a YAML file, or continue a run with --resume RUN")
+            raise ConfigError("Nothing to train. Give a preset or a YAML file, or continue a run with --resume RUN.")
         return settled(load_run_config(config, overrides)), None
     if is_url(str(resume)):
         resume, overrides = fetched(str(resume), overrides)
@@ -48,80 +48,80 @@ def config_of_run(
     old = read_config(path)
     if config is None:
         given = load_run_config(path / "config.yaml", overrides)
-    else:  # the same command again: what the earlier ones set holds
+    else:  # The original command was repeated. Overrides from earlier commands still apply.
         given = load_run_config(config, [*read_info(path).overrides, *overrides])
     _refuse_another_place(path, given, overrides)
     new = settled_as(as_begun(path, given), old)
     different = identity_differences(old, new)
     if different:
-        way_out = "drop the overrides" if config is None else f"leave {config} out to go on with the run's own settings"
+        way_out = "remove those overrides" if config is None else f"omit {config} to use the run's saved settings"
         raise ConfigError(
-            f"resume would change what makes this run's history: {', '.join(different)}; "
-            f"start a new run for that, or {way_out}"
+            f"Cannot resume with different values for {', '.join(different)}, because they affect what the run learns. "
+            f"Start a new run, or {way_out}."
         )
-    if new.run_path.resolve() != path.resolve():  # it was moved, or is named from another working directory
+    if new.run_path.resolve() != path.resolve():  # The run was moved, or the working directory has changed.
         new = new.model_copy(update={"run": new.run.model_copy(update={"dir": str(path)})})
     return new, path
 
 
 def _refuse_another_place(path: Path, given: RunConfig, overrides: Sequence[str]) -> None:
-    """A resumed run goes on where it is; whoever names another directory means a copy."""
+    """Raise `ConfigError` if an override sets `run.dir` to a directory other than that of the resumed run."""
     is_named = any(word.partition("=")[0].strip() == "run.dir" for word in overrides)
     if is_named and given.run_path.resolve() != path.resolve():
         raise ConfigError(
-            f"run.dir={given.run.dir}: a resumed run goes on in its own directory, {path}; to keep that as it is, copy "
-            f"it to {given.run.dir} first, and resume {given.run.dir}"
+            f"Cannot resume into run.dir={given.run.dir}, because a run continues in its own directory, {path}. To "
+            f"keep the original unchanged, copy it to {given.run.dir} and resume the copy."
         )
 
 
 def resume_notes(path: Path, new: RunConfig, checked: Preflight) -> list[str]:
-    """Refuse what a resume cannot do, before anything of the run is touched; say what it changes.
+    """Check that the run can be resumed, without modifying it. Return notes for the user on what will change.
 
     Raises:
-        DataError: the training prompts are no longer those the run began with.
-        ConfigError: the run is finished.
+        DataError: the training prompts differ from those that the run started with.
+        ConfigError: the run is already finished.
     """
     held = read_info(path).prompts_hash
     if not held:
-        raise DataError(f"{path} holds an evaluation, not a training run: there is nothing to resume")
+        raise DataError(f"{path} contains an evaluation, not a training run, so there is nothing to resume.")
     if held != checked.prompts_hash:
         where = "data.train" if checked.source is None else "data.groups"
         raise DataError(
-            f"the training prompts are not those that run {path} began with ({where}): its groups would be taken "
-            "for other prompts; bring the old data back, or start a new run from its model/"
+            f"The training prompts in {where} differ from those that run {path} started with, so its saved groups "
+            "would not match them. Restore the original data, or start a new run from this run's model/ directory."
         )
     found = latest_checkpoint(path)
     notes = _refuse_to_train_nothing(path, found[1].step, new.run.num_steps) if found is not None else []
     if read_info(path).readers < READERS:
-        notes.append("prompts are rendered, and answers end and are read, as in the release that the run began with")
+        notes.append("This run keeps the prompt rendering, stop conditions and answer extraction of its original release.")
     if changed := bit_differences(read_config(path), new):
-        notes.append(f"bit equality with the run so far ends here: {', '.join(changed)} changed")
+        notes.append(f"Changing {', '.join(changed)} ends bitwise reproducibility with the original run.")
     if found is not None and new.run.mode != "rollout_only":
         manifest = read_manifest(found[0])
         layout = (manifest["num_ranks"], manifest["zero_stage"])
         if layout != (new.learner.num_ranks, new.learner.stage):
             notes.append(
-                f"checkpoint {found[0].name} was saved by {layout[0]} ranks at ZeRO stage {layout[1]} and is converted "
-                f"to {new.learner.num_ranks} ranks at stage {new.learner.stage}: later updates round differently"
+                f"Converting checkpoint {found[0].name} from {layout[0]} ranks at ZeRO stage {layout[1]} to "
+                f"{new.learner.num_ranks} ranks at stage {new.learner.stage}. Later updates will round differently."
             )
     return notes
 
 
 def _refuse_to_train_nothing(path: Path, step: int, num_steps: int) -> list[str]:
-    """A note where only the end of a run is left to do. Raises ConfigError where nothing is."""
+    """Raise `ConfigError` if the run is finished. Return a note if only the model export and the report remain."""
     if step < num_steps:
         return []
     if step > num_steps or read_info(path).state == "done":
         raise ConfigError(
-            f"run {path} has done {step} steps, run.num_steps is {num_steps}: there is nothing to train; set "
-            f"run.num_steps to more than {step} to go on, write its report again with `quorum report {as_word(path)}`, "
-            f"or a checkpoint as a model with `quorum export {as_word(path)} OUT`"
+            f"Run {path} has completed {step} steps and run.num_steps is {num_steps}, so there is nothing to train. "
+            f"To continue, set run.num_steps to more than {step}. To rebuild the report, run "
+            f"`quorum report {as_word(path)}`. To export a checkpoint, run `quorum export {as_word(path)} OUT`."
         )
-    return [f"all {step} steps are done: only model/ and the report are written"]
+    return [f"All {step} steps are complete. Only model/ and the report remain to be written."]
 
 
 def checkpoint_to_load(run_dir: RunDir) -> Path | None:
-    """What the ranks of this incarnation start from; None: the base model. Completes a rollback that was cut short."""
+    """Complete any interrupted rollback, then return the checkpoint to start from, or None for the base model."""
     settle_rollback(run_dir.path)
     found = latest_checkpoint(run_dir.path) if run_dir.info.incarnation else None
     return None if found is None else found[0]
@@ -130,7 +130,7 @@ def checkpoint_to_load(run_dir: RunDir) -> Path | None:
 def restore(
     config: RunConfig, run_dir: RunDir, stack: Stack, log: DurableLog
 ) -> tuple[LoopState, LabelHistory, Mapping[GroupKey, RecoveredGroup | None]]:
-    """State and label history to go on from, and the finished groups an earlier incarnation left after it."""
+    """Return the loop state and label history of the latest checkpoint, and the groups that were finished after it."""
     made_of = config_identity_hash(config)
     state = LoopState(
         step=0, next_group_id=0, version=0, branch=0, num_empty_steps=0, num_updates=0, identity_hash=made_of
@@ -147,37 +147,38 @@ def restore(
     given_up = quarantined_groups(run_dir.path, state.branch, config.rollout.prompts_per_step)
     recovered = log.recover(state.branch, roles, state.step, record.learns_alike_since(state.branch), given_up)
     num_own = sum(key.role is Role.TRAIN for key in recovered.keys() - set(given_up))
-    _LOG.info(f"resumed after step {state.step}, {num_own} finished groups recovered from the log")
+    _LOG.info(f"Resumed after step {state.step}, with {num_own} finished groups recovered from the log.")
     return state, history, recovered
 
 
 def dtype_notes(config: RunConfig, device: str, *, has_units: bool) -> list[str]:
-    """A line where samplers compute in a type that this processor only emulates."""
+    """Return a note if the samplers use bfloat16 on a CPU without hardware support for it (`has_units` is false)."""
     if device != "cpu" or config.rollout.dtype != "bfloat16" or has_units:
         return []
-    return ["this processor has no bfloat16 units and emulates them: rollout.dtype=float32 is faster"]
+    return ["This CPU has to emulate bfloat16. Set rollout.dtype=float32 for faster generation."]
 
 
 def mode_notes(config: RunConfig, checked: Preflight) -> list[str]:
-    """What the mode leaves out, in a line each."""
+    """Return notes on what the `rollout_only` and `train_only` modes skip."""
     if config.run.mode == "rollout_only":
-        return ["run.mode=rollout_only: nothing is learned, the weights stay the base model's"]
+        return ["run.mode=rollout_only: the run does not train, so all groups come from the base model."]
     if checked.source is None:
         return []
     notes = [
-        f"run.mode=train_only: nothing is generated; {len(checked.source.places):,} groups of {checked.source.path}"
+        f"run.mode=train_only: training on {len(checked.source.places):,} stored groups from {checked.source.path}, "
+        "without generating new ones."
     ]
     if config.learner.old_source == "current":
         notes.append(
-            "every group counts as drawn by the policy that learns from it, with ratio 1; from the second step on that "
-            "is only so in a repeat of its own run: learner.old_logprobs=rollout compares with the samplers' policy"
+            "All stored groups are treated as on-policy (importance ratio 1). After the first step, that holds only "
+            "when repeating the original run. Set learner.old_logprobs=rollout to use the stored log-probabilities."
         )
     if config.evaluation.data:
-        notes.append("no evaluation without samplers: `quorum eval RUN/model` measures the result")
+        notes.append("Evaluation is skipped because the run has no samplers. Run `quorum eval RUN/model` afterwards.")
     return notes
 
 
-# ---- Budgets that a run learned by failing: remembered in its directory, so that no later attempt fails again.
+# ---- The micro-batch budget after an out-of-memory error. It is saved in the run directory for later attempts.
 #
 #     learned_budgets.json   {"configured": 16384, "max_tokens_per_micro_batch": 8192}
 
@@ -185,10 +186,12 @@ LEARNED_BUDGETS = "learned_budgets.json"
 
 
 def with_learned_budgets(config: RunConfig, run_path: Path) -> RunConfig:
-    """The configuration with the micro-batch budget that the run learned, unless the configured one was changed since.
+    """Return the configuration with the micro-batch budget that the run reduced after running out of memory.
+
+    The reduction no longer applies if the user has since changed the configured budget.
 
     Raises:
-        DataError: the file is not readable.
+        DataError: learned_budgets.json cannot be read.
     """
     learned = _learned(run_path).get(config.learner.max_tokens_per_micro_batch)
     if learned is None:
@@ -198,45 +201,46 @@ def with_learned_budgets(config: RunConfig, run_path: Path) -> RunConfig:
 
 
 def budget_note(config: RunConfig, run_path: Path) -> list[str]:
-    """A sentence about the learned budget, if there is one in force."""
+    """Return a note if the run uses a reduced micro-batch budget."""
     held = config.learner.max_tokens_per_micro_batch
     learned = with_learned_budgets(config, run_path).learner.max_tokens_per_micro_batch
     if learned == held:
         return []
-    return [f"learner.max_tokens_per_micro_batch is {learned}, not {held}: with {held} the run ran out of memory"]
+    return [f"Using learner.max_tokens_per_micro_batch={learned}, because the run ran out of memory with {held}."]
 
 
 def learn_from_out_of_memory(run_path: Path, config: RunConfig, device: str, error: LearnerOutOfMemory) -> str:
-    """Halve the micro-batch budget for this run, once; returns the sentence that says so.
+    """Halve the run's micro-batch budget and save it in the run directory. Return a message for the user.
 
     Args:
-        config: with the budget that did not suffice.
-        device: "cpu" or "cuda": on a CPU less than the configured budget may be in force.
-        error: raised again, with advice, when the budget was halved before.
+        config: the configuration that ran out of memory.
+        device: "cpu" or "cuda". On a CPU, the effective budget can be lower than the configured one.
+        error: the error to raise again, with advice, if the budget has already been halved once.
 
     Raises:
-        LearnerOutOfMemory: `error`.
-        StorageError: the file cannot be written.
+        LearnerOutOfMemory: the budget cannot be halved again.
+        StorageError: the new budget cannot be saved.
     """
     budget = config.learner.max_tokens_per_micro_batch
     if budget in _learned(run_path).values() or budget < 2:
         error.add_note(
-            f"the micro-batch budget was halved before, to {budget}: lower learner.max_tokens_per_micro_batch or "
-            "rollout.max_completion_tokens, set learner.gradient_checkpointing=true, use learner.zero_stage=3 with "
-            "learner.offload, or give the learner more ranks"
+            f"The micro-batch budget was already halved, to {budget} tokens. Lower learner.max_tokens_per_micro_batch "
+            "or rollout.max_completion_tokens, set learner.gradient_checkpointing=true, use learner.zero_stage=3 with "
+            "learner.offload, or add learner ranks."
         )
         raise error
     in_force = micro_batch_tokens(config.learner, device)
     learned = {"configured": budget, "max_tokens_per_micro_batch": in_force // 2}
     write_atomic(run_path / LEARNED_BUDGETS, json.dumps(learned) + "\n")
     return (
-        f"out of memory: learner.max_tokens_per_micro_batch is halved from {in_force} to {in_force // 2} for the rest "
-        f"of this run ({LEARNED_BUDGETS}); bit equality with a run that has {budget} ends here"
+        f"The learner ran out of memory, so learner.max_tokens_per_micro_batch is halved from {in_force} to "
+        f"{in_force // 2} for the rest of this run (saved in {LEARNED_BUDGETS}). Results will no longer be bitwise "
+        f"identical to a run that uses {budget}."
     )
 
 
 def _learned(run_path: Path) -> dict[int, int]:
-    """Learned micro-batch budget by the configured one; empty when nothing was learned."""
+    """Return the saved budget as {configured: reduced}, or an empty dictionary if it was never reduced."""
     path = run_path / LEARNED_BUDGETS
     if not path.exists():
         return {}
@@ -244,4 +248,4 @@ def _learned(run_path: Path) -> dict[int, int]:
         fields = json.loads(path.read_text(encoding="utf-8"))
         return {int(fields["configured"]): int(fields["max_tokens_per_micro_batch"])}
     except (OSError, ValueError, TypeError, KeyError) as exc:
-        raise DataError(f"{path} is not readable ({exc}); remove it to start from the configured budget again") from exc
+        raise DataError(f"Cannot read {path} ({exc}). Delete it to use the configured micro-batch budget.") from exc

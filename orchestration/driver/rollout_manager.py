@@ -1,4 +1,13 @@
-"""Moves groups through the samplers, the write-ahead log and the voting workers."""
+"""Moves groups through the samplers, the write-ahead log and the voting workers.
+
+A group passes through these methods of `RolloutManager`, in order:
+
+1. `submit` sends its request to a sampler pool.
+2. `pump` receives the generated group and passes it to `_queue_for_log`.
+3. `_on_log_write` runs inside a later `pump`, when the log writer replies.
+4. `_finish_and_start_vote` marks it as finished and hands it to the `VoteScheduler`.
+5. `prepare_votes` and `collect_tallies` complete its tally once a step or an evaluation has taken it.
+"""
 
 from __future__ import annotations
 
@@ -35,18 +44,18 @@ from quorum.types import (
 _LOG = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.5
-"""How often a wait looks whether a signal has come."""
+"""Interval at which a wait checks for a stop signal."""
 SHARED_POLL_SECONDS = 0.05
-"""Instead of POLL_SECONDS while there are several things to wait for: two pools, or groups on their way to disk."""
+"""Shorter poll interval, used while several pools are busy or groups are being written to the log."""
 STALL_SECONDS = 60.0
-"""Without a finished group for so long the samplers' activity are told."""
+"""If no group finishes for this long, the driver logs what each sampler is doing."""
 
 
 class RolloutManager:
-    """Brings groups from request to durable, tallied group, as they finish, whoever waits for them.
+    """Generates groups, writes them to the write-ahead log and starts their tallies, for training and evaluation.
 
-    consumes: group requests.  waits for: finished groups and their place in the durable log.  unblocked by: samplers
-    and the log's writer.  produces: receipts, group references and tally tickets, by group.
+    Groups advance only while the driver calls `pump` or `wait`. The manager holds each group's metadata and a Ray
+    reference to its tokens, but never reads the tokens.
     """
 
     def __init__(
@@ -60,13 +69,13 @@ class RolloutManager:
         weights: Weights | None = None,
         tracer: Tracer | None = None,
     ) -> None:
-        """Bind the parts.
+        """Create a manager for the run's actors and write-ahead log.
 
         Args:
-            check_signals: raises when a signal has come.
-            dispenser: of labels that the configuration reveals.
-            returned: told of every group that a sampler returned, when the driver learns of it.
-            beside: the driver's other business, done whenever this waits.
+            check_signals: raises if a stop signal has arrived. It is called during waits.
+            dispenser: provides the ground-truth or table labels that the configuration allows in training.
+            weights: polled by `pump`, so that new samplers receive weights and scaling requests are handled.
+            tracer: records the arrival of each group from its sampler.
         """
         self._config, self._stack, self._log = config, stack, log
         self._check_signals, self._weights, self._tracer = check_signals, weights, tracer
@@ -85,15 +94,15 @@ class RolloutManager:
         self._last_finished = self._last_stall_log = time.monotonic()
         self._scoring_seconds = 0.0
         self._retries_lost_groups = True
-        """Whether a group that was lost is given to a sampler again."""
+        """Whether to generate a group again if its node fails before the group is written to the log."""
 
     def request(self, key: GroupKey, prompt: Prompt, sampling: SamplingSettings, version: int) -> GroupRequest:
-        """The request of one group: its seed depends on the run's seed and the group's identity alone."""
+        """Build the request for one group. Its seed depends only on the run's seed and the group's key."""
         seed = group_seed(self._config.run.seed, key)
         return GroupRequest(key=key, prompt=prompt, sampling=sampling, seed=seed, required_version=version)
 
     def voter(self) -> Any:
-        """A replica to ask whether a vote is decided; None when none is ready."""
+        """Return a voting worker that samplers can ask whether a vote is decided, or None if none is ready."""
         return self._stack.voting.any_replica()
 
     def submit(
@@ -103,18 +112,18 @@ class RolloutManager:
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None = None,
         oldest: Mapping[GroupKey, int] | None = None,
     ) -> None:
-        """Have groups drawn. Those that are recovered are there on return, with their receipts.
+        """Send requests to the samplers without waiting. Recovered groups are loaded instead and finish immediately.
 
         Args:
-            requests: in group order, a teacher's among them.
-            step: written with each group into the log.
-            recovered: groups finished by an earlier incarnation: not generated again; None for those it gave up.
-            oldest: oldest policy version that a recovered group may have tokens of; older ones are drawn anew. Groups
-                that are not named may be of any age.
+            requests: the requests in group order, including those for a teacher.
+            step: the step number under which the groups are written to the log.
+            recovered: groups that an earlier attempt finished. A value of None marks a group that it dropped.
+            oldest: the oldest policy version that each recovered group may contain. Staler groups are generated again.
+                Groups without an entry have no limit.
 
         Raises:
             StorageError: a recovered group could not be read.
-            StageError: nothing generates, and all groups that are stored are used up.
+            StageError: the run has no samplers and has used all stored groups.
         """
         there: dict[GroupKey, RecoveredGroup] = {}
         dropped: list[GroupKey] = []
@@ -143,9 +152,10 @@ class RolloutManager:
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None = None,
         show_progress: Callable[[int], None] = lambda done: None,
     ) -> list[Group]:
-        """Draw groups and wait until they and their tallies are durable; those that were given up are left out.
+        """Generate groups and block until they and their tallies are on disk. Return all but the dropped groups.
 
-        See `submit`, `wait` and `tallies`; `show_progress` is called with the number of groups finished so far.
+        `show_progress` is called with the number of finished groups. See `submit` for the other arguments and `wait`
+        for the errors.
         """
         groups = [self.groups.add(request.key) for request in requests]
         self.submit(requests, step, recovered)
@@ -165,13 +175,14 @@ class RolloutManager:
         list_pending: Callable[[], Sequence[GroupKey]],
         show_progress: Callable[[int], None] = lambda num_pending: None,
     ) -> None:
-        """Move everything on until nothing is owed; what is, is named when nothing finishes for long. `told` is called
-        whenever less is owed.
+        """Call `pump` until `list_pending` returns no groups. Log the pending groups if none finishes for a long time.
+
+        `show_progress` is called with the number of pending groups whenever that number changes.
 
         Raises:
             RolloutError: too few samplers are left.
-            StorageError: the durable log could not be written, or was not within deadlines.save_seconds.
-            VotingError: voting failed; see VotingService.fetch.
+            StorageError: a write to the log failed or took longer than deadlines.save_seconds.
+            VotingError: voting failed. See `VotingService.fetch`.
         """
         num_pending = -1
         while True:
@@ -191,12 +202,15 @@ class RolloutManager:
         ids = listed([f"{key.role.value} {key.group_id}" for key in missing])
         activity = [line for pool in self._stack.pools for line in pool.describe()]
         if self._log_queue:
-            activity.insert(0, f"{len(self._log_queue)} came back and are not in the durable log yet")
+            activity.insert(0, f"{len(self._log_queue)} generated groups are waiting to be written to the log")
         since = self._last_stall_log - self._last_finished
-        _LOG.info(f"no group finished for {since:.0f} s; owed are {ids}; {'; '.join(activity)}")
+        _LOG.info(f"No group has finished for {since:.0f} s. Pending groups: {ids}. Status: {'; '.join(activity)}")
 
     def pump(self, seconds: float) -> None:
-        """Move everything on, for `seconds` at most or until groups finish. Raises what `wait` raises."""
+        """Poll the sampler pools, the log writer, the voting workers and the weight sync once.
+
+        The call blocks until a group finishes, for at most `seconds`. It raises the same errors as `wait`.
+        """
         busy = [pool for pool in self._stack.pools if pool.num_unfinished]
         is_alone = len(busy) == 1 and not self._log_queue
         share = seconds if is_alone else min(seconds, SHARED_POLL_SECONDS)
@@ -211,14 +225,16 @@ class RolloutManager:
 
     @property
     def num_on_the_way(self) -> int:
-        """Groups that are not finished."""
+        """The number of groups that are queued, being generated or being written to the log."""
         return len(self._log_queue) + sum(pool.num_unfinished for pool in self._stack.pools)
 
     def prepare_votes(self, groups: Sequence[Group]) -> None:
-        """See that every finished group has its tally under way: nobody more is waited for.
+        """Start the tally of every given group that has none yet, without waiting any longer for external votes.
+
+        If the vote rule needs the learner's scores, the learner computes them first.
 
         Raises:
-            LearnerError: the learner could not score them for the vote.
+            LearnerError: the learner could not score the groups.
         """
         unscored = sorted(filter(self._votes.lacks_scores, groups), key=lambda group: group.key)
         if unscored:
@@ -233,15 +249,17 @@ class RolloutManager:
         self._votes.close(groups)
 
     def take_scoring_seconds(self) -> float:
-        """Seconds since the last call in which the learner scored groups for the vote."""
+        """Return the seconds that the learner has spent scoring groups for the vote, and reset the counter."""
         seconds, self._scoring_seconds = self._scoring_seconds, 0.0
         return seconds
 
     def collect_tallies(self, groups: Sequence[Group], step: int) -> list[Tally]:
-        """Tallies of a batch's groups, in the order given; durable once the log has settled.
+        """Wait for the groups' tallies, queue the new ones for the log and return all of them in the given order.
+
+        The tallies are on disk only after the log has been flushed.
 
         Raises:
-            VotingError: a replica failed or was late.
+            VotingError: a voting worker failed or timed out.
         """
         fresh = []
         for group in groups:
@@ -254,10 +272,13 @@ class RolloutManager:
         return [group.collected_tally for group in groups]
 
     def flush_finished_groups(self) -> None:
-        """Have finished groups written, those too that samplers ended meanwhile, before the run ends or the ranks start
-        again. Waits for deadlines.save_seconds at most, and raises nothing: something else has failed."""
+        """Write all generated groups to the log before the run ends or the learner restarts.
+
+        The call waits for at most deadlines.save_seconds. It suppresses Quorum's errors, so that they do not hide the
+        failure that ended the attempt.
+        """
         deadline = time.monotonic() + self._config.deadlines.save_seconds
-        self._retries_lost_groups = False  # the pools are given up; who goes on asks for every group that the log lacks
+        self._retries_lost_groups = False  # The next attempt requests every group that is missing from the log.
         with suppress(QuorumError):
             for done in [done for pool in self._stack.pools for done in pool.take_finished()]:
                 self._queue_for_log(done)
@@ -268,13 +289,14 @@ class RolloutManager:
     def _submit_to_pool(self, role: Role, requests: Iterable[GroupRequest]) -> None:
         if not self._stack.pools:
             raise StageError(
-                f"the groups of data.groups={self._config.data.groups} are used up: voting.batch.max_rounds draws "
-                "others for those it drops; lower run.num_steps or set voting.batch.max_rounds=1"
+                f"All stored groups in data.groups={self._config.data.groups} have been used, because "
+                "voting.batch.max_rounds replaces filtered groups with further ones. Lower run.num_steps or set "
+                "voting.batch.max_rounds=1."
             )
         self._stack.pool_of(role).submit(*requests)
 
     def _queue_for_log(self, done: FinishedGroup) -> None:
-        """A sampler returned a group, or the pool gave it up."""
+        """Queue a generated group for the write-ahead log, or mark the group as dropped if the pool gave up on it."""
         group = self.groups[done.request.key]
         self._last_finished = time.monotonic()
         if done.receipt is None:
@@ -286,25 +308,27 @@ class RolloutManager:
         self._log_queue.add(group)
 
     def _on_log_write(self, group: Group, error: BaseException | None) -> None:
+        """Handle the log writer's reply: start the group's vote, or regenerate the group if its node was lost."""
         if error is None:
             self._finish_and_start_vote(group)
         elif is_lost(error):
             group.receipt = None
-            _LOG.info(f"group {group.key.group_id} was lost with its node before it was on disk; it is drawn again")
+            _LOG.info(f"Group {group.key.group_id} was lost with its node before it was saved. Generating it again.")
             if self._retries_lost_groups and group.request is not None:
                 self._submit_to_pool(group.key.role, [group.request])
         else:
             raise storage_error(error, "append to the durable log") from error
 
     def _finish_and_start_vote(self, group: Group) -> None:
-        """A group is durable: its tally starts."""
+        """Mark a group that is on disk as finished, keep it for speculative decoding and schedule its tally."""
         self.groups.finish(group.key)
         self._drafts.add(group)
         self._votes.add(group)
 
     def _restore_recovered(self, recovered: Mapping[GroupKey, RecoveredGroup], oldest: Mapping[GroupKey, int]) -> None:
-        """Groups of the log as if a sampler had just returned them; what was tallied once is not tallied again."""
-        what = "come back from the durable log"
+        """Load recovered groups and their stored tallies, and finish them. Groups that are too stale are generated
+        again."""
+        what = "be read from the log"
         receipts = self._log.values([group.receipt for group in recovered.values()], what)
         tallies = self._log.values([group.tally for group in recovered.values()], what)
         for (key, found), receipt, tally in zip(recovered.items(), receipts, tallies, strict=True):
@@ -317,22 +341,24 @@ class RolloutManager:
 
 
 MAX_DRAFT_TOKENS = 1 << 24
-"""Of all groups that are kept, prompts included: 0.2 GB in the object store."""
+"""Limit on the prompt and completion tokens of all cached groups, about 0.2 GB in Ray's object store."""
 
 
 class DraftCache:
-    """References to the newest group of each prompt, from whose answers samplers draft the next ones; those that were
-    asked longest ago go first. The driver reads no token of them."""
+    """Keeps a reference to each prompt's latest group, from which samplers draft tokens for speculative decoding.
+
+    The oldest entries are evicted first. The driver never reads the tokens.
+    """
 
     def __init__(self, *, is_enabled: bool) -> None:
-        """Args: is_enabled: whether samplers draft; otherwise nothing is kept."""
+        """Create an empty cache. It stores nothing unless `is_enabled` is true."""
         self._is_enabled = is_enabled
         self._drafts: OrderedDict[str, tuple[Any, int]] = OrderedDict()
-        """By prompt id the group, and its tokens."""
+        """The group's reference and its token count, by prompt ID."""
         self._num_tokens = 0
 
     def add(self, group: Group) -> None:
-        """Keep a group that was drawn."""
+        """Store a generated group as its prompt's latest one. Teacher groups are ignored."""
         if not self._is_enabled or group.key.role is Role.TEACHER or group.receipt is None:
             return
         self._forget(group.prompt.prompt_id)
@@ -347,6 +373,6 @@ class DraftCache:
         self._num_tokens -= num_tokens
 
     def with_past(self, request: GroupRequest) -> GroupRequest:
-        """The request with the group to draft from, if there is one."""
+        """Return the request with the prompt's cached group attached, if there is one."""
         ref, _ = self._drafts.get(request.prompt.prompt_id, (None, 0))
         return request if ref is None or request.key.role is Role.TEACHER else replace(request, past=(ref,))

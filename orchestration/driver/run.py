@@ -1,11 +1,13 @@
-"""Who holds what while a model is trained, from the longest life to the shortest.
+"""The state that lasts for a whole training run.
 
-| object | life | what it holds |
+The driver's state is divided by lifetime:
+
+| Object | Lifetime | Contents |
 |---|---|---|
-| `Run` | one `train` call | actors, run directory, screen, signals |
-| `loop.TrainingLoop` | one attempt, to a lost learner or a rollback | state of the loop, label history, log |
-| `votes.StepVote` | one step | its groups with tallies, labels and rewards |
-| `records.group_state.Group` | from its request to its gradient | where it stands, references to its tokens |
+| `Run` | one `train` call | actors, run directory, display, signal handlers |
+| `loop.TrainingLoop` | one attempt, until a learner failure or a rollback | loop state, label history, log |
+| `votes.StepVote` | one step | the step's groups with their tallies, labels and rewards |
+| `records.group_state.Group` | from its request to its update | its progress and a reference to its tokens |
 """
 
 from __future__ import annotations
@@ -26,10 +28,11 @@ from quorum.signals import StopSignals
 
 @dataclass
 class Run:
-    """What one `train` call has, whatever becomes of its learner."""
+    """The resources of one `train` call that survive learner restarts and rollbacks."""
 
     config: RunConfig
-    """As the next attempt takes it: with a smaller micro-batch after running out of memory, say."""
+    """The configuration for the next attempt. It can change, for example to a smaller micro-batch after an OOM error.
+    """
     run_dir: RunDir
     checked: Preflight
     display: Display
@@ -37,11 +40,12 @@ class Run:
     stack: Stack
     audit: AuditProcess | None
     scaling: Scaling | None
-    """None without samplers."""
+    """Handles requests to change the number of samplers. It is None if the run has no samplers."""
     times: StartTimes = field(default_factory=StartTimes.over)
-    """Of the start, until the first update."""
+    """The startup timings, measured until the first policy update."""
 
     @property
     def teacher(self) -> Teacher | None:
-        """Who answers too. One that the guard may switch the vote to waits until it does."""
+        """The teacher model that votes on training prompts, or None. The guard's fallback teacher counts only once
+        used."""
         return self.checked.teacher if teacher_of(self.config) is not None else None

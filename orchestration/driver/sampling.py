@@ -11,7 +11,7 @@ from quorum.types import (
 
 
 def train_sampling(config: RunConfig) -> SamplingSettings:
-    """How training groups are drawn."""
+    """Return the sampling settings for training groups."""
     section = config.rollout
     return SamplingSettings(
         num_completions=section.completions_per_prompt,
@@ -25,7 +25,7 @@ def train_sampling(config: RunConfig) -> SamplingSettings:
 def evaluation_sampling(
     section: EvaluationSection, max_completion_tokens: int, stop: tuple[str, ...] = ()
 ) -> SamplingSettings:
-    """How evaluation completions are drawn: n of them, or a single one when greedy, as all would be equal."""
+    """Return the sampling settings for evaluation. Greedy decoding uses one completion, since all would be equal."""
     is_greedy = section.temperature == 0
     return SamplingSettings(
         num_completions=1 if is_greedy else section.completions_per_prompt,

@@ -1,7 +1,8 @@
-"""Another run's stored groups as the groups of a run without samplers (`run.mode: train_only`).
+"""Supplies another run's stored groups to a run that has no samplers (`run.mode=train_only`).
 
-They come to the loop the way groups of an earlier incarnation do: read when their turn comes, by an actor, so that the
-driver sees no tokens. Their votes are not taken over: they are tallied again. Reads no reference answer.
+The training loop treats them like groups recovered from an earlier attempt. An actor reads each group on demand, so the
+driver never holds completion tokens. Stored votes are ignored and every group is tallied again. No ground truth is
+read.
 """
 
 from __future__ import annotations
@@ -31,24 +32,24 @@ _COLUMNS = ("prompt_id", "data_source", "prompt_text", "prompt_token_ids")
 
 @dataclass(frozen=True, slots=True)
 class GroupSource:
-    """Where the groups of a run without samplers lie. Group i of the run is the i-th stored one."""
+    """An index of the stored groups that a `train_only` run uses. Group i of the run is the i-th stored group."""
 
     path: Path
-    """The run that made them."""
+    """The directory of the run that generated the groups."""
     places: tuple[tuple[str, int], ...]
-    """(file, row) of every group, in step order."""
+    """The file and row of every group, in step order."""
     prompts: PromptSet
-    """What each group answers, in the same order: a prompt that came twice stands there twice."""
+    """The prompt of every group, in the same order. A prompt that was used twice appears twice."""
     content_hash: str
-    """Of the first step's prompts: a run that has gone on since is still the same source."""
+    """The hash of the first step's prompts. It stays the same if the source run later adds more steps."""
 
 
 def find_groups(config: RunConfig, tokenizer: Any) -> GroupSource:
-    """The groups that `data.groups` names, checked to be of this configuration's model and sampling.
+    """Index the groups in `data.groups`, and check that they match this run's tokenizer and sampling settings.
 
     Raises:
-        DataError: nothing is there, a file cannot be read, or the tokens are another tokenizer's.
-        ConfigError: they are too few for run.num_steps, or were drawn at another temperature.
+        DataError: there are no groups, a file cannot be read, or another tokenizer produced the tokens.
+        ConfigError: there are too few groups for run.num_steps, or they were generated with other sampling settings.
     """
     path = _folder(config.data.groups or "")
     extractors = extractors_by_prompt(config)
@@ -59,12 +60,13 @@ def find_groups(config: RunConfig, tokenizer: Any) -> GroupSource:
             places.append((str(file.path.absolute()), row))
             prompts.append(prompt)
     if not places:
-        raise DataError(f"data.groups={config.data.groups}: {path} holds no closed training step")
+        raise DataError(f"data.groups={config.data.groups}: {path} has no completed training step. Use a run that has one.")
     per_step = config.rollout.prompts_per_step
     if len(places) < config.run.num_steps * per_step:
         raise ConfigError(
-            f"data.groups={config.data.groups} holds {len(places):,} groups: {len(places) // per_step} steps of "
-            f"rollout.prompts_per_step={per_step}, fewer than run.num_steps={config.run.num_steps}; lower one of them"
+            f"data.groups={config.data.groups} has {len(places):,} groups, enough for {len(places) // per_step} steps "
+            f"at rollout.prompts_per_step={per_step}, but run.num_steps={config.run.num_steps}. Lower one of these "
+            "two settings."
         )
     _check_origin(config, path, prompts[0], tokenizer)
     first = PromptSet(tuple(prompts[:per_step]))
@@ -75,7 +77,7 @@ def _folder(name: str) -> Path:
     for candidate in (Path(name), Path("runs") / name):
         if (candidate / "groups").is_dir():
             return candidate.absolute()
-    raise DataError(f"data.groups={name}: no run is there (a directory with groups/, or a name under runs/)")
+    raise DataError(f"data.groups={name} is not a run. Give a directory that contains groups/, or a name under runs/.")
 
 
 def _prompts(path: Path, extractors: Mapping[str, str]) -> Iterator[Prompt]:
@@ -96,27 +98,29 @@ def _check_origin(config: RunConfig, path: Path, prompt: Prompt, tokenizer: Any)
             held, wanted = getattr(drawn, name), getattr(learned, name)
             if held != wanted:
                 raise ConfigError(
-                    f"the groups of {path} were drawn with rollout.{name} {held:g}, and here it is {wanted:g}: the "
-                    f"learner would take them for another distribution's; set rollout.{name}={held:g}"
+                    f"The groups in {path} were generated with rollout.{name}={held:g}, but this run uses {wanted:g}. "
+                    f"The learner would assume the wrong sampling distribution. Set rollout.{name}={held:g}."
                 )
     read = Renderer(tokenizer, config.data).tokenize([RenderedText(prompt.text, (), whole) for whole in (True, False)])
     if not any(np.array_equal(ids, prompt.token_ids) for ids in read):
         raise DataError(
-            f"the tokens in {path} are not those of model {config.model.path}: its tokenizer reads the first stored "
-            "prompt differently; set model.path to the model that drew the groups, or one with its tokenizer"
+            f"The tokenizer of {config.model.path} does not reproduce the tokens of the first prompt stored in {path}. "
+            "Set model.path to the model that generated the groups, or to one with the same tokenizer."
         )
 
 
 class StoredGroupReader:
-    """Actor that reads groups as they are asked for; neighbours share one reading of their file."""
+    """A Ray actor that reads stored groups on demand. It caches the most recently read file."""
 
     def __init__(self, places: Sequence[tuple[str, int]]) -> None:
-        """Args: places: as `GroupSource` has them."""
+        """Create a reader for `places`, which gives the file and row of every group."""
         self._places = places
         self._last: tuple[str, pa.Table] | None = None
 
     def fetch(self, key: GroupKey) -> tuple[Receipt, RolloutGroup, None]:
-        """A stored group under its number in this run, its receipt, and no tally: it is to be voted on again.
+        """Return the metadata and the stored group for `key`, renumbered for this run.
+
+        The third value, the tally, is always None because the group is voted on again.
 
         Raises:
             DataError: the file cannot be read.
@@ -132,7 +136,7 @@ class StoredGroupReader:
 def with_stored_groups(
     source: GroupSource | None, recovered: Mapping[GroupKey, RecoveredGroup | None], branch: int
 ) -> Mapping[GroupKey, RecoveredGroup | None]:
-    """Groups that are there already: an earlier incarnation's, then the stored ones of a run without samplers."""
+    """Return all groups that need no generation. Those in `recovered` take precedence over those in `source`."""
     if source is None:
         return recovered
     import ray

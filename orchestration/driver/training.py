@@ -1,10 +1,10 @@
-"""`train`: one run from configuration to trained model and report, or its continuation.
+"""The `train` entry point, which takes a new or resumed run from its configuration to a trained model and a report.
 
-A run outlives its learner: ranks that fail are started again, and go on from the last checkpoint.
+A run consists of one or more attempts. If a learner rank fails, the ranks restart from the latest checkpoint as a new
+attempt with a new `TrainingLoop`. Samplers, voting workers and the audit process keep running.
 
-Samplers, voters and the audit live as long as the run; learner ranks and `TrainingLoop` belong to one attempt. What an
-attempt did after its last checkpoint is superseded by the next one, which reads the finished groups from the log and
-does the rest again: in the strict schedule to the same bits.
+The new attempt supersedes everything that happened after the checkpoint. It recovers finished groups from the log and
+repeats the remaining work. In synchronous training, the result is bitwise identical to that of a fault-free run.
 """
 
 from __future__ import annotations
@@ -69,22 +69,24 @@ _LOG = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class RunResult:
-    """What a finished `train` call leaves."""
+    """The result of a completed `train` call."""
 
     path: Path
-    """Run directory."""
+    """The run directory."""
     num_steps: int
     model: Path
-    """Hugging Face directory of the trained model; not there after run.mode=rollout_only."""
+    """The trained model as a Hugging Face directory. It does not exist with run.mode=rollout_only."""
     report: Path
     seconds: float
-    """Wall time of this call."""
+    """The wall-clock duration of the call."""
     seed: int
 
     def figures(self) -> dict[str, float]:
-        """The RESULT line's keys: accuracy (avg@n) and majority accuracy (maj@n) at first and last, and seconds. What
-        is said of the last evaluation is left out where the audit did not get to it, and a gain where one evaluation
-        alone has the prompts that are evaluated on now."""
+        """Return the metrics of the RESULT line: avg@n and maj@n before and after training, their gains, and seconds.
+
+        The final accuracies are omitted if the audit has not scored the last evaluation. The gains are omitted unless
+        at least two evaluations used the current evaluation prompts.
+        """
         scored = RunView(self.path).evaluations
         found = {"seconds": self.seconds}
         is_compared = len(scored) > 1
@@ -109,23 +111,23 @@ def train(
     times: StartTimes | None = None,
     open_stack: OpenStack = own_stack,
 ) -> RunResult:
-    """Train until `run.num_steps`, or continue a run.
+    """Start or resume a run, and train until `run.num_steps` steps are complete.
 
     Args:
-        config: preset name, YAML file or a RunConfig; left out with `resume`.
-        overrides: `section.field=value`, as on the command line.
-        resume: a run's directory or name, or the URL of its copy (`run.copy_to`), which is fetched first; its
-            configuration is read from there, `overrides` may change operational fields (samplers, steps, paths,
-            deadlines), never the history's identity.
-        live: show the live display; None decides by the configuration and the terminal.
-        times: of a command, which began before this call.
-        open_stack: where the actors come from; by default they are started and stopped for this run.
+        config: a preset name, a YAML file or a `RunConfig`. It is optional with `resume`.
+        overrides: settings in the form `section.field=value`, as on the command line.
+        resume: the directory or name of a run to continue, or the URL of its remote copy (`run.copy_to`), which is
+            downloaded first. The run keeps its stored configuration. Overrides may change operational settings such as
+            samplers, steps, paths and timeouts, but not settings that affect what the run learns.
+        live: whether to show the live display. With None, the configuration and the terminal decide.
+        times: startup timings that the caller began to measure before this call.
+        open_stack: provides the run's actors. By default they are started for this run and stopped afterwards.
 
     Raises:
-        ConfigError, DataError, ResourceError: before anything starts.
-        StageError: a stage failed; finished groups and the last checkpoint are kept.
-        Interrupted: Ctrl-C or SIGTERM, after a checkpoint was saved.
-        StoppedByGuard: the policy collapses and the guard was told to stop then; a checkpoint was saved.
+        ConfigError, DataError, ResourceError: a pre-run check failed.
+        StageError: a stage failed. Finished groups and the latest checkpoint are kept.
+        Interrupted: Ctrl-C or SIGTERM stopped the run. A checkpoint was saved first.
+        StoppedByGuard: the guard detected a collapse and is configured to stop. A checkpoint was saved first.
     """
     began = time.monotonic()
     times = times or StartTimes()
@@ -158,7 +160,7 @@ def train(
 
 
 def _drive(attempts: Attempts) -> int:
-    """Make attempts until one gets to the end. Returns the number of steps done."""
+    """Run attempts, restarting or rolling back between them, until one completes. Return the number of steps."""
     while True:
         try:
             return _attempt(attempts)
@@ -168,25 +170,25 @@ def _drive(attempts: Attempts) -> int:
             attempts.roll_back(end)
         else:
             attempts.restart(end)
-        del end  # its frames hold the groups of the attempt that it ended
+        del end  # The traceback would keep the previous attempt's groups in memory.
 
 
 def _attempt(attempts: Attempts) -> int:
-    """Train what is left, save, write model/. Returns the number of steps done."""
+    """Train the remaining steps and export model/, or checkpoint if the run stops early. Return the number of steps."""
     signals = attempts.signals
     with attempts.open() as loop:
         try:
             loop.train()
         except (Interrupted, StoppedByGuard, StageError, NothingToLearn) as end:
-            if isinstance(end, (LearnerError, StorageError)):  # there is no rank to save, or no disk to save to
+            if isinstance(end, (LearnerError, StorageError)):  # Saving needs working ranks and a working disk.
                 raise
             if isinstance(end, StoppedByGuard):
                 loop.checkpoints.spare(end.best_step)
-            with signals.deferred():  # a second one ends the save too: the checkpoint before stays
+            with signals.deferred():  # A second signal aborts the save. The previous checkpoint is kept.
                 if loop.can_checkpoint:
                     loop.save()
-                else:  # a second signal, in the middle of a step
-                    _LOG.info("stopped inside an update: the last checkpoint and the group log stay as they are")
+                else:  # A second signal interrupted the step.
+                    _LOG.info("Stopped during an update. The last checkpoint and all logged groups are kept.")
             raise
         with signals.ignored():
             if loop.stack.learner is not None:
@@ -196,28 +198,31 @@ def _attempt(attempts: Attempts) -> int:
         return loop.state.step
 
 
-# ---- Attempts at a run
+# ---- Restarts and rollbacks
 
 RESTARTABLE = (RankFailure, LearnerOutOfMemory)
-"""What another attempt may survive. A damaged checkpoint, a loss that is not finite or a full disk it would not."""
+"""Errors that a learner restart may fix, unlike a damaged checkpoint, a non-finite loss or a full disk."""
 
 
 @dataclass
 class Attempts(Run):
-    """The attempts of one `train` call, one after the other."""
+    """Creates the successive attempts of one `train` call, and restarts the learner between them."""
 
     num_restarts: int = 0
-    """Since the newest checkpoint."""
+    """The number of learner restarts since the latest checkpoint."""
     restarted_from: int = 0
-    """Steps done in that one."""
+    """The step of the checkpoint that `num_restarts` refers to."""
 
     @contextmanager
     def open(self) -> Iterator[TrainingLoop]:
-        """The loop of one incarnation, set back to the last checkpoint and ready to train.
+        """Yield a training loop that is restored from the latest checkpoint.
+
+        If the body raises one of the following, finished groups are saved, running groups are abandoned and weight
+        transfers are ended before the exception propagates.
 
         Raises:
-            RankFailure, LearnerOutOfMemory: from the body too; see `restart`. No sampler waits for the ranks any more.
-            RollbackOrdered: from the body; see `roll_back`.
+            RankFailure, LearnerOutOfMemory: the caller should call `restart`.
+            RollbackOrdered: the caller should call `roll_back`.
         """
         with ExitStack() as cleanup:
             loop = TrainingLoop(self, cleanup)
@@ -238,15 +243,16 @@ class Attempts(Run):
                 raise
 
     def roll_back(self, order: RollbackOrdered) -> None:
-        """Start the ranks again from an earlier checkpoint, on a new branch: with other seeds. It is recorded already.
+        """Carry out a rollback that the guard has recorded: restart the ranks from an earlier checkpoint with new
+        seeds.
 
         Raises:
-            LearnerError: as `restart`.
-            ResourceError: the voters of a switched vote did not come up.
-            Interrupted: a signal came meanwhile.
+            LearnerError: the ranks could not be restarted. See `restart`.
+            ResourceError: the voting workers for the fallback label source did not start.
+            Interrupted: a stop signal arrived.
         """
         self.signals.check()
-        self.display.phase("roll back", f"to the policy after {order.step} steps")
+        self.display.phase("roll back", f"restoring the policy from step {order.step}")
         settle_rollback(self.run_dir.path)
         self.run_dir.begin_branch(GuardRecord(self.run_dir.path).branch)
         config = with_safe_labels(self.config, self.run_dir.path)
@@ -259,11 +265,12 @@ class Attempts(Run):
             self.restart(error)
 
     def restart(self, error: LearnerError) -> None:
-        """Start the ranks again for a new incarnation; after running out of memory with a smaller micro-batch budget.
+        """Restart the learner ranks for a new attempt. After an out-of-memory error, halve the micro-batch budget
+        first.
 
         Raises:
-            LearnerError: `error` itself, with a note, when no restart is left or none would help.
-            Interrupted: a signal came meanwhile.
+            LearnerError: `error` with an added note, if no restarts are left or a restart would not help.
+            Interrupted: a stop signal arrived.
         """
         while True:
             if isinstance(error, LearnerOutOfMemory):
@@ -271,15 +278,15 @@ class Attempts(Run):
                 _LOG.info(learn_from_out_of_memory(self.run_dir.path, self.config, device, error))
                 self.config = with_learned_budgets(self.config, self.run_dir.path)
             newest, limit = max(checkpoint_steps(self.run_dir.path), default=0), self.config.learner.max_restarts
-            if newest != self.restarted_from:  # it got further since: that is no loop
+            if newest != self.restarted_from:  # The run has made progress, so this is not a crash loop.
                 self.restarted_from, self.num_restarts = newest, 0
             if self.num_restarts >= limit:
-                error.add_note(f"no restart of the learner is left (learner.max_restarts={limit})")
+                error.add_note(f"The learner has no restarts left (learner.max_restarts={limit}).")
                 raise error
             self.num_restarts += 1
             self.signals.check()
             what = str(error).rstrip(".")
-            _LOG.info(f"{what}; the learner starts again ({self.num_restarts} of at most {limit} times)")
+            _LOG.info(f"{what}. Restarting the learner (restart {self.num_restarts} of at most {limit}).")
             self.display.phase("restart", "learner ranks")
             self.run_dir.begin_incarnation()
             try:
@@ -300,12 +307,12 @@ def open_attempts(
     times: StartTimes | None = None,
     open_stack: OpenStack = own_stack,
 ) -> Iterator[Attempts]:
-    """Start all actors; stop everything on leaving. `times` is told where the seconds went."""
+    """Start all of the run's actors and stop them on exit. The duration of each startup phase is added to `times`."""
     times, plan = times or StartTimes(), checked.plan
     display.phase(
         "start",
-        f"Ray, {plan.num_samplers} samplers, {plan.num_ranks} learner ranks, {plan.num_replicas} voting replicas "
-        f"(a minute or two, more for a large model; at most {config.deadlines.start_seconds:.0f} s)",
+        f"Ray, {plan.num_samplers} samplers, {plan.num_ranks} learner ranks, {plan.num_replicas} voting workers "
+        f"(takes a minute or two, longer for a large model; timeout {config.deadlines.start_seconds:.0f} s)",
     )
     for note in budget_note(config, run_dir.path):
         _LOG.info(note)
@@ -329,5 +336,5 @@ def open_attempts(
 
 def _end_audit(audit: AuditProcess, seconds: float) -> None:
     if not audit.stop(seconds):
-        why = audit.failure or "the audit ended before all was scored"
-        _LOG.info(f"{why}; {audit.command} scores the rest")
+        why = (audit.failure or "The audit ended before it had scored all groups").rstrip(".")
+        _LOG.info(f"{why}. Run {audit.command} to score the remaining groups.")

@@ -19,28 +19,29 @@ from quorum.voting.sources import make_source
 
 
 class VoteScheduler:
-    """Starts the tally of each group once everything that it needs is there.
+    """Sends each finished group to a voting worker as soon as its external votes and learner scores are available.
 
-    `voting.sources` says who votes; here the jurors are found: a revealed label, the group of the other view, a
-    teacher's.
-
-    consumes: finished groups.  waits for: a group's jurors.  unblocked by: the last of them.  produces: tickets.
+    The label source (`voting.sources`) defines which external votes a group needs: a ground-truth or table label, the
+    group of the prompt's paraphrase, or a teacher's group. The scheduler never blocks. It stores the pending result in
+    `Group.tally_future`.
     """
 
     def __init__(self, config: RunConfig, voting: VotingService, dispenser: Dispenser | None, groups: Groups) -> None:
-        """Args: groups: the driver's; each gets the ticket for its tally there."""
+        """Create a scheduler that looks up groups in the driver's table `groups`."""
         self._config, self._voting, self._dispenser, self._groups = config, voting, dispenser, groups
         self._source, _ = make_source(config.voting.labels)
         self._needs_scores = needs_scores(config)
 
     def lacks_scores(self, group: Group) -> bool:
-        """Whether the learner has to score a group before it is tallied."""
+        """Return whether the learner still has to score the group before it can be tallied."""
         is_voted_on = self._needs_scores and group.key.role is Role.TRAIN
         return is_voted_on and not group.has_tally_started and group.scores is None
 
     def add(self, group: Group) -> None:
-        """A group is finished, or scored: start its tally unless it was tallied before, and those that waited for
-        it."""
+        """Start the tallies that become possible now that `group` is finished or scored.
+
+        These are the group's own tally and that of any group that was waiting for its votes. No group is tallied twice.
+        """
         supply = self._source.supply if group.key.role in (Role.TRAIN, Role.TEACHER) else "none"
         if supply == "views":
             other = group.key._replace(group_id=group.key.group_id ^ 1)
@@ -54,12 +55,16 @@ class VoteScheduler:
             self._start(group, label.provenance if label else "", revealed=(label,) if label else ())
 
     def _reveal_label(self, group: Group) -> RevealedLabel | None:
-        """By the group's number, never by when it is tallied: a resumed run reveals the same."""
+        """Return the label that the prompt may use in training, or None.
+
+        The step is derived from the group ID rather than from the time of the tally, so a resumed run uses the same
+        labels.
+        """
         step = group.key.group_id // self._config.rollout.prompts_per_step
         return None if self._dispenser is None else self._dispenser.reveal(group.prompt.prompt_id, step)
 
     def close(self, groups: Iterable[Group]) -> None:
-        """No juror comes any more for these groups: those that still wait for one are tallied without."""
+        """Start the tallies of the groups that are still waiting for external votes, without those votes."""
         for group in groups:
             if group.key.role is not Role.TEACHER and not group.has_tally_started:
                 self._start(group)
@@ -72,7 +77,7 @@ class VoteScheduler:
             self._start(group, self._config.voting.labels.name, jury_refs=(judge.ref,))
 
     def _start(self, group: Group, provenance: str = "", **jury: Any) -> None:
-        """Ask for a group's tally, by a jury of this provenance if there is one."""
+        """Request a group's tally. `jury` holds the external votes, if any, and `provenance` names their source."""
         group.tally_future = self._voting.tally(
             group.ref,
             group.prompt.extractor,

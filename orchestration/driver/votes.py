@@ -1,5 +1,5 @@
-"""A step's groups after their vote: what the vote goes by, how its groups end, and what is said where nothing can be
-learned from them."""
+"""Holds the vote results of a step, supplies prompt histories to the vote and explains steps that cannot be trained on.
+"""
 
 from __future__ import annotations
 
@@ -23,24 +23,24 @@ from quorum.voting.resolve import PromptPast, recalls
 
 @dataclass(slots=True)
 class StepVote:
-    """One step's groups after the vote, round after round, in group order."""
+    """The groups of one step with their vote results, ordered by sampling round and then by group ID."""
 
     groups: list[Group] = field(default_factory=list)
-    """Each with its tally and resolution, and its rewards where it stays in the batch."""
+    """All groups that were voted on. Each has a tally and a vote result, and rewards if it passed filtering."""
     teachers: list[Group] = field(default_factory=list)
-    """A teacher's groups, by which they were judged."""
+    """The teacher groups that supplied external votes for `groups`."""
     quarantined: list[Group] = field(default_factory=list)
-    """Groups that were given up: they never came to the vote."""
+    """Groups that were dropped after repeated sampler failures and so were never voted on."""
     num_rounds: int = 0
 
     @property
     def kept(self) -> list[Group]:
-        """Those that stay in the batch."""
+        """The groups that passed filtering and form the training batch."""
         return [group for group in self.groups if group.rewards is not None]
 
     @property
     def receipts(self) -> list[ScoreReceipt]:
-        """Rewards of those that stay."""
+        """The rewards of the groups in `kept`."""
         return [group.rewards for group in self.groups if group.rewards is not None]
 
     @property
@@ -59,8 +59,11 @@ class StepVote:
 def kept_states(
     config: RunConfig, receipts: Sequence[ScoreReceipt], *, has_learner: bool, left_out: Iterable[int] = ()
 ) -> list[EndState]:
-    """[P] end state of each group that stayed in the batch: trained; too_long where every completion was left out for
-    its length; not_finite where `UpdateStats.left_out` names it; vote_only without a learner."""
+    """Return the final outcome of each group in the training batch.
+
+    The outcome is `too_long` if all completions were masked for their length, `not_finite` if the group's index is in
+    `left_out`, and `trained` otherwise. Without a learner, every outcome is `vote_only`.
+    """
     if not has_learner:
         return [EndState.VOTE_ONLY] * len(receipts)
     table = StepTable.of(receipts, config.learner.overlong, config.rollout.max_completion_tokens)
@@ -70,16 +73,19 @@ def kept_states(
 
 
 def label_history(section: VotingSection, state: Mapping[str, Any] | None = None) -> LabelHistory:
-    """Of the prompts, from the start or as a checkpoint has it: their last labels, and what else the vote asks for."""
+    """Create the prompts' label history, either empty or from a checkpoint's `state`.
+
+    Beyond each prompt's latest label, it keeps only what the voting settings need.
+    """
     memory = 0 if section.prompts.flips is None else section.prompts.flips.memory
     return LabelHistory.from_state(state or {}, memory, keeps_votes=recalls(section))
 
 
 def load_base_agreements(config: RunConfig, prompts: PromptSet | Sequence[Prompt] | None = None) -> Mapping[str, float]:
-    """Agreement by prompt id in the table that `voting.prompts.table` names; empty where it names none.
+    """Load the agreement of each prompt ID from `voting.prompts.table`. Return an empty mapping if that is unset.
 
     Raises:
-        DataError: it cannot be read, or knows none of the training prompts, where these are given.
+        DataError: the table cannot be read, or `prompts` is given and the table contains none of them.
     """
     path = config.voting.prompts.table
     if path is None:
@@ -88,7 +94,8 @@ def load_base_agreements(config: RunConfig, prompts: PromptSet | Sequence[Prompt
     known = prompts if isinstance(prompts, PromptSet) or prompts is None else PromptSet(prompts)
     if known is not None and not any(prompt_id in agreements for prompt_id, _ in known.identities()):
         raise DataError(
-            f"voting.prompts.table={path} has no training prompt; make it with `quorum label` from the same file"
+            f"voting.prompts.table={path} contains none of the training prompts. Create it by running `quorum label` "
+            "on the training data."
         )
     return agreements
 
@@ -96,45 +103,49 @@ def load_base_agreements(config: RunConfig, prompts: PromptSet | Sequence[Prompt
 def pasts_of(
     prompt_ids: Sequence[str], section: VotingSection, history: LabelHistory, base: Mapping[str, float]
 ) -> tuple[PromptPast, ...]:
-    """[P] what is known of each prompt; empty where the vote asks for nothing. `base` is as `load_base_agreements` has
-    it."""
+    """Return each prompt's voting history, or an empty tuple if the voting settings use no history.
+
+    `base` is the result of `load_base_agreements`.
+    """
     if section.prompts.flips is None and section.prompts.table is None and not recalls(section):
         return ()
     return tuple(replace(history.past(one), base_agreement=base.get(one)) for one in prompt_ids)
 
 
-# ---- Steps of which nothing can be learned: when one ends the run, and what is said then.
+# ---- Errors for steps that provide nothing to train on
 
 FEWEST_GROUPS, FEWEST_COMPLETIONS = 8, 64
-"""Of fewer nothing is concluded: their prompts may be the hard ones."""
+"""Minimum sample size for concluding that answer extraction fails. A smaller step may just have hard prompts."""
 ONE_IN = 20
-"""With answers in fewer than one of so many completions there is nothing to vote on."""
+"""Answer extraction counts as failing if fewer than one in this many completions has an answer."""
 NUM_EXAMPLES, HEAD, TAIL = 3, 60, 140
-"""Completions shown, and characters of each."""
+"""The number of completions that an error shows, and the characters shown from the start and end of each."""
 _FINE = (Outcome.ANSWERED, Outcome.STOPPED)
 
 
 def is_unread(config: RunConfig, vote: StepVote) -> bool:
-    """Whether the vote read next to no answer in a step, or what it read was cut at the limit and is left out there."""
+    """Return whether almost no completion of the step has a usable answer. Masked truncated completions are unusable.
+    """
     num_read, num_drawn = _num_read(config, vote)
     return len(vote.groups) >= FEWEST_GROUPS and num_drawn >= FEWEST_COMPLETIONS and num_read * ONE_IN < num_drawn
 
 
 def unread(config: RunConfig, vote: StepVote, log: DurableLog) -> NothingToLearn:
-    """The error of such a step: how many answers were read, some completions without, and the setting that helps."""
+    """Build the error for a step with too few answers. It gives the count, example completions and a setting to change.
+    """
     num_read, num_drawn = _num_read(config, vote)
     why = Counter({"rollout/truncated_share": sum(map(_num_cut, vote.groups))})
     why.update(OUTCOME_METRICS[outcome] for tally in vote.tallies for outcome in tally.outcomes if outcome not in _FINE)
     [(metric, count)] = why.most_common(1)
     shown = "".join(f"\n  | {text}" for text in _examples(vote, log))
     return NothingToLearn(
-        f"{num_read:,} of {num_drawn:,} completions have an answer to learn from; some of the others:{shown}\n"
+        f"Only {num_read:,} of {num_drawn:,} completions have an answer to learn from. Examples without one:{shown}\n"
         f"{metric} is {count / num_drawn:.0%}: {ADVICE[metric]}"
     )
 
 
 def _num_read(config: RunConfig, vote: StepVote) -> tuple[int, int]:
-    """Completions with an answer to learn from, and all but those that were stopped once their vote was decided."""
+    """Return the number of completions with a usable answer, and the total without early-stopped completions."""
     num_read = num_drawn = 0
     for group in vote.groups:
         outcomes = group.collected_tally.outcomes
@@ -149,11 +160,11 @@ def _num_cut(group: Group) -> int:
 
 
 def _examples(vote: StepVote, log: DurableLog) -> list[str]:
-    """A completion of each of the groups with the fewest answers."""
+    """Return one shortened completion from each of the groups with the fewest answers, preferring one that has none."""
     worst = sorted(vote.groups, key=lambda group: group.collected_tally.outcomes.count(Outcome.ANSWERED))[:NUM_EXAMPLES]
     try:
-        groups = log.values([group.ref for group in worst], "come back to be shown")
-    except StorageError:  # lost with their node; what is to be said does not depend on them
+        groups = log.values([group.ref for group in worst], "be fetched as examples")
+    except StorageError:  # The groups were lost with their node. The error is still useful without examples.
         return []
     places = [
         next((i for i, one in enumerate(group.collected_tally.outcomes) if one not in _FINE), 0) for group in worst
@@ -162,27 +173,30 @@ def _examples(vote: StepVote, log: DurableLog) -> list[str]:
 
 
 def _short(text: str) -> str:
-    """How it begins and ends, on one line and harmless in a terminal."""
+    """Shorten a text to its start and end on a single line, with control characters escaped."""
     flat = " ".join(text.split())
     return inert(flat if len(flat) <= HEAD + TAIL else f"{flat[:HEAD]} ... {flat[-TAIL:]}") or "(nothing)"
 
 
 def why_empty(vote: StepVote, stats: UpdateStats) -> str:
-    """What to say, after "N steps in a row", of a step without an update."""
+    """Explain why a step made no update and how to fix it. The text continues the phrase "N steps in a row"."""
     if stats.extra.get("learn/num_skipped_updates"):
         return (
-            "had no update with a finite loss and gradient (learner.non_finite=skip left them out): lower "
-            "learner.learning_rate in a new run from the last checkpoint"
+            "had no update with a finite loss and gradient, so learner.non_finite=skip skipped them. Start a new run "
+            "from the last checkpoint with a lower learner.learning_rate."
         )
     if vote.kept:
         return (
-            "had no completion to train on: learner.overlong.mask leaves out those cut at "
-            "rollout.max_completion_tokens, which needs to be larger"
+            "had no completion to train on, because learner.overlong.mask excludes truncated completions. Increase "
+            "rollout.max_completion_tokens."
         )
     if vote.quarantined and not vote.groups:
-        return "had no group at all: samplers died of them or refused them, as the events above say; see to that first"
+        return (
+            "had no group at all, because the samplers crashed on every group or rejected it. Fix the sampler errors "
+            "logged above."
+        )
     ends = ", ".join(sorted({str(made.end_state) for made in vote.resolutions if made.end_state}))
     return (
-        f"had no trainable group (last: {ends}); the voting rule drops everything: look at voting.extractor and the "
-        "completions in groups/"
+        f"had no trainable group, because the vote dropped every group (last step: {ends}). Check voting.extractor "
+        "against the completions in the run's groups/ directory."
     )
