@@ -1,4 +1,4 @@
-"""What a sampler asks of an engine. An engine samples groups, takes weights and says how far it is."""
+"""The interface between a sampler and its inference engine, which generates groups and receives weight updates."""
 
 from __future__ import annotations
 
@@ -22,179 +22,181 @@ from quorum.types import (
     WeightUpdate,
 )
 
-# ---- What one sampler is made of. Built by the driver, read by the actor and its engine; imports no heavy library.
+# ---- Sampler settings. The driver builds them, so this module must not import any heavy library.
 
 NO_VERSION = -1
-"""Held version of a sampler whose weights may be half-updated or are not known: it refuses every request."""
+"""The policy version of a sampler whose weights are unknown or partly updated. It rejects all requests."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SamplerSettings:
-    """One sampler: a Ray actor that hosts one engine."""
+    """The settings of one sampler, which is a Ray actor that hosts one inference engine."""
 
     sampler_id: str
-    """Name in errors, receipts and metrics, unique within a run."""
+    """The sampler's name in errors, metadata and metrics. It is unique within a run."""
     model: str
-    """Directory or hub name, with weights and tokenizer."""
+    """The directory or Hugging Face Hub name that provides the weights and the tokenizer."""
     max_model_len: int
-    """Context of the engine in tokens, prompt and completion together."""
+    """The engine's context length in tokens, for prompt and completion together."""
     revision: str | None = None
     trust_remote_code: bool = False
     dtype: Literal["bfloat16", "float16", "float32"] = "bfloat16"
     tensor_parallel_size: int = 1
-    """Engine workers; each is one receiver of a weight transfer."""
+    """The number of engine workers. Each one is a separate receiver in a weight transfer."""
     device: Device = "cpu"
     plugins: tuple[str, ...] = ()
-    """The user's modules, imported before the engine is looked up."""
+    """The user's plug-in modules, which are imported before the engine is looked up."""
     engine: str = "vllm"
-    """Key in `rollout.engines.ENGINES`."""
+    """The engine's name in `rollout.engines.ENGINES`."""
     engine_options: Mapping[str, Any] = field(default_factory=dict)
-    """Validated options of that engine."""
+    """The validated options for the engine."""
     num_threads: int = 1
-    """CPU: threads per engine worker."""
+    """The number of threads per engine worker. It applies only on a CPU."""
     cpu_binding: str | None = None
-    """CPU: cores of each tensor-parallel worker as "0-3", workers separated by "|"; None, and an engine of one worker,
-    leave placement to the kernel."""
+    """The CPU cores of each tensor-parallel worker, such as "0-3|4-7". With None, the kernel places the threads."""
     kv_cache_gib: float = 1.0
-    """CPU: KV cache in GiB. On GPUs the engine's own memory share decides."""
+    """The size of the KV cache in GiB. It applies only on a CPU."""
     weight_backend: WeightBackend = "gloo"
     shares_device: bool = False
-    """Whether learner and sampler take turns on one device: the engine then sleeps while the other works."""
+    """Whether the sampler is colocated with the learner. If so, the engine sleeps while the learner works."""
     gpu_bundles: tuple[int, ...] = ()
-    """Bundles of the actor's placement group whose GPUs its workers share with learner ranks; the actor is in the
-    first."""
+    """The placement group bundles whose GPUs the engine shares with learner ranks. The actor runs in the first one."""
     gpu_share: float | None = None
     """Largest fraction of each GPU's memory that the engine may use. None keeps the engine's default."""
     kv_cache_bytes: int | None = None
     """Size of the KV cache on each GPU. None gives the cache all memory that is left within `gpu_share`."""
     initial_version: int = 0
-    """Policy version of the weights at `model`; NO_VERSION when a transfer has to come first."""
+    """The policy version of the weights in `model`, or NO_VERSION if the sampler needs a weight transfer first."""
     stop_seconds: float = 30.0
-    """Deadline for the engine's orderly end; then its processes are killed."""
+    """The time allowed for a clean engine shutdown, after which its processes are killed."""
     is_batch_invariant: bool = False
-    """Whether vLLM computes the same whatever else is in the batch (its VLLM_BATCH_INVARIANT): the driver's environment
-    says so, which actors of a cluster that ran before do not have."""
+    """Whether to enable VLLM_BATCH_INVARIANT, which makes a request's results independent of the rest of its batch.
+
+    The value comes from the driver's environment, which actors on an existing cluster do not inherit.
+    """
     speculates: bool = False
-    """Whether tokens are drafted from earlier answers to a prompt."""
+    """Whether to use speculative decoding, with drafts taken from earlier completions of the same prompt."""
     driver: tuple[str, int] | None = None
-    """Ray node and process id of the driver; a sampler on the same node ends when that process does."""
+    """The driver's Ray node ID and process ID. A sampler on the same node exits when that process does."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineProbe:
-    """What an engine can say at once, also while it generates."""
+    """An engine's progress counters, which are available immediately even during generation."""
 
     tokens_generated: int
-    """Completion tokens sampled since the start, unfinished completions included: it grows while the engine lives."""
+    """The total number of completion tokens generated since startup, including those of unfinished completions."""
     num_running: int
-    """Completions in the engine."""
+    """The number of unfinished completions in the engine."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SamplerInfo:
-    """What the driver has to know of a started sampler."""
+    """The location and startup time of a sampler, which it reports to the driver once it has started."""
 
     node_id: str
     pid: int
-    """Of the actor. What it started ends with it: its watchdog sees to that."""
+    """The actor's process ID. When that process exits, its watchdog kills all processes that it started."""
     started_at: str | None
-    """See `watchdog.started_at`: its number may be another process's later."""
+    """The actor's start time from `watchdog.started_at`, which tells it apart from a later process with the same ID."""
     start_seconds: float
 
 
 class Engine(Protocol):
-    """One engine in one process of its own or in the sampler's. All calls come from one event loop.
+    """The protocol for an inference engine, which runs in the sampler's process or in a separate one.
 
-    An engine is built as `entry.target(settings, options)` with its validated options, see
-    `rollout.engines`. `generate` runs many at a time; the other calls come one at a time.
+    The sampler creates it as `entry.target(settings, options)` from `rollout.engines.ENGINES`. All calls come from one
+    event loop. Many `generate` calls run concurrently, while the other methods are called one at a time.
     """
 
     async def start(self) -> None:
-        """Load the model and become ready.
+        """Load the model and prepare to generate.
 
         Raises:
-            ResourceError: the engine does not come up; the message carries its own last error line.
+            ResourceError: the engine did not start. The message includes the engine's last error line.
         """
 
     async def generate(
         self, request: GroupRequest, version: int, on_completion: Callable[[Completion], None] | None = None
     ) -> tuple[RolloutGroup, int]:
-        """Draw the completions `request.drawn` of one group; completion i samples with seed `request.seed + i`.
+        """Generate the completions whose indices are in `request.drawn`. Completion i uses seed `request.seed + i`.
 
         Args:
-            request: what to draw.
-            version: the policy version held at the call. Tokens drawn after an `update_weights` that came meanwhile
-                carry its version in their span.
+            request: the prompt and sampling settings of the group.
+            version: the current policy version. If `update_weights` runs during generation, later tokens are labeled
+                with the new version in the completion's `spans`.
             on_completion: called on the event loop with each completion as it finishes.
 
         Returns:
-            The group with completions in index order, and the prompt tokens really computed: one prompt per
-            completion less what the prefix cache held.
+            The group with its completions in index order, and the number of prefilled prompt tokens. That number counts
+                the prompt once per completion and excludes prefix cache hits.
 
         Raises:
-            EngineDied: the engine process is gone.
-            RolloutError: the engine refused or lost the request, or `abandon` ended it.
+            EngineDied: the engine process has exited.
+            RolloutError: the engine rejected or lost the request, or `abandon` aborted it.
         """
 
     def stop_completions(self, key: GroupKey, indices: Collection[int]) -> None:
-        """End completions of a running group where they are: they finish with what they have and finish_reason
-        "abort". Those that are finished, and groups that are unknown, are left alone. Does not wait."""
+        """Stop the given completions of a running group early, without waiting.
+
+        They keep their tokens and get the finish reason "abort". Finished completions and unknown groups are ignored.
+        """
 
     async def abandon(self) -> None:
-        """End every running group; their `generate` raises RolloutError. Returns once the engine runs nothing."""
+        """Abort all running groups and wait until the engine is idle. Their `generate` calls raise `RolloutError`."""
 
     async def score(self, token_ids: Sequence[int]) -> Float32Array:
-        """Log-probabilities of given tokens under the weights held, before temperature.
+        """Compute the log-probabilities of a token sequence under the current weights, without temperature scaling.
 
         Args:
-            token_ids: [T], T >= 2.
+            token_ids: a sequence of T tokens, where T >= 2.
 
         Returns:
-            [T - 1] log-probability of token i + 1 given tokens 0..i.
+            An array of shape [T - 1], whose entry i is the log-probability of token i + 1 given tokens 0 to i.
         """
 
     async def check(self, seconds: float) -> None:
-        """Ask the engine process for an answer, beside whatever it runs.
+        """Check that the engine process responds, without interrupting generation.
 
         Raises:
-            EngineDied: it is gone.
-            EngineTimeout: it did not answer within `seconds`.
+            EngineDied: the process has exited.
+            EngineTimeout: it did not respond within `seconds`.
         """
 
     async def join_transfer(self, init: TransferInit) -> None:
-        """Join the receiver group of one membership epoch, leaving the one before.
+        """Leave the previous weight transfer group, if any, and join the one that `init` describes.
 
         Raises:
-            WeightSyncError: the group was not complete within its deadline.
+            WeightSyncError: not all members joined before the timeout.
         """
 
     async def update_weights(self, update: WeightUpdate, sampler_id: str) -> WeightReceipt:
-        """Receive one published version. Without `update.keeps_requests` the caller guarantees that nothing is running.
+        """Receive and load a new policy version. No group is running unless `update.keeps_requests` is set.
 
-        With it running completions are paused, keep every token they have, and go on under the new weights; their
-        spans tell the versions apart. KV cache of old weights is neither reused by requests that come later nor, with
-        `update.kv_cache == "recompute"`, by those that go on.
+        With `keeps_requests`, running completions pause, keep their tokens and continue under the new weights. Their
+        `spans` record which version generated which tokens. New requests never reuse KV cache entries from old weights.
+        With `update.kv_cache == "recompute"`, continuing requests do not either.
 
         Raises:
-            WeightSyncError: names the phase and the bucket. The weights are then undefined until another update
-                succeeds, and completions that were running stay paused until then, or until `abandon`.
+            WeightSyncError: the update failed in the named phase and bucket. The weights are undefined until another
+                update succeeds. Running completions stay paused until then, or until `abandon`.
         """
 
     def probe(self) -> EngineProbe:
-        """Progress so far, without asking the engine process."""
+        """Return the progress counters without contacting the engine process."""
 
     async def sleep(self) -> None:
-        """Give the device's memory to somebody else; nothing may be running. An engine on a CPU gives nothing up."""
+        """Free the engine's GPU memory for the learner. No group may be running. A CPU engine frees nothing."""
 
     async def wake(self) -> None:
-        """Take the memory back. The weights are undefined until an update succeeds."""
+        """Allocate the GPU memory again after `sleep`. The weights are undefined until an update succeeds."""
 
     async def stop(self) -> None:
-        """End the engine and its processes. Idempotent."""
+        """Shut down the engine and its processes. It is safe to call this repeatedly."""
 
 
 def version_spans(spans: Iterable[VersionSpan]) -> tuple[VersionSpan, ...]:
-    """With one span for each run of the same version, which is loaded again after a learner's restart.
+    """Merge consecutive spans of the same policy version, which occur when a restarted learner sends it again.
 
     Example:
         >>> version_spans([VersionSpan(4, 0), VersionSpan(5, 9), VersionSpan(5, 12)])
@@ -204,7 +206,7 @@ def version_spans(spans: Iterable[VersionSpan]) -> tuple[VersionSpan, ...]:
 
 
 def group_of(request: GroupRequest, completions: Sequence[Completion]) -> RolloutGroup:
-    """The group of a request's completions, in index order."""
+    """Build the `RolloutGroup` for a request from its completions, sorted by index."""
     return RolloutGroup(
         group_id=request.key.group_id,
         prompt_id=request.prompt.prompt_id,

@@ -1,4 +1,4 @@
-"""Answers of Ray calls, brought to one thread: no reference is asked for twice, and none is waited for."""
+"""Delivers the results of Ray calls to a single thread, without polling individual object references."""
 
 from __future__ import annotations
 
@@ -8,17 +8,19 @@ from collections.abc import Callable
 from typing import Any
 
 Then = Callable[[Any, BaseException | None], None]
-"""What to do with (value, error) of a call; one of them is None."""
+"""A callback that receives a call's (value, error). The error is None on success, and the value is None on failure."""
 
 _MANY, _MOMENT = 256, 0.005
-"""While more answers than this are to come, so many seconds are left to others after the first: threads that take turns
-at each answer cost a tenth more."""
+"""With more than `_MANY` calls pending, sleep `_MOMENT` seconds after the first reply so that replies accumulate.
+
+Switching threads for every reply costs about 10% more.
+"""
 
 
 class Inbox:
-    """Ray's own thread puts answers in as they come; `take_in` handles them in the caller's.
+    """A queue of Ray call results. Ray's thread adds them, and their callbacks run in the thread that polls the queue.
 
-    Its cost per answer does not grow with the number of calls that are out, as that of `ray.wait` does.
+    Unlike with `ray.wait`, the cost per result does not grow with the number of pending calls.
     """
 
     def __init__(self) -> None:
@@ -26,12 +28,12 @@ class Inbox:
         self._num_to_come = 0
 
     def expect(self, ref: Any, then: Then) -> None:
-        """Have `then(value, error)` run by `take_in` once the reference is there."""
+        """Register `then(value, error)` to be called by `take_in` once `ref` has resolved."""
         self._num_to_come += 1
         ref.future().add_done_callback(lambda future: self._answers.put((then, future)))
 
     def take_in(self, seconds: float) -> None:
-        """Handle what has come; waits `seconds` at most for the first answer."""
+        """Run the callbacks of all results that have arrived, waiting up to `seconds` for the first one."""
         try:
             then, future = self._answers.get(timeout=seconds) if seconds > 0 else self._answers.get_nowait()
             if seconds > 0 and self._num_to_come > _MANY:

@@ -1,8 +1,8 @@
-"""Groups in, finished groups out: which sampler draws which group, and what becomes of those that were not finished.
+"""Dispatches group requests to samplers and retries the groups that fail.
 
-A sampler that dies, hangs or leaves gives its groups back; they are drawn again from the same seeds by another. A group
-that samplers may have died of runs alone from then on, and is given up on evidence that chance kills cannot fake. A
-large one may be shared out among samplers; a process that reads its tokens joins it again.
+If a sampler crashes, hangs or leaves, another sampler generates its groups from the same seeds. A group that is
+suspected of crashing samplers runs alone from then on. It is dropped only if the crashes cannot be explained by
+unrelated failures. A large group can be split across idle samplers, and a Ray task then joins its parts.
 """
 
 from __future__ import annotations
@@ -26,48 +26,53 @@ from quorum.rollout.roster import POLL_SECONDS, Placements, Roster
 from quorum.types import GroupRequest, Receipt, RolloutGroup
 
 _HERE_SECONDS = 0.1
-"""For an answer that has come, or is late."""
+"""Timeout for fetching a result that has either arrived already or missed its timeout."""
 KILLED_ENGINE_SECONDS = 5.0
 """Time for the processes of a killed engine to exit and free their GPU memory before a colocated learner needs it."""
 SUSPECT_LOSSES = 2
-"""Samplers lost with a group from which on it runs alone: one loss is no evidence, other groups were there too."""
+"""A group runs alone after this many samplers have failed with it. One failure may be due to another group."""
 QUARANTINING_LOSSES = 2
-"""Samplers lost with nothing but that group on them, after which it is given up, if they are more than were lost
-without it lately: where samplers die anyway, the death of one that runs a group alone proves little."""
+"""A group is dropped after this many samplers have failed while running it alone.
+
+These failures must also outnumber the recent failures that did not involve the group. Otherwise they may be chance.
+"""
 MOST_LOSSES_ALONE = 6
-"""After so many it is given up, however many were lost without it."""
+"""A group is always dropped after this many samplers have failed while running it alone."""
 MAX_REFUSALS = 2
-"""Samplers that refuse a group before it is given up."""
+"""A group is dropped after samplers have rejected it this many times."""
 _STAYING = (SamplerState.STARTING, *ALIVE)
-"""Work, or will soon."""
+"""The states of samplers that can take work now or will be able to soon."""
 
 
 @dataclass(frozen=True, slots=True)
 class FinishedGroup:
-    """A group that came back whole, or, without a receipt, one that was given up."""
+    """The result of a group request. `receipt` is None if the group was dropped after repeated failures."""
 
     request: GroupRequest
     receipt: Receipt | None
     group_ref: Any = None
-    """ObjectRef[RolloutGroup]; the driver owns it and never reads it."""
+    """Ray object reference to the `RolloutGroup`. The driver owns the reference but never reads the tokens."""
 
 
 class Backlog:
-    """Groups that wait for a sampler: those of earlier steps first, and what came back at its old place."""
+    """A priority queue of groups that wait for a sampler.
+
+    Groups for older policy versions come first. A group that is retried keeps its original position.
+    """
 
     def __init__(self, order: Literal["admitted", "longest_first"]) -> None:
         self._is_longest_first = order == "longest_first"
         self._heap: list[tuple[tuple[float, ...], Work]] = []
         self._numbers = count()
         self._lengths: dict[str, float] = {}
-        """Mean completion length of each prompt's last group, in tokens."""
+        """The mean completion length of each prompt's latest group, in tokens."""
         self._mean: float | None = None
 
     def __len__(self) -> int:
         return len(self._heap)
 
     def add(self, request: GroupRequest) -> None:
-        """A new group waits."""
+        """Queue a new request, with an estimate of its token count."""
         most = request.sampling.max_completion_tokens
         length = min(most, self._lengths.get(request.prompt.prompt_id, self._mean or most))
         expected = len(request.prompt.token_ids) + len(request.drawn) * length
@@ -75,7 +80,7 @@ class Backlog:
         self.put(Work(request, (request.required_version, place, next(self._numbers)), expected))
 
     def put(self, work: Work) -> None:
-        """One waits again, or a part of it."""
+        """Queue a retried group, or one part of a split group, at its assigned position."""
         heapq.heappush(self._heap, (work.order, work))
 
     def first(self) -> Work:
@@ -85,14 +90,14 @@ class Backlog:
         return heapq.heappop(self._heap)[1]
 
     def waiting(self) -> list[int]:
-        """Ids of the groups, in no particular order."""
+        """Return the IDs of the queued groups, in no particular order."""
         return [work.group_id for _, work in self._heap]
 
     def clear(self) -> None:
         self._heap.clear()
 
     def learn(self, request: GroupRequest, receipt: Receipt) -> None:
-        """Note how long a finished group's completions were."""
+        """Update the completion length estimates from a finished group."""
         length = mean_length(receipt)
         self._mean = length if self._mean is None else (1 - MEAN_WEIGHT) * self._mean + MEAN_WEIGHT * length
         if self._is_longest_first:
@@ -100,20 +105,21 @@ class Backlog:
 
 
 class SamplerPool:
-    """Groups in, finished groups out.
+    """Distributes group requests across the samplers (rollout workers) and collects the results.
 
-    Consumes requests in the order of `submit`; waits for receipts in `pump`; is unblocked by any sampler finishing a
-    group, failing or starting; produces (request, receipt, reference to the group), or a group that was given up.
-    Which sampler draws a group, and how often it was lost before, never changes its tokens.
+    Queue requests with `submit`, then call `pump` to receive finished groups. A group's tokens do not depend on which
+    sampler generates it or on how often it is retried.
 
-    All methods belong to one thread, and none waits for a single sampler.
+    Call all methods from one thread. A slow sampler does not block dispatch to the others.
     """
 
     def __init__(
         self, placements: Placements, section: RolloutSection, deadlines: DeadlineSection, namespace: str | None = None
     ) -> None:
-        """Bind the parts; `start` makes a pool that runs. Actors are named by their sampler id in `namespace`; None
-        leaves them anonymous."""
+        """Create a pool without samplers. Use `start` to create a running one.
+
+        Actors are registered under their sampler ID in the Ray `namespace`. If that is None, they are anonymous.
+        """
         self._deadlines, self._most = deadlines, section.dispatch.max_completions_per_sampler
         self._splits_groups = section.dispatch.split_groups == "tail"
         self._inbox = Inbox()
@@ -124,7 +130,7 @@ class SamplerPool:
         self._finished: list[FinishedGroup] = []
         self._waits_since = time.monotonic()
         self.num_requeued = 0
-        """Groups handed out again."""
+        """The total number of times that a group was queued for a retry."""
         self.is_asleep = False
         """Whether colocated engines have freed their GPU memory for the learner."""
         self._abandoning: list[Any] = []
@@ -141,11 +147,10 @@ class SamplerPool:
         deadlines: DeadlineSection,
         namespace: str | None = None,
     ) -> SamplerPool:
-        """Start all samplers side by side and wait until each is ready.
+        """Start `num_samplers` samplers in parallel and wait until all of them are ready.
 
         Raises:
-            ResourceError: a sampler could not be placed or its engine did not come up; names it and says why.
-                All samplers are killed again.
+            ResourceError: a sampler could not be scheduled or its engine did not start. All samplers are then killed.
         """
         pool = cls(placements, section, deadlines, namespace)
         try:
@@ -159,12 +164,12 @@ class SamplerPool:
 
     @property
     def samplers(self) -> list[SamplerHandle]:
-        """Those that are not dead or retired."""
+        """All samplers that have neither failed nor been retired."""
         return self.roster.samplers
 
     @property
     def alive(self) -> list[SamplerHandle]:
-        """Samplers that have started and are not on their way out."""
+        """The samplers that have started and are not leaving the pool."""
         return self.roster.in_state(*ALIVE)
 
     @property
@@ -176,20 +181,25 @@ class SamplerPool:
         return len(self._backlog) + len(self._joining) + sum(len(sampler.calls) for sampler in self.samplers)
 
     def submit(self, *requests: GroupRequest) -> None:
-        """Queue groups; each goes to the sampler with the least expected work as soon as one has room. Those of a step
-        come together: whether a group is worth splitting depends on how many there are."""
+        """Queue requests. Each goes to the least loaded sampler as soon as one has capacity.
+
+        Submit a step's requests in one call, because the number of queued groups decides whether a group is split.
+        """
         for request in requests:
             self._backlog.add(request)
         self._dispatch()
 
     def pump(self, seconds: float) -> list[FinishedGroup]:
-        """Move everything on, for `seconds` at most or until groups finish. Returns those, in no particular order.
+        """Check the samplers' health, dispatch queued groups and wait up to `seconds` for groups to finish.
+
+        Returns:
+            The groups that have finished, in no particular order.
 
         Raises:
-            RolloutError: fewer than rollout.min_samplers are left, and none will come.
+            RolloutError: fewer than rollout.min_samplers are left and no replacements are expected.
         """
         deadline = time.monotonic() + seconds
-        self._inbox.take_in(0.0)  # a driver that was away has answers to read before it judges
+        self._inbox.take_in(0.0)  # Process waiting replies first, so that no healthy sampler appears silent.
         while True:
             self.roster.look_around()
             self._dispatch()
@@ -203,16 +213,16 @@ class SamplerPool:
                 return []
 
     def take_finished(self) -> list[FinishedGroup]:
-        """Groups that have finished by now; nothing new is handed out."""
+        """Return the groups that have finished since the last call, without waiting or dispatching new work."""
         self._inbox.take_in(0.0)
         finished, self._finished = self._finished, []
         return finished
 
     def resize(self, num_samplers: int) -> None:
-        """Grow or shrink to so many samplers; returns at once. Those that leave finish or hand back their groups.
+        """Set the number of samplers without waiting. Departing samplers finish or requeue their groups.
 
         Raises:
-            ResourceError: there can be no further sampler here.
+            ResourceError: the pool cannot add another sampler.
         """
         while self.roster.num_wanted < num_samplers:
             self.roster.add()
@@ -220,26 +230,29 @@ class SamplerPool:
             self._retire_if_idle(sampler)
 
     def retire_leaving(self) -> None:
-        """Samplers on their way out hand back what they run, before weights that they are not to get any more."""
+        """Stop all departing samplers and requeue their groups. Call this before a weight sync, which excludes them."""
         for sampler in self.roster.in_state(SamplerState.DRAINING):
             self.roster.retire(sampler)
 
     def mark_ready(self, sampler: SamplerHandle, version: int) -> None:
-        """Weight sync alone: the sampler holds this version, and may work."""
+        """Record that a sampler holds policy `version` and may receive work. Only the weight sync calls this."""
         sampler.version, sampler.failed_transfers = version, 0
         sampler.note_sign()
         if sampler.state is SamplerState.STALE:
             sampler.enter(SamplerState.READY)
 
     def mark_stale(self, sampler: SamplerHandle) -> None:
-        """What the sampler holds is not known, or no longer wanted."""
+        """Record that a sampler's weights are unknown or outdated. It gets no work until the next weight sync."""
         sampler.version = NO_VERSION
         if sampler.state in ALIVE:
             sampler.enter(SamplerState.STALE)
 
     def finish_starting(self, check: Callable[[], None] = lambda: None) -> None:
-        """Wait for replacements that are on their way, calling `check` meanwhile. Where samplers share their GPUs with
-        the learner: an engine that starts measures the free memory, and cannot sleep yet."""
+        """Wait until no sampler is starting, calling `check` regularly.
+
+        Colocated runs need this before the learner uses the GPUs, because a starting engine measures the free memory
+        and cannot sleep yet.
+        """
         while self.roster.num_starting and self.roster.failure is None:
             check()
             self.roster.look_around()
@@ -298,7 +311,7 @@ class SamplerPool:
         self._forget()
 
     def take_idle_share(self) -> float:
-        """Share of the samplers' time without work since the last call, in [0, 1]."""
+        """Return the fraction of sampler time that was idle since the last call, and reset the counters."""
         now = time.monotonic()
         total, self._waits_since = (now - self._waits_since) * max(1, len(self.alive)), now
         busy = 0.0
@@ -308,13 +321,13 @@ class SamplerPool:
         return min(1.0, max(0.0, 1 - busy / total)) if total > 0 else 0.0
 
     def describe(self) -> list[str]:
-        """What each sampler is doing, a line each, and which groups wait for one."""
+        """Return one status line per sampler, and one that lists the queued groups if there are any."""
         waiting = self._backlog.waiting()
         lines = [sampler.describe() for sampler in self.samplers]
         return lines + ([f"waiting for a sampler: groups {', '.join(map(str, waiting))}"] if waiting else [])
 
     def stop(self, timeout: float) -> None:
-        """End all samplers: engines first, then actors, by force what is late. Idempotent."""
+        """Stop all engines, waiting up to `timeout` seconds, then kill the actors. Repeated calls are safe."""
         import ray
 
         stops = [sampler.actor.stop.remote() for sampler in self.samplers if sampler.info is not None]
@@ -328,10 +341,10 @@ class SamplerPool:
         self._joining.clear()
         self._finished.clear()
 
-    # ---- groups on their way
+    # ---- Dispatch and retries
 
     def _dispatch(self) -> None:
-        """Hand out what can start now: each group to the least loaded sampler that has room for it."""
+        """Send each queued group to the least loaded sampler with capacity, until the next group does not fit."""
         if not self._backlog:
             return
         ready = self.roster.in_state(SamplerState.READY)
@@ -348,7 +361,7 @@ class SamplerPool:
             elif (sampler := self._place_for(work, free)) is not None:
                 self._start(self._backlog.pop(), sampler)
                 insort(free, (sampler.load, sampler.slot, sampler))
-            elif work.refused_by:  # the sampler that refused it may have room for the others
+            elif work.refused_by:  # The sampler that rejected this group may have capacity for later ones.
                 passed_over.append(self._backlog.pop())
             else:
                 break
@@ -356,7 +369,10 @@ class SamplerPool:
             self._backlog.put(work)
 
     def _place_for(self, work: Work, free: list[tuple[float, int, SamplerHandle]]) -> SamplerHandle | None:
-        """Takes it out of `free`; one that refused the group only where there is no other, or will be soon."""
+        """Remove and return the first sampler in `free` that has capacity for `work`, or return None.
+
+        A sampler that has rejected the group is eligible only if no other sampler is running or about to start.
+        """
         passed = work.refused_by
         if passed and all(one in passed for one in self.roster.in_state(*_STAYING) if not one.is_stranded):
             passed = []
@@ -378,8 +394,10 @@ class SamplerPool:
         return not is_alone and sampler.num_completions + work.num_completions <= self._most
 
     def _parts_for_idle(self, work: Work) -> int:
-        """Idle samplers per group that waits, for a whole one of several completions that nothing speaks against
-        splitting; else 1."""
+        """Return the number of parts to split a group into, which is the number of idle samplers per queued group.
+
+        A result below 2 means no split. Parts, and groups that were on a failed sampler, are never split.
+        """
         if not self._splits_groups or work.request.indices is not None or work.losses:
             return 1
         num_idle = sum(one.is_idle and self._has_room(one, work) for one in self.roster.in_state(SamplerState.READY))
@@ -393,7 +411,7 @@ class SamplerPool:
 
     def _returned(self, number: int, sampler: SamplerHandle, packed: bytes | None, error: BaseException | None) -> None:
         if number not in sampler.calls:
-            return  # it was taken away meanwhile
+            return  # The group has since been requeued or abandoned.
         if packed is None:
             assert error is not None
             self._failed(number, sampler, error)
@@ -408,21 +426,21 @@ class SamplerPool:
         self._retire_if_idle(sampler)
 
     def _failed(self, number: int, sampler: SamplerHandle, error: BaseException) -> None:
-        """A call ended with an error: of the sampler, of its weights, or of the group."""
+        """Handle a failed generation call, depending on whether the sampler, its weights or the group is at fault."""
         who, lacks_past = f"sampler {sampler.sampler_id} with groups {sampler.group_ids()}", lacks_argument(error)
         found = translate(error, who, RolloutError)
         if not lacks_past and type(found) not in (StaleSamplerError, RolloutError):
             self.roster.lose(sampler, first_line(found))
             return
         work = sampler.take(number)
-        if lacks_past:  # a node took earlier answers with it; the sampler is well
+        if lacks_past:  # The draft source was lost with its node. The sampler itself is healthy.
             work.request = replace(work.request, past=())
             self._requeue(work)
         elif isinstance(found, StaleSamplerError):
             self._backlog.put(work)
             self.mark_stale(sampler)
-            self.roster.tell(f"{found}; it gets the weights again")
-        else:  # it refused the group, and goes on with the others
+            self.roster.tell(f"{str(found).rstrip('.')}. The weights will be sent again.")
+        else:  # The sampler rejected this group and continues with its other groups.
             work.refused_by.append(sampler)
             self._requeue(work, str(found))
         self._retire_if_idle(sampler)
@@ -436,10 +454,10 @@ class SamplerPool:
         return f"groups {listed([str(work.group_id) for work in works])}" if works else ""
 
     def _requeue(self, work: Work, refusal: str = "") -> None:
-        """A group that a sampler did not finish waits again, or is given up."""
+        """Queue an unfinished group for a retry, or drop it if it has failed too often."""
         why = why_quarantined(work, self.roster.num_lost_lately)
         if why:
-            self.roster.tell(f"group {work.group_id} is quarantined: {refusal or why}")
+            self.roster.tell(f"Group {work.group_id} is dropped (quarantined): {refusal or why}")
         if work.whole is not None and (why or work.whole.is_given_up):
             self._part_ended(work.whole)
         elif why:
@@ -454,7 +472,10 @@ class SamplerPool:
             self.roster.retire(sampler)
 
     def _part_ended(self, whole: Work, part: tuple[Receipt, Any] | None = None) -> None:
-        """A part is there, or, without `part`, given up and the group with it. The last one has the others joined."""
+        """Record that one part of a split group has ended. After the last part, join the results.
+
+        If `part` is None, the part was dropped, which drops the whole group.
+        """
         whole.num_parts_left -= 1
         if part is None:
             whole.is_given_up = True
@@ -471,35 +492,36 @@ class SamplerPool:
 
         def joined(receipt: Receipt | None, error: BaseException | None) -> None:
             if whole not in self._joining:
-                return  # abandoned meanwhile
+                return  # The group has since been abandoned.
             self._joining.remove(whole)
             if error is None:
                 self._finished.append(FinishedGroup(whole.request, receipt, group_ref))
                 return
             self.roster.tell(
-                f"the parts of group {whole.group_id} could not be joined: {reason(error)}; it waits again"
+                f"The parts of group {whole.group_id} could not be joined ({reason(error)}). Generating it again."
             )
-            whole.request = replace(whole.request, indices=whole.request.drawn)  # which is drawn as it is
+            # Explicit indices prevent another split.
+            whole.request = replace(whole.request, indices=whole.request.drawn)
             self._backlog.put(whole)
 
         self._inbox.expect(receipt_ref, joined)
 
 
 def why_quarantined(work: Work, num_lost: int) -> str:
-    """Why a group is to be given up; empty: it is not. `num_lost`: samplers that the pool has lost lately."""
+    """Return the reason for dropping a group, or "" to retry it. `num_lost` counts recent sampler failures."""
     alone, others = work.losses_alone, num_lost - work.losses
     if alone >= QUARANTINING_LOSSES and (alone > others or alone >= MOST_LOSSES_ALONE):
-        return f"{work.losses} samplers were lost with it, {alone} of them ran it alone"
+        return f"{work.losses} samplers failed while generating it, and {alone} of them were running no other group"
     if len(work.refused_by) >= MAX_REFUSALS:
-        return f"{len(set(map(id, work.refused_by)))} samplers refused it"
+        return f"{len(set(map(id, work.refused_by)))} samplers rejected it"
     return ""
 
 
-# ---- Groups that are drawn in parts
+# ---- Groups that are split across samplers
 
 
 def parts_of(whole: Work, num_parts: int) -> list[Work]:
-    """Cut a group into parts of as equal size as can be."""
+    """Split a group's completions into `num_parts` parts of nearly equal size."""
     request, drawn = whole.request, whole.request.drawn
     cuts = [len(drawn) * i // num_parts for i in range(num_parts + 1)]
     whole.num_parts_left, works = num_parts, []
@@ -513,8 +535,10 @@ def parts_of(whole: Work, num_parts: int) -> list[Work]:
 
 
 def join(parts: Sequence[tuple[Receipt, Any]]) -> tuple[Any, Any]:
-    """References to the receipt and the group that all parts make. They are joined in a process on the driver's node,
-    which outlives those of the samplers."""
+    """Start a Ray task that joins the parts of a group. Return references to the joined metadata and group.
+
+    The task runs on the driver's node, so that its result survives the loss of a sampler's node.
+    """
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -526,8 +550,11 @@ def join(parts: Sequence[tuple[Receipt, Any]]) -> tuple[Any, Any]:
 
 
 def join_parts(receipts: Sequence[Receipt], *parts: RolloutGroup) -> tuple[Receipt, RolloutGroup]:
-    """One group of all completions of its parts, as if one sampler had drawn it, and its receipt: the prompt counted
-    once, and computed as often as it was; the seconds of the slowest part; `sampler_id` names all samplers."""
+    """Merge the parts of a split group into the group that a single sampler would have generated.
+
+    The returned metadata counts the prompt once but sums the prefilled tokens of all parts. It has the duration of the
+    slowest part, and its `sampler_id` lists all samplers involved.
+    """
     completions = sorted((c for part in parts for c in part.completions), key=lambda completion: completion.index)
     group = replace(parts[0], completions=tuple(completions), attempts=max(part.attempts for part in parts))
     receipt = Receipt.of(

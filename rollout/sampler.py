@@ -1,7 +1,7 @@
-"""The sampler actor: one engine, the policy version it holds, and every process it started.
+"""The sampler (rollout worker), which hosts one inference engine and tracks its policy version and child processes.
 
-A plain class; `rollout.roster` makes it a Ray actor. All methods are coroutines of one event loop, so probes are
-answered while groups are generated.
+`Sampler` is a plain class that `rollout.roster` runs as a Ray actor. Its methods are coroutines on one event loop, so
+it can answer health checks during generation.
 """
 
 from __future__ import annotations
@@ -39,20 +39,20 @@ from quorum.types import (
 
 _LOG = logging.getLogger(__name__)
 ANSWER_SECONDS = 10.0
-"""Time for a voter's answer. After it the group is drawn to its end."""
+"""Timeout for a voting worker to say whether a vote is decided. After a timeout, the group is generated in full."""
 _QUIET_SECONDS = 3600.0
-"""Without another finished completion of a group; after it no voter is asked about it."""
+"""Early stopping is disabled for a group if none of its completions finishes for this long."""
 _UPDATE_STEPS = 10
-"""Steps of an update besides its buckets, each with the same deadline."""
+"""Upper bound on the phases of a weight update other than its buckets. Each has the same timeout as a bucket."""
 _ABANDON_SECONDS = 15.0
-"""Time for the calls of abandoned groups to end."""
+"""Timeout for the `generate` calls of abandoned groups to return."""
 _GPUS_SECONDS = 120.0
-"""Time for a process to start beside each learner rank and say which GPU it was given."""
+"""Timeout for the Ray tasks that look up the GPUs of the colocated learner ranks."""
 _VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 
 class Sampler:
-    """Holds one policy version at a time and samples groups with it."""
+    """Generates groups with one inference engine, which holds one policy version at a time."""
 
     def __init__(self, settings: SamplerSettings) -> None:
         self._settings, self._name = settings, f"sampler {settings.sampler_id}"
@@ -70,10 +70,10 @@ class Sampler:
         self._watchdog: int | None = None
 
     async def start(self) -> SamplerInfo:
-        """Start the engine.
+        """Start the engine and a watchdog that cleans up its processes.
 
         Raises:
-            ResourceError: the engine did not come up; the message ends with the engine's own last error line.
+            ResourceError: the engine did not start. The message ends with the engine's last error line.
         """
         settings, began, pid, node_id = self._settings, time.perf_counter(), os.getpid(), _node_id()
         import_plugins(settings.plugins)
@@ -95,21 +95,22 @@ class Sampler:
         return SamplerInfo(node_id=node_id, pid=pid, started_at=watchdog.started_at(pid), start_seconds=seconds)
 
     async def generate(self, request: GroupRequest | bytes, *past: RolloutGroup) -> tuple[bytes, RolloutGroup]:
-        """Sample a group or part of one. Call with num_returns=2: the receipt is for the driver, the group for voters.
+        """Generate a group or part of one. Call with `num_returns=2`, so that the driver fetches only the metadata.
 
-        A request that `allows_newer` versions waits while an update is under way; any other is refused then.
+        During a weight update, a request with `allows_newer` waits and any other request is rejected.
 
         Args:
-            request: as it is, or as `packed_request` made it.
-            past: earlier groups of the prompt, beside the request: Ray looks up references that are arguments.
+            request: the request, either as an object or serialized by `packed_request`.
+            past: earlier groups of the prompt, for speculative decoding. They are separate arguments because Ray
+                resolves only top-level object references.
 
         Returns:
-            The `Receipt`, pickled for a driver with a thousand samplers, and the group.
+            The pickled `Receipt` and the group. Pickling here saves the driver time when there are many samplers.
 
         Raises:
-            StaleSamplerError: the request needs another policy version than the one held.
-            EngineDied: the engine process is gone.
-            RolloutError: the engine refused the request, or it was abandoned.
+            StaleSamplerError: the sampler does not hold a policy version that the request accepts.
+            EngineDied: the engine process has exited.
+            RolloutError: the engine rejected the request, or the group was abandoned.
         """
         whole = unpacked_request(request)
         if past and self._settings.speculates:
@@ -133,7 +134,7 @@ class Sampler:
         return pickle.dumps(receipt, pickle.HIGHEST_PROTOCOL), group
 
     async def _generate(self, request: GroupRequest) -> tuple[RolloutGroup, int]:
-        """Have the engine generate; completions that only vote end once the vote is decided."""
+        """Run the request on the engine, stopping its vote-only completions early once the vote is decided."""
         engine = self._running_engine()
         if request.voter is None or not request.vote_only:
             return await engine.generate(request, self._version)
@@ -145,10 +146,10 @@ class Sampler:
             asking.cancel()
 
     async def _stop_decided(self, request: GroupRequest, finished: asyncio.Queue[Completion]) -> None:
-        """Ask the group's voter, as completions finish, whether the winner can still change: it alone knows the rule.
+        """Stop the vote-only completions as soon as the voting worker reports that the winner can no longer change.
 
-        One question is under way at a time; completions that finish meanwhile go into the next. A voter that fails or
-        does not answer stops nothing and is not asked again for this group.
+        Only one query is in flight at a time. Completions that finish during it are included in the next one. If the
+        voting worker fails or times out, the group is generated in full.
         """
         texts: list[tuple[int, str, FinishReason]] = []
         num_completions, stoppable = request.sampling.num_completions, set(request.vote_only) & set(request.drawn)
@@ -163,70 +164,72 @@ class Sampler:
                 if await asyncio.wait_for(answer, ANSWER_SECONDS):
                     self._running_engine().stop_completions(request.key, stoppable)
                     return
-        except Exception as exc:  # noqa: BLE001 - whatever ails the voter, the group is drawn to its end
-            if not self._has_complained:  # every group would say the same
+        except Exception as exc:  # noqa: BLE001 - After any voting failure, the group is generated in full.
+            if not self._has_complained:  # Warn only once, because every group would hit the same error.
                 self._has_complained = True
                 _LOG.warning(
-                    f"{self._name}: the voter did not say whether the vote is decided ({type(exc).__name__}: "
-                    f"{first_line(exc)}); groups are drawn to their ends"
+                    f"{self._name}: could not ask the voting worker whether the vote is decided ({type(exc).__name__}: "
+                    f"{first_line(exc)}). Affected groups are generated in full."
                 )
 
     async def score(self, token_ids: Sequence[int]) -> Float32Array:
-        """[T - 1] log-probabilities of given tokens under the weights held; see `Engine.score`."""
+        """Return the log-probabilities of a token sequence under the current weights. See `Engine.score`."""
         return await self._running_engine().score(token_ids)
 
     async def abandon(self) -> None:
-        """End every group that is here; their calls raise RolloutError. Returns once the engine runs nothing.
+        """Abort all groups and wait until the engine is idle. Their `generate` calls raise `RolloutError`.
 
-        Waits for an update under way; one that is ordered meanwhile waits for this.
+        A weight update in progress finishes first. An update that is requested later waits for this call.
 
         Raises:
-            EngineDied: the engine process is gone.
-            EngineTimeout: it does not answer, or an update does not end.
+            EngineDied: the engine process has exited.
+            EngineTimeout: the engine does not respond, or a weight update does not finish.
         """
         self._num_abandonments += 1
         ended = self._abandoned = asyncio.Event()
         try:
             if not await self._finish_update(self._update_ends - time.monotonic()):
-                raise EngineTimeout(f"{self._name}: its weight update does not end")
+                raise EngineTimeout(f"{self._name}: timed out waiting for its weight update to finish.")
             await self._running_engine().abandon()
             async with asyncio.timeout(_ABANDON_SECONDS):
                 while self._num_groups:
                     await asyncio.sleep(0.002)
         except TimeoutError as exc:
-            raise EngineTimeout(f"{self._name}: abandoned groups do not end") from exc
+            raise EngineTimeout(f"{self._name}: timed out waiting for abandoned groups to stop.") from exc
         finally:
             ended.set()
 
     async def check(self, seconds: float) -> None:
-        """Ask the engine process for an answer; see `Engine.check`. While weights are updated it is not asked: the
-        update has deadlines of its own, and an engine that waits for bytes answers nothing else."""
+        """Check that the engine process responds. See `Engine.check`.
+
+        The check is skipped during a weight update, which blocks the engine and has its own timeouts.
+        """
         if not self._is_updating:
             await self._running_engine().check(seconds)
 
     async def probe(self) -> EngineProbe:
-        """Answers at once, also while groups are generated."""
+        """Return the engine's progress counters immediately, even during generation."""
         return self._running_engine().probe()
 
     async def sleep(self) -> None:
-        """Give the device's memory to somebody else. Afterwards the sampler holds no version.
+        """Free the engine's GPU memory for the learner. This discards the weights.
 
         Raises:
-            WeightSyncError: groups are running.
+            WeightSyncError: groups or a weight update are still running.
         """
         self._require_idle("it can sleep")
         self._version = NO_VERSION
         await self._running_engine().sleep()
 
     async def wake(self) -> None:
-        """Take the memory back; an update has to follow before the sampler serves anything."""
+        """Allocate the engine's GPU memory again. The sampler needs a weight update before it can generate."""
         await self._running_engine().wake()
 
     async def join_transfer(self, init: TransferInit) -> None:
-        """Join the receiver group of one membership epoch.
+        """Join the weight transfer group that `init` describes.
 
         Raises:
-            WeightSyncError: the group was not complete in time.
+            WeightSyncError: not all members joined before the timeout.
         """
         try:
             await self._running_engine().join_transfer(init)
@@ -234,20 +237,20 @@ class Sampler:
             raise WeightSyncError(f"{self._name}: {exc}") from exc
 
     async def update_weights(self, update: WeightUpdate) -> WeightReceipt:
-        """Take one published version; all phases run here. Groups may be running only with `update.keeps_requests`.
+        """Receive and load a new policy version. Groups may be running only if `update.keeps_requests` is set.
 
-        From the first byte to the last the sampler holds no version, and none after a failure, so it never
-        serves half-updated weights. Groups that were running then wait in the engine for the next update.
+        The sampler's version is NO_VERSION during the update and after a failure, so it never generates with partly
+        loaded weights. After a failure, running groups stay paused until the next update.
 
         Raises:
-            WeightSyncError: groups are running, or a phase failed; names sampler, phase and bucket.
+            WeightSyncError: groups are running, or the update failed. The message names the sampler, phase and bucket.
         """
         if not self._abandoned.is_set():
             await asyncio.wait_for(self._abandoned.wait(), 3 * _ABANDON_SECONDS)
         if self._is_updating or not update.keeps_requests:
             self._require_idle("an update")
         engine, version = self._running_engine(), update.manifest.version
-        # As long as it may take at most: every bucket, and every step besides, has this deadline.
+        # This is an upper bound, because the timeout applies to each bucket and each other phase separately.
         self._update_ends = time.monotonic() + update.timeout_seconds * (len(update.manifest.buckets) + _UPDATE_STEPS)
         self._updated = asyncio.Event()
         self._version = NO_VERSION
@@ -261,35 +264,35 @@ class Sampler:
         return receipt
 
     async def take_chunk(self, info: dict[str, Any] | None) -> None:
-        """Load a part of the update under way, as vLLM's ipc engine wants it; None ends it.
+        """Load one chunk of the current weight update through vLLM's CUDA IPC backend. None ends the update.
 
         Raises:
-            WeightSyncError: there is no update under way, or it has failed.
+            WeightSyncError: no update is in progress, or the update has failed.
         """
         await self._running_engine().take_chunk(info)  # type: ignore[attr-defined]
 
     async def settle(self, seconds: float) -> None:
-        """Return once no update is under way.
+        """Wait until no weight update is in progress.
 
         Raises:
-            EngineTimeout: one still is after `seconds`.
+            EngineTimeout: an update is still running after `seconds`.
         """
         if not await self._finish_update(seconds):
-            raise EngineTimeout(f"{self._name} still waits for weights")
+            raise EngineTimeout(f"{self._name} is still waiting for weights.")
 
     async def stop(self) -> None:
-        """End the engine and every process it started. Idempotent."""
+        """Shut down the engine and all processes that it started. It is safe to call this repeatedly."""
         engine, self._engine = self._engine, None
         try:
             if engine is not None:
                 await engine.stop()
         except TimeoutError:
-            _LOG.warning(f"{self._name}: its engine did not end in time and is killed")
+            _LOG.warning(f"{self._name}: its engine did not shut down in time and is being killed.")
         finally:
             self._sweep()
 
     def _sweep(self) -> None:
-        """End what the engine left running, and remove what it left behind."""
+        """Kill the engine's remaining processes and remove their shared memory and temporary files."""
         watchdog.end_marked(self._mark)
         pid, self._watchdog = self._watchdog, None
         if pid is not None:
@@ -300,7 +303,7 @@ class Sampler:
         return not self._updated.is_set()
 
     async def _finish_update(self, seconds: float) -> bool:
-        """Whether no update is under way any more, after `seconds` at most."""
+        """Wait up to `seconds` for the current weight update. Return whether no update is running afterwards."""
         if self._is_updating:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._updated.wait(), seconds)
@@ -310,20 +313,21 @@ class Sampler:
         if self._num_groups or self._is_updating:
             raise WeightSyncError(
                 f"{self._name}: {self._num_groups} groups are running"
-                f"{' and an update' if self._is_updating else ''}; wait for them, or abandon them, before {what}"
+                f"{', and so is a weight update' if self._is_updating else ''}. "
+                f"Wait for them or abandon them before {what}."
             )
 
     def _running_engine(self) -> Engine:
         if self._engine is None:
-            raise ResourceError(f"{self._name} is not started, or stopped already")
+            raise ResourceError(f"{self._name} has not been started or has already stopped.")
         return self._engine
 
 
 async def gpus_of(bundles: Sequence[int]) -> list[str]:
-    """GPUs of bundles of this actor's placement group, as CUDA names them.
+    """Return the CUDA device IDs of the given bundles in this actor's placement group.
 
-    Ray shows an actor the GPU of its own bundle alone, the first of these. Half of each GPU is the sampler's, and free:
-    a task that takes it sees the GPU that the rank in that bundle has.
+    Ray shows an actor only the GPU of its own bundle, which is the first one. For each other bundle, a short task
+    claims the unused half of its GPU and reports the device, which is also that of the learner rank in the bundle.
     """
     import ray
     from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
@@ -339,6 +343,6 @@ async def gpus_of(bundles: Sequence[int]) -> list[str]:
 
 
 def _node_id() -> str:
-    """Ray's id of this node; empty outside an actor."""
+    """Return this node's Ray ID, or "" if Ray is not initialized."""
     ray = sys.modules.get("ray")
     return ray.get_runtime_context().get_node_id() if ray is not None and ray.is_initialized() else ""

@@ -1,10 +1,12 @@
-"""Outlives its owner by moments: when the owner or the driver is gone, kills what they left behind, then ends.
+"""A watchdog process that kills leftover processes when its owner (the process that started it) or the driver exits.
 
-When a driver is killed, Ray ends its actors some ten seconds later, and its own agents later still; an actor's own
-children end with it, but not theirs: an engine's workers stay. The watchdog finds every process by a mark: an
-environment variable that they inherited, so that neither re-parenting nor a session of their own hides them. It runs
-as a bare script on the standard library, about 10 MB, detached from its owner, since Ray kills an actor's direct
-children first of all. What killed processes left in shared memory and in their folder for temporary files it removes.
+When a driver is killed, Ray ends its actors about ten seconds later and its own agents later still. An actor's children
+end with it, but its grandchildren, such as engine workers, keep running. The watchdog identifies all of them by a mark:
+an inherited environment variable, which survives re-parenting and new sessions. It also removes their shared memory and
+temporary files.
+
+The watchdog is a standalone script that uses only the standard library and about 10 MB of memory. It detaches from its
+owner, because Ray kills an actor's direct children first.
 """
 
 from __future__ import annotations
@@ -20,10 +22,13 @@ from contextlib import contextmanager, suppress
 from types import MappingProxyType
 
 KEEP_ENVIRONMENT = "SPT_NOENV"
-"""With it a process that sets its title (Ray's agents, vLLM's engine core) leaves its environment readable."""
+"""Setting this variable keeps the environment readable in /proc for processes that change their title.
+
+Ray's agents and vLLM's engine core do that.
+"""
 SHARED_MEMORY = "/dev/shm"
 SHARED_PREFIXES = ("psm_", "sem.mp-")
-"""What Python calls the shared memory and semaphores of its processes. Who is killed does not remove them."""
+"""Name prefixes of Python's shared memory blocks and semaphores, which a killed process leaves behind."""
 POLL_SECONDS = 0.25
 _SWEEPS = 8
 _START_SECONDS = 60.0
@@ -31,14 +36,16 @@ _DISMISS_SECONDS = 10.0
 
 
 def new_mark(kind: str) -> str:
-    """A mark that nobody else has, "QUORUM_KIND=..."."""
+    """Return a unique mark of the form "QUORUM_<KIND>=<random hex>"."""
     return f"QUORUM_{kind.upper()}={os.urandom(16).hex()}"
 
 
 @contextmanager
 def marking(mark: str, folder: str = "", defaults: Mapping[str, str] = MappingProxyType({})) -> Iterator[None]:
-    """Every process started in the body inherits the mark, and so do those that it starts later; with a folder they
-    keep their temporary files there. `defaults` are variables that they get where there are none of that name."""
+    """Set the mark in the environment, so that processes started in the block and their descendants inherit it.
+
+    If `folder` is given, they use it for temporary files. `defaults` are further variables, applied only if unset.
+    """
     name, _, value = mark.partition("=")
     changed = {name: value, KEEP_ENVIRONMENT: "1"} | ({"TMPDIR": folder} if folder else {})
     changed |= {variable: os.environ.get(variable, value) for variable, value in defaults.items()}
@@ -55,15 +62,15 @@ def marking(mark: str, folder: str = "", defaults: Mapping[str, str] = MappingPr
 
 
 def start(mark: str, *watched: int, folder: str = "") -> int:
-    """Start the watchdog of this process.
+    """Start a watchdog that is owned by the calling process.
 
     Args:
-        mark: of the processes to end.
-        watched: further processes on this machine whose end means the same, the driver above all.
-        folder: of their temporary files, removed after their end; empty for none.
+        mark: the mark of the processes to kill.
+        watched: other local processes, typically the driver, whose exit also triggers the cleanup.
+        folder: a directory of temporary files to remove during the cleanup, or "" for none.
 
     Returns:
-        Its process id. It is nobody's child here; end it with `dismiss`.
+        The watchdog's process ID. It is not a child of the caller. End it with `dismiss`.
     """
     pids = [str(pid) for pid in (os.getpid(), *watched)]
     command = [sys.executable, "-I", "-S", os.path.abspath(__file__), mark, folder, *pids]
@@ -74,8 +81,11 @@ def start(mark: str, *watched: int, folder: str = "") -> int:
 
 
 def dismiss(pid: int) -> None:
-    """Have a watchdog sweep up now and end, its owner left alone: it alone knows what processes that are gone held in
-    shared memory. One that takes too long is killed; nothing happens when it is gone already."""
+    """Tell a watchdog to clean up and exit without killing its owner, and wait for it to finish.
+
+    Only the watchdog knows which shared memory belonged to processes that have exited. It is killed if it takes too
+    long. The call does nothing if it has already exited.
+    """
     identity = started_at(pid)
     if identity is None:
         return
@@ -90,14 +100,14 @@ def dismiss(pid: int) -> None:
 
 
 def stop(pid: int, started: str | None = None) -> None:
-    """SIGKILL a process; nothing happens when it is gone already, or is not the one that `started` then."""
+    """Send SIGKILL to a process if it exists. If `started` is given, do so only if its start time matches."""
     if started is None or started_at(pid) == started:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
 
 
 def marked(mark: str) -> list[int]:
-    """Living processes of this user with the mark, this one left out."""
+    """Return the IDs of this user's running processes that carry the mark, excluding the caller."""
     wanted = mark.encode()
     found = []
     for entry in os.listdir("/proc"):
@@ -108,12 +118,12 @@ def marked(mark: str) -> list[int]:
                 if wanted in file.read().split(b"\0"):
                     found.append(int(entry))
         except OSError:
-            continue  # it ended, or belongs to another user
+            continue  # The process has exited or belongs to another user.
     return found
 
 
 def end_marked(mark: str, grace_seconds: float = 0.0) -> list[int]:
-    """SIGKILL every process that still has the mark after `grace_seconds`. Returns whom it killed."""
+    """Wait up to `grace_seconds` for the marked processes to exit, then kill the rest and return their IDs."""
     deadline = time.monotonic() + grace_seconds
     while (pids := marked(mark)) and time.monotonic() < deadline:
         time.sleep(0.05)
@@ -123,20 +133,22 @@ def end_marked(mark: str, grace_seconds: float = 0.0) -> list[int]:
 
 
 def shared_names(pids: Iterable[int]) -> set[str]:
-    """Names of shared memory and semaphores of Python's that processes hold."""
+    """Return the names of the Python shared memory blocks and semaphores that the given processes have mapped."""
     inodes = set()
     for pid in pids:
         try:
             with open(f"/proc/{pid}/maps", encoding="utf-8", errors="replace") as file:
                 inodes |= {line.split()[4] for line in file if SHARED_MEMORY in line}
         except OSError:
-            continue  # it ended
+            continue  # The process has exited.
     return {name for name, inode in _listing().items() if inode in inodes}
 
 
 def _listing() -> dict[str, str]:
-    """Shared memory and semaphores that there are now, whoever's: inode by name. A semaphore is mapped under another
-    name than it has."""
+    """Return the inode of every Python shared memory block and semaphore on this machine, by name.
+
+    Callers match by inode, because a semaphore appears under a different name in a process's memory map.
+    """
     try:
         with os.scandir(SHARED_MEMORY) as entries:
             return {entry.name: str(entry.inode()) for entry in entries if entry.name.startswith(SHARED_PREFIXES)}
@@ -145,7 +157,7 @@ def _listing() -> dict[str, str]:
 
 
 def started_at(pid: int) -> str | None:
-    """When a living process started, in the kernel's ticks: with the pid, its identity. None when it is gone."""
+    """Return a process's start time in kernel ticks, or None if it has exited. This detects reuse of a process ID."""
     try:
         with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as file:
             fields = file.read().rpartition(")")[2].split()
@@ -155,12 +167,14 @@ def started_at(pid: int) -> str | None:
 
 
 _DISMISSED: list[bool] = []
-"""Not empty once this watchdog was dismissed."""
+"""A flag that the SIGUSR1 handler sets by appending to it. It is non-empty after `dismiss`."""
 
 
 def watch(mark: str, folder: str, watched: Sequence[int]) -> None:
-    """Wait until one of the watched is gone, then end the first of them, the owner, and sweep up what is marked.
-    On `dismiss` the owner stays, with what it holds."""
+    """Wait until a watched process exits, then kill the owner and all marked processes and remove their files.
+
+    The owner is `watched[0]`. After `dismiss`, the owner and its shared memory are left alone.
+    """
     owner, identities = watched[0], {pid: started_at(pid) for pid in watched}
     names: set[str] = set()
     listed: dict[str, str] = {}
@@ -184,9 +198,9 @@ def watch(mark: str, folder: str, watched: Sequence[int]) -> None:
 
 
 def detach(mark: str, folder: str, watched: Sequence[int]) -> None:
-    """Watch in a process without a parent here; print its id and return in the caller."""
+    """Fork a detached process that runs `watch`. The parent prints the new process ID and returns."""
     signal.signal(signal.SIGUSR1, lambda *_: _DISMISSED.append(True))
-    for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):  # whoever stops a run may tell all of its processes
+    for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):  # These may be sent to all of a run's processes.
         signal.signal(signum, signal.SIG_IGN)
     child = os.fork()
     if child:

@@ -388,7 +388,9 @@ def _safe_teacher(config: RunConfig, teacher: Teacher | None) -> Teacher:
     """Return the teacher that the guard's `switch_vote` action uses, after checking that the switched vote is valid."""
     labels, safe = config.voting.labels.name, config.guard.safe_labels.name
     if teacher is not None or needs_pairs(config):
-        raise ConfigError(f"voting.labels={labels} already uses external votes. Remove switch_vote from the guard's actions.")
+        raise ConfigError(
+            f"voting.labels={labels} already uses external votes. Remove switch_vote from the guard's actions."
+        )
     after, rollout = switched(config), config.rollout
     found = teacher_of(after)
     if found is None:
@@ -453,7 +455,9 @@ def _check_engine(config: RunConfig, plan: ResourcePlan | None) -> None:
 def _check_sinks(config: RunConfig) -> None:
     needed = [getattr(SINKS[sink.name].target, "package", None) for sink in config.report.sinks]
     missing = [package for package in needed if package and not find_spec(package)]
-    problems = [f"report.sinks: {name} is not installed. Run `pip install {name}` or remove the sink." for name in missing]
+    problems = [
+        f"report.sinks: {name} is not installed. Run `pip install {name}` or remove the sink." for name in missing
+    ]
     if problems := problems + lost_stores(config.report.sinks, Path.cwd()):
         raise ConfigError(problems)
 
@@ -536,15 +540,19 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
         *(("rollout.stop", s) for s in config.rollout.stop),
     ):
         if _LITERAL_BREAK.search(text):
-            notes.append(f"{name}: {text!r} contains a backslash followed by n, not a line break. For a line break, put the "
-                "value in double quotes in YAML.")
+            notes.append(
+                f"{name}: {text!r} contains a backslash followed by n, not a line break. For a line break, put the "
+                "value in double quotes in YAML."
+            )
     if config.data.prompt_suffix[:1].isalnum():
         notes.append(
             "data.prompt_suffix does not begin with a space, so it is joined to the question's last word. To add "
             "a space, write data.prompt_suffix='\" ...\"'"
         )
     if num_prompts < wanted:
-        notes.append(f"Each step takes {wanted:,} prompts, but the data has only {num_prompts:,}. Some repeat within a step.")
+        notes.append(
+            f"Each step takes {wanted:,} prompts, but the data has only {num_prompts:,}. Some repeat within a step."
+        )
     updates = config.learner.updates_per_step // config.learner.epochs_per_step
     if updates > wanted:
         notes.append(

@@ -59,8 +59,7 @@ class Evaluator:
         return tuple(self._draws)
 
     def is_due(self, step: int, *, is_suspect: bool = False) -> bool:
-        """Return whether to evaluate after `step` steps. `is_suspect` means that the guard has asked for an evaluation.
-        """
+        """Return whether to evaluate after `step` steps. `is_suspect` means that the guard wants an evaluation."""
         section = self._config.evaluation
         if not self._prompts:
             return False

@@ -78,8 +78,7 @@ class Guarding:
         """The metrics of an earlier attempt's evaluation at this attempt's first step, or None."""
 
     def _catch_up(self, rows: Rows) -> None:
-        """Replay stored rows of metrics without taking any action, to reach the state of the attempt that wrote them.
-        """
+        """Replay stored rows of metrics without acting on them, to reach the state of the attempt that wrote them."""
         done = 0
         for at, row in rows:
             now = at if is_evaluation(row) else at + 1
@@ -121,13 +120,15 @@ class Guarding:
         return is_hinted and step - self._evaluated_at >= self._section.patience_steps
 
     def factors(self, step: int) -> StepFactors:
-        """Return the guard's multipliers for the learning rate and the KL coefficient in the update after `step` steps.
-        """
+        """Return the guard's learning rate and KL coefficient multipliers for the update after `step` steps."""
         return self._record.factors(self._section, self._branch, step)
 
     @property
     def learns_alike_since(self) -> int:
-        """The first attempt since which the guard's changes to training match the current ones. See `GuardRecord`."""
+        """The last attempt in which the guard changed the learning rate or the KL coefficient, or 0.
+
+        Groups from earlier attempts may come from a differently trained policy and must not be reused.
+        """
         return self._record.learns_alike_since(self._branch)
 
     def act(self, step: int) -> None:
@@ -140,7 +141,9 @@ class Guarding:
         """
         due = self._due(step)
         if self._record.withdraw(self._branch, step, due[-1] if due else None, self._incarnation):
-            _LOG.info(f"guard: the actions taken after {step} steps are undone, because the repeated steps did not trigger them.")
+            _LOG.info(
+                f"guard: the actions taken after {step} steps are undone. The repeated steps did not trigger them."
+            )
         if not due or self._verdict is None:
             return
         verdict, kind = self._verdict, due[-1]
@@ -159,7 +162,9 @@ class Guarding:
         done_here = dict.fromkeys(action for one in known for action in one.actions)
         actions = [action for action in done_here if action != "stop" or may_stop]
         done = ", ".join(actions) or f"none (see guard.on_{kind})"
-        _LOG.info(f"guard: {kind} after {step} steps (score {row.score:.2f}): {row.reason.rstrip('.')}. Actions: {done}.")
+        _LOG.info(
+            f"guard: {kind} after {step} steps (score {row.score:.2f}): {row.reason.rstrip('.')}. Actions: {done}."
+        )
         if row.rollback_to is not None:
             raise RollbackOrdered(row.rollback_to)
         if "stop" in actions:
@@ -234,8 +239,7 @@ class Guarding:
             return max(one for one in kept if one <= max(verdict.healthy_until, 0))
 
         def rank(one: int) -> tuple[float, bool, int]:
-            """Rank a checkpoint by the latest evaluation up to its step. On ties, prefer one that was itself evaluated.
-            """
+            """Rank a checkpoint by the latest evaluation up to its step. On ties, prefer an evaluated checkpoint."""
             measured = max((at for at in health if at <= one), default=None)
             return (0.0 if measured is None else health[measured], measured == one, one)
 

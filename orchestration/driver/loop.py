@@ -205,8 +205,7 @@ class TrainingLoop:
             raise unread(self.config, vote, self.log)
 
     def _learn(self, vote: StepVote) -> UpdateStats:
-        """Update the policy on the groups that passed filtering. Raise after `run.max_empty_steps` steps without an
-        update."""
+        """Update the policy on the groups that passed filtering. Raise after too many steps without an update."""
         step = self.state.step
         groups, receipts = tuple(group.ref for group in vote.kept), tuple(vote.receipts)
         self.run.display.phase("learn", f"step {step}: {len(groups)} groups")
@@ -219,7 +218,9 @@ class TrainingLoop:
             self.can_checkpoint = True  # There was no update, so the weights still match `state`.
             if is_unread(self.config, vote):
                 raise unread(self.config, vote, self.log)
-            raise StageError(f"{empty} steps in a row {why_empty(vote, stats)} To tolerate more, raise run.max_empty_steps.")
+            raise StageError(
+                f"{empty} steps in a row {why_empty(vote, stats)} To tolerate more, raise run.max_empty_steps."
+            )
         return stats
 
     def _update(self, batch: TrainingBatch) -> UpdateStats:

@@ -26,8 +26,7 @@ from quorum.voting.subset import vote_only_indices
 
 @dataclass
 class PromptScheduler:
-    """Requests a group for the next training prompt whenever the buffer has a free slot, and collects each step's
-    groups.
+    """Submits the next training prompt whenever the buffer has a free slot, and collects each step's groups.
 
     The training loop calls `next_groups`, which blocks until the samplers have finished the groups. Slots become free
     when the loop commits a step or drops a group.

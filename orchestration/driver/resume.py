@@ -93,7 +93,9 @@ def resume_notes(path: Path, new: RunConfig, checked: Preflight) -> list[str]:
     found = latest_checkpoint(path)
     notes = _refuse_to_train_nothing(path, found[1].step, new.run.num_steps) if found is not None else []
     if read_info(path).readers < READERS:
-        notes.append("This run keeps the prompt rendering, stop conditions and answer extraction of its original release.")
+        notes.append(
+            "This run keeps the prompt rendering, stop conditions and answer extraction of its original release."
+        )
     if changed := bit_differences(read_config(path), new):
         notes.append(f"Changing {', '.join(changed)} ends bitwise reproducibility with the original run.")
     if found is not None and new.run.mode != "rollout_only":

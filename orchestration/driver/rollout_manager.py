@@ -326,9 +326,8 @@ class RolloutManager:
         self._votes.add(group)
 
     def _restore_recovered(self, recovered: Mapping[GroupKey, RecoveredGroup], oldest: Mapping[GroupKey, int]) -> None:
-        """Load recovered groups and their stored tallies, and finish them. Groups that are too stale are generated
-        again."""
-        what = "be read from the log"
+        """Load recovered groups with their stored tallies and finish them. Regenerate any that are too stale."""
+        what = "load recovered groups from the log"
         receipts = self._log.values([group.receipt for group in recovered.values()], what)
         tallies = self._log.values([group.tally for group in recovered.values()], what)
         for (key, found), receipt, tally in zip(recovered.items(), receipts, tallies, strict=True):

@@ -46,6 +46,8 @@ class Run:
 
     @property
     def teacher(self) -> Teacher | None:
-        """The teacher model that votes on training prompts, or None. The guard's fallback teacher counts only once
-        used."""
+        """The teacher model that votes on training prompts, or None.
+
+        The guard's fallback teacher is returned only after the guard has switched the vote to it.
+        """
         return self.checked.teacher if teacher_of(self.config) is not None else None

@@ -60,7 +60,9 @@ def find_groups(config: RunConfig, tokenizer: Any) -> GroupSource:
             places.append((str(file.path.absolute()), row))
             prompts.append(prompt)
     if not places:
-        raise DataError(f"data.groups={config.data.groups}: {path} has no completed training step. Use a run that has one.")
+        raise DataError(
+            f"data.groups={config.data.groups}: {path} has no completed training step. Use a run that has one."
+        )
     per_step = config.rollout.prompts_per_step
     if len(places) < config.run.num_steps * per_step:
         raise ConfigError(

@@ -243,8 +243,7 @@ class Attempts(Run):
                 raise
 
     def roll_back(self, order: RollbackOrdered) -> None:
-        """Carry out a rollback that the guard has recorded: restart the ranks from an earlier checkpoint with new
-        seeds.
+        """Carry out the guard's recorded rollback: restart the ranks from an earlier checkpoint, with new seeds.
 
         Raises:
             LearnerError: the ranks could not be restarted. See `restart`.
@@ -265,8 +264,7 @@ class Attempts(Run):
             self.restart(error)
 
     def restart(self, error: LearnerError) -> None:
-        """Restart the learner ranks for a new attempt. After an out-of-memory error, halve the micro-batch budget
-        first.
+        """Restart the learner ranks for a new attempt, with half the micro-batch budget if they ran out of memory.
 
         Raises:
             LearnerError: `error` with an added note, if no restarts are left or a restart would not help.

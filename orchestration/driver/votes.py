@@ -1,5 +1,4 @@
-"""Holds the vote results of a step, supplies prompt histories to the vote and explains steps that cannot be trained on.
-"""
+"""Holds a step's vote results, supplies prompt histories to the vote and explains steps that cannot be trained on."""
 
 from __future__ import annotations
 
@@ -124,15 +123,13 @@ _FINE = (Outcome.ANSWERED, Outcome.STOPPED)
 
 
 def is_unread(config: RunConfig, vote: StepVote) -> bool:
-    """Return whether almost no completion of the step has a usable answer. Masked truncated completions are unusable.
-    """
+    """Return whether almost no completion has a usable answer. Masked truncated completions are unusable."""
     num_read, num_drawn = _num_read(config, vote)
     return len(vote.groups) >= FEWEST_GROUPS and num_drawn >= FEWEST_COMPLETIONS and num_read * ONE_IN < num_drawn
 
 
 def unread(config: RunConfig, vote: StepVote, log: DurableLog) -> NothingToLearn:
-    """Build the error for a step with too few answers. It gives the count, example completions and a setting to change.
-    """
+    """Build the error for a step with too few answers, with the count, examples and a setting to change."""
     num_read, num_drawn = _num_read(config, vote)
     why = Counter({"rollout/truncated_share": sum(map(_num_cut, vote.groups))})
     why.update(OUTCOME_METRICS[outcome] for tally in vote.tallies for outcome in tally.outcomes if outcome not in _FINE)
@@ -163,7 +160,7 @@ def _examples(vote: StepVote, log: DurableLog) -> list[str]:
     """Return one shortened completion from each of the groups with the fewest answers, preferring one that has none."""
     worst = sorted(vote.groups, key=lambda group: group.collected_tally.outcomes.count(Outcome.ANSWERED))[:NUM_EXAMPLES]
     try:
-        groups = log.values([group.ref for group in worst], "be fetched as examples")
+        groups = log.values([group.ref for group in worst], "fetch example completions")
     except StorageError:  # The groups were lost with their node. The error is still useful without examples.
         return []
     places = [

@@ -1,4 +1,4 @@
-"""The engines a sampler can host. No engine library is imported before an engine starts."""
+"""The registry of inference engines that a sampler can host. An engine's library is imported only when it starts."""
 
 from __future__ import annotations
 
@@ -11,4 +11,4 @@ ENGINES: Registry = {
     "vllm": Entry(target=VllmEngine, options=VllmOptions),
     "fake": Entry(target=FakeEngine, options=FakeOptions),
 }
-"""Name -> engine. Target: `target(settings: SamplerSettings, options) -> rollout.engine.Engine`."""
+"""The engines by name. Each entry's `target(settings, options)` must return a `rollout.engine.Engine`."""

@@ -1,11 +1,11 @@
-"""Drafts from earlier answers to a prompt, in vLLM's worker on a CPU (`rollout.speculate`).
+"""Speculative decoding for vLLM's CPU worker, with drafts taken from earlier completions (`rollout.speculate`).
 
-A drafted token is accepted exactly where the request's own seed draws it. So tokens and log-probabilities are those of
-a completion without drafts, whatever the drafts are. vLLM's verification draws other tokens, and on a CPU (0.32) wrong
-ones: `_expand_kernel_impl` in its cpu_triton_utils.py writes temperatures into integers.
+A draft token is accepted only if the request's seeded sampler produces the same token. Tokens and log-probabilities are
+therefore identical with and without drafts. vLLM's own verification samples different tokens, and on a CPU in version
+0.32 it samples incorrectly: `_expand_kernel_impl` in cpu_triton_utils.py stores temperatures as integers.
 
-This reaches into vLLM's model runner and sampler, so it is off under a vLLM that it was not tried with (`can_draft` in
-`vllm_options`). Nothing else depends on it.
+This module patches vLLM's model runner and sampler, so it is enabled only for tested vLLM versions (see
+`vllm_options.can_draft`). No other feature depends on it.
 """
 
 from __future__ import annotations
@@ -26,24 +26,28 @@ from quorum.rollout.engines.vllm_completions import GROUP, PAST
 from quorum.types import Int32Array
 
 CONTEXT = 4
-"""Last tokens of an answer that have to be those of an earlier one, in the same place."""
+"""The number of preceding tokens that must match an earlier completion at the same position."""
 LEAST_CHANCE = 0.6
-"""A draft ends where the chance that all of it is drawn falls below this."""
+"""A draft ends before its estimated probability of being fully accepted falls below this value."""
 _UNSEEN = 0.3
-"""Weight of all tokens that no earlier answer had, in a count of answers."""
+"""The pseudo-count for all tokens that no earlier completion had at a position."""
 MOST_TOKENS = 1 << 18
-"""Of earlier answers that an engine holds."""
+"""The maximum number of tokens from earlier completions that an engine stores."""
 _PRIOR, _MEMORY = 64.0, 0.98
-"""Drafted tokens that count as accepted before any was, and what each step leaves of the counts: where few drafts are
-drawn there are none for a while."""
+"""The prior count of accepted draft tokens, and the per-step decay of the observed counts towards that prior.
+
+Drafting pauses while the acceptance rate is low, and resumes as the counts decay.
+"""
 _PIECE_BYTES = 16 << 20
-"""Of logits whose tokens are drawn at a time. With a vocabulary of 150,000 a token has half a megabyte of them, several
-times over while it is drawn."""
+"""The maximum size of the logits that are sampled at once.
+
+With a vocabulary of 150,000, one row takes about half a megabyte, and sampling makes several copies of it.
+"""
 _PER_REQUEST = ("temperature", "top_p", "top_k")
 
 
 class EarlierAnswers:
-    """What followed which tokens in earlier answers to one prompt."""
+    """An n-gram index of the earlier completions of one prompt, which predicts the next token at each position."""
 
     def __init__(self, answers: Sequence[Int32Array]) -> None:
         followers: dict[tuple[int, ...], Counter[int]] = defaultdict(Counter)
@@ -58,8 +62,10 @@ class EarlierAnswers:
             self._likeliest[context] = token, count / (found.total() + _UNSEEN)
 
     def after(self, answer: Int32Array, most: int, ends: Iterable[int] = ()) -> list[int]:
-        """Tokens that probably follow an answer so far, `most` at most. Those that end an answer are not guessed:
-        nothing is gained where the last token is known."""
+        """Return up to `most` tokens that probably follow the partial completion `answer`.
+
+        The stop tokens in `ends` are never drafted, because drafting the final token saves no forward pass.
+        """
         place, recent, draft, chance = len(answer), answer[-CONTEXT:].tolist(), list[int](), 1.0
         while len(draft) < most:
             token, likely = self._likeliest.get((place, *recent[-CONTEXT:]), (None, 0.0))
@@ -73,7 +79,7 @@ class EarlierAnswers:
 
 
 class Drafter:
-    """Drafts for the groups of one engine, in bounded memory."""
+    """Proposes draft tokens for all groups of one engine, within a fixed memory limit."""
 
     def __init__(self) -> None:
         self._groups: OrderedDict[str, EarlierAnswers] = OrderedDict()
@@ -81,8 +87,10 @@ class Drafter:
         self._num_drafted = self._num_accepted = 0
 
     def learn(self, group: str, answers: Sequence[Int32Array]) -> None:
-        """Take in earlier answers to a group's prompt, unless they are more than MOST_TOKENS; those of the oldest
-        groups are forgotten."""
+        """Index the earlier completions of a group's prompt, evicting the oldest groups to stay within MOST_TOKENS.
+
+        Completions that exceed the limit by themselves are not stored.
+        """
         self._groups.pop(group, None)
         if sum(map(len, answers)) <= MOST_TOKENS:
             self._groups[group] = EarlierAnswers(answers)
@@ -90,33 +98,33 @@ class Drafter:
             self._groups.popitem(last=False)
 
     def after(self, group: str, answer: Int32Array, most: int, ends: Iterable[int] = ()) -> list[int]:
-        """Tokens that probably follow in an answer of a group; none while most drafts are in vain."""
+        """Return draft tokens for a partial completion of `group`, or none while the acceptance rate is too low."""
         answers = self._groups.get(group)
         if answers is None or self._accepted < LEAST_CHANCE * self._drafted:
             return []
         return answers.after(answer, most, ends)
 
     def note(self, num_drafted: int, num_accepted: int) -> None:
-        """What became of a step's drafts."""
+        """Record how many tokens were drafted and accepted in one decoding step."""
         self._num_drafted += num_drafted
         self._num_accepted += num_accepted
         self._drafted += num_drafted
         self._accepted += num_accepted
 
     def end_step(self) -> None:
-        """With drafts or without: what became of earlier ones counts less from now on."""
+        """Decay the acceptance statistics. Call this after every decoding step, even one without drafts."""
         self._drafted = _PRIOR + (self._drafted - _PRIOR) * _MEMORY
         self._accepted = _PRIOR + (self._accepted - _PRIOR) * _MEMORY
 
     def take_counts(self) -> tuple[int, int]:
-        """Tokens drafted and accepted since the last call."""
+        """Return the numbers of drafted and accepted tokens since the last call, and reset them."""
         counts = self._num_drafted, self._num_accepted
         self._num_drafted = self._num_accepted = 0
         return counts
 
 
 class EarlierAnswersProposer:
-    """vLLM's proposer; made by name in the worker, see `SPECULATION` in `vllm_options`."""
+    """The custom draft proposer that vLLM creates in its worker. `vllm_options.SPECULATION` selects it."""
 
     def __init__(self, vllm_config: Any) -> None:
         self._longest = vllm_config.speculative_config.num_speculative_tokens
@@ -125,7 +133,7 @@ class EarlierAnswersProposer:
         self._runner: Any = None
 
     def begin(self, runner: Any) -> None:
-        """Propose drafts for a model runner's requests from now on, and verify them."""
+        """Enable drafting for a vLLM model runner, and replace its token sampling and draft verification."""
         seeds = Seeds()
 
         def verify(metadata: Any, draft_probs: Any, logits: torch.Tensor, sampling: Any) -> SamplerOutput:
@@ -135,23 +143,23 @@ class EarlierAnswersProposer:
 
         runner.sampler.topk_topp_sampler.forward = seeds.forward
         runner.rejection_sampler.forward = verify
-        # Where an answer comes near the model's context, vLLM would draft zeros for all.
+        # Otherwise vLLM drafts zeros for all requests once any completion nears the context limit.
         runner._input_fits_in_drafter = lambda metadata: metadata is not None
         self._runner = runner
 
     def load_model(self, *args: Any, **kwargs: Any) -> None:
-        """There is none."""
+        """Do nothing. vLLM calls this method, but the proposer has no draft model."""
 
     def propose(
         self, sampled_token_ids: list[list[int]], num_tokens: Any, token_ids: Any, slot_mappings: Any = None
     ) -> list[list[int]]:
-        """Drafts for each running request.
+        """Return the draft tokens for each of the n running requests.
 
         Args:
-            sampled_token_ids: [n] what the last step added to each.
-            num_tokens: [n] prompt and answer so far.
-            token_ids: [n, max_model_len] both.
-            slot_mappings: of the KV cache.
+            sampled_token_ids: the tokens that the last decoding step added to each request.
+            num_tokens: [n], the length of each prompt plus its completion so far.
+            token_ids: [n, max_model_len], the prompt and completion tokens.
+            slot_mappings: vLLM's KV cache slots, which are not used.
         """
         if self._runner is None:
             return [[] for _ in sampled_token_ids]
@@ -168,7 +176,7 @@ class EarlierAnswersProposer:
         group = params.extra_args.get(GROUP) if params.extra_args else None
         if group is None:
             return []
-        if (past := params.extra_args.pop(PAST, None)) is not None:  # the first of a group brings it
+        if (past := params.extra_args.pop(PAST, None)) is not None:  # Only a group's first request carries this.
             self.drafter.learn(group, [np.frombuffer(one, "<i4") for one in past])
         longest_answer = min(params.max_tokens, self._max_model_len - num_prompt_tokens)
         room = min(self._longest, longest_answer - len(answer) - 1)
@@ -176,23 +184,24 @@ class EarlierAnswersProposer:
 
 
 class Seeds:
-    """Draws tokens as vLLM's `TopKTopPSampler.forward_cpu` does, and can take random numbers back."""
+    """Samples tokens like vLLM's `TopKTopPSampler.forward_cpu`, but can rewind a request's random number stream."""
 
     def __init__(self) -> None:
         self._returned: WeakKeyDictionary[torch.Generator, list[int]] = WeakKeyDictionary()
-        """Numbers that count as not drawn, the next one last."""
+        """For each generator, a stack of rewound random numbers that are used before any new ones."""
         self._used: list[int] = []
 
     def forward(
         self, logits: torch.Tensor, generators: Mapping[int, torch.Generator], k: Any, p: Any
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Tokens, and the log-probabilities that they were drawn with.
+        """Sample one token per row. Return the tokens and the log-probabilities of the distributions sampled from.
 
         Args:
-            logits: [rows, vocabulary]; may be changed.
-            generators: by row; rows of one request in their order. Rows without draw from torch's own.
-            k: [rows] tokens to choose from, or None.
-            p: [rows] probability to choose from, or None.
+            logits: [rows, vocabulary]. It may be modified in place.
+            generators: the random generator of each row. A request's rows must be in token order. Rows without a
+                generator use torch's global one.
+            k: [rows], the top-k limits, or None.
+            p: [rows], the top-p limits, or None.
         """
         logits = apply_top_k_top_p(logits, k, p)
         self._used = [self._next(generators.get(row)) for row in range(len(logits))]
@@ -200,7 +209,7 @@ class Seeds:
         return tokens, logits.log_softmax(dim=-1, dtype=torch.float32)
 
     def take_back(self, generator: torch.Generator, rows: Sequence[int]) -> None:
-        """The last numbers of a generator count as not drawn: those of the last call's rows, given in their order."""
+        """Rewind `generator` to reuse the random numbers of `rows` (in ascending order) from the last call."""
         self._returned.setdefault(generator, []).extend(self._used[row] for row in reversed(rows))
 
     def _next(self, generator: torch.Generator | None) -> int:
@@ -210,17 +219,17 @@ class Seeds:
 
 
 def accept(sampler: Any, seeds: Seeds, metadata: Any, logits: torch.Tensor, sampling: Any) -> tuple[SamplerOutput, int]:
-    """Stands for `RejectionSampler.forward`: has vLLM's own sampler draw every row of a draft as it would one by one.
+    """Verify drafts by sampling each position exactly as ordinary decoding would. Replaces `RejectionSampler.forward`.
 
     Args:
-        sampler: of tokens without drafts.
-        seeds: what it draws with.
-        metadata: the drafts.
-        logits: [drafted tokens + requests, vocabulary], a request's rows together.
-        sampling: how each request is sampled.
+        sampler: vLLM's ordinary token sampler.
+        seeds: the source of the sampler's random numbers.
+        metadata: vLLM's description of the drafts.
+        logits: [drafted tokens + requests, vocabulary], with each request's rows adjacent.
+        sampling: the sampling parameters of each request.
 
     Returns:
-        What `forward` returns, and the number of accepted tokens.
+        The sampler output that vLLM expects, and the number of accepted draft tokens.
     """
     drafted = metadata.num_draft_tokens
     if not any(drafted):
@@ -255,7 +264,7 @@ def accept(sampler: Any, seeds: Seeds, metadata: Any, logits: torch.Tensor, samp
 
 
 def _pieces(drafted: Sequence[int], most_rows: int) -> Iterator[range]:
-    """Requests whose rows are drawn together: so many at most, but for a single request."""
+    """Yield ranges of requests with at most `most_rows` rows of logits each. A single request may exceed the limit."""
     first = num_rows = 0
     for request, count in enumerate(drafted):
         if num_rows and num_rows + count + 1 > most_rows:
@@ -266,7 +275,7 @@ def _pieces(drafted: Sequence[int], most_rows: int) -> Iterator[range]:
 
 
 def _drawn(sampler: Any, logits: torch.Tensor, sampling: Any, piece: range, drafted: Sequence[int]) -> SamplerOutput:
-    """A token after every row of some requests."""
+    """Sample one token from every row of logits of the requests in `piece`."""
     repeats = torch.tensor(drafted[piece.start : piece.stop]) + 1
     owners = torch.tensor(piece).repeat_interleave(repeats).tolist()
     generators = {row: sampling.generators[owner] for row, owner in enumerate(owners) if owner in sampling.generators}

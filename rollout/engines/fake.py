@@ -1,4 +1,4 @@
-"""An engine without a model, for tests and for simulating many samplers: scripted answers drawn from the seed."""
+"""A fake inference engine for tests and large-scale simulations. It picks scripted answers by seed and has no model."""
 
 from __future__ import annotations
 
@@ -32,43 +32,45 @@ from quorum.types import (
 
 
 class FakeOptions(Options):
-    """How the fake answers, how long it takes and when it fails."""
+    """The fake engine's answers, simulated delays and injected faults."""
 
     answers: tuple[str, ...] = ("\\boxed{1}", "\\boxed{2}", "\\boxed{3}", "no answer")
-    """Texts; each completion takes one, by its own seed."""
+    """The possible answer texts. Each completion picks one using its seed."""
     weights: tuple[float, ...] | None = None
-    """Odds of the answers; None makes them equal."""
+    """The relative probability of each answer. None makes all answers equally likely."""
     max_thinking_tokens: int = Field(default=0, ge=0)
-    """Most tokens before the answer. A completion's number is drawn by its seed: half of them draw less than an
-    eighth of this, a few nearly all of it."""
+    """The maximum number of filler tokens before the answer.
+
+    The count is random and skewed: half of the completions use less than an eighth of the maximum.
+    """
     payload_bytes: int = Field(default=0, ge=0)
-    """Size that a group is padded to, by spaces behind its prompt's text."""
+    """The size in bytes to which each group is padded, by appending spaces to its prompt text."""
     start_seconds: float = Field(default=0.0, ge=0)
-    """Time the start takes."""
+    """The simulated startup time."""
     seconds_per_group: float = Field(default=0.0, ge=0)
-    """Time a completion takes, whatever its length."""
+    """The fixed generation time of each completion, regardless of its length."""
     seconds_per_token: float = Field(default=0.0, ge=0)
-    """Time a completion takes for each of its tokens, besides."""
+    """The additional generation time for each token of a completion."""
     max_running: int | None = Field(default=None, ge=1)
-    """Completions that make tokens at a time; the others wait. None: all of them."""
+    """The maximum number of completions that generate concurrently. None means no limit."""
     sync_seconds: float = Field(default=0.0, ge=0)
-    """Time a weight update takes; no token comes meanwhile."""
+    """The duration of a weight update, during which generation pauses."""
     fail_start: str | None = None
-    """Error line of a start that fails."""
+    """If set, startup fails with this error message."""
     fail_updates: tuple[int, ...] = ()
-    """Policy versions whose update fails half-way."""
+    """The policy versions whose weight update fails halfway."""
     fail_groups: tuple[int, ...] = ()
-    """Group ids that are refused with a RolloutError."""
+    """The IDs of groups that the engine rejects with a `RolloutError`."""
     die_groups: tuple[int, ...] = ()
-    """Group ids at which the process kills itself."""
+    """The IDs of groups that make the sampler process kill itself."""
     crash_groups: tuple[int, ...] = ()
-    """Group ids at which the engine dies inside its process, which lives on."""
+    """The IDs of groups that crash the engine while the sampler process keeps running."""
     hang_groups: tuple[int, ...] = ()
-    """Group ids that never finish and make no token."""
+    """The IDs of groups that never finish and produce no tokens."""
     freeze_groups: tuple[int, ...] = ()
-    """Group ids at which the whole engine stands still and answers no more."""
+    """The IDs of groups that make the whole engine stop generating and responding."""
     faulty_attempts: int | None = Field(default=None, ge=1)
-    """Attempts of a group, from the first, in which the above befalls it; None: all."""
+    """The group faults above affect only this many initial attempts of a group. None means every attempt."""
 
 
 _LONG_SECONDS = 86_400.0
@@ -76,16 +78,16 @@ _LONG_SECONDS = 86_400.0
 
 @dataclass(slots=True, eq=False)
 class _Running:
-    """A completion whose tokens are known from the start, and come one by one between `begin` and `end`."""
+    """A precomputed completion whose tokens appear at a constant rate between `begin` and `end`."""
 
     whole: Completion
-    """As it is when nobody stops it."""
+    """The full completion, as it is returned unless it is stopped early."""
     seconds: float
-    """Time that its tokens take."""
+    """The time needed to generate all tokens."""
     spans: list[VersionSpan]
-    """Of every version that the engine held since."""
+    """One span for each policy version that the engine has held since the completion was requested."""
     begin: float = math.inf
-    """On the engine's clock."""
+    """The time at which generation starts, on the engine's clock."""
     is_stopped: bool = False
 
     @property
@@ -93,14 +95,14 @@ class _Running:
         return self.begin + self.seconds
 
     def num_tokens(self, now: float) -> int:
-        """Tokens that it has at a time of the engine's clock."""
+        """Return the number of tokens generated by the time `now` on the engine's clock."""
         total = len(self.whole.token_ids)
         if now >= self.end:
             return total
         return 0 if now <= self.begin else min(total - 1, int(total * (now - self.begin) / self.seconds))
 
     def ended(self, now: float) -> Completion:
-        """As it is at that time: whole, or stopped where it was. A version that drew nothing leaves no span."""
+        """Return the completion at time `now`, truncated if unfinished. Versions without tokens get no span."""
         count = self.num_tokens(now)
         later = zip(self.spans, [*(span.start for span in self.spans[1:]), count], strict=True)
         spans = version_spans([span for span, end in later if span.start < end] or self.spans[-1:])
@@ -118,7 +120,7 @@ class _Running:
 
 @dataclass(slots=True, eq=False)
 class _Group:
-    """What runs for one call of `generate`."""
+    """The state of one `generate` call."""
 
     key: GroupKey
     unfinished: list[_Running]
@@ -132,25 +134,25 @@ class _Group:
 
 
 class FakeEngine:
-    """See `rollout.engine.Engine`, which says what the methods without a docstring do.
+    """Implements `rollout.engine.Engine` without a model.
 
-    A token is one byte of the answer plus 3; token 1 ends the text. Answers depend on the seed alone, not on weights or
-    load, so any number of samplers agree. The engine's clock stands still while weights change, and its completions
-    share a number of slots.
+    Each token ID is one byte of the answer plus 3, and token 1 ends the text. Answers depend only on the seed, so
+    results are the same for any weights, load or number of samplers. The engine's clock pauses during weight updates.
+    Completions share `max_running` slots.
     """
 
     def __init__(self, settings: SamplerSettings, options: FakeOptions) -> None:
         self._options = options
         self._groups: list[_Group] = []
-        """In the order in which they came."""
+        """The running groups, in order of arrival."""
         self._num_tokens = 0
         self._epoch: int | None = None
         self._stopped_at: float | None = None
-        """Since when the clock stands still."""
+        """The time at which the engine's clock was paused, or None while it runs."""
         self._is_dead = self._is_frozen = self._is_asleep = False
 
     async def start(self) -> None:
-        """Wait as told, then be ready or fail as told."""
+        """Wait for `start_seconds`, then raise `ResourceError` if `fail_start` is set."""
         await asyncio.sleep(self._options.start_seconds)
         if self._options.fail_start is not None:
             raise ResourceError(self._options.fail_start)
@@ -158,10 +160,10 @@ class FakeEngine:
     async def generate(
         self, request: GroupRequest, version: int, on_completion: Callable[[Completion], None] | None = None
     ) -> tuple[RolloutGroup, int]:
-        """The prompt is prefilled once."""
+        """Simulate the generation of a group, and report its prompt as prefilled once."""
         self._befall(request)
         if self._is_asleep:
-            raise RolloutError("the engine sleeps; wake it and update its weights first")
+            raise RolloutError("The engine is asleep. Wake it and update its weights first.")
         group = _Group(request.key, [self._begun(request, index, version) for index in request.drawn])
         self._groups.append(group)
         self._plan()
@@ -195,7 +197,7 @@ class FakeEngine:
         self._go_on()
 
     async def score(self, token_ids: Sequence[int]) -> Float32Array:
-        """Made-up log-probabilities that depend on the tokens alone."""
+        """Return synthetic log-probabilities that depend only on the token IDs."""
         return np.array([-1.0 / (1 + token) for token in token_ids[1:]], dtype=np.float32)
 
     async def check(self, seconds: float) -> None:
@@ -206,14 +208,14 @@ class FakeEngine:
             raise EngineTimeout(f"no answer from the fake engine within {seconds:g} s")
 
     async def join_transfer(self, init: TransferInit) -> None:
-        """Remember the epoch; no group is joined."""
+        """Record the transfer group's epoch without opening a connection."""
         self._epoch = init.epoch
 
     async def update_weights(self, update: WeightUpdate, sampler_id: str) -> WeightReceipt:
-        """Accept the manifest without receiving bytes; a checksum is a hash of the tensor's description.
+        """Simulate a weight update without receiving data. Checksums are hashes of the tensors' metadata.
 
         Raises:
-            WeightSyncError: the update belongs to another epoch than the one joined, or is told to fail.
+            WeightSyncError: the update is for a transfer group that the engine has not joined, or a fault is injected.
         """
         version = update.manifest.version
         self._stopped_at = self._now
@@ -245,7 +247,7 @@ class FakeEngine:
         self._is_asleep = False
 
     async def stop(self) -> None:
-        """Nothing to end."""
+        """Do nothing, because the fake engine starts no processes."""
 
     async def _receive(self, update: WeightUpdate) -> None:
         if self._is_dead:
@@ -258,10 +260,12 @@ class FakeEngine:
         fails = update.manifest.version in self._options.fail_updates
         await asyncio.sleep(self._options.sync_seconds / (2 if fails else 1))
         if fails:
-            raise WeightSyncError(f"phase update: bucket 1 of {len(update.manifest.buckets)} is told to fail")
+            raise WeightSyncError(
+                f"phase update: bucket 1 of {len(update.manifest.buckets)} failed as set in fail_updates"
+            )
 
     def _befall(self, request: GroupRequest) -> None:
-        """What is told to happen at this group's start."""
+        """Trigger the fault that the options specify for this group, if any."""
         options, group_id = self._options, request.key.group_id
         if self._is_dead:
             raise EngineDied("the fake engine died")
@@ -270,15 +274,15 @@ class FakeEngine:
         if group_id in options.die_groups:
             os.kill(os.getpid(), 9)
         if group_id in options.fail_groups:
-            raise RolloutError(f"group {group_id} is told to fail")
+            raise RolloutError(f"group {group_id} was rejected as set in fail_groups")
         if group_id in options.crash_groups:
             self._is_dead = True
             self._wake()
-            raise EngineDied(f"the fake engine died of group {group_id}")
+            raise EngineDied(f"the fake engine crashed on group {group_id}")
         if group_id in options.freeze_groups:
             self._is_frozen, self._stopped_at = True, self._now
 
-    # ---- its clock
+    # ---- The simulated clock
 
     @property
     def _now(self) -> float:
@@ -289,7 +293,7 @@ class FakeEngine:
         return [one for group in self._groups for one in group.unfinished]
 
     def _go_on(self) -> None:
-        """Tokens come again where they were left."""
+        """Resume the engine's clock, so that completions continue where they paused."""
         if self._stopped_at is None or self._is_frozen:
             return
         pause, self._stopped_at = time.monotonic() - self._stopped_at, None
@@ -298,7 +302,7 @@ class FakeEngine:
         self._wake()
 
     def _make_room(self) -> None:
-        """Completions have ended before their time: others may begin earlier than planned."""
+        """Reschedule the waiting completions after others have ended early and freed their slots."""
         self._plan()
         self._wake()
 
@@ -307,7 +311,7 @@ class FakeEngine:
             group.wake()
 
     def _plan(self) -> None:
-        """Say when completions begin that wait for a slot: first come, first served."""
+        """Assign start times to the completions that wait for a slot, in order of arrival."""
         now, running = self._now, self._running
         ends = [one.end for one in running if one.begin <= now]
         heapq.heapify(ends)
@@ -318,7 +322,7 @@ class FakeEngine:
                 heapq.heappush(ends, one.end)
 
     async def _rest(self, group: _Group, *, is_watched: bool) -> None:
-        """Sleep until the next completion is due (the last one, when nobody watches), or something happens."""
+        """Sleep until the group is woken or its last completion is due. With `is_watched`, wake at the next one."""
         ends = [one.end for one in group.unfinished]
         seconds = _LONG_SECONDS if self._stopped_at is not None else (min if is_watched else max)(ends) - self._now
         loop = asyncio.get_running_loop()
@@ -348,7 +352,7 @@ class FakeEngine:
                 on_completion(completion)
 
     def _begun(self, request: GroupRequest, index: int, version: int) -> _Running:
-        """What a completion will be, by its seed, and how long it takes."""
+        """Create a completion from its seed and compute its simulated duration."""
         options, rng = self._options, random.Random(request.seed + index)
         text = rng.choices(options.answers, weights=options.weights)[0]
         if most := options.max_thinking_tokens:

@@ -1,4 +1,4 @@
-"""What vLLM is asked for a group, and the text of what it answers."""
+"""Builds vLLM's sampling parameters for a group, and decodes the finished completions."""
 
 from __future__ import annotations
 
@@ -8,38 +8,38 @@ from typing import Any
 
 from quorum.types import GroupRequest
 
-# ---- A completion's text, decoded once when it is finished.
+# ---- Decoding
 #
-# vLLM would decode every token as it comes, and each once more for the log-probabilities: work on the cores that
-# sample.
+# Each completion is decoded once, when it finishes. vLLM would decode every token as it arrives, and again for its
+# log-probability, which takes CPU time away from generation.
 
 CONTEXT_TOKENS = 8
-"""Last tokens of the prompt that the completion is decoded behind, for the spaces between them."""
+"""The number of final prompt tokens that are decoded with a completion, to get its leading whitespace right."""
 INCOMPLETE = "\N{REPLACEMENT CHARACTER}"
-"""What tokenizers make of bytes that are no whole character yet."""
+"""The character that tokenizers output for an incomplete UTF-8 sequence."""
 BEGIN_AND_END = frozenset(("<s>", "</s>"))
-"""Of texts, in many tokenizers, whatever else ends theirs: no tags."""
+"""Common begin- and end-of-text tokens. They look like a pair of tags but are always removed from the text."""
 CHANNELS = frozenset(("<|start|>", "<|channel|>", "<|message|>", "<|end|>"))
-"""Part the thoughts of gpt-oss from its answer."""
+"""The special tokens that separate reasoning from the final answer in gpt-oss models."""
 MAX_BEGUN_TOKENS = 3
-"""A character of four bytes lacks its last."""
+"""The maximum number of tokens in an incomplete character: three of the four bytes of a UTF-8 sequence."""
 
 
 def completion_text(tokenizer: Any, prompt_ids: Sequence[int], token_ids: Sequence[int]) -> str:
-    """Text of a completion as it stands behind its prompt, without special tokens that are no tags.
+    """Decode a completion as a continuation of its prompt. Special tokens are removed, except tags such as `<think>`.
 
     Args:
-        tokenizer: of transformers.
-        prompt_ids: the prompt.
-        token_ids: the completion, without the token that ended it.
+        tokenizer: a Hugging Face tokenizer.
+        prompt_ids: the prompt's tokens.
+        token_ids: the completion's tokens, without the stop token.
 
     Returns:
-        The text. A character that the last tokens only began is left out.
+        The completion's text, without any incomplete character at its end.
     """
     before = list(prompt_ids[-CONTEXT_TOKENS:])
     prefix = _decode(tokenizer, before)
     text = ""
-    # Some tokenizers spoil whole characters too where bytes of another follow: without its tokens they are there.
+    # Some tokenizers also corrupt the characters before an incomplete one, so retry without the last tokens.
     for num_begun in range(min(MAX_BEGUN_TOKENS, len(token_ids)) + 1):
         whole_ids = list(token_ids[: len(token_ids) - num_begun])
         whole = _decode(tokenizer, [*before, *whole_ids])
@@ -55,7 +55,7 @@ def _decode(tokenizer: Any, token_ids: list[int]) -> str:
     left_out = _left_out(tokenizer)
     if left_out is not None:
         token_ids = [token for token in token_ids if token not in left_out]
-    # What transformers does around its backend takes longer than the backend.
+    # Call the Rust backend directly, because the transformers wrapper takes longer than the decoding itself.
     if getattr(type(tokenizer), "_decode", None) is PreTrainedTokenizerFast._decode:
         return str(tokenizer._tokenizer.decode(token_ids, skip_special_tokens=left_out is None))
     plain = {"skip_special_tokens": left_out is None, "clean_up_tokenization_spaces": False}
@@ -64,7 +64,10 @@ def _decode(tokenizer: Any, token_ids: list[int]) -> str:
 
 @lru_cache(maxsize=8)
 def _left_out(tokenizer: Any) -> frozenset[int] | None:
-    """Special tokens that are no part of a text, where others are tags: `<think>` beside `</think>`. None: all are."""
+    """Return the IDs of the special tokens to remove from decoded text, or None to remove all special tokens.
+
+    Paired tags such as `<think>` and `</think>`, and the channel markers of gpt-oss, stay in the text.
+    """
     added = getattr(tokenizer, "added_tokens_decoder", {})
     special = {str(token): number for number, token in added.items() if token.special}
     named = {name for name in tokenizer.special_tokens_map.values() if isinstance(name, str)} if special else set()
@@ -78,11 +81,11 @@ def _left_out(tokenizer: Any) -> frozenset[int] | None:
 # ---- Requests
 
 PAST, GROUP = "quorum_past", "quorum_group"
-"""Extra arguments of a request: earlier answers to its prompt (with the first request of a group alone), and whose."""
+"""The `extra_args` keys for speculative decoding: the prompt's earlier completions, and the group's identifier."""
 
 
 def sampling_params(request: GroupRequest) -> Any:
-    """What the group's completions have in common."""
+    """Return the vLLM `SamplingParams` that all completions of the group share."""
     from vllm.sampling_params import RequestOutputKind, SamplingParams
 
     sampling = request.sampling
@@ -95,15 +98,15 @@ def sampling_params(request: GroupRequest) -> Any:
         stop_token_ids=list(request.prompt.end_token_ids),
         seed=request.seed,
         logprobs=0,
-        flat_logprobs=True,  # a dictionary per token would be most of the front end's work
+        flat_logprobs=True,  # Building a dictionary per token would dominate the front end's CPU time.
         output_kind=RequestOutputKind.FINAL_ONLY,
-        detokenize=bool(sampling.stop),  # what ends at a string needs vLLM to read along
-        skip_clone=True,  # nobody else has it
+        detokenize=bool(sampling.stop),  # vLLM must decode incrementally to detect stop strings.
+        skip_clone=True,  # This object is not shared, so vLLM need not copy it.
     )
 
 
 def past_of(request: GroupRequest, index: int) -> dict[str, Any]:
-    """Extra arguments that bring earlier answers to the prompt: with the first completion alone."""
+    """Return the `extra_args` for speculative decoding. Only a group's first request carries earlier completions."""
     if not request.past:
         return {}
     group = {GROUP: "-".join(map(str, request.key))}

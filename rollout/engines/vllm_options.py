@@ -1,4 +1,4 @@
-"""vLLM's engine arguments: ours by device, the user's by pass-through, checked by name and type before a start."""
+"""Builds vLLM's engine arguments from per-device defaults and the user's options, and validates those options."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ from quorum.wire import select_nccl_interface
 
 
 class VllmOptions(Options):
-    """Any further argument of vLLM's `AsyncEngineArgs`; `validate_engine_options` checks names and types."""
+    """Extra arguments for vLLM's `AsyncEngineArgs`. `validate_engine_options` checks their names and types."""
 
     model_config = ConfigDict(extra="allow", frozen=True)
 
 
 CPU_ENVIRONMENT = {
-    "VLLM_CPU_ATTN_SPLIT_KV": "0",  # otherwise tokens and logprobs depend on the load
-    "TORCHDYNAMO_DISABLE": "1",  # it would compile a helper of logprobs, which needs a C++ compiler
-    "ONEDNN_MAX_CPU_ISA": "AVX512_CORE_BF16",  # AMX tiles give a request other bits alone than in a batch
+    "VLLM_CPU_ATTN_SPLIT_KV": "0",  # Otherwise tokens and log-probabilities depend on the load.
+    "TORCHDYNAMO_DISABLE": "1",  # Dynamo would compile a log-probability helper, which needs a C++ compiler.
+    "ONEDNN_MAX_CPU_ISA": "AVX512_CORE_BF16",  # With AMX, a request's results depend on its batch.
     **FRESH_MEMORY,
 }
-"""Of vLLM on a CPU, set before it is imported."""
+"""The environment variables for vLLM on a CPU. They must be set before vLLM is imported."""
 DEVICE_DEFAULTS: dict[Device, dict[str, Any]] = {
     "cpu": {
         "enforce_eager": True,
@@ -43,40 +43,42 @@ DEVICE_DEFAULTS: dict[Device, dict[str, Any]] = {
         "block_size": 32,
         "enable_prefix_caching": True,
         "max_num_seqs": 256,
-        # The worker runs inside the engine core. vLLM's choice on a CPU, a worker process that talks to the core at
-        # every token, costs a quarter of the speed where samplers share cores. By name, "uni" is turned into "mp".
+        # Run the worker inside the engine core. vLLM's CPU default, a separate worker process, is 25% slower when
+        # samplers share cores. The class path is needed because vLLM replaces the name "uni" with "mp".
         "distributed_executor_backend": "vllm.v1.executor.uniproc_executor.UniProcExecutor",
     },
-    # Limits that vLLM's own server has on an H100; an engine that is started without one gets 128 and 2,048.
+    # These are the limits of vLLM's server on an H100. A bare engine defaults to 128 sequences and 2,048 tokens.
     "cuda": {
         "enable_prefix_caching": True,
         "max_num_seqs": 1024,
         "max_num_batched_tokens": 8192,
-        # Logits as the learner has them (`learner.policy`). On a CPU vLLM would turn the whole output layer into
-        # float32 for every token.
+        # Compute logits in float32, as the learner does. On a CPU this is not set, because vLLM would convert the
+        # whole output layer for every token.
         "hf_overrides": {"head_dtype": "float32"},
     },
 }
-"""Engine arguments by device, which the user's options may replace."""
+"""The default engine arguments for each device. The user's options override them."""
 UNPLANNED_COLOCATED_SHARE = 0.5
 """The fraction of a GPU that a colocated engine takes if the size of the GPU or of the model is unknown."""
 CPU_BATCHED_TOKENS = 4096
-"""Least of max_num_batched_tokens on a CPU, which cannot split a prompt either."""
+"""The lowest default of `max_num_batched_tokens` on a CPU. A longer context raises it, as prefill is not chunked."""
 REFUSED_ON_CPU = {
-    "enable_chunked_prefill": "a request's seed with chunked prefill kills vLLM's CPU engine",
-    "speculative_config": "vLLM draws wrong tokens with it there; rollout.speculate does not",
+    "enable_chunked_prefill": "vLLM's CPU engine crashes on seeded requests with chunked prefill",
+    "speculative_config": "vLLM's speculative decoding samples wrong tokens on a CPU (use rollout.speculate instead)",
 }
-"""Options that must be off there -> why."""
+"""The engine options that must stay disabled on a CPU, each with the reason."""
 SPECULATION = {
     "method": "custom_class",
     "model": "quorum.rollout.engines.cpu_drafts.EarlierAnswersProposer",
     "num_speculative_tokens": 16,
 }
-"""Drafts of so many tokens at most, from earlier answers."""
+"""vLLM's `speculative_config` for drafting tokens from earlier completions of the same prompt."""
 RECEIPT_EXTENSION = "quorum.rollout.transfer.receiver.ReceiptExtension"
 READY_KERNELS = "flashinfer_jit_cache"
-"""Package with kernels by which several GPUs sum their results. Without it vLLM compiles them at the start, which takes
-minutes and is told nowhere; it has others."""
+"""The package that provides FlashInfer's precompiled all-reduce kernels.
+
+Without it, vLLM would silently compile them for minutes at startup, so Quorum selects other kernels instead.
+"""
 
 OWNED = {
     "model": "model.path",
@@ -88,17 +90,17 @@ OWNED = {
     "tensor_parallel_size": "rollout.tensor_parallel_size",
     "seed": "run.seed",
     "weight_transfer_config": "sync.backend",
-    "logprobs_mode": "Quorum (the learner needs the log-probabilities of the distribution sampled from)",
-    "generation_config": "Quorum (no hidden sampling defaults)",
-    "worker_extension_cls": "Quorum (receipts of weight transfers)",
+    "logprobs_mode": "Quorum (the learner needs the log-probabilities of the sampling distribution)",
+    "generation_config": "Quorum (so that the model's own sampling defaults do not apply)",
+    "worker_extension_cls": "Quorum (to acknowledge weight transfers)",
 }
-"""Engine arguments that Quorum sets itself -> where the value comes from."""
+"""The engine arguments that Quorum sets itself, each with the source of its value."""
 
 
 def set_environment(settings: SamplerSettings, environ: MutableMapping[str, str]) -> None:
-    """Set what vLLM reads at import time. Call before the first `import vllm` of the process."""
+    """Set the environment variables that vLLM reads on import. Call this before the process first imports vLLM."""
     for name, value in KEPT_MEMORY.items():
-        if environ.get(name) == value:  # from a Ray started here, for learners: an update would leave whole layers
+        if environ.get(name) == value:  # This allocator setting is for learners. Here it would retain whole layers.
             del environ[name]
     environ["VLLM_LOGGING_LEVEL"] = "ERROR"
     environ["VLLM_NO_USAGE_STATS"] = "1"
@@ -107,18 +109,18 @@ def set_environment(settings: SamplerSettings, environ: MutableMapping[str, str]
     if _would_compile(settings):
         environ.setdefault("VLLM_ALLREDUCE_USE_FLASHINFER", "0")
     if "TMPDIR" in environ:
-        environ["VLLM_RPC_BASE_PATH"] = environ["TMPDIR"]  # vLLM removes none of its sockets
+        environ["VLLM_RPC_BASE_PATH"] = environ["TMPDIR"]  # vLLM does not remove its socket files.
     ray = sys.modules.get("ray")
     if settings.weight_backend == "nccl" and ray is not None and ray.is_initialized():
         select_nccl_interface(ray.util.get_node_ip_address(), environ)
     if settings.device == "cpu":
         environ.update(CPU_ENVIRONMENT)
-        # For the engine's own process: packed matrices are read once for every token, faster in huge pages.
+        # Use huge pages in the engine process, which reads every packed weight matrix for each token.
         environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")
         environ["VLLM_CPU_OMP_THREADS_BIND"] = settings.cpu_binding or "nobind"
         environ["OMP_NUM_THREADS"] = str(settings.num_threads)
         stay_awake(environ)
-        environ.pop("VLLM_CPU_KVCACHE_SPACE", None)  # it would override kv_cache_memory_bytes, in whole GiB
+        environ.pop("VLLM_CPU_KVCACHE_SPACE", None)  # It would override kv_cache_memory_bytes with whole GiB.
 
 
 def _would_compile(settings: SamplerSettings) -> bool:
@@ -127,7 +129,7 @@ def _would_compile(settings: SamplerSettings) -> bool:
 
 
 def can_draft() -> bool:
-    """Whether the installed vLLM is one that `cpu_drafts` was tried with."""
+    """Return whether the installed vLLM version has been tested with the speculative decoding in `cpu_drafts`."""
     for package in ("vllm-cpu", "vllm"):
         with contextlib.suppress(PackageNotFoundError):
             return version(package).startswith("0.32.")
@@ -135,7 +137,10 @@ def can_draft() -> bool:
 
 
 def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
-    """Arguments of `AsyncEngineArgs`: the device's defaults, then the user's options, then what Quorum owns."""
+    """Return the arguments for `AsyncEngineArgs`.
+
+    The user's options override the device defaults, and the arguments that Quorum sets itself override both.
+    """
     arguments: dict[str, Any] = {"disable_log_stats": True, **DEVICE_DEFAULTS[settings.device]}
     if settings.device == "cpu":
         arguments["max_num_batched_tokens"] = max(CPU_BATCHED_TOKENS, settings.max_model_len)
@@ -148,7 +153,7 @@ def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
     if settings.speculates:
         arguments["speculative_config"] = SPECULATION
     if settings.is_batch_invariant:
-        arguments.pop("hf_overrides", None)  # its products do not give float32
+        arguments.pop("hf_overrides", None)  # Batch-invariant matrix products cannot output float32.
     if _would_compile(settings):
         arguments["compilation_config"] = {"pass_config": {"fuse_allreduce_rms": False}}
     return merged(arguments, settings.engine_options) | {
@@ -175,36 +180,35 @@ def _gpu_memory_arguments(settings: SamplerSettings) -> dict[str, Any]:
 def validate_engine_options(
     options: Mapping[str, Any], *, device: str | None = None, max_model_len: int | None = None
 ) -> list[str]:
-    """Check engine options against the installed vLLM, without starting anything.
+    """Check engine options against the installed vLLM without starting an engine.
 
     Args:
-        options: names and values as given by the user.
-        device: "cpu" checks what that device cannot do as well.
-        max_model_len: checks the batch budget of a device that cannot split a prompt.
+        options: the user's option names and values.
+        device: with "cpu", options that do not work on a CPU are also rejected.
+        max_model_len: the context length, which must fit in one batch on a CPU.
 
     Returns:
-        One line per problem, each with the fix; empty when all is well. Types are not checked where vLLM is
-        not installed.
+        One message per problem. Unknown names and wrong types are detected only if vLLM is installed.
     """
     problems = []
     known = _argument_types() if set(options) - set(OWNED) else {}
     for name, value in options.items():
         if name in OWNED:
-            problems.append(f"rollout.engine.options.{name} is set by {OWNED[name]}; leave it out")
+            problems.append(f"rollout.engine.options.{name} is set by {OWNED[name]}. Remove this option.")
         elif known and name not in known:
             close = nearest(name, known)
-            hint = f"did you mean {close!r}?" if close else "see vLLM's engine arguments"
-            problems.append(f"rollout.engine.options.{name}: vLLM has no engine argument of this name; {hint}")
+            hint = f"Did you mean {close!r}?" if close else "See vLLM's list of engine arguments."
+            problems.append(f"rollout.engine.options.{name}: vLLM has no engine argument with this name. {hint}")
         elif known:
             problems.extend(_type_problems(name, value, known[name]))
         if device == "cpu" and name in REFUSED_ON_CPU and value not in (None, False):
             why = REFUSED_ON_CPU[name]
-            problems.append(f"rollout.engine.options.{name}={value!r} cannot be on {device}: {why}; leave it out")
+            problems.append(f"rollout.engine.options.{name}={value!r} cannot be used on {device}: {why}. Remove it.")
     budget = options.get("max_num_batched_tokens")
     if device == "cpu" and isinstance(budget, int) and budget < (max_model_len or 0):
         problems.append(
             f"rollout.engine.options.max_num_batched_tokens {budget:,} is below the context of {max_model_len:,} "
-            f"tokens, and {device} cannot split a prompt; raise it to {max_model_len:,} or leave it out"
+            f"tokens, and prompts cannot be chunked on {device}. Raise it to {max_model_len:,} or remove it."
         )
     return problems
 
@@ -212,7 +216,7 @@ def validate_engine_options(
 def _type_problems(name: str, value: Any, hint: Any) -> list[str]:
     try:
         adapter = TypeAdapter(hint, config=ConfigDict(arbitrary_types_allowed=True))
-    except Exception:  # noqa: BLE001 - a type that pydantic cannot describe is left to vLLM
+    except Exception:  # noqa: BLE001 - vLLM checks the types that pydantic cannot describe.
         return []
     try:
         adapter.validate_python(value, strict=not isinstance(value, (list, dict)))
@@ -224,7 +228,7 @@ def _type_problems(name: str, value: Any, hint: Any) -> list[str]:
 
 @cache
 def _argument_types() -> dict[str, Any]:
-    """Name -> type of every argument of the installed vLLM's AsyncEngineArgs; empty without vLLM."""
+    """Return the type of every `AsyncEngineArgs` field by name, or an empty dictionary if vLLM is not installed."""
     try:
         from vllm import AsyncEngineArgs
     except ImportError:
@@ -234,7 +238,7 @@ def _argument_types() -> dict[str, Any]:
 
 
 def _type_hints(owner: type) -> dict[str, Any]:
-    """`get_type_hints`, with Any for names that the class's module imports for type checkers only."""
+    """Return a class's type hints, using `Any` for names that its module imports only for type checking."""
     unknown: dict[str, Any] = {}
     while True:
         try:

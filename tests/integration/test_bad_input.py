@@ -200,7 +200,7 @@ def test_resuming_with_other_prompts_is_refused(
     before = (begun / "run.json").read_bytes()
     with prompts.open("a") as file:
         file.write(json.dumps({"prompt": "9+9="}) + "\n")
-    check(quorum(capsys, "train", "--resume", str(begun)), 3, "not those that run", "data.train")
+    check(quorum(capsys, "train", "--resume", str(begun)), 3, "differ from those that run", "data.train")
     assert (begun / "run.json").read_bytes() == before
 
 
@@ -218,7 +218,7 @@ def test_resuming_with_another_number_of_ranks_says_what_that_changes(tmp_path: 
     changed, path = config_of_run(None, ["learner.num_ranks=3"], begun)
     assert path is not None
     notes = resume_notes(path, changed, preflight(changed, new_run=False))
-    assert notes[0] == "bit equality with the run so far ends here: learner.num_ranks changed"
+    assert notes[0] == "Changing learner.num_ranks ends bitwise reproducibility with the original run."
     assert "saved by 2 ranks at ZeRO stage 2 and is converted to 3 ranks at stage" in notes[1]
 
 

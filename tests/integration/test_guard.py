@@ -39,7 +39,7 @@ def test_collapse_is_rolled_back_once_then_stops_the_run_even_after_a_resume(tmp
     run = tmp_path / "run"
     done = quorum(*collapsing(run), timeout=500)
     assert done.code == 6, done.output[-3000:]
-    assert "the guard ended the run" in done.output and "eval/" in done.output
+    assert "The guard stopped the run" in done.output and "eval/" in done.output
 
     record = GuardRecord(run)
     alarms = [row for row in record.rows if row.kind == "alarm"]

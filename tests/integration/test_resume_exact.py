@@ -63,7 +63,7 @@ def test_kills_resumes_and_wrong_ground_truth_do_not_change_the_results(
     (folder / "die").write_text(str(draw.uniform(0, 0.2)))
     done = quorum("train", "--resume", str(run), "rollout.num_samplers=1", env=env)
     assert done.code == 0, done.output[-3000:]
-    assert "the learner starts again (1 of at most 3 times)" in done.output
+    assert "Restarting the learner (restart 1 of at most 3)" in done.output
     assert read_info(run).incarnation == 2, "the resume and a restart of the learner"
     check_recovered(run, 1, owed)
     assert not list((run / "checkpoints").glob(".*")), "what the kills left is cleared away"
@@ -161,8 +161,8 @@ def test_out_of_memory_halves_the_micro_batch_and_a_resume_keeps_it(root: Path) 
     (root / "small" / "oom2").touch()
     done = finish(process, began)
     assert done.code == 5, done.output[-3000:]
-    assert "halved from 2048 to 1024" in done.output and "starts again (1 of at most 3 times)" in done.output
-    assert "the micro-batch budget was halved before, to 1024: lower learner.max_tokens" in error_of(done)
+    assert "halved from 2048 to 1024" in done.output and "(restart 1 of at most 3)" in done.output
+    assert "The micro-batch budget was already halved, to 1024 tokens. Lower learner.max_tokens" in error_of(done)
     resumed = quorum("train", "--resume", str(run), env=env)
     assert resumed.code == 0, resumed.output[-3000:]
     assert "learner.max_tokens_per_micro_batch is 1024, not 2048" in resumed.output
@@ -174,7 +174,7 @@ def test_without_restarts_a_dead_rank_ends_the_run_and_is_named(root: Path) -> N
     (root / "strict" / "die").write_text("0")
     done = quorum(*arguments(root / "none", "learner.max_restarts=0"), env=env)
     assert done.code == 5, done.output[-3000:]
-    assert "learner rank " in error_of(done) and "no restart of the learner is left" in error_of(done)
+    assert "learner rank " in error_of(done) and "The learner has no restarts left" in error_of(done)
 
 
 def error_of(done: Finished) -> str:

@@ -1,4 +1,4 @@
-"""Text decoded at the end is the text that vLLM would have decoded token by token."""
+"""Tests that decoding a finished completion gives the same text as vLLM's incremental decoding."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 
 from quorum.rollout.engines.vllm_completions import completion_text
 
-pytestmark = pytest.mark.stack  # transformers
+pytestmark = pytest.mark.stack  # These tests need transformers.
 
 CORPUS = ["the cat sat on the mat, 12 + 7 = 19", " naïve café: €5 → 东京 🙂", "Let's think.\n\nSo \\boxed{42}."]
 
 
 def byte_level() -> Any:
-    """As GPT-2, Llama 3 and Qwen have it: spaces are bytes of the words."""
+    """Return a byte-level tokenizer like those of GPT-2, Llama 3 and Qwen, where spaces are ordinary bytes."""
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
     tokenizer = Tokenizer(models.BPE())
@@ -30,7 +30,7 @@ def byte_level() -> Any:
 
 
 def metaspace() -> Any:
-    """As Llama 2 and Mistral have it: a word's first token brings its space, which a text's first token loses."""
+    """Return a tokenizer like those of Llama 2 and Mistral, which drops the leading space of a text's first token."""
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
     tokenizer = Tokenizer(models.BPE(byte_fallback=True, unk_token="<unk>"))
@@ -54,8 +54,8 @@ def metaspace() -> Any:
 TOKENIZERS = {"byte_level": byte_level, "metaspace": metaspace}
 
 
-def as_they_come(tokenizer: Any, prompt_ids: list[int], token_ids: list[int]) -> str:
-    """What vLLM's output processor does."""
+def decode_incrementally(tokenizer: Any, prompt_ids: list[int], token_ids: list[int]) -> str:
+    """Decode token by token, as vLLM's output processor does."""
     from tokenizers.decoders import DecodeStream
 
     stream = DecodeStream(ids=prompt_ids, skip_special_tokens=True)
@@ -77,7 +77,7 @@ def test_words_keep_the_space_before_them(pair: tuple[Any, Any], prompt: str, co
     tokenizer, wrapped = pair
     prompt_ids = tokenizer.encode(prompt).ids
     token_ids = tokenizer.encode(prompt + completion).ids[len(prompt_ids) :]
-    assert completion_text(wrapped, prompt_ids, token_ids) == as_they_come(tokenizer, prompt_ids, token_ids)
+    assert completion_text(wrapped, prompt_ids, token_ids) == decode_incrementally(tokenizer, prompt_ids, token_ids)
     assert completion_text(wrapped, prompt_ids, token_ids).strip() in completion.strip()
 
 
@@ -86,7 +86,7 @@ def test_a_character_that_was_cut_is_left_out(pair: tuple[Any, Any]) -> None:
     prompt_ids, whole = tokenizer.encode("the cat").ids, tokenizer.encode(" 🙂").ids
     assert completion_text(wrapped, prompt_ids, whole).endswith("🙂")
     cut = completion_text(wrapped, prompt_ids, whole[:-1])
-    assert cut.strip() == as_they_come(tokenizer, prompt_ids, whole[:-1]).strip() == ""
+    assert cut.strip() == decode_incrementally(tokenizer, prompt_ids, whole[:-1]).strip() == ""
 
 
 def test_special_tokens_are_no_text(pair: tuple[Any, Any]) -> None:
@@ -114,7 +114,7 @@ def test_ordinary_text_is_read_alike(pair: tuple[Any, Any], data: st.DataObject)
     words = st.lists(st.sampled_from(" ".join(CORPUS).split() + ["\n", "  "]), min_size=1, max_size=12).map(" ".join)
     prompt, completion = (tokenizer.encode(data.draw(words)).ids for _ in range(2))
     cut = completion[: data.draw(st.integers(0, len(completion)))]
-    text, streamed = completion_text(wrapped, prompt, cut), as_they_come(tokenizer, prompt, cut)
+    text, streamed = completion_text(wrapped, prompt, cut), decode_incrementally(tokenizer, prompt, cut)
     assert text.strip() == streamed.strip()
     assert text == streamed or len(cut) < len(completion)
 

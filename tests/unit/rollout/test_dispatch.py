@@ -1,4 +1,4 @@
-"""Which group goes to which sampler, which is given up, and groups drawn in parts. The samplers are played."""
+"""Tests how the pool dispatches, retries, drops and splits groups, using stub samplers."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def receipt(group_id: int, tokens_per_completion: int, k: int = 4) -> Receipt:
 
 
 class Player:
-    """An actor that draws nothing by itself."""
+    """A stub sampler actor whose calls finish only when the test resolves them."""
 
     def __init__(self) -> None:
         self.generate, self.abandon = self, self
@@ -58,22 +58,22 @@ def answered(answer: Future[Any]) -> Any:
 
 
 def make_pool(num_samplers: int, **dispatch: Any) -> SamplerPool:
-    """With samplers that are ready; later ones have more to do."""
+    """Return a pool of ready stub samplers, in which later samplers have a higher load."""
     section = RolloutSection(dispatch=DispatchSection(**dispatch))
     pool = SamplerPool(ListedPlacements([]), section, DeadlineSection())
-    pool.roster.look_around = lambda: None  # nobody is probed
+    pool.roster.look_around = lambda: None  # Disable health checks.
     for slot in range(num_samplers):
         pool.samplers.append(SamplerHandle(slot, fake_sampler(f"s{slot}"), Player(), SamplerState.READY, version=0))
     return pool
 
 
 def running(pool: SamplerPool) -> list[list[int]]:
-    """Groups on each sampler."""
+    """Return the IDs of the groups that run on each sampler."""
     return [[work.group_id for work in one.calls.values()] for one in pool.samplers]
 
 
 def finish(sampler: SamplerHandle, pool: SamplerPool, error: Exception | None = None) -> None:
-    """Its latest group comes back."""
+    """Complete the sampler's latest call, optionally with an error."""
     work, answer = list(sampler.calls.values())[-1], sampler.actor.answers[-1]
     if error is None:
         answer.set_result(pickle.dumps(receipt(work.group_id, 3, work.num_completions)))
@@ -83,7 +83,7 @@ def finish(sampler: SamplerHandle, pool: SamplerPool, error: Exception | None = 
 
 
 def lose(pool: SamplerPool, sampler: SamplerHandle) -> None:
-    """Its place is taken at once."""
+    """Fail a sampler and replace it immediately."""
     pool.roster._lost_at.append(module.time.monotonic())
     pool._give_back(sampler, True)
 
@@ -127,14 +127,14 @@ def test_a_refused_group_goes_to_another_sampler_and_holds_up_no_other() -> None
     pool.samplers[1].enter(SamplerState.STARTING)
     finish(pool.samplers[0], pool, RolloutError("no"))
     pool.submit(make_request(1))
-    assert running(pool) == [[1], []], "the other one will come"
+    assert running(pool) == [[1], []], "the group waits for the starting sampler"
     pool.samplers[1].is_stranded = True
     pool._dispatch()
-    assert running(pool) == [[1, 0], []], "nobody waits for one that finds no room"
+    assert running(pool) == [[1, 0], []], "an unschedulable sampler is not awaited"
     finish(pool.samplers[0], pool, RolloutError("no"))
     [given_up] = pool.pump(0.0)
     assert given_up.request.key.group_id == 0 and given_up.receipt is None
-    assert "group 0 is quarantined" in told.take()[0]
+    assert "Group 0 is dropped (quarantined)" in told.take()[0]
 
 
 def test_a_group_that_two_samplers_died_of_runs_alone_and_two_more_convict_it() -> None:
@@ -151,14 +151,14 @@ def test_a_group_that_two_samplers_died_of_runs_alone_and_two_more_convict_it() 
     lose(pool, sampler)
     [given_up] = pool.pump(0.0)
     assert (given_up.request.key.group_id, given_up.receipt) == (0, None)
-    assert running(pool) == [[1]], "whose turn it is"
+    assert running(pool) == [[1]], "the next group in the queue runs"
     finish(sampler, pool)
     pool.submit(make_request(2), make_request(3))
     assert running(pool) == [[2, 3]]
 
 
 def test_a_sampler_that_stands_still_since_before_its_work_came_is_lost(monkeypatch) -> None:
-    """The probe that it was sent while it idled is never answered."""
+    """The sampler never answers a health check that was sent while it was idle."""
     clock, told = [0.0], Told()
     monkeypatch.setattr("time.monotonic", lambda: clock[0])
     monkeypatch.setattr("quorum.rollout.roster.end", lambda actor, info: None)
@@ -233,7 +233,7 @@ def test_a_straggler_is_told_of_once_and_again_after_it_was_fast() -> None:
 
     for slot in range(3):
         draw(slot, 10.0 if slot == 1 else 1.0, 2)
-    assert stragglers(samplers) == [], "two groups say little"
+    assert stragglers(samplers) == [], "two groups are too few to judge"
     for slot in range(3):
         draw(slot, 10.0 if slot == 1 else 1.0, 1)
     [(slow, ratio)] = stragglers(samplers)

@@ -1,4 +1,4 @@
-"""Drafts from earlier answers: what they guess, and when they stop."""
+"""Tests the draft tokens that speculative decoding takes from earlier completions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_gro
 
 @pytest.fixture
 def drafts() -> Any:
-    """Imports vLLM."""
+    """Return the `cpu_drafts` module, which imports vLLM."""
     from quorum.rollout.engines import cpu_drafts
 
     return cpu_drafts
@@ -26,7 +26,7 @@ def test_an_answer_that_all_gave_is_guessed_to_its_end(drafts: Any) -> None:
     earlier = drafts.EarlierAnswers([tokens(5, 6, 7, 8)] * 4)
     assert earlier.after(tokens(), 12) == [5, 6, 7, 8]
     assert earlier.after(tokens(5), 12) == [6, 7, 8]
-    assert earlier.after(tokens(5), 12, ends={8}) == [6, 7], "nothing is gained where the last token is known"
+    assert earlier.after(tokens(5), 12, ends={8}) == [6, 7], "stop tokens are not drafted"
     assert earlier.after(tokens(5, 6), 1) == [7]
     assert earlier.after(tokens(5, 6, 7, 8), 12) == earlier.after(tokens(9), 12) == []
 

@@ -1,4 +1,4 @@
-"""Completions that only vote end once their voter says that the vote is decided."""
+"""Tests that vote-only completions stop early once the voting worker reports that the vote is decided."""
 
 import asyncio
 from collections.abc import Callable
@@ -19,7 +19,7 @@ REQUEST = make_request(k=NUM_COMPLETIONS, tokens=500, seed=1 << 20, vote_only=VO
 
 
 class Voter:
-    """Stands in for the handle of a voting replica: `decided.remote(...)` returns something to await."""
+    """A fake voting worker handle whose `decided.remote(...)` returns an awaitable."""
 
     def __init__(self, answer: Callable[[list[Any]], bool], seconds: float = 0.0) -> None:
         self.calls: list[tuple[list[Any], int, str | None]] = []
@@ -42,7 +42,7 @@ class Voter:
 
 
 def draw(*voters: Any) -> list[RolloutGroup]:
-    """The group as it is without a voter, and with each of these."""
+    """Generate the same group without a voting worker, and then with each of the given ones."""
 
     async def run() -> list[RolloutGroup]:
         sampler = Sampler(fake_sampler("s", max_thinking_tokens=400, seconds_per_token=0.001))
@@ -94,4 +94,4 @@ def test_a_voter_that_does_not_answer_stops_nothing_and_is_complained_of_once(
     assert [len(voter.calls) for voter in voters] == [1, 1]
     assert all(group.content_hash() == calm.content_hash() for group in groups)
     [record] = caplog.records
-    assert f"the voter did not say whether the vote is decided ({why}" in record.message
+    assert f"could not ask the voting worker whether the vote is decided ({why}" in record.message

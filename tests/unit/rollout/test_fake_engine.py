@@ -55,13 +55,13 @@ def test_a_stopped_completion_frees_its_slot() -> None:
 
     group, seconds = virtual_time.run(run)
     assert {completion.finish_reason for completion in group.completions} == {"abort"}
-    assert seconds == pytest.approx(0.05 + 2 * 0.2), "and not 4 * 0.2"
+    assert seconds == pytest.approx(0.05 + 2 * 0.2), "without the freed slots it would take 4 * 0.2 s"
 
 
 def test_faults_befall_the_first_attempts_alone_when_told_so() -> None:
     one = engine(fail_groups=(1,), faulty_attempts=2)
     for attempt in range(2):
-        with pytest.raises(RolloutError, match="told to fail"):
+        with pytest.raises(RolloutError, match="rejected as set in fail_groups"):
             asyncio.run(one.generate(make_request(attempt=attempt), 0))
     group, _ = asyncio.run(one.generate(make_request(attempt=2), 0))
     assert group.attempts == 3

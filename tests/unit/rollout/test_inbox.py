@@ -1,4 +1,4 @@
-"""Answers of calls, in the thread that asks for them."""
+"""Tests that the inbox delivers the results of Ray calls to the polling thread."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from quorum.rollout.inbox import Inbox
 
 @pytest.mark.parametrize(("number", "at_once"), [(300, ["first", "second"]), (3, ["first"])])
 def test_answers_are_handled_together_where_many_are_to_come(monkeypatch, number, at_once) -> None:
-    """The second one comes while somebody sleeps."""
+    """The second reply arrives during the inbox's short sleep."""
     inbox, handled, futures = Inbox(), [], [Future() for _ in range(number)]
     monkeypatch.setattr(module.time, "sleep", lambda seconds: futures[1].set_result("second"))
     for future in futures:

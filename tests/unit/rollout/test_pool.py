@@ -1,4 +1,4 @@
-"""The pool over real Ray actors with the fake engine."""
+"""Tests the sampler pool with real Ray actors and the fake engine."""
 
 import asyncio
 import os
@@ -63,7 +63,7 @@ def start(
 
 @contextmanager
 def started(*engine_options: dict[str, Any], **settings: Any) -> Iterator[Any]:
-    """A pool that is stopped in the end, whatever happens."""
+    """Yield a started pool and always stop it afterwards."""
     pool = start(*engine_options, **settings)
     try:
         yield pool
@@ -80,7 +80,7 @@ def drain(pool: SamplerPool, seconds: float = 60) -> list[FinishedGroup]:
 
 
 def drawn_alone(*requests: GroupRequest) -> dict[int, str]:
-    """Group id -> content hash, of an engine that has nothing else to do."""
+    """Generate the groups on an otherwise idle engine and return their content hashes by group ID."""
 
     async def draw() -> dict[int, str]:
         engine = FakeEngine(fake_sampler(), FakeOptions())
@@ -110,7 +110,7 @@ def test_a_sampler_that_makes_no_token_is_named_with_its_groups_which_go_elsewhe
         began = time.monotonic()
         done, told = drain(pool, 30), TOLD.take()
         assert {one.request.key.group_id for one in done if one.receipt} == {5, 6}
-        assert time.monotonic() - began < 50, "and not the 60 s of the others"
+        assert time.monotonic() - began < 50, "the general 60 s timeout must not apply"
         assert any("produced no token for 2 s" in line and "responds, so the engine hangs" in line for line in told)
         assert pool.roster.num_lost == 1 and pool.samplers == [free]
 
@@ -163,12 +163,18 @@ def test_groups_that_kill_samplers_or_are_refused_are_given_up_and_the_others_ar
         pool.submit(make_request(3), make_request(4))
         done = drain(pool)
         [told] = TOLD.take()
-        assert told.startswith("group 3 is quarantined: ") and "group 3 is told to fail" in told
+        assert (
+            told.startswith("Group 3 is dropped (quarantined): ")
+            and "group 3 was rejected as set in fail_groups" in told
+        )
         pool.submit(*map(make_request, range(8, 12)))
         done += drain(pool, 90)
         assert {one.request.key.group_id for one in done if one.receipt} == {4, 8, 10, 11}
         assert {one.request.key.group_id for one in done if not one.receipt} == {3, 9}
-        assert any("group 9 is quarantined: 4 samplers were lost with it, 2 of them" in line for line in TOLD.take())
+        assert any(
+            "9 is dropped (quarantined): 4 samplers failed while generating it, and 2 of them" in line
+            for line in TOLD.take()
+        )
 
 
 def test_too_few_samplers_end_the_pool_by_name(ray_cluster: Any) -> None:
@@ -201,9 +207,9 @@ def test_a_replacement_without_a_place_waits_while_others_work(ray_cluster: Any)
             pool.pump(0.2)
             told += [line for line in TOLD.take() if "It keeps waiting for a node" in line]
         assert len(told) == 4 and "s0.1 could not be placed" in told[0]
-        assert pool.roster.num_wanted == 2, "three such waits are no three failed starts"
+        assert pool.roster.num_wanted == 2, "waiting for resources is not a failed start"
         assert (pool.roster.num_starting, pool.roster.num_stranded) == (0, 1)
-        pool.finish_starting()  # waits for nobody who may never come
+        pool.finish_starting()  # This must not wait for an unschedulable sampler.
 
 
 def test_a_split_group_is_drawn_by_all_and_equals_the_whole_one(ray_cluster: Any) -> None:
@@ -220,7 +226,7 @@ def test_a_split_group_is_drawn_by_all_and_equals_the_whole_one(ray_cluster: Any
 
 
 def watchdogs_of(pid: int) -> list[int]:
-    """Their command lines end with whom they watch."""
+    """Return the watchdogs of a process. Their command lines end with the IDs that they watch."""
     words = {str(pid), os.path.abspath(watchdog.__file__)}
     found = [one.pid for one in psutil.process_iter(["cmdline"]) if words <= set(one.info["cmdline"] or ())]
     return [one for one in found if watchdog.started_at(one) is not None]
@@ -267,6 +273,6 @@ def test_a_slow_start_and_one_that_cannot_be_placed_are_told_apart(ray_cluster: 
             start_seconds=8,
             actor_options=[{"num_cpus": 1}, {"num_cpus": 64, "num_gpus": 2}],
         )
-    assert time.monotonic() - began < 100, "and not the 300 s that its start would take"
+    assert time.monotonic() - began < 100, "the pool must not wait for the 300 s startup"
     assert "sampler s0: its engine was not ready within 8 s" in str(caught.value)
     assert "sampler s1 could not be placed within 8 s: it needs {'num_cpus': 64" in str(caught.value)

@@ -32,7 +32,7 @@ async def receipt_of(sampler: Sampler, asked: GroupRequest) -> Receipt:
 
 
 def on_sampler(**settings: Any) -> Callable[[Callable[[Sampler], Coroutine[Any, Any, None]]], Callable[[], None]]:
-    """Gives a test a sampler that has started and can be sent weights, and stops it in the end."""
+    """Decorate an async test to run with a started sampler that can receive weights."""
 
     def made(test: Callable[[Sampler], Coroutine[Any, Any, None]]) -> Callable[[], None]:
         async def whole() -> None:
@@ -105,7 +105,7 @@ def test_a_start_that_fails_says_why_and_a_refused_group_is_named() -> None:
         with pytest.raises(ResourceError, match="no memory left"):
             await Sampler(fake_sampler(fail_start="no memory left")).start()
         sampler = Sampler(fake_sampler(fail_groups=(7,)))
-        with pytest.raises(ResourceError, match="s0 is not started"):
+        with pytest.raises(ResourceError, match="s0 has not been started"):
             await sampler.generate(make_request())
         await sampler.start()
         with pytest.raises(RolloutError, match="group 7"):

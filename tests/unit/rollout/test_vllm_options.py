@@ -93,7 +93,7 @@ def test_options_replace_the_devices_defaults_but_not_what_quorum_owns() -> None
 
 def test_an_option_that_quorum_sets_names_the_setting() -> None:
     assert validate_engine_options({"max_model_len": 5}) == [
-        "rollout.engine.options.max_model_len is set by rollout.max_model_len; leave it out"
+        "rollout.engine.options.max_model_len is set by rollout.max_model_len. Remove this option."
     ]
 
 
@@ -104,7 +104,7 @@ def test_what_a_cpu_cannot_do_is_refused_before_the_start() -> None:
     problems = validate_engine_options(
         {"enable_chunked_prefill": True, "max_num_batched_tokens": 64}, device="cpu", max_model_len=100
     )
-    assert any("kills vLLM's CPU engine" in problem for problem in problems)
+    assert any("vLLM's CPU engine crashes" in problem for problem in problems)
     assert any("64 is below the context of 100" in problem for problem in problems)
     assert validate_engine_options({}, device="cpu", max_model_len=100) == []
 
@@ -114,7 +114,7 @@ def test_what_a_cpu_cannot_do_is_refused_before_the_start() -> None:
 @pytest.mark.timeout(200)
 def test_names_and_types_are_checked_against_the_installed_vllm() -> None:
     assert validate_engine_options({"block_size": 32, "gpu_memory_utilization": 1, "enforce_eager": True}) == []
-    assert "did you mean 'block_size'?" in validate_engine_options({"blocksize": 32})[0]
+    assert "Did you mean 'block_size'?" in validate_engine_options({"blocksize": 32})[0]
     [problem] = validate_engine_options({"max_num_seqs": "many"})
     assert problem.startswith("rollout.engine.options.max_num_seqs is 'many' (str)")
     assert len(validate_engine_options({"enforce_eager": "yes", "max_num_seqs": 1.5})) == 2
@@ -140,5 +140,5 @@ def test_the_drivers_batch_invariant_mode_reaches_engines_of_a_cluster_that_has_
 def test_vllms_own_speculation_is_refused_on_a_cpu_alone() -> None:
     options = {"speculative_config": {"method": "ngram", "num_speculative_tokens": 3}}
     [problem] = validate_engine_options(options, device="cpu")
-    assert "'ngram'" in problem and "rollout.speculate does not" in problem
+    assert "'ngram'" in problem and "use rollout.speculate instead" in problem
     assert validate_engine_options(options, device="cuda") == []

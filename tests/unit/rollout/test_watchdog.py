@@ -72,7 +72,7 @@ def test_what_killed_processes_left_in_shared_memory_and_in_their_folder_is_remo
         assert len(left) == 3 and all(path.exists() for path in left), left
         time.sleep(4 * watchdog.POLL_SECONDS)
         for pid in watchdog.marked(mark):
-            os.kill(pid, signal.SIGKILL)  # the resource tracker too, as Ray does
+            os.kill(pid, signal.SIGKILL)  # Like Ray, also kill the resource tracker.
         actor.kill()
         actor.wait(timeout=30)
     deadline = time.monotonic() + 30
@@ -104,7 +104,7 @@ def test_a_dismissed_watchdog_removes_what_a_process_held_that_was_killed_and_le
         name = f"sem.{holder.stdout.readline().strip().lstrip('/')}"
         assert (Path(watchdog.SHARED_MEMORY) / name).exists()
         time.sleep(4 * watchdog.POLL_SECONDS)
-        for tracker in set(watchdog.marked(mark)) - {holder.pid}:  # it would remove the semaphore itself
+        for tracker in set(watchdog.marked(mark)) - {holder.pid}:  # The tracker would remove the semaphore.
             watchdog.stop(tracker)
         watchdog.end_marked(mark)
         assert holder.wait(timeout=30) == -signal.SIGKILL

@@ -1,4 +1,4 @@
-"""When the learner is started again, with what, and when no more: the decisions, without starting anything."""
+"""Tests the decisions about learner restarts and rollbacks, without starting any process."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ OUT = LearnerOutOfMemory("learner rank 0 ran out of memory in the update of step
 
 
 class Stack:
-    """Remembers how its learner was restarted; the first `failures` times it does not come up."""
+    """Records the learner restarts. The first `failures` restarts fail."""
 
     def __init__(self, failures: int = 0) -> None:
         self.restarts: list[tuple[int, str]] = []
@@ -72,7 +72,7 @@ def test_a_dead_rank_begins_an_incarnation_with_names_of_its_own(tmp_path: Path)
     assert (info.incarnation, info.namespace) == (1, first.namespace), "samplers keep their names"
     assert stack.restarts == [(2048, info.rank_namespace)]
     assert info.rank_namespace != first.rank_namespace
-    assert "(pid 12) died during the update of step 3: killed; the learner starts again (1 of" in said.getvalue()
+    assert "(pid 12) died during the update of step 3: killed. Restarting the learner (restart 1 of" in said.getvalue()
 
 
 def test_ranks_that_die_while_they_start_count_too(tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ def test_restarts_from_another_checkpoint_are_not_counted_together(tmp_path: Pat
     for step in (2, 4):
         checkpoint(tmp_path / "run", step)
         attempts.restart(DIED)
-    assert said.getvalue().count("starts again (1 of at most 1 times)") == 2
+    assert said.getvalue().count("(restart 1 of at most 1)") == 2
     with pytest.raises(RankFailure):
         attempts.restart(DIED)
 
@@ -116,7 +116,7 @@ def test_out_of_memory_starts_again_with_half_the_budget_once(tmp_path: Path) ->
     assert "halved from 2048 to 1024" in said.getvalue()
     with pytest.raises(LearnerOutOfMemory) as caught:
         attempts.restart(LearnerOutOfMemory("again"))
-    assert re.search("halved before, to 1024.*gradient_checkpointing", caught.value.__notes__[-1])
+    assert re.search("already halved, to 1024.*gradient_checkpointing", caught.value.__notes__[-1])
     assert len(stack.restarts) == 2
 
 

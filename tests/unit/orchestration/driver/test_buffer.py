@@ -1,4 +1,4 @@
-"""Which groups start and which a step takes; groups that another run drew."""
+"""Tests the buffer, the prompt scheduler and training on another run's stored groups."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_the_slowest_are_carried_over_and_then_waited_for() -> None:
     assert buffer.first_unended == 0 and buffer.ended_beyond == (1, 2)
     admit(buffer, 2, step=1)
     finish(buffer, 3, 4)
-    assert buffer.pending_groups(2, 1) == [train_key(0, 0)]  # after this step its tokens would be two versions old
+    assert buffer.pending_groups(2, 1) == [train_key(0, 0)]  # It would be two versions old in the next step.
     finish(buffer, 0)
     assert ids(buffer.take(2, 1)) == [0, 3]
 
@@ -76,7 +76,7 @@ def test_a_resume_goes_on_without_the_groups_that_ended_ahead() -> None:
     assert ids(admit(buffer, 4)) == [4, 6, 8, 9]
     assert buffer.ended_beyond == (5, 7)
     done = Buffer(3, 1, 2, next_group_id=5, ended_ahead=frozenset({5, 7}))
-    assert done.first_unended == 6 and done.ended_beyond == (7,), "a longer run begins with one that is not ended"
+    assert done.first_unended == 6 and done.ended_beyond == (7,), "an extended run starts at an unused group"
 
 
 @given(
@@ -116,7 +116,7 @@ def test_no_token_is_older_than_the_bound_and_every_id_ends_once(
 
 
 class Rollout:
-    """Stands for the phase: groups finish as they are owed, or are given up."""
+    """A fake rollout manager that finishes or drops each group as soon as a step waits for it."""
 
     def __init__(self) -> None:
         self.submitted: list[tuple[GroupRequest, int]] = []
@@ -142,7 +142,7 @@ class Rollout:
         self.groups.finish(key, is_quarantined=is_lost)
 
     def prepare_votes(self, groups: Any) -> None:
-        """Nobody votes."""
+        """Do nothing, because these tests have no voting workers."""
 
     def _receipt(self, key: GroupKey) -> Receipt:
         made = make_completion(0, [3, 1], version=self.versions.get(key.group_id, 0))
@@ -174,7 +174,7 @@ def test_as_many_steps_are_drawn_ahead_as_the_bound_allows(bound: int) -> None:
     ahead = list(range(2 * (bound + 1)))
     assert group_ids(rollout) == ahead and [slot.key.group_id for slot in slots] == [0, 1]
     assert {request.allows_newer for request, _ in rollout.submitted} == {bound > 0}
-    assert {step for _, step in rollout.submitted} == {bound}, "the log is told the last step that may take them"
+    assert {step for _, step in rollout.submitted} == {bound}, "groups are logged under their last possible step"
     scheduler.admit(0)
     assert group_ids(rollout) == ahead
     scheduler.buffer.release([slot.key for slot in slots])
@@ -231,7 +231,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def run(tmp_path: Path, model: Path) -> Path:
-    """Two closed steps of two groups each; ids go 5, 6, 7, 9 as in a part of a longer run."""
+    """Write a run with two steps of two groups each. The IDs 5, 6, 7 and 9 imitate part of a longer run."""
     log = GroupLogWriter(str(tmp_path), incarnation=0)
     for step, ids in enumerate([(5, 6), (7, 9)]):
         groups = [
@@ -253,7 +253,7 @@ def find(model: Path, run: Path, *overrides: str) -> GroupSource:
 
 
 def actor(made: StoredGroupReader) -> Any:
-    """Its handle, as Ray gives one: a method that the object lacks, the handle lacks too."""
+    """Wrap the reader in a fake Ray actor handle that exposes its `fetch` method."""
     return SimpleNamespace(fetch=SimpleNamespace(options=lambda num_returns: SimpleNamespace(remote=made.fetch)))
 
 
@@ -283,9 +283,9 @@ def test_a_source_that_grew_is_still_the_same_and_another_is_not(model: Path, ru
 @pytest.mark.parametrize(
     ("overrides", "error", "words"),
     [
-        (["run.num_steps=3"], ConfigError, r"4 groups: 2 steps of rollout.prompts_per_step=2, fewer than .*=3"),
-        (["rollout.temperature=0.5"], ConfigError, "drawn with rollout.temperature 1, and here it is 0.5"),
-        (["data.groups=nowhere"], DataError, "data.groups=nowhere: no run is there"),
+        (["run.num_steps=3"], ConfigError, r"4 groups, enough for 2 steps at rollout.prompts_per_step=2, but .*=3"),
+        (["rollout.temperature=0.5"], ConfigError, "generated with rollout.temperature=1, but this run uses 0.5"),
+        (["data.groups=nowhere"], DataError, "data.groups=nowhere is not a run"),
     ],
 )
 def test_what_does_not_fit_is_refused_before_anything_starts(
@@ -306,10 +306,14 @@ def test_another_tokenizers_groups_are_refused(model: Path, run: Path) -> None:
     [
         ("train_only", [], "set data.groups to the run that holds them"),
         ("train", ["data.groups=RUN"], "is used only with run.mode=train_only"),
-        ("train_only", ["data.groups=RUN", "voting.labels=teacher"], "has no samplers to ask"),
-        ("train_only", ["data.groups=RUN", "voting.labels=cross_view"], "has no samplers to ask"),
-        ("rollout_only", ["voting.labels=ema_teacher"], "has no learner to keep"),
-        ("rollout_only", ["voting.rule={name: majority, options: {weight: self_certainty}}"], "the learner makes"),
+        ("train_only", ["data.groups=RUN", "voting.labels=teacher"], "train_only has no samplers"),
+        ("train_only", ["data.groups=RUN", "voting.labels=cross_view"], "train_only has no samplers"),
+        ("rollout_only", ["voting.labels=ema_teacher"], "has no learner to maintain"),
+        (
+            "rollout_only",
+            ["voting.rule={name: majority, options: {weight: self_certainty}}"],
+            "needs scores from the learner",
+        ),
     ],
 )
 def test_what_a_mode_cannot_do_is_refused(model: Path, run: Path, mode: str, words: list[str], said: str) -> None:

@@ -1,4 +1,4 @@
-"""What is said before a run begins or goes on."""
+"""Tests the notes and errors that are shown before a run starts or resumes."""
 
 from __future__ import annotations
 
@@ -44,20 +44,20 @@ def prompts(*texts: str, dropped: int = 0) -> PromptSet:
 def test_prompts_of_both_kinds_and_long_ones_are_told_of() -> None:
     assert prompt_notes(prompts("a", "b"), prompts("c")) == prompt_notes(prompts("a"), None) == []
     long, shared = prompt_notes(prompts("a", "b", dropped=1200), prompts("b", "c", "a"))
-    assert long == "1,200 training prompts are longer than data.max_prompt_tokens and left out"
-    assert shared.startswith("2 of 3 evaluation prompts are trained on too")
+    assert long == "1,200 training prompts are longer than data.max_prompt_tokens and are skipped."
+    assert shared.startswith("2 of 3 evaluation prompts are also training prompts")
 
 
 def test_a_rate_that_is_a_slip_and_steps_larger_than_the_data_are_told_of() -> None:
     assert setting_notes(load_config("demo"), 6000) == []
     odd = load_config("demo", overrides=["learner.learning_rate=1", "rollout.prompts_per_step=1000"])
     rate, step = setting_notes(odd, 600)
-    assert "learner.learning_rate 1 destroys" in rate and "a step takes 1,000 prompts and there are 600" in step
+    assert "learner.learning_rate 1 will destroy" in rate and "takes 1,000 prompts, but the data has only 600" in step
     assert setting_notes(odd, 0) == []
     [glued] = setting_notes(load_config("demo", ["data.prompt_suffix=Think first."]), 600)
-    assert "without a blank" in glued
+    assert "does not begin with a space" in glued
     [updates] = setting_notes(load_config("demo", ["rollout.prompts_per_step=4", "learner.updates_per_step=8"]), 600)
-    assert "4 updates at most, not 8" in updates
+    assert "8 updates per epoch, but 4 prompts allow at most 4" in updates
 
 
 def test_an_answer_column_that_is_not_there_is_told_of_with_the_nearest(tmp_path) -> None:
@@ -74,19 +74,19 @@ def test_evaluation_data_without_answers_is_told_of_and_prompts_to_train_on_are_
     sources = [DataSource(path=str(path))]
     assert answer_notes(sources) == []
     [note] = answer_notes([], sources)
-    assert "no reference answers found" in note and "columns.answer" in note and "label" in note
+    assert "no ground-truth answers were found" in note and "columns.answer" in note and "label" in note
     path.write_text('{"prompt": "1+1", "Answer": "2"}\n')
     assert answer_notes([], sources) == []
     prepared = DataSource(path=str(Path(__file__).parents[4] / "data/demo/counting/test.parquet"))
-    assert answer_notes([], [prepared]) == []  # they are in a file beside it
+    assert answer_notes([], [prepared]) == []  # Prepared data keeps its answers in a separate file.
 
 
 ASKED = 'How many? Output the final answer after "####".'
 BOX = " Put the final answer within \\boxed{}."
 
 
-def told(folder: Path, *prompts: str, overrides: tuple[str, ...] = ()) -> tuple[str, str]:
-    """(the line beside the first prompt, all notes)"""
+def plan_and_notes(folder: Path, *prompts: str, overrides: tuple[str, ...] = ()) -> tuple[str, str]:
+    """Run the pre-run checks on the prompts. Return the plan's answer format line and all notes."""
     sources = [
         {"path": str(write_jsonl(folder / f"{index}.jsonl", [{"prompt": prompt}]))}
         for index, prompt in enumerate(prompts)
@@ -94,33 +94,33 @@ def told(folder: Path, *prompts: str, overrides: tuple[str, ...] = ()) -> tuple[
     words = [f"data.train={json.dumps(sources)}", "data.max_prompt_tokens=200", f"run.dir={folder / 'run'}"]
     config = load_run_config("counting", [*words, "evaluation.data=[]", *overrides])
     checked = preflight(config, new_run=False)
-    [line] = [line for line in plan_lines(config, checked) if line.startswith("it asks for")]
+    [line] = [line for line in plan_lines(config, checked) if line.startswith("answer format")]
     return line, "\n".join(checked.notes)
 
 
 def test_a_form_that_the_vote_does_not_read_is_told_of_with_the_setting(tmp_path: Path) -> None:
-    line, notes = told(tmp_path, ASKED)
+    line, notes = plan_and_notes(tmp_path, ASKED)
     assert "####" in line and "does not read it" in line
-    assert "voting.extractor=boxed does not read" in notes and "set voting.extractor=auto" in notes
+    assert "voting.extractor=boxed cannot extract" in notes and "Set voting.extractor=auto" in notes
 
 
 def test_each_source_has_its_own_reader(tmp_path: Path) -> None:
     own = "data.train.1.extractor=answer_tags"
-    line, notes = told(tmp_path, "How many?", ASKED, overrides=("voting.extractor=auto", own))
+    line, notes = plan_and_notes(tmp_path, "How many?", ASKED, overrides=("voting.extractor=auto", own))
     assert "no particular answer format, and voting.extractor reads any format" in line
-    assert "set data.train.1.extractor=auto" in notes
+    assert "Set data.train.1.extractor=auto" in notes
 
 
 def test_runs_that_began_earlier_append_the_whole_suffix(tmp_path: Path) -> None:
     overrides = ("voting.extractor=auto", f"data.prompt_suffix={BOX}")
-    assert "asks for      ####, and" in told(tmp_path, ASKED, overrides=overrides)[0]
+    assert "asks for      ####, and" in plan_and_notes(tmp_path, ASKED, overrides=overrides)[0]
     (tmp_path / "run").mkdir()
     (tmp_path / "run/run.json").write_text('{"readers": 3}')
-    assert "asks for      \\boxed{} and ####, and" in told(tmp_path, ASKED, overrides=overrides)[0]
+    assert "asks for      \\boxed{} and ####, and" in plan_and_notes(tmp_path, ASKED, overrides=overrides)[0]
 
 
 PARAMETERS = 7_615_616_512
-"""Of Qwen2.5-7B."""
+"""The number of parameters of Qwen2.5-7B."""
 SIZES = {
     "model_type": "qwen2",
     "architectures": ["Qwen2ForCausalLM"],
@@ -136,7 +136,7 @@ SIZES = {
 
 @pytest.fixture
 def model(tmp_path: Path) -> Path:
-    """A directory with the files of a model whose weights take no room on the disk."""
+    """Create a model directory whose weights use no disk space."""
     directory, num_bytes = shutil.copytree("data/demo/base", tmp_path / "model"), 2 * PARAMETERS
     (directory / "config.json").write_text(json.dumps(SIZES))
     entry = {"dtype": "BF16", "shape": [PARAMETERS], "data_offsets": [0, num_bytes]}
@@ -149,7 +149,7 @@ def model(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def dry_run(tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch):
-    """Of the preset srt on so many H200, on a machine with a large disk and much memory."""
+    """Return a function that dry-runs the preset srt on simulated H200 GPUs, with ample disk and memory."""
     torch = pytest.importorskip("torch")
     usage = namedtuple("usage", "total used free")
     monkeypatch.setattr("shutil.disk_usage", lambda _: usage(4e12, 0, 4e12))
@@ -197,7 +197,9 @@ def test_a_run_that_failed_after_its_last_step_only_writes_its_model(tmp_path: P
     save(checkpoints(run.path), 4)
     run.set_state("failed")
     run.close()
-    assert resume_notes(run.path, config, checked) == ["all 4 steps are done: only model/ and the report are written"]
+    assert resume_notes(run.path, config, checked) == [
+        "All 4 steps are complete. Only model/ and the report remain to be written."
+    ]
 
 
 def test_a_run_that_was_moved_goes_on_where_it_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -208,7 +210,7 @@ def test_a_run_that_was_moved_goes_on_where_it_is(tmp_path: Path, monkeypatch: p
     monkeypatch.setenv("HOME", str(tmp_path))
     for itself in (tmp_path / "moved", "~/moved", f"'{tmp_path / 'moved'}'"):
         assert config_of_run(None, [f"run.dir={itself}"], tmp_path / "moved")[1] == path
-    with pytest.raises(ConfigError, match="goes on in its own directory"):
+    with pytest.raises(ConfigError, match="continues in its own directory"):
         config_of_run(None, [f"run.dir={tmp_path / 'other'}"], tmp_path / "moved")
 
 

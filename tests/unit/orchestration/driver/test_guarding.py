@@ -1,4 +1,4 @@
-"""The guard in a run, without a run: what is recorded, done, repeated after a crash, and gone back to."""
+"""Tests the guard's actions on synthetic metrics, including their records, resumes and rollback targets."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def make(path: Path, guard: GuardSection, branch: int = 0, step: int = 0) -> tup
 
 
 def drive(guarding: Guarding, path: Path, health: dict[int, float], first: int = 0, branch: int = 0) -> None:
-    """Steps as the loop makes them: an evaluation before each step, then the step's own row."""
+    """Feed the guard as the training loop does: an evaluation row before each step, then the step's row."""
     for step in sorted(one for one in health if one >= first):
         row = {"eval/agreement_mean": 0.5, "eval/health": health[step]}
         write(path, step, branch, {**row, "guard/score": guarding.see(step, row)})
@@ -59,7 +59,7 @@ def test_without_actions_it_speaks_and_records(tmp_path: Path) -> None:
     drive(guarding, tmp_path, FALLING)
     warning, alarm = said
     assert "warning after 3 steps" in warning and "alarm after 4 steps" in alarm
-    assert "70.0%, compared with its best of 90.0% at step 2" in alarm and "nothing is done" in alarm
+    assert "70.0%, compared with its best of 90.0% at step 2" in alarm and "Actions: none" in alarm
     assert [row.kind for row in GuardRecord(tmp_path).rows] == ["warning", "alarm"]
 
 
@@ -85,7 +85,7 @@ def test_a_finished_run_that_goes_on_for_more_steps_knows_its_last_evaluation(tm
     longer, said = make(tmp_path, guard, step=4)
     longer.recall(4)
     longer.act(4)
-    assert longer.factors(4).learning_rate == 0.5 and "is undone" not in "".join(said)
+    assert longer.factors(4).learning_rate == 0.5 and "are undone" not in "".join(said)
 
 
 def test_a_step_that_is_made_again_without_an_alarm_takes_back_what_it_turned_down(tmp_path: Path) -> None:
@@ -96,8 +96,8 @@ def test_a_step_that_is_made_again_without_an_alarm_takes_back_what_it_turned_do
     well = {2: 0.9, 3: 0.91, 4: 0.92, 5: 0.6}
     second, said = make(tmp_path, guard, step=2)
     drive(second, tmp_path, well, first=2)
-    assert said[0].startswith("guard: what it did after 4 steps is undone")
-    assert [second.factors(step).learning_rate for step in (4, 5)] == [1.0, 0.5], "once, where the alarm came this time"
+    assert said[0].startswith("guard: the actions taken after 4 steps are undone")
+    assert [second.factors(step).learning_rate for step in (4, 5)] == [1.0, 0.5], "lowered once, at the new alarm"
     third, _ = make(tmp_path, guard, step=2)
     drive(third, tmp_path, FALLING, first=2)
     assert [third.factors(step).learning_rate for step in (4, 5)] == [0.5, 0.5]
@@ -135,7 +135,7 @@ def test_a_rollback_goes_to_the_healthiest_checkpoint_and_is_recorded_first(tmp_
     assert found is not None and found[1].step == 2 and checkpoint_steps(tmp_path) == [1, 2]
     again, said = make(tmp_path, section(on_alarm=["lower_lr", "rollback"]), branch=1, step=2)
     drive(again, tmp_path, {2: 0.9, 3: 0.91}, first=2, branch=1)
-    assert said == [] and again.factors(3).learning_rate == 0.5, "what led to the branch stays turned down on it"
+    assert said == [] and again.factors(3).learning_rate == 0.5, "the lower rate survives the rollback"
 
 
 def test_without_a_checkpoint_it_goes_back_to_the_base_model(tmp_path: Path) -> None:
@@ -143,7 +143,7 @@ def test_without_a_checkpoint_it_goes_back_to_the_base_model(tmp_path: Path) -> 
     with pytest.raises(RollbackOrdered) as caught:
         drive(guarding, tmp_path, FALLING)
     assert caught.value.step == 0
-    checkpoint(tmp_path, 5)  # saved by an attempt that was killed in the rollback
+    checkpoint(tmp_path, 5)  # An attempt saved this and was killed during the rollback.
     settle_rollback(tmp_path)
     assert latest_checkpoint(tmp_path) is None and checkpoint_steps(tmp_path) == []
 
@@ -212,7 +212,7 @@ def test_without_evaluations_it_goes_back_to_before_the_trouble_began(tmp_path: 
 def test_a_rollback_that_was_cut_short_is_completed_and_the_new_branch_left_alone(tmp_path: Path) -> None:
     for step, branch in [(2, 0), (4, 0), (6, 0), (8, 1)]:
         checkpoint(tmp_path, step, branch)
-    (tmp_path / "checkpoints" / "latest").unlink()  # and killed
+    (tmp_path / "checkpoints" / "latest").unlink()  # The run is killed at this point.
     (tmp_path / "checkpoints" / "step-000004" / "state.json").unlink()
     set_back(tmp_path, 0, branch=1)
     assert [path.name for path in (tmp_path / "checkpoints").iterdir()] == ["step-000008"]

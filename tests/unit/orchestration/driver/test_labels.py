@@ -1,4 +1,4 @@
-"""Labels from elsewhere: what each source brings to a group's tally, and what no source can see."""
+"""Tests the external votes that each label source adds, and that no source reads hidden ground truth."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ NUM_PROMPTS = 24
 
 
 class InProcess:
-    """The voting service's part of a desk, without Ray: tickets that are tallies."""
+    """An in-process voting service that returns finished tallies in place of futures."""
 
     def __init__(self, config: RunConfig) -> None:
         self._phases = Phases(config.voting)
@@ -62,7 +62,7 @@ class InProcess:
 
 
 def write_rows(path: Path, wrong: set[int] = frozenset()) -> Path:  # type: ignore[assignment]
-    """Rows whose reference is their number; those of `wrong` have another."""
+    """Write prompts whose ground truth is their row number, except for the rows in `wrong`."""
     rows = [{"prompt": f"say {i}", "answer": str(i) if i not in wrong else f"not {i}"} for i in range(NUM_PROMPTS)]
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))
     return path
@@ -81,13 +81,13 @@ def config_of(data: Path, labels: str, options: dict[str, Any] | None = None, **
 
 
 def group_of(number: int, role: Role = Role.TRAIN) -> RolloutGroup:
-    """Answers of one prompt: the policy says 7 more often than the truth, others as they come."""
+    """Return a group in which the policy mostly answers 7, or in which a teacher mostly answers correctly."""
     said = [7, number, 7, number + 1] if role is Role.TRAIN else [number, number, 7, number]
     return make_group([[1]] * 4, group_id=number, texts=[rf"\boxed{{{answer}}}" for answer in said], role=role)
 
 
-def there(table: Groups, group: RolloutGroup, prompt: Prompt, **known: Any) -> Group:
-    """A finished group in the driver's table."""
+def add_finished(table: Groups, group: RolloutGroup, prompt: Prompt, **known: Any) -> Group:
+    """Add a finished group to the driver's table and return its record."""
     record = table.add(group.key)
     record.request = replace(make_request(), key=group.key, prompt=prompt)
     record.ref = group
@@ -98,15 +98,15 @@ def there(table: Groups, group: RolloutGroup, prompt: Prompt, **known: Any) -> G
 
 
 def rewards_of(config: RunConfig) -> list[list[float]]:
-    """Rewards of every prompt's group, through dispenser, desk, tally, resolve and reward."""
+    """Run every prompt's group through the whole vote and return the rewards."""
     prompts, table, groups = prompts_of(config), Groups(), [group_of(i) for i in range(NUM_PROMPTS)]
     with closing(InProcess(config)) as voting:
-        desk = VoteScheduler(config, voting, make_dispenser(config, prompts), table)  # type: ignore[arg-type]
+        scheduler = VoteScheduler(config, voting, make_dispenser(config, prompts), table)  # type: ignore[arg-type]
         for i, prompt in enumerate(prompts):
-            desk.add(there(table, groups[i], prompt))
+            scheduler.add(add_finished(table, groups[i], prompt))
             if teacher_of(config) is not None:
-                desk.add(there(table, group_of(i, Role.TEACHER), prompt))
-        desk.close([table[group.key] for group in groups])
+                scheduler.add(add_finished(table, group_of(i, Role.TEACHER), prompt))
+        scheduler.close([table[group.key] for group in groups])
         tallies: list[Any] = [table[group.key].tally_future for group in groups]
         decided = resolve(tallies, config.voting)
         return [voting.rewards(*one) for one in zip(groups, tallies, decided, strict=True)]
@@ -139,20 +139,20 @@ def test_with_every_unrevealed_reference_corrupted_rewards_do_not_change(source:
     if uses_references:
         assert revealed
         write_rows(data, wrong=revealed)
-        assert rewards_of(config) != expected, "what is revealed does decide"
+        assert rewards_of(config) != expected, "revealed labels must affect the rewards"
 
 
 def test_two_views_wait_for_each_other_and_are_each_others_jury(tmp_path: Path) -> None:
     config = config_of(write_rows(tmp_path / "data.jsonl"), "cross_view")
     assert needs_pairs(config)
     table = Groups()
-    desk = VoteScheduler(config, InProcess(config), None, table)  # type: ignore[arg-type]
+    scheduler = VoteScheduler(config, InProcess(config), None, table)  # type: ignore[arg-type]
     made = [make_group([[1]] * 2, group_id=i, texts=[rf"\boxed{{{i}}}"] * 2) for i in (4, 5)]
-    first = there(table, made[0], make_prompt(4))
-    desk.add(first)
+    first = add_finished(table, made[0], make_prompt(4))
+    scheduler.add(first)
     assert not first.has_tally_started
-    second = there(table, made[1], make_prompt(5))
-    desk.add(second)
+    second = add_finished(table, made[1], make_prompt(5))
+    scheduler.add(second)
     assert [group.tally_future.jury for group in (first, second)] == [(1, 1), (1, 1)]
     assert [r.pseudo_label for r in resolve([first.tally_future, second.tally_future], config.voting)] == ["5", "4"]
 
@@ -164,13 +164,13 @@ def test_scores_reach_the_vote_of_their_group_and_weigh_its_answers(tmp_path: Pa
     group, scores = group_of(3), GroupScores(entropies=(0.5,) * 4, self_certainties=(1.0, 5.0, 1.0, 0.5))
     with closing(InProcess(config)) as voting:
         table = Groups()
-        desk = VoteScheduler(config, voting, None, table)  # type: ignore[arg-type]
-        record = there(table, group, make_prompt(3), scores=scores)
-        desk.add(record)
+        scheduler = VoteScheduler(config, voting, None, table)  # type: ignore[arg-type]
+        record = add_finished(table, group, make_prompt(3), scores=scores)
+        scheduler.add(record)
         tally: Any = record.tally_future
         [decided] = resolve([tally], config.voting)
     assert tally.weights == tally.self_certainties == scores.self_certainties
-    assert decided.pseudo_label == "3"  # 5 against 1 + 1 for the more frequent 7
+    assert decided.pseudo_label == "3"  # Its weight is 5, against 1 + 1 for the more frequent answer 7.
     assert decided.agreement == pytest.approx(5 / 7.5)
 
 

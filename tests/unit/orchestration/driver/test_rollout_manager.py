@@ -1,4 +1,4 @@
-"""The rollout phase: what is written, lost, drawn again and remembered."""
+"""Tests how the rollout manager logs groups, handles lost ones and caches drafts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ exceptions = pytest.importorskip("ray.exceptions")
 
 
 def failed_call(cause: Exception) -> Exception:
-    """What a call that raised `cause` ends with."""
+    """Return the error that Ray reports for a remote call that raised `cause`."""
     made: Exception = exceptions.RayTaskError("append", "the traceback", cause).as_instanceof_cause()
     return made
 
@@ -47,7 +47,7 @@ def test_a_full_disk_and_a_dead_writer_are_told_as_what_they_are() -> None:
 
 
 class Pool:
-    """Returns every group at once."""
+    """A fake sampler pool that finishes every group immediately."""
 
     def __init__(self) -> None:
         self.finished: list[FinishedGroup] = []
@@ -74,9 +74,9 @@ KEY = train_key(0, 0)
 
 
 @pytest.fixture
-def make_phase(monkeypatch: pytest.MonkeyPatch) -> Callable[..., RolloutManager]:
-    """Of a phase that was asked for one group, whose log answers each call for a record with one future."""
-    monkeypatch.setattr("ray.get", lambda refs, timeout: refs)  # of recovered groups, which there are none of
+def make_manager(monkeypatch: pytest.MonkeyPatch) -> Callable[..., RolloutManager]:
+    """Return a factory for a manager with one submitted group, whose log write resolves with `written`."""
+    monkeypatch.setattr("ray.get", lambda refs, timeout: refs)  # There are no recovered groups to fetch.
 
     def make(
         pool: Pool | None, written: Future[Any], recovered: Any = None, save_seconds: float = 60.0
@@ -90,43 +90,43 @@ def make_phase(monkeypatch: pytest.MonkeyPatch) -> Callable[..., RolloutManager]
             voting=SimpleNamespace(pump=lambda: None),
         )
         log = DurableLog(SimpleNamespace(append_all=append), 1)
-        phase = RolloutManager(config, stack, log, lambda: None)  # type: ignore[arg-type]
-        phase.submit([phase.request(KEY, make_prompt(), train_sampling(config), 0)], 0, recovered)
-        return phase
+        manager = RolloutManager(config, stack, log, lambda: None)  # type: ignore[arg-type]
+        manager.submit([manager.request(KEY, make_prompt(), train_sampling(config), 0)], 0, recovered)
+        return manager
 
     return make
 
 
-def test_a_group_that_an_earlier_incarnation_gave_up_is_not_drawn_again(make_phase) -> None:
-    phase = make_phase(pool := Pool(), Future(), {KEY: None})
-    assert phase.groups[KEY].is_quarantined and pool.finished == []
+def test_a_group_that_an_earlier_incarnation_gave_up_is_not_drawn_again(make_manager) -> None:
+    manager = make_manager(pool := Pool(), Future(), {KEY: None})
+    assert manager.groups[KEY].is_quarantined and pool.finished == []
 
 
-def test_a_run_that_only_learns_names_what_used_its_groups_up(make_phase) -> None:
-    with pytest.raises(StageError, match="voting.batch.max_rounds draws others"):
-        make_phase(None, Future())
+def test_a_run_that_only_learns_names_what_used_its_groups_up(make_manager) -> None:
+    with pytest.raises(StageError, match="voting.batch.max_rounds replaces filtered groups"):
+        make_manager(None, Future())
 
 
-def test_a_log_that_hangs_ends_the_run_by_its_name(make_phase, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_log_that_hangs_ends_the_run_by_its_name(make_manager, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rollout_manager, "STALL_SECONDS", 0.0)
-    said, phase = Told(), make_phase(Pool(), Future(), save_seconds=0.2)
+    said, manager = Told(), make_manager(Pool(), Future(), save_seconds=0.2)
     with pytest.raises(StorageError, match=r"runs/mine/groups .*deadlines\.save_seconds.*--resume"):
-        phase.wait(lambda: [KEY])
-    assert "owed are train 0; 1 came back and are not in the durable log yet; sampler-0 is idle" in said[0]
+        manager.wait(lambda: [KEY])
+    assert "train 0. Status: 1 generated groups are waiting to be written to the log; sampler-0 is idle" in said[0]
 
 
-def test_a_group_that_is_lost_while_an_attempt_ends_is_left_to_the_next_one(make_phase) -> None:
-    phase = make_phase(pool := Pool(), written := Future())
-    phase.pump(0.0)
+def test_a_group_that_is_lost_while_an_attempt_ends_is_left_to_the_next_one(make_manager) -> None:
+    manager = make_manager(pool := Pool(), written := Future())
+    manager.pump(0.0)
     written.set_exception(exceptions.ObjectLostError("ab" * 28, None, ""))
-    phase.flush_finished_groups()
-    assert pool.finished == [], "the pool was given up: its next user did not ask for this group"
+    manager.flush_finished_groups()
+    assert pool.finished == [], "the group must not be resubmitted to an abandoned pool"
 
 
-def test_groups_that_finish_while_a_run_is_stopped_are_written_too(make_phase) -> None:
-    phase = make_phase(pool := Pool(), Future(), save_seconds=0.1)
-    phase.flush_finished_groups()
-    assert pool.finished == [] and phase.num_on_the_way == 1, "it is on its way to the log"
+def test_groups_that_finish_while_a_run_is_stopped_are_written_too(make_manager) -> None:
+    manager = make_manager(pool := Pool(), Future(), save_seconds=0.1)
+    manager.flush_finished_groups()
+    assert pool.finished == [] and manager.num_on_the_way == 1, "the group is being written to the log"
 
 
 def drawn(number: int, prompt: str, ref: str, role: Role = Role.TRAIN, prompt_tokens: int = 4) -> Group:

@@ -1,4 +1,4 @@
-"""The votes of a step: what ends it, what is remembered, what a rollback switches."""
+"""Tests the errors for unusable steps, the prompt histories and the guard's switch of the label source."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ PLAIN, BOXED = "So he has 7 apples. \x1b[31m", "So it is \\boxed{7}."
 
 
 class Log:
-    """Has the groups themselves as references."""
+    """A fake log whose object references are the groups themselves."""
 
     def values(self, refs: list[Any], what: str) -> list[Any]:
         return refs
@@ -50,7 +50,7 @@ class BrokenLog:
 
 
 def voted(config: RunConfig, texts: Sequence[str], *, num_groups: int = 16, end: str = "stop") -> StepVote:
-    """Groups of 16 completions, which take their texts in turn."""
+    """Return a step's vote on groups of 16 completions, which cycle through `texts`."""
 
     def drawn(group_id: int) -> RolloutGroup:
         own = [texts[(16 * group_id + index) % len(texts)] for index in range(16)]
@@ -210,9 +210,9 @@ def test_the_safe_teacher_is_there_from_the_start_and_after_the_guard_was_turned
 @pytest.mark.parametrize(
     ("word", "said"),
     [
-        ("guard.safe_labels=vote", "guard.safe_labels=vote asks no teacher; use anchored"),
-        ("voting.labels=teacher", "voting.labels=teacher asks others already; leave switch_vote out"),
-        ("voting.rule=ttrl_compat", "after guard's switch_vote: .*supports only the group's own vote"),
+        ("guard.safe_labels=vote", "guard.safe_labels=vote has no teacher. Use anchored"),
+        ("voting.labels=teacher", "voting.labels=teacher already uses external votes. Remove switch_vote"),
+        ("voting.rule=ttrl_compat", "After the guard's switch_vote action: .*supports only the group's own vote"),
     ],
 )
 def test_a_vote_that_could_not_go_on_is_refused_before_the_run(tmp_path: Path, word: str, said: str) -> None:

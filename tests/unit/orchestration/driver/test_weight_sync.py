@@ -159,7 +159,7 @@ def test_one_whose_update_fails_again_and_again_is_replaced(ray_cluster: Any) ->
 
 def test_a_transfer_that_fails_for_everybody_is_no_samplers_fault(ray_cluster: Any) -> None:
     with started({"fail_updates": (0,)}, {"fail_updates": (0,)}) as (sync, pool, _):
-        with pytest.raises(WeightSyncError, match="no sampler could take version 0.*told to fail"):
+        with pytest.raises(WeightSyncError, match="no sampler could take version 0.*failed as set in fail_updates"):
             sync.publish(0)
         assert pool.roster.num_lost == 0
 

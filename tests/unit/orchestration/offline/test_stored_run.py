@@ -57,11 +57,11 @@ def test_dry_run_of_a_resume_applies_the_resume_checks(expected: dict[str, Any])
     command = ["train", "--resume", RUN, "run.num_steps=5", "--dry-run"]
     result = CliRunner().invoke(app, command)
     assert result.exit_code == 0 and "first prompt" in result.output and "chat_template: auto\n" in result.output
-    assert "as in the release that the run began with" in result.output
+    assert "answer extraction of its original release" in result.output
     with Path("prompts.jsonl").open("a") as file:
         file.write('{"prompt": "one more"}\n')
     changed = CliRunner().invoke(app, command)
-    assert "the training prompts are not those that run" in " ".join(changed.output.split())
+    assert "The training prompts in data.train differ from those that run" in " ".join(changed.output.split())
 
 
 def test_voting_again_on_an_old_run_gives_the_same_rewards(expected: dict[str, Any]) -> None:
