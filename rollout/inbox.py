@@ -10,8 +10,8 @@ from typing import Any
 Then = Callable[[Any, BaseException | None], None]
 """A callback that receives a call's (value, error). The error is None on success, and the value is None on failure."""
 
-_MANY, _MOMENT = 256, 0.005
-"""With more than `_MANY` calls pending, sleep `_MOMENT` seconds after the first reply so that replies accumulate.
+_BATCHING_THRESHOLD, _BATCHING_SECONDS = 256, 0.005
+"""With more calls than this pending, the inbox sleeps briefly after the first reply to let others accumulate.
 
 Switching threads for every reply costs about 10% more.
 """
@@ -25,21 +25,21 @@ class Inbox:
 
     def __init__(self) -> None:
         self._answers: queue.SimpleQueue[tuple[Then, Any]] = queue.SimpleQueue()
-        self._num_to_come = 0
+        self._num_pending = 0
 
     def expect(self, ref: Any, then: Then) -> None:
         """Register `then(value, error)` to be called by `take_in` once `ref` has resolved."""
-        self._num_to_come += 1
+        self._num_pending += 1
         ref.future().add_done_callback(lambda future: self._answers.put((then, future)))
 
     def take_in(self, seconds: float) -> None:
         """Run the callbacks of all results that have arrived, waiting up to `seconds` for the first one."""
         try:
             then, future = self._answers.get(timeout=seconds) if seconds > 0 else self._answers.get_nowait()
-            if seconds > 0 and self._num_to_come > _MANY:
-                time.sleep(_MOMENT)
+            if seconds > 0 and self._num_pending > _BATCHING_THRESHOLD:
+                time.sleep(_BATCHING_SECONDS)
             while True:
-                self._num_to_come -= 1
+                self._num_pending -= 1
                 error = future.exception(timeout=0)
                 then(None if error is not None else future.result(timeout=0), error)
                 then, future = self._answers.get_nowait()

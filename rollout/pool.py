@@ -25,7 +25,7 @@ from quorum.rollout.inbox import Inbox
 from quorum.rollout.roster import POLL_SECONDS, Placements, Roster
 from quorum.types import GroupRequest, Receipt, RolloutGroup
 
-_HERE_SECONDS = 0.1
+_FETCH_SECONDS = 0.1
 """Timeout for fetching a result that has either arrived already or missed its timeout."""
 KILLED_ENGINE_SECONDS = 5.0
 """Time for the processes of a killed engine to exit and free their GPU memory before a colocated learner needs it."""
@@ -123,7 +123,7 @@ class SamplerPool:
         self._deadlines, self._most = deadlines, section.dispatch.max_completions_per_sampler
         self._splits_groups = section.dispatch.split_groups == "tail"
         self._inbox = Inbox()
-        self.roster = Roster(placements, section, deadlines, namespace, self._inbox, self._give_back)
+        self.roster = Roster(placements, section, deadlines, namespace, self._inbox, self._requeue_all)
         self._backlog = Backlog(section.dispatch.order)
         self._joining: set[Work] = set()
         self._num_calls = count()
@@ -297,7 +297,7 @@ class SamplerPool:
             ray.wait(list(calls.values()), num_returns=len(calls), timeout=self._deadlines.sync_seconds)
         for sampler, ref in calls.items():
             try:
-                ray.get(ref, timeout=_HERE_SECONDS)
+                ray.get(ref, timeout=_FETCH_SECONDS)
             except (ray.exceptions.RayError, TimeoutError) as exc:
                 self.roster.lose(sampler, f"its colocated engine failed to {method}: {reason(exc)}")
             else:
@@ -358,7 +358,7 @@ class SamplerPool:
             elif (num_parts := self._parts_for_idle(work)) > 1:
                 for part in parts_of(self._backlog.pop(), num_parts):
                     self._backlog.put(part)
-            elif (sampler := self._place_for(work, free)) is not None:
+            elif (sampler := self._take_free_sampler(work, free)) is not None:
                 self._start(self._backlog.pop(), sampler)
                 insort(free, (sampler.load, sampler.slot, sampler))
             elif work.refused_by:  # The sampler that rejected this group may have capacity for later ones.
@@ -368,7 +368,7 @@ class SamplerPool:
         for work in passed_over:
             self._backlog.put(work)
 
-    def _place_for(self, work: Work, free: list[tuple[float, int, SamplerHandle]]) -> SamplerHandle | None:
+    def _take_free_sampler(self, work: Work, free: list[tuple[float, int, SamplerHandle]]) -> SamplerHandle | None:
         """Remove and return the first sampler in `free` that has capacity for `work`, or return None.
 
         A sampler that has rejected the group is eligible only if no other sampler is running or about to start.
@@ -445,7 +445,7 @@ class SamplerPool:
             self._requeue(work, str(found))
         self._retire_if_idle(sampler)
 
-    def _give_back(self, sampler: SamplerHandle, is_lost: bool) -> str:
+    def _requeue_all(self, sampler: SamplerHandle, is_lost: bool) -> str:
         works = sampler.take_all()
         for work in works:
             work.losses_alone += is_lost and len(works) == 1 and work.losses >= SUSPECT_LOSSES

@@ -40,7 +40,7 @@ FAULTS = (
         "rollout/pool.py",
         "            work.losses += is_lost\n",
         "            work.losses += is_lost\n            continue\n",
-        f"{_UNIT}/rollout/test_pool.py::test_groups_of_a_sampler_that_dies_are_drawn_by_its_replacement_to_the_same_tokens",
+        f"{_UNIT}/rollout/test_pool.py::test_replacement_regenerates_identical_groups",
     ),
     Fault(
         "samplers answer with old weights",

@@ -112,7 +112,7 @@ def check_fit(config: RunConfig, model: ModelFacts) -> None:
 
 _REASONING = "3 + 4"
 """The reasoning text in the example completions. An extracted answer that contains it is wrong."""
-_FREE = AskedForm("", f"{_REASONING} = 7.", "7")
+_FREE_FORM_EXAMPLE = AskedForm("", f"{_REASONING} = 7.", "7")
 """An example completion for a prompt that requests no answer format."""
 
 
@@ -134,7 +134,7 @@ def asked_answers(
         for index, place in firsts:
             forms, own = asked_forms(prompts.prompts[place].text), sources[index].extractor
             setting = f"{section}.{index}.extractor" if own else "voting.extractor"
-            examples = forms or (_FREE,)
+            examples = forms or (_FREE_FORM_EXAMPLE,)
             tallies = voting.tally([[form.example] for form in examples], extractors=[own] * len(examples))
             is_read = any(_is_read(form, tally) for form, tally in zip(examples, tallies, strict=True))
             names = tuple(form.name for form in forms)
@@ -156,9 +156,9 @@ def _is_read(form: AskedForm, tally: Tally) -> bool:
 
 # ---- All checks
 
-MOST_DISTINCT = 0.8
+MAX_DISTINCT_FRACTION = 0.8
 """A note about duplicate prompts is shown if the fraction of distinct texts is at most this value."""
-_TOLD = {
+_REMARK_NOTES = {
     Remark.CARRIES_TEMPLATE: "training prompts already contain the chat template. They are used unchanged, except "
     "for data.prompt_suffix.",
     Remark.CARRIES_ANOTHER: "training prompts appear to contain another model's chat template.",
@@ -210,7 +210,7 @@ class Preflight:
 class _Problems:
     """Collects the errors of all checks, so that they can be reported together."""
 
-    of_machine: list[QuorumError] = field(default_factory=list)
+    machine: list[QuorumError] = field(default_factory=list)
     others: list[QuorumError] = field(default_factory=list)
 
     def attempt(self, check: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T | None:
@@ -223,7 +223,7 @@ class _Problems:
         except QuorumError as exc:
             self.others.append(exc)
         except ImportError:
-            if not self.of_machine:  # Otherwise the missing package is already reported.
+            if not self.machine:  # Otherwise the missing package is already reported.
                 raise
         return None
 
@@ -252,7 +252,7 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True) ->
     attempt(make_detectors, config.guard.detectors)
     teacher = attempt(_teacher, config) if with_learner else None
     plan, gpus = attempt(_plan, config, mode, teacher.num_samplers if teacher else 0) or (None, [])
-    problems.of_machine += _what_stops(config, plan, mode)
+    problems.machine += _find_machine_problems(config, plan, mode)
     attempt(_check_engine, config, plan)
     if plan is not None:
         attempt(check_gpu_dtypes, config, plan, gpus)
@@ -266,7 +266,7 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True) ->
     if model is not None and tokenizer is not None:
         if with_learner:
             train, source = attempt(_training_prompts, config, tokenizer) or (train, None)
-            teacher = attempt(_with_prompts, config, teacher)
+            teacher = attempt(_with_teacher_prompts, config, teacher)
         if train.prompts:
             dispenser = attempt(make_dispenser, config, train)
             base = attempt(load_base_agreements, config, train) or {}
@@ -280,10 +280,10 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True) ->
     if plan is not None and model is not None:
         prompts = train if train.prompts else evaluation
         longest = (prompts.longest if prompts else 0) or config.data.max_prompt_tokens
-        memory, told = attempt(check_memory, config, plan, model, longest, gpus) or ([], [])
-        notes += told
-    if found := problems.of_machine + problems.others:
-        raise _combined(found)
+        memory, memory_notes = attempt(check_memory, config, plan, model, longest, gpus) or ([], [])
+        notes += memory_notes
+    if found := problems.machine + problems.others:
+        raise _combine_errors(found)
     assert plan is not None and model is not None
     plan = with_gpu_budget(config, plan, gpus)
     sample, unread = _sample(config, train, evaluation, tokenizer)
@@ -308,7 +308,7 @@ def _sample(
     return None, []
 
 
-def _combined(problems: list[QuorumError]) -> QuorumError:
+def _combine_errors(problems: list[QuorumError]) -> QuorumError:
     """Merge errors into one. Its type is the first of `ConfigError`, `DataError` and `ResourceError` that occurs."""
     for kind in (ConfigError, DataError, ResourceError):
         if any(isinstance(problem, kind) for problem in problems):
@@ -323,7 +323,7 @@ def _combined(problems: list[QuorumError]) -> QuorumError:
     return kind(f"{len(lines)} problems:\n" + "\n".join(f"  - {line}" for line in lines))
 
 
-def _what_stops(config: RunConfig, plan: ResourcePlan | None, mode: str) -> list[QuorumError]:
+def _find_machine_problems(config: RunConfig, plan: ResourcePlan | None, mode: str) -> list[QuorumError]:
     """Return an error for each requirement of a local run that this machine lacks. Cluster nodes are checked later."""
     if config.cluster.address != "local":
         return []
@@ -425,7 +425,7 @@ def _load(config: RunConfig, sources: Sequence[DataSource], tokenizer: Any) -> P
     )
 
 
-def _with_prompts(config: RunConfig, teacher: Teacher | None) -> Teacher | None:
+def _with_teacher_prompts(config: RunConfig, teacher: Teacher | None) -> Teacher | None:
     """Return the teacher with the training prompts in its own tokenization, if it is not the policy's model."""
     if teacher is None or teacher.model == config.model.path:
         return teacher
@@ -493,8 +493,8 @@ def prompt_notes(train: PromptSet, evaluation: PromptSet | None) -> list[str]:
         for kind, prompts in {"training": train, "evaluation": evaluation}.items()
         if prompts is not None and prompts.num_dropped_too_long
     ]
-    notes += _remarks(train) + _repeats(train, "training")
-    notes += _repeats(evaluation, "evaluation") if evaluation is not None else []
+    notes += _remarks(train) + _duplicate_notes(train, "training")
+    notes += _duplicate_notes(evaluation, "evaluation") if evaluation is not None else []
     measured = [prompt.text for prompt in evaluation.prompts] if evaluation is not None else []
     trained = train.texts_among(measured)
     if num_shared := sum(text in trained for text in measured):
@@ -511,15 +511,17 @@ def _remarks(train: PromptSet) -> list[str]:
     if facts is None:
         return []
     notes = [
-        f"{facts.remarks[remark]:,} of {count:,} {text}" for remark, text in _TOLD.items() if remark in facts.remarks
+        f"{facts.remarks[remark]:,} of {count:,} {text}"
+        for remark, text in _REMARK_NOTES.items()
+        if remark in facts.remarks
     ]
     return notes + list(facts.template_notes)
 
 
-def _repeats(prompts: PromptSet, kind: str) -> list[str]:
+def _duplicate_notes(prompts: PromptSet, kind: str) -> list[str]:
     """Return a note if many of the prompts have identical text."""
     facts, count = prompts.facts, len(prompts.prompts)
-    if facts is None or not count or facts.num_distinct > MOST_DISTINCT * count:
+    if facts is None or not count or facts.num_distinct > MAX_DISTINCT_FRACTION * count:
         return []
     return [f"The {count:,} {kind} prompts contain only {facts.num_distinct:,} distinct texts. Duplicates are kept."]
 
@@ -599,8 +601,8 @@ def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
     prompts, k = config.rollout.prompts_per_step, config.rollout.completions_per_prompt
     most = prompts * k * config.rollout.max_completion_tokens
     yield f"per step         {prompts} prompts x {k} = {prompts * k:,} completions, at most {most:,} tokens"
-    steps, there_are = config.run.num_steps, len(checked.train.prompts)
-    times = steps * prompts / max(1, there_are)
+    steps, num_prompts = config.run.num_steps, len(checked.train.prompts)
+    times = steps * prompts / max(1, num_prompts)
     often = f"{times:,.0f}" if times >= 10 else f"{times:.3g}"
     seen = f"each prompt is seen {often} times" if times >= 1 else f"{times:.0%} of the prompts are seen once"
     yield f"total            {steps:,} steps; {seen}"

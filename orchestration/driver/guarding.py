@@ -31,9 +31,9 @@ from quorum.terminal import as_word
 _LOG = logging.getLogger(__name__)
 
 WARNING, ALARM = "warning", "alarm"
-JUMP = DriftOptions(metric="learn/kl_mean", factor=3.0, change=0.02, sigmas=0.0, window=10, min_history=6)
+KL_JUMP = DriftOptions(metric="learn/kl_mean", factor=3.0, change=0.02, sigmas=0.0, window=10, min_history=6)
 """Detects a sudden change of the KL from recent steps. A jump does not prove a collapse, but most begin with one."""
-LEAVING = frozenset({"stop", "rollback", "switch_vote"})
+ATTEMPT_ENDING_ACTIONS = frozenset({"stop", "rollback", "switch_vote"})
 """The guard actions that end the current attempt."""
 
 
@@ -66,24 +66,24 @@ class Guarding:
         self._settle = settle
         self._record = GuardRecord(run_path)
         self._guard = Guard(section.detectors, section.alarm_at)
-        self._standing: dict[str, tuple[int, int]] = {}
+        self._active_alerts: dict[str, tuple[int, int]] = {}
         """For an active warning or alarm, the step of the last action on it and `Verdict.newest` at that time."""
         self._verdict: Verdict | None = None
-        self._kl, self._has_jumped = Drift(JUMP), False
+        self._kl, self._has_jumped = Drift(KL_JUMP), False
         self._evaluated_at = 0
         """The step of the latest evaluation."""
         rows = rows_of_run(run_path, branch)
-        self._catch_up([(at, row) for at, row in rows if at < step])
+        self._replay([(at, row) for at, row in rows if at < step])
         self._evaluation_here = next((row for at, row in rows if at == step and is_evaluation(row)), None)
         """The metrics of an earlier attempt's evaluation at this attempt's first step, or None."""
 
-    def _catch_up(self, rows: Rows) -> None:
+    def _replay(self, rows: Rows) -> None:
         """Replay stored rows of metrics without acting on them, to reach the state of the attempt that wrote them."""
         done = 0
         for at, row in rows:
             now = at if is_evaluation(row) else at + 1
             if now != done:
-                self._due(done)
+                self._take_due_alerts(done)
             done = now
             self.see(at, row)
 
@@ -92,9 +92,9 @@ class Guarding:
         self._verdict = self._guard.update(values, step)
         if is_evaluation(values):
             self._evaluated_at = step
-        kl = values.get(JUMP.metric)
+        kl = values.get(KL_JUMP.metric)
         if kl is not None and math.isfinite(kl):  # Match the stored metrics, which a resume replays.
-            reading = self._kl.update({JUMP.metric: kl}, step)
+            reading = self._kl.update({KL_JUMP.metric: kl}, step)
             self._has_jumped = reading is not None and reading.level >= 1.0
         return self._verdict.score
 
@@ -139,7 +139,7 @@ class Guarding:
             StoppedByGuard: the run must stop.
             StorageError: the intervention could not be recorded.
         """
-        due = self._due(step)
+        due = self._take_due_alerts(step)
         if self._record.withdraw(self._branch, step, due[-1] if due else None, self._incarnation):
             _LOG.info(
                 f"guard: the actions taken after {step} steps are undone. The repeated steps did not trigger them."
@@ -147,10 +147,10 @@ class Guarding:
         if not due or self._verdict is None:
             return
         verdict, kind = self._verdict, due[-1]
-        wanted = self._wanted(due)
+        wanted = self._configured_actions(due)
         known = self._record.at(self._branch, step, kind)
         # Retry a rollback that guard.max_rollbacks prevented, if a resume has raised that limit.
-        refused = frozenset[str]() if self._is_spent else {"rollback", "switch_vote"}
+        refused = frozenset[str]() if self._has_no_rollbacks_left else {"rollback", "switch_vote"}
         asked = {action for row in known for action in row.wanted} - refused
         more = [action for action in wanted if action not in asked]
         if more or not known:
@@ -158,7 +158,9 @@ class Guarding:
             known = self._record.at(self._branch, step, kind)
         row = known[-1]
         # The current configuration decides whether to stop, so that a resume can override a recorded stop.
-        may_stop = "stop" in wanted or ("rollback" in wanted and self._is_spent and self._section.when_spent == "stop")
+        may_stop = "stop" in wanted or (
+            "rollback" in wanted and self._has_no_rollbacks_left and self._section.when_spent == "stop"
+        )
         done_here = dict.fromkeys(action for one in known for action in one.actions)
         actions = [action for action in done_here if action != "stop" or may_stop]
         done = ", ".join(actions) or f"none (see guard.on_{kind})"
@@ -169,20 +171,20 @@ class Guarding:
             raise RollbackOrdered(row.rollback_to)
         if "stop" in actions:
             best = self._healthiest(step, verdict)
-            raise StoppedByGuard(self._farewell(step, due, row, best), best)
+            raise StoppedByGuard(self._stop_message(step, due, row, best), best)
 
-    def _wanted(self, due: Sequence[str]) -> list[str]:
+    def _configured_actions(self, due: Sequence[str]) -> list[str]:
         """Return the configured actions for the due warning and alarm.
 
         If both would end the attempt, only the alarm's way of ending it is kept.
         """
         alarm = self._section.on_alarm if ALARM in due else ()
         warning = self._section.on_warning if WARNING in due else ()
-        if not LEAVING.isdisjoint(alarm):
-            warning = tuple(action for action in warning if action not in LEAVING)
+        if not ATTEMPT_ENDING_ACTIONS.isdisjoint(alarm):
+            warning = tuple(action for action in warning if action not in ATTEMPT_ENDING_ACTIONS)
         return [*warning, *alarm]
 
-    def _due(self, step: int) -> list[str]:
+    def _take_due_alerts(self, step: int) -> list[str]:
         """Return which of "warning" and "alarm" need action now, in that order, and mark them as handled at `step`.
 
         Each needs action when it is new, and again after it has lasted `patience_steps`.
@@ -193,24 +195,24 @@ class Guarding:
         stands = {ALARM: verdict.is_alarmed, WARNING: verdict.score >= self._section.warn_at}
         due = []
         for kind in (WARNING, ALARM):
-            acted = self._standing.get(kind)
+            acted = self._active_alerts.get(kind)
             if not stands[kind]:
-                self._standing.pop(kind, None)
+                self._active_alerts.pop(kind, None)
             # Act again only if the detectors have seen a new measurement since the last action.
             elif acted is None or (step - acted[0] >= self._section.patience_steps and verdict.newest > acted[1]):
-                self._standing[kind] = step, verdict.newest
+                self._active_alerts[kind] = step, verdict.newest
                 due.append(kind)
         return due
 
     @property
-    def _is_spent(self) -> bool:
+    def _has_no_rollbacks_left(self) -> bool:
         """Whether the run has used all of its `guard.max_rollbacks` rollbacks."""
         return self._record.branch >= self._section.max_rollbacks
 
     def _intervention(self, kind: str, step: int, verdict: Verdict, wanted: Sequence[str]) -> Intervention:
         actions, back = list(wanted), None
         if "rollback" in actions:
-            if not self._is_spent:
+            if not self._has_no_rollbacks_left:
                 back = self._healthiest(step, verdict)
             else:
                 actions = [action for action in actions if action not in ("rollback", "switch_vote")]
@@ -245,9 +247,13 @@ class Guarding:
 
         return max(kept, key=rank)
 
-    def _farewell(self, step: int, due: Sequence[str], row: Intervention, best: int) -> str:
+    def _stop_message(self, step: int, due: Sequence[str], row: Intervention, best: int) -> str:
         model = f"`quorum export {as_word(self._run_path)} OUT --step {best}`" if best else "the base model"
-        emptied = " ".join(f"guard.on_{kind}=[]" for kind in due if not LEAVING.isdisjoint(self._wanted([kind])))
+        emptied = " ".join(
+            f"guard.on_{kind}=[]"
+            for kind in due
+            if not ATTEMPT_ENDING_ACTIONS.isdisjoint(self._configured_actions([kind]))
+        )
         return (
             f"The guard stopped the run after {step} steps: {row.reason.rstrip('.')}. The policy with the best "
             f"estimated accuracy (eval/health) is from step {best}: {model}. To continue anyway, resume with {emptied}"

@@ -113,7 +113,7 @@ def pasts_of(
 
 # ---- Errors for steps that provide nothing to train on
 
-FEWEST_GROUPS, FEWEST_COMPLETIONS = 8, 64
+MIN_GROUPS, MIN_COMPLETIONS = 8, 64
 """Minimum sample size for concluding that answer extraction fails. A smaller step may just have hard prompts."""
 ONE_IN = 20
 """Answer extraction counts as failing if fewer than one in this many completions has an answer."""
@@ -124,14 +124,14 @@ _FINE = (Outcome.ANSWERED, Outcome.STOPPED)
 
 def is_unread(config: RunConfig, vote: StepVote) -> bool:
     """Return whether almost no completion has a usable answer. Masked truncated completions are unusable."""
-    num_read, num_drawn = _num_read(config, vote)
-    return len(vote.groups) >= FEWEST_GROUPS and num_drawn >= FEWEST_COMPLETIONS and num_read * ONE_IN < num_drawn
+    num_read, num_drawn = _count_usable_answers(config, vote)
+    return len(vote.groups) >= MIN_GROUPS and num_drawn >= MIN_COMPLETIONS and num_read * ONE_IN < num_drawn
 
 
 def unread(config: RunConfig, vote: StepVote, log: DurableLog) -> NothingToLearn:
     """Build the error for a step with too few answers, with the count, examples and a setting to change."""
-    num_read, num_drawn = _num_read(config, vote)
-    why = Counter({"rollout/truncated_share": sum(map(_num_cut, vote.groups))})
+    num_read, num_drawn = _count_usable_answers(config, vote)
+    why = Counter({"rollout/truncated_share": sum(map(_num_truncated, vote.groups))})
     why.update(OUTCOME_METRICS[outcome] for tally in vote.tallies for outcome in tally.outcomes if outcome not in _FINE)
     [(metric, count)] = why.most_common(1)
     shown = "".join(f"\n  | {text}" for text in _examples(vote, log))
@@ -141,18 +141,18 @@ def unread(config: RunConfig, vote: StepVote, log: DurableLog) -> NothingToLearn
     )
 
 
-def _num_read(config: RunConfig, vote: StepVote) -> tuple[int, int]:
+def _count_usable_answers(config: RunConfig, vote: StepVote) -> tuple[int, int]:
     """Return the number of completions with a usable answer, and the total without early-stopped completions."""
     num_read = num_drawn = 0
     for group in vote.groups:
         outcomes = group.collected_tally.outcomes
-        left_out = _num_cut(group) if config.learner.overlong.mask else 0
+        left_out = _num_truncated(group) if config.learner.overlong.mask else 0
         num_read += min(outcomes.count(Outcome.ANSWERED), len(outcomes) - left_out)
         num_drawn += len(outcomes) - group.collected_tally.num_stopped
     return num_read, num_drawn
 
 
-def _num_cut(group: Group) -> int:
+def _num_truncated(group: Group) -> int:
     return 0 if group.receipt is None else group.receipt.finish_counts.get("length", 0)
 
 

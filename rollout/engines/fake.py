@@ -161,21 +161,21 @@ class FakeEngine:
         self, request: GroupRequest, version: int, on_completion: Callable[[Completion], None] | None = None
     ) -> tuple[RolloutGroup, int]:
         """Simulate the generation of a group, and report its prompt as prefilled once."""
-        self._befall(request)
+        self._inject_fault(request)
         if self._is_asleep:
             raise RolloutError("The engine is asleep. Wake it and update its weights first.")
-        group = _Group(request.key, [self._begun(request, index, version) for index in request.drawn])
+        group = _Group(request.key, [self._create_completion(request, index, version) for index in request.drawn])
         self._groups.append(group)
         self._plan()
         try:
             while group.unfinished:
                 self._finish_due(group, on_completion)
                 if group.unfinished:
-                    await self._rest(group, is_watched=on_completion is not None)
+                    await self._sleep_until_due(group, is_watched=on_completion is not None)
         finally:
             self._groups.remove(group)
             if group.unfinished:
-                self._make_room()
+                self._reschedule()
         drawn = group_of(request, group.finished)
         missing = self._options.payload_bytes - sum(9 * len(c.token_ids) for c in drawn.completions)
         padded = replace(drawn, prompt_text=drawn.prompt_text + " " * max(0, missing))
@@ -194,7 +194,7 @@ class FakeEngine:
             group.wake()
         while any(group.is_abandoned for group in self._groups):
             await asyncio.sleep(0)
-        self._go_on()
+        self._resume_clock()
 
     async def score(self, token_ids: Sequence[int]) -> Float32Array:
         """Return synthetic log-probabilities that depend only on the token IDs."""
@@ -223,11 +223,11 @@ class FakeEngine:
             await self._receive(update)
         except WeightSyncError:
             if not self._groups:
-                self._go_on()
+                self._resume_clock()
             raise
         for one in self._running:
             one.spans.append(VersionSpan(version, one.num_tokens(self._now)))
-        self._go_on()
+        self._resume_clock()
         checksums = {
             meta.name: hashlib.blake2b(repr(meta).encode(), digest_size=8).hexdigest()
             for meta in update.manifest.tensors
@@ -264,7 +264,7 @@ class FakeEngine:
                 f"phase update: bucket 1 of {len(update.manifest.buckets)} failed as set in fail_updates"
             )
 
-    def _befall(self, request: GroupRequest) -> None:
+    def _inject_fault(self, request: GroupRequest) -> None:
         """Trigger the fault that the options specify for this group, if any."""
         options, group_id = self._options, request.key.group_id
         if self._is_dead:
@@ -292,7 +292,7 @@ class FakeEngine:
     def _running(self) -> list[_Running]:
         return [one for group in self._groups for one in group.unfinished]
 
-    def _go_on(self) -> None:
+    def _resume_clock(self) -> None:
         """Resume the engine's clock, so that completions continue where they paused."""
         if self._stopped_at is None or self._is_frozen:
             return
@@ -301,7 +301,7 @@ class FakeEngine:
             one.begin += pause
         self._wake()
 
-    def _make_room(self) -> None:
+    def _reschedule(self) -> None:
         """Reschedule the waiting completions after others have ended early and freed their slots."""
         self._plan()
         self._wake()
@@ -321,7 +321,7 @@ class FakeEngine:
                 one.begin = now if is_free else max(now, heapq.heappop(ends))
                 heapq.heappush(ends, one.end)
 
-    async def _rest(self, group: _Group, *, is_watched: bool) -> None:
+    async def _sleep_until_due(self, group: _Group, *, is_watched: bool) -> None:
         """Sleep until the group is woken or its last completion is due. With `is_watched`, wake at the next one."""
         ends = [one.end for one in group.unfinished]
         seconds = _LONG_SECONDS if self._stopped_at is not None else (min if is_watched else max)(ends) - self._now
@@ -343,7 +343,7 @@ class FakeEngine:
         due = [one for one in group.unfinished if one.is_stopped or one in ended]
         group.unfinished = [one for one in group.unfinished if one not in due]
         if len(due) > len(ended):
-            self._make_room()
+            self._reschedule()
         for one in due:
             completion = one.ended(now)
             self._num_tokens += len(completion.token_ids)
@@ -351,7 +351,7 @@ class FakeEngine:
             if on_completion is not None:
                 on_completion(completion)
 
-    def _begun(self, request: GroupRequest, index: int, version: int) -> _Running:
+    def _create_completion(self, request: GroupRequest, index: int, version: int) -> _Running:
         """Create a completion from its seed and compute its simulated duration."""
         options, rng = self._options, random.Random(request.seed + index)
         text = rng.choices(options.answers, weights=options.weights)[0]

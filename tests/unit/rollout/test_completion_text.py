@@ -81,7 +81,7 @@ def test_words_keep_the_space_before_them(pair: tuple[Any, Any], prompt: str, co
     assert completion_text(wrapped, prompt_ids, token_ids).strip() in completion.strip()
 
 
-def test_a_character_that_was_cut_is_left_out(pair: tuple[Any, Any]) -> None:
+def test_incomplete_character_is_removed(pair: tuple[Any, Any]) -> None:
     tokenizer, wrapped = pair
     prompt_ids, whole = tokenizer.encode("the cat").ids, tokenizer.encode(" 🙂").ids
     assert completion_text(wrapped, prompt_ids, whole).endswith("🙂")
@@ -89,7 +89,7 @@ def test_a_character_that_was_cut_is_left_out(pair: tuple[Any, Any]) -> None:
     assert cut.strip() == decode_incrementally(tokenizer, prompt_ids, whole[:-1]).strip() == ""
 
 
-def test_special_tokens_are_no_text(pair: tuple[Any, Any]) -> None:
+def test_special_tokens_are_removed(pair: tuple[Any, Any]) -> None:
     tokenizer, wrapped = pair
     start, end = tokenizer.token_to_id("<s>"), tokenizer.token_to_id("</s>")
     word = tokenizer.encode("mat").ids
@@ -97,7 +97,7 @@ def test_special_tokens_are_no_text(pair: tuple[Any, Any]) -> None:
     assert completion_text(wrapped, [start], []) == ""
 
 
-def test_a_tokenizer_that_decodes_in_its_own_way_is_asked(pair: tuple[Any, Any]) -> None:
+def test_custom_decode_method_is_used(pair: tuple[Any, Any]) -> None:
     class Shouting(type(pair[1])):
         def _decode(self, *args: Any, **kwargs: Any) -> str:
             return super()._decode(*args, **kwargs).upper()
@@ -109,7 +109,7 @@ def test_a_tokenizer_that_decodes_in_its_own_way_is_asked(pair: tuple[Any, Any])
 
 @settings(deadline=None)
 @given(data=st.data())
-def test_ordinary_text_is_read_alike(pair: tuple[Any, Any], data: st.DataObject) -> None:
+def test_ordinary_text_matches_incremental_decoding(pair: tuple[Any, Any], data: st.DataObject) -> None:
     tokenizer, wrapped = pair
     words = st.lists(st.sampled_from(" ".join(CORPUS).split() + ["\n", "  "]), min_size=1, max_size=12).map(" ".join)
     prompt, completion = (tokenizer.encode(data.draw(words)).ids for _ in range(2))
@@ -120,7 +120,7 @@ def test_ordinary_text_is_read_alike(pair: tuple[Any, Any], data: st.DataObject)
 
 
 @pytest.mark.parametrize("pair", [("<think>", "</think>"), ("[THINK]", "[/THINK]"), ("<|channel|>", "<|message|>")])
-def test_tags_that_are_special_tokens_stay_in_the_text_and_its_ends_do_not(pair: tuple[str, str]) -> None:
+def test_special_tags_are_kept_and_end_tokens_are_removed(pair: tuple[str, str]) -> None:
     from transformers import PreTrainedTokenizerFast
 
     tokenizer = PreTrainedTokenizerFast(tokenizer_object=byte_level(), eos_token="<|end|>", pad_token="<pad>")

@@ -85,14 +85,14 @@ def finish(sampler: SamplerHandle, pool: SamplerPool, error: Exception | None = 
 def lose(pool: SamplerPool, sampler: SamplerHandle) -> None:
     """Fail a sampler and replace it immediately."""
     pool.roster._lost_at.append(module.time.monotonic())
-    pool._give_back(sampler, True)
+    pool._requeue_all(sampler, True)
 
 
 def order_of(backlog: Backlog) -> list[int]:
     return [backlog.pop().group_id for _ in range(len(backlog))]
 
 
-def test_groups_go_in_the_order_of_submission_and_what_came_back_at_its_old_place() -> None:
+def test_groups_run_in_submission_order_and_retries_keep_their_position() -> None:
     backlog = Backlog("admitted")
     for i in (4, 2, 7):
         backlog.add(make_request(i))
@@ -102,7 +102,7 @@ def test_groups_go_in_the_order_of_submission_and_what_came_back_at_its_old_plac
     assert order_of(backlog) == [4, 2, 7, 9]
 
 
-def test_longest_first_goes_by_the_prompts_last_visit_within_a_step() -> None:
+def test_longest_first_uses_previous_lengths_within_a_step() -> None:
     backlog = Backlog("longest_first")
     for prompt, length in (("short", 5), ("long", 50)):
         backlog.learn(make_request(0, prompt=prompt), receipt(0, length))
@@ -121,7 +121,7 @@ def test_the_least_loaded_sampler_with_room_gets_the_next_group() -> None:
     assert running(pool) == [[0, 2], [1, 4], []] and pool.num_unfinished == 4
 
 
-def test_a_refused_group_goes_to_another_sampler_and_holds_up_no_other() -> None:
+def test_rejected_group_moves_to_another_sampler_without_blocking_others() -> None:
     pool, told = make_pool(2), Told()
     pool.submit(make_request(0))
     pool.samplers[1].enter(SamplerState.STARTING)
@@ -137,7 +137,7 @@ def test_a_refused_group_goes_to_another_sampler_and_holds_up_no_other() -> None
     assert "Group 0 is dropped (quarantined)" in told.take()[0]
 
 
-def test_a_group_that_two_samplers_died_of_runs_alone_and_two_more_convict_it() -> None:
+def test_group_runs_alone_after_two_failures_and_is_dropped_after_two_more() -> None:
     pool = make_pool(1)
     [sampler] = pool.samplers
     pool.submit(make_request(0), make_request(1))
@@ -157,7 +157,7 @@ def test_a_group_that_two_samplers_died_of_runs_alone_and_two_more_convict_it() 
     assert running(pool) == [[2, 3]]
 
 
-def test_a_sampler_that_stands_still_since_before_its_work_came_is_lost(monkeypatch) -> None:
+def test_sampler_that_hung_while_idle_is_marked_failed(monkeypatch) -> None:
     """The sampler never answers a health check that was sent while it was idle."""
     clock, told = [0.0], Told()
     monkeypatch.setattr("time.monotonic", lambda: clock[0])
@@ -174,14 +174,14 @@ def test_a_sampler_that_stands_still_since_before_its_work_came_is_lost(monkeypa
     assert "produced no token for 301 s" in told[0] and "the actor does not respond" in told[0]
 
 
-def test_where_samplers_die_without_it_too_two_losses_alone_convict_nobody() -> None:
+def test_unrelated_failures_keep_a_suspect_group_from_being_dropped() -> None:
     work = Work(make_request(1), (0,), losses=2)
     for alone in range(1, MOST_LOSSES_ALONE + 1):
         work.losses, work.losses_alone = 2 + alone, alone
         assert bool(why_quarantined(work, num_lost=6 + 2 * alone)) is (alone == MOST_LOSSES_ALONE)
 
 
-def test_a_large_group_is_shared_out_and_whole_again_when_its_last_part_is_there(monkeypatch) -> None:
+def test_large_group_is_split_and_joined_after_its_last_part(monkeypatch) -> None:
     pool, joined = make_pool(2, split_groups="tail"), Future()
     monkeypatch.setattr(module, "join", lambda parts: (answered(joined), "whole"))
     pool.submit(make_request(1, k=5, vote_only=(3, 4)))
@@ -197,7 +197,7 @@ def test_a_large_group_is_shared_out_and_whole_again_when_its_last_part_is_there
 
 
 @pytest.mark.parametrize("is_abandoned", [False, True])
-def test_a_group_whose_parts_cannot_be_joined_is_drawn_whole(monkeypatch, is_abandoned: bool) -> None:
+def test_failed_join_regenerates_the_group_unsplit(monkeypatch, is_abandoned: bool) -> None:
     pool, joined = make_pool(2, split_groups="tail"), Future()
     monkeypatch.setattr(module, "join", lambda parts: (answered(joined), "whole"))
     pool.submit(make_request(1, k=2))
@@ -210,7 +210,7 @@ def test_a_group_whose_parts_cannot_be_joined_is_drawn_whole(monkeypatch, is_aba
     assert running(pool) == ([[], []] if is_abandoned else [[1], []])
 
 
-def test_a_part_that_is_given_up_ends_the_whole_group_once_nothing_of_it_runs() -> None:
+def test_dropped_part_drops_the_group_after_its_running_parts_end() -> None:
     pool = make_pool(3, split_groups="tail")
     pool.submit(make_request(1, k=6))
     first, second, third = pool.samplers
@@ -224,7 +224,7 @@ def test_a_part_that_is_given_up_ends_the_whole_group_once_nothing_of_it_runs() 
     assert given_up.receipt is None and given_up.request.indices is None and pool.num_unfinished == 0
 
 
-def test_a_straggler_is_told_of_once_and_again_after_it_was_fast() -> None:
+def test_straggler_is_reported_once_per_slow_period() -> None:
     samplers = make_pool(3).samplers
 
     def draw(slot: int, seconds: float, count: int) -> None:
@@ -250,7 +250,7 @@ def part_of(group: RolloutGroup, *indices: int) -> tuple[Receipt, RolloutGroup]:
     return Receipt.of(part, sampler_id=f"s{indices[0]}", num_prefilled_tokens=3, seconds=1.0 + len(indices)), part
 
 
-def test_the_joined_group_is_the_one_that_was_split_whatever_the_order_of_parts_and_completions() -> None:
+def test_joined_group_is_independent_of_part_order() -> None:
     group = make_group([make_completion(i, range(i + 1), logprobs=[-0.1 * i] * (i + 1)) for i in range(6)])
     for seed in range(20):
         shuffled = random.Random(seed).sample(range(6), 6)

@@ -22,7 +22,7 @@ def tokens(*values: int) -> np.ndarray:
     return np.array(values, dtype=np.int32)
 
 
-def test_an_answer_that_all_gave_is_guessed_to_its_end(drafts: Any) -> None:
+def test_unanimous_completion_is_drafted_to_its_end(drafts: Any) -> None:
     earlier = drafts.EarlierAnswers([tokens(5, 6, 7, 8)] * 4)
     assert earlier.after(tokens(), 12) == [5, 6, 7, 8]
     assert earlier.after(tokens(5), 12) == [6, 7, 8]
@@ -31,7 +31,7 @@ def test_an_answer_that_all_gave_is_guessed_to_its_end(drafts: Any) -> None:
     assert earlier.after(tokens(5, 6, 7, 8), 12) == earlier.after(tokens(9), 12) == []
 
 
-def test_a_draft_ends_where_its_chance_falls(drafts: Any) -> None:
+def test_draft_ends_when_its_probability_is_too_low(drafts: Any) -> None:
     earlier = drafts.EarlierAnswers([tokens(1, 2, 3), tokens(1, 2, 4), tokens(1, 2, 5), tokens(1, 2, 6)])
     assert earlier.after(tokens(1), 12) == [2]
 
@@ -41,7 +41,7 @@ def test_without_earlier_answers_there_are_no_drafts(drafts: Any) -> None:
     assert drafts.Drafter().after("group", tokens(1), 4) == []
 
 
-def test_where_drafts_are_not_drawn_they_end_and_begin_again_later(drafts: Any) -> None:
+def test_drafting_pauses_at_low_acceptance_and_resumes_later(drafts: Any) -> None:
     drafter = drafts.Drafter()
     drafter.learn("group", [tokens(*range(100))] * 4)
     num_drafts = 0
@@ -56,7 +56,7 @@ def test_where_drafts_are_not_drawn_they_end_and_begin_again_later(drafts: Any) 
     assert drafter.after("group", tokens(0), 8)
 
 
-def test_memory_is_bounded_and_the_oldest_group_goes_first(drafts: Any) -> None:
+def test_memory_is_bounded_by_evicting_the_oldest_group(drafts: Any) -> None:
     drafter = drafts.Drafter()
     answer = np.arange(drafts.MOST_TOKENS // 4, dtype=np.int32)
     for name in "abcde":

@@ -55,7 +55,7 @@ def draw(*voters: Any) -> list[RolloutGroup]:
     return asyncio.run(run())
 
 
-def test_vote_only_completions_stop_once_the_vote_is_decided_and_trained_ones_are_whole() -> None:
+def test_only_vote_only_completions_stop_when_the_vote_is_decided() -> None:
     voter = Voter(lambda texts: len(texts) >= 6)
     calm, group = draw(voter)
     stopped = [one.index for one in group.completions if one.finish_reason == "abort"]
@@ -72,7 +72,7 @@ def test_vote_only_completions_stop_once_the_vote_is_decided_and_trained_ones_ar
         assert (text, finish_reason) == (calm.completions[index].text, calm.completions[index].finish_reason)
 
 
-def test_one_question_is_under_way_at_a_time_and_what_finishes_meanwhile_goes_into_the_next() -> None:
+def test_only_one_query_is_in_flight_and_later_completions_are_batched() -> None:
     voter = Voter(lambda texts: False, seconds=0.02)
     calm, group = draw(voter)
     assert group.content_hash() == calm.content_hash()
@@ -82,7 +82,7 @@ def test_one_question_is_under_way_at_a_time_and_what_finishes_meanwhile_goes_in
 
 
 @pytest.mark.parametrize(("seconds", "why"), [(0.0, "RuntimeError: no voter"), (60.0, "TimeoutError")])
-def test_a_voter_that_does_not_answer_stops_nothing_and_is_complained_of_once(
+def test_unresponsive_voting_worker_stops_nothing_and_warns_once(
     seconds: float, why: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(texts: list[Any]) -> bool:

@@ -21,7 +21,7 @@ def update(version: int) -> WeightUpdate:
     return WeightUpdate(manifest=manifest, epoch=1, verify=False, timeout_seconds=5, keeps_requests=True)
 
 
-def test_tokens_come_one_by_one_and_not_while_weights_change_and_a_version_that_drew_none_leaves_no_span() -> None:
+def test_generation_pauses_during_updates_and_unused_versions_get_no_span() -> None:
     async def run() -> RolloutGroup:
         one = engine(answers=("nine char",), seconds_per_group=5.0, sync_seconds=8.0)
         await one.join_transfer(JOIN)
@@ -58,7 +58,7 @@ def test_a_stopped_completion_frees_its_slot() -> None:
     assert seconds == pytest.approx(0.05 + 2 * 0.2), "without the freed slots it would take 4 * 0.2 s"
 
 
-def test_faults_befall_the_first_attempts_alone_when_told_so() -> None:
+def test_faulty_attempts_limits_faults_to_the_first_attempts() -> None:
     one = engine(fail_groups=(1,), faulty_attempts=2)
     for attempt in range(2):
         with pytest.raises(RolloutError, match="rejected as set in fail_groups"):

@@ -12,7 +12,7 @@ from quorum.rollout.inbox import Inbox
 
 
 @pytest.mark.parametrize(("number", "at_once"), [(300, ["first", "second"]), (3, ["first"])])
-def test_answers_are_handled_together_where_many_are_to_come(monkeypatch, number, at_once) -> None:
+def test_replies_are_batched_when_many_calls_are_pending(monkeypatch, number, at_once) -> None:
     """The second reply arrives during the inbox's short sleep."""
     inbox, handled, futures = Inbox(), [], [Future() for _ in range(number)]
     monkeypatch.setattr(module.time, "sleep", lambda seconds: futures[1].set_result("second"))

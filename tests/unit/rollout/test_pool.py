@@ -90,7 +90,7 @@ def drawn_alone(*requests: GroupRequest) -> dict[int, str]:
     return asyncio.run(draw())
 
 
-def test_groups_are_shared_out_and_equal_those_of_one_sampler(ray_cluster: Any) -> None:
+def test_distributed_groups_equal_those_of_a_single_sampler(ray_cluster: Any) -> None:
     with started({"seconds_per_group": 0.02}, {"seconds_per_group": 0.02}, most=8) as pool:
         pool.submit(*map(make_request, range(12)))
         two = {done.receipt.group_id: done for done in drain(pool)}
@@ -102,7 +102,7 @@ def test_groups_are_shared_out_and_equal_those_of_one_sampler(ray_cluster: Any) 
     assert hashes == drawn_alone(*map(make_request, range(12)))
 
 
-def test_a_sampler_that_makes_no_token_is_named_with_its_groups_which_go_elsewhere(ray_cluster: Any) -> None:
+def test_stalled_sampler_is_reported_and_its_groups_are_reassigned(ray_cluster: Any) -> None:
     with started({"hang_groups": (5, 6)}, {}, rollout_seconds=2, most=8) as pool:
         hanging, free = pool.samplers
         pool.submit(*map(make_request, (5, 6)))
@@ -115,7 +115,7 @@ def test_a_sampler_that_makes_no_token_is_named_with_its_groups_which_go_elsewhe
         assert pool.roster.num_lost == 1 and pool.samplers == [free]
 
 
-def test_groups_of_a_sampler_that_dies_are_drawn_by_its_replacement_to_the_same_tokens(ray_cluster: Any) -> None:
+def test_replacement_regenerates_identical_groups(ray_cluster: Any) -> None:
     hashes = drawn_alone(*map(make_request, range(6)))
     with started({"seconds_per_group": 1.0}, {"seconds_per_group": 1.0}, max_restarts=9) as pool:
         pool.submit(*map(make_request, range(6)))
@@ -133,7 +133,7 @@ def test_groups_of_a_sampler_that_dies_are_drawn_by_its_replacement_to_the_same_
         assert told.startswith("sampler s0 is lost: ") and "another takes its place" in told
 
 
-def test_a_replacement_that_is_starting_is_waited_for(ray_cluster: Any) -> None:
+def test_pool_waits_for_a_starting_replacement(ray_cluster: Any) -> None:
     with started({"start_seconds": 2.0}, max_restarts=1, probe_seconds=1.0) as pool:
         [first] = pool.alive
         os.kill(first.info.pid, signal.SIGKILL)
@@ -144,7 +144,7 @@ def test_a_replacement_that_is_starting_is_waited_for(ray_cluster: Any) -> None:
         assert len(pool.alive) == 1
 
 
-def test_an_idle_sampler_that_dies_or_stops_is_noticed_too(ray_cluster: Any) -> None:
+def test_dead_or_frozen_idle_sampler_is_detected(ray_cluster: Any) -> None:
     with started({}, {}, probe_seconds=1.0, max_restarts=9) as pool:
         stopped = pool.samplers[1].info.pid
         os.kill(pool.samplers[0].info.pid, signal.SIGKILL)
@@ -158,7 +158,7 @@ def test_an_idle_sampler_that_dies_or_stops_is_noticed_too(ray_cluster: Any) -> 
     seconds_until_gone([stopped], 5)
 
 
-def test_groups_that_kill_samplers_or_are_refused_are_given_up_and_the_others_are_drawn(ray_cluster: Any) -> None:
+def test_crashing_or_rejected_groups_are_dropped_and_others_finish(ray_cluster: Any) -> None:
     with started({"die_groups": (9,), "fail_groups": (3,), "seconds_per_group": 0.3}, max_restarts=20) as pool:
         pool.submit(make_request(3), make_request(4))
         done = drain(pool)
@@ -177,7 +177,7 @@ def test_groups_that_kill_samplers_or_are_refused_are_given_up_and_the_others_ar
         )
 
 
-def test_too_few_samplers_end_the_pool_by_name(ray_cluster: Any) -> None:
+def test_too_few_samplers_raise_a_descriptive_error(ray_cluster: Any) -> None:
     with started({"die_groups": (9,)}, max_restarts=0) as pool:
         pool.submit(make_request(9))
         with pytest.raises(RolloutError, match="rollout.min_samplers"):
@@ -197,7 +197,7 @@ def test_a_pool_grows_and_shrinks_and_no_group_is_lost(ray_cluster: Any) -> None
         assert sum("has left" in line for line in TOLD.take()) == 2
 
 
-def test_a_replacement_without_a_place_waits_while_others_work(ray_cluster: Any) -> None:
+def test_unschedulable_replacement_waits_while_others_work(ray_cluster: Any) -> None:
     with started({}, {}, max_restarts=1) as pool:
         pool.roster._placements.listed[0] = {"num_cpus": 64}
         pool.roster._deadlines = pool.roster._deadlines.model_copy(update={"start_seconds": 1.0})
@@ -212,7 +212,7 @@ def test_a_replacement_without_a_place_waits_while_others_work(ray_cluster: Any)
         pool.finish_starting()  # This must not wait for an unschedulable sampler.
 
 
-def test_a_split_group_is_drawn_by_all_and_equals_the_whole_one(ray_cluster: Any) -> None:
+def test_split_group_uses_all_samplers_and_equals_the_unsplit_group(ray_cluster: Any) -> None:
     slow = {"seconds_per_group": 0.5}
     with started(slow, slow, slow, dispatch={"split_groups": "tail"}) as pool:
         pool.submit(make_request(1, k=7))
@@ -232,7 +232,7 @@ def watchdogs_of(pid: int) -> list[int]:
     return [one for one in found if watchdog.started_at(one) is not None]
 
 
-def test_a_sampler_that_leaves_ends_its_engine_before_its_place_goes(ray_cluster: Any) -> None:
+def test_departing_sampler_stops_its_engine_before_releasing_resources(ray_cluster: Any) -> None:
     with started({}, {}) as pool:
         released: list[tuple[int, list[int]]] = []
         leaving = pool.samplers[1]
@@ -247,7 +247,7 @@ def test_a_sampler_that_leaves_ends_its_engine_before_its_place_goes(ray_cluster
         seconds_until_gone([leaving.info.pid], 10)
 
 
-def test_a_sampler_that_leaves_hands_back_what_it_does_not_finish(ray_cluster: Any) -> None:
+def test_departing_sampler_requeues_unfinished_groups(ray_cluster: Any) -> None:
     with started({"seconds_per_group": 60}, {"seconds_per_group": 60}) as pool:
         pool.submit(*map(make_request, range(4)))
         leaving = pool.samplers[1] if pool.samplers[1].load <= pool.samplers[0].load else pool.samplers[0]
@@ -264,7 +264,7 @@ def test_a_start_that_fails_names_the_sampler_and_the_cause(ray_cluster: Any) ->
         start({}, {"fail_start": "no memory left"})
 
 
-def test_a_slow_start_and_one_that_cannot_be_placed_are_told_apart(ray_cluster: Any) -> None:
+def test_slow_start_and_unschedulable_sampler_give_different_errors(ray_cluster: Any) -> None:
     began = time.monotonic()
     with pytest.raises(ResourceError) as caught:
         start(

@@ -50,7 +50,7 @@ def on_sampler(**settings: Any) -> Callable[[Callable[[Sampler], Coroutine[Any, 
     return made
 
 
-def test_a_receipt_counts_what_the_group_holds() -> None:
+def test_metadata_matches_the_group() -> None:
     async def run() -> None:
         sampler = Sampler(fake_sampler())
         info = await sampler.start()
@@ -100,7 +100,7 @@ async def test_an_update_while_groups_run_is_refused_and_the_version_stays(sampl
     assert pickle.loads((await running)[0]).versions == (0,)
 
 
-def test_a_start_that_fails_says_why_and_a_refused_group_is_named() -> None:
+def test_failed_start_and_rejected_group_give_descriptive_errors() -> None:
     async def run() -> None:
         with pytest.raises(ResourceError, match="no memory left"):
             await Sampler(fake_sampler(fail_start="no memory left")).start()
@@ -117,7 +117,7 @@ def test_a_start_that_fails_says_why_and_a_refused_group_is_named() -> None:
 
 
 @on_sampler(seconds_per_group=0.3, sync_seconds=0.2)
-async def test_an_update_that_keeps_requests_runs_under_them_and_newer_requests_wait_for_it(sampler: Sampler) -> None:
+async def test_in_flight_update_keeps_running_requests_and_delays_new_ones(sampler: Sampler) -> None:
     running = asyncio.ensure_future(sampler.generate(make_request()))
     await asyncio.sleep(0.1)
     updating = asyncio.ensure_future(sampler.update_weights(update(1, keeps_requests=True)))
@@ -133,7 +133,7 @@ async def test_an_update_that_keeps_requests_runs_under_them_and_newer_requests_
 
 
 @on_sampler(version=3)
-async def test_a_newer_version_serves_only_requests_that_allow_it_and_an_older_one_none(sampler: Sampler) -> None:
+async def test_newer_version_needs_allows_newer_and_older_version_is_rejected(sampler: Sampler) -> None:
     assert (await receipt_of(sampler, make_request(version=2, allows_newer=True))).versions == (3,)
     with pytest.raises(StaleSamplerError):
         await sampler.generate(make_request(version=2))
@@ -179,7 +179,7 @@ async def test_a_sampler_that_slept_holds_no_version_until_an_update(sampler: Sa
 
 
 @on_sampler(crash_groups=(7,), seconds_per_group=5)
-async def test_a_check_names_an_engine_that_died_inside_a_living_sampler(sampler: Sampler) -> None:
+async def test_health_check_detects_a_dead_engine(sampler: Sampler) -> None:
     await sampler.check(1.0)
     running = asyncio.ensure_future(sampler.generate(make_request(1)))
     await asyncio.sleep(0.01)
@@ -189,7 +189,7 @@ async def test_a_check_names_an_engine_that_died_inside_a_living_sampler(sampler
 
 
 @on_sampler(freeze_groups=(8,))
-async def test_a_check_names_an_engine_that_stands_still_inside_a_living_sampler(sampler: Sampler) -> None:
+async def test_health_check_detects_a_frozen_engine(sampler: Sampler) -> None:
     running = asyncio.ensure_future(sampler.generate(make_request(8)))
     await asyncio.sleep(0.01)
     with pytest.raises(EngineTimeout, match=r"within 0.1 s"):
@@ -198,7 +198,7 @@ async def test_a_check_names_an_engine_that_stands_still_inside_a_living_sampler
 
 
 @on_sampler(seconds_per_group=5, sync_seconds=0.1)
-async def test_an_update_behind_an_abandonment_waits_for_it_and_waiting_groups_are_abandoned_too(
+async def test_update_waits_for_abandon_which_also_aborts_waiting_groups(
     sampler: Sampler,
 ) -> None:
     running = asyncio.ensure_future(sampler.generate(make_request()))

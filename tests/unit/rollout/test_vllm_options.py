@@ -13,7 +13,7 @@ def settings(**changes: object) -> SamplerSettings:
     return SamplerSettings(**{"sampler_id": "s", "model": "m", "max_model_len": 100, **changes})  # type: ignore[arg-type]
 
 
-def test_on_a_cpu_bits_do_not_depend_on_load_and_nothing_is_compiled() -> None:
+def test_cpu_environment_is_deterministic_and_disables_compilation() -> None:
     environ = {"VLLM_CPU_KVCACHE_SPACE": "4"}
     set_environment(settings(num_threads=3, cpu_binding="1-3"), environ)
     assert environ["VLLM_CPU_ATTN_SPLIT_KV"] == "0"
@@ -23,7 +23,7 @@ def test_on_a_cpu_bits_do_not_depend_on_load_and_nothing_is_compiled() -> None:
     assert "VLLM_CPU_KVCACHE_SPACE" not in environ
 
 
-def test_on_a_gpu_vllms_own_environment_stays() -> None:
+def test_gpu_environment_keeps_vllm_defaults() -> None:
     environ: dict[str, str] = {}
     set_environment(settings(device="cuda"), environ)
     assert set(environ) == {"VLLM_LOGGING_LEVEL", "VLLM_NO_USAGE_STATS"}
@@ -46,7 +46,7 @@ def test_nccl_sampler_uses_the_interface_of_its_ray_node(
     assert environ.get("NCCL_SOCKET_IFNAME") == expected
 
 
-def test_a_gpu_runs_as_many_completions_at_once_as_the_plan_counts_on() -> None:
+def test_gpu_concurrency_matches_the_planner() -> None:
     arguments = engine_arguments(settings(device="cuda"))
     assert (arguments["max_num_seqs"], arguments["max_num_batched_tokens"]) == (1024, 8192)
 
@@ -61,7 +61,7 @@ def test_samplers_on_gpus_compute_logits_in_float32_as_the_learner_does() -> Non
     assert overrides(is_batch_invariant=True) is None
 
 
-def test_no_start_waits_for_kernels_that_would_be_compiled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_uncompiled_allreduce_kernels_are_disabled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fusions(workers: int) -> tuple[object, str | None]:
         environ: dict[str, str] = {}
         two = settings(device="cuda", tensor_parallel_size=workers)
@@ -84,14 +84,14 @@ def test_on_a_cpu_a_batch_holds_at_least_one_whole_prompt(context: int) -> None:
     assert arguments["block_size"] == 32
 
 
-def test_options_replace_the_devices_defaults_but_not_what_quorum_owns() -> None:
+def test_user_options_override_defaults_but_not_reserved_arguments() -> None:
     arguments = engine_arguments(settings(engine_options={"block_size": 64, "swap_space": 1}))
     assert (arguments["block_size"], arguments["swap_space"]) == (64, 1)
     assert arguments["logprobs_mode"] == "processed_logprobs"
     assert arguments["generation_config"] == "vllm"
 
 
-def test_an_option_that_quorum_sets_names_the_setting() -> None:
+def test_reserved_option_error_names_the_setting() -> None:
     assert validate_engine_options({"max_model_len": 5}) == [
         "rollout.engine.options.max_model_len is set by rollout.max_model_len. Remove this option."
     ]
@@ -100,7 +100,7 @@ def test_an_option_that_quorum_sets_names_the_setting() -> None:
 @pytest.mark.stack
 @pytest.mark.xdist_group("engine")
 @pytest.mark.timeout(200)
-def test_what_a_cpu_cannot_do_is_refused_before_the_start() -> None:
+def test_options_unsupported_on_cpu_are_rejected() -> None:
     problems = validate_engine_options(
         {"enable_chunked_prefill": True, "max_num_batched_tokens": 64}, device="cpu", max_model_len=100
     )
@@ -120,13 +120,13 @@ def test_names_and_types_are_checked_against_the_installed_vllm() -> None:
     assert len(validate_engine_options({"enforce_eager": "yes", "max_num_seqs": 1.5})) == 2
 
 
-def test_what_learners_keep_of_their_memory_engines_give_back() -> None:
+def test_learner_allocator_settings_are_removed_for_engines() -> None:
     environ = {**KEPT_MEMORY, "MALLOC_ARENA_MAX": "7"}
     set_environment(settings(), environ)
     assert {name: value for name, value in environ.items() if name in KEPT_MEMORY} == {"MALLOC_ARENA_MAX": "7"}
 
 
-def test_the_drivers_batch_invariant_mode_reaches_engines_of_a_cluster_that_has_it_not() -> None:
+def test_batch_invariant_mode_is_passed_from_the_driver() -> None:
     environ: dict[str, str] = {}
     set_environment(settings(), environ)
     assert "VLLM_BATCH_INVARIANT" not in environ
@@ -137,7 +137,7 @@ def test_the_drivers_batch_invariant_mode_reaches_engines_of_a_cluster_that_has_
 @pytest.mark.stack
 @pytest.mark.xdist_group("engine")
 @pytest.mark.timeout(200)
-def test_vllms_own_speculation_is_refused_on_a_cpu_alone() -> None:
+def test_vllm_speculative_config_is_rejected_only_on_cpu() -> None:
     options = {"speculative_config": {"method": "ngram", "num_speculative_tokens": 3}}
     [problem] = validate_engine_options(options, device="cpu")
     assert "'ngram'" in problem and "use rollout.speculate instead" in problem

@@ -26,7 +26,7 @@ PARENT = textwrap.dedent(
 
 
 @pytest.mark.parametrize("victim", ["actor", "driver"])
-def test_children_in_a_session_of_their_own_are_gone_soon_after_actor_or_driver_is_killed(victim: str) -> None:
+def test_detached_children_are_killed_after_the_actor_or_driver_dies(victim: str) -> None:
     mark = watchdog.new_mark("test")
     with subprocess.Popen(["sleep", "300"]) as driver:
         command = [sys.executable, "-c", PARENT, mark, str(driver.pid)]
@@ -41,7 +41,7 @@ def test_children_in_a_session_of_their_own_are_gone_soon_after_actor_or_driver_
     assert left_after([child_pid, watcher_pid], 30) == []
 
 
-def test_what_killed_processes_left_in_shared_memory_and_in_their_folder_is_removed(tmp_path: Path) -> None:
+def test_shared_memory_and_temporary_files_are_removed(tmp_path: Path) -> None:
     child = textwrap.dedent(
         """
         import multiprocessing, tempfile, time
@@ -91,7 +91,7 @@ HOLDER = textwrap.dedent(
 )
 
 
-def test_a_dismissed_watchdog_removes_what_a_process_held_that_was_killed_and_leaves_its_owner_alone(
+def test_dismissed_watchdog_cleans_up_and_spares_its_owner(
     tmp_path: Path,
 ) -> None:
     mark, folder = watchdog.new_mark("test"), tmp_path / "folder"

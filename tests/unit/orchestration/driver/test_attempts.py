@@ -63,7 +63,7 @@ def make(path: Path, stack: Stack, **learner: Any) -> tuple[Attempts, io.StringI
     return made, said
 
 
-def test_a_dead_rank_begins_an_incarnation_with_names_of_its_own(tmp_path: Path) -> None:
+def test_rank_failure_starts_a_new_attempt_with_a_new_rank_namespace(tmp_path: Path) -> None:
     stack = Stack()
     attempts, said = make(tmp_path / "run", stack)
     first = attempts.run_dir.info
@@ -75,7 +75,7 @@ def test_a_dead_rank_begins_an_incarnation_with_names_of_its_own(tmp_path: Path)
     assert "(pid 12) died during the update of step 3: killed. Restarting the learner (restart 1 of" in said.getvalue()
 
 
-def test_ranks_that_die_while_they_start_count_too(tmp_path: Path) -> None:
+def test_failures_during_startup_count_as_restarts(tmp_path: Path) -> None:
     stack = Stack(failures=2)
     attempts, _ = make(tmp_path / "run", stack)
     attempts.restart(DIED)
@@ -86,7 +86,7 @@ def test_ranks_that_die_while_they_start_count_too(tmp_path: Path) -> None:
     assert caught.value is DIED and "max_restarts=3" in caught.value.__notes__[-1]
 
 
-def test_restarts_from_another_checkpoint_are_not_counted_together(tmp_path: Path) -> None:
+def test_restart_count_resets_after_a_new_checkpoint(tmp_path: Path) -> None:
     attempts, said = make(tmp_path / "run", Stack(), max_restarts=1)
     for step in (2, 4):
         checkpoint(tmp_path / "run", step)
@@ -96,7 +96,7 @@ def test_restarts_from_another_checkpoint_are_not_counted_together(tmp_path: Pat
         attempts.restart(DIED)
 
 
-def test_a_rollback_begins_a_branch_and_costs_no_restart(tmp_path: Path) -> None:
+def test_rollback_starts_a_branch_without_using_a_restart(tmp_path: Path) -> None:
     stack = Stack()
     attempts, _ = make(tmp_path / "run", stack, max_restarts=0)
     row = {"score": 1.0, "reason": "it collapses", "kind": "alarm", "actions": ("rollback",)}
@@ -107,7 +107,7 @@ def test_a_rollback_begins_a_branch_and_costs_no_restart(tmp_path: Path) -> None
     assert stack.restarts == [(2048, info.rank_namespace)]
 
 
-def test_out_of_memory_starts_again_with_half_the_budget_once(tmp_path: Path) -> None:
+def test_out_of_memory_halves_the_budget_once(tmp_path: Path) -> None:
     stack = Stack()
     attempts, said = make(tmp_path / "run", stack)
     attempts.restart(OUT)
@@ -120,7 +120,7 @@ def test_out_of_memory_starts_again_with_half_the_budget_once(tmp_path: Path) ->
     assert len(stack.restarts) == 2
 
 
-def test_a_signal_that_came_meanwhile_ends_the_run_instead(tmp_path: Path) -> None:
+def test_stop_signal_prevents_a_restart(tmp_path: Path) -> None:
     stack = Stack()
     attempts, _ = make(tmp_path / "run", stack)
     attempts.signals.signum = 15
@@ -139,7 +139,7 @@ def test_a_signal_that_came_meanwhile_ends_the_run_instead(tmp_path: Path) -> No
         (DIED, False),
     ],
 )
-def test_a_run_that_fails_elsewhere_than_in_its_learner_saves_first(error: Exception, is_saved: bool) -> None:
+def test_failure_outside_the_learner_saves_a_checkpoint(error: Exception, is_saved: bool) -> None:
     saved: list[int] = []
 
     def train() -> None:
@@ -152,7 +152,7 @@ def test_a_run_that_fails_elsewhere_than_in_its_learner_saves_first(error: Excep
     assert bool(saved) == is_saved
 
 
-def test_steps_without_an_update_end_a_run_with_what_was_learned_before() -> None:
+def test_run_ended_by_empty_steps_can_still_be_checkpointed() -> None:
     loop: Any = TrainingLoop.__new__(TrainingLoop)
     loop.config, loop.clock, loop.state = run_config(), StepClock(), replace(state(40), num_empty_steps=4)
     loop.stack = SimpleNamespace(plan=SimpleNamespace(colocate=False), pool=None, learner=None)
@@ -165,5 +165,5 @@ def test_steps_without_an_update_end_a_run_with_what_was_learned_before() -> Non
 
 
 @pytest.mark.parametrize("kind", [NonFiniteLoss, StorageError, LearnerError])
-def test_what_would_happen_again_is_not_tried_again(kind: type[Exception]) -> None:
+def test_deterministic_errors_are_not_restartable(kind: type[Exception]) -> None:
     assert not issubclass(kind, RESTARTABLE)

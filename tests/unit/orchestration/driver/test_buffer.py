@@ -44,7 +44,7 @@ def ids(slots: list[Group]) -> list[int]:
     return [slot.key.group_id for slot in slots]
 
 
-def test_the_last_steps_of_a_run_start_no_group_that_none_of_them_takes() -> None:
+def test_buffer_does_not_prefetch_past_final_step() -> None:
     buffer = Buffer(prompts_per_step=4, max_off_policy_steps=2)
     assert buffer.num_free(steps_left=9) == 12
     assert buffer.num_free(steps_left=2) == 8
@@ -52,7 +52,7 @@ def test_the_last_steps_of_a_run_start_no_group_that_none_of_them_takes() -> Non
     assert buffer.num_free(steps_left=2) == 0
 
 
-def test_the_slowest_are_carried_over_and_then_waited_for() -> None:
+def test_slow_groups_are_deferred_until_the_staleness_bound() -> None:
     buffer = Buffer(prompts_per_step=2, max_off_policy_steps=1, num_carried=1)
     assert buffer.num_free(steps_left=9) == 3
     admit(buffer, 3, step=0)
@@ -71,7 +71,7 @@ def test_the_slowest_are_carried_over_and_then_waited_for() -> None:
     assert ids(buffer.take(2, 1)) == [0, 3]
 
 
-def test_a_resume_goes_on_without_the_groups_that_ended_ahead() -> None:
+def test_resume_skips_groups_that_finished_out_of_order() -> None:
     buffer = Buffer(3, 1, 2, next_group_id=4, ended_ahead=frozenset({5, 7}))
     assert ids(admit(buffer, 4)) == [4, 6, 8, 9]
     assert buffer.ended_beyond == (5, 7)
@@ -86,7 +86,7 @@ def test_a_resume_goes_on_without_the_groups_that_ended_ahead() -> None:
     carried=st.integers(0, 20),
     drop_share=st.sampled_from([0.0, 0.3]),
 )
-def test_no_token_is_older_than_the_bound_and_every_id_ends_once(
+def test_staleness_bound_holds_and_every_group_ends_once(
     seed: int, prompts: int, bound: int, carried: int, drop_share: float
 ) -> None:
     carried = min(carried, max(0, bound * prompts - 1))
@@ -168,7 +168,7 @@ def group_ids(rollout: Rollout) -> list[int]:
 
 
 @pytest.mark.parametrize("bound", [0, 2])
-def test_as_many_steps_are_drawn_ahead_as_the_bound_allows(bound: int) -> None:
+def test_scheduler_prefetches_up_to_the_staleness_bound(bound: int) -> None:
     scheduler, rollout = make_scheduler(bound)
     slots = scheduler.next_groups(2, 0, lambda owed: None)
     ahead = list(range(2 * (bound + 1)))
@@ -182,7 +182,7 @@ def test_as_many_steps_are_drawn_ahead_as_the_bound_allows(bound: int) -> None:
     assert group_ids(rollout) == [*ahead, len(ahead), len(ahead) + 1]
 
 
-def test_a_slot_waits_for_its_teacher_too() -> None:
+def test_group_is_pending_until_its_teacher_group_finishes() -> None:
     scheduler, rollout = make_scheduler(bound=0)
     sampling: Any = SimpleNamespace(num_completions=2)
     scheduler.teacher = SimpleNamespace(prompt_for=lambda prompt: prompt, sampling=sampling)  # type: ignore[assignment]
@@ -194,7 +194,7 @@ def test_a_slot_waits_for_its_teacher_too() -> None:
     assert own not in scheduler.buffer.pending_groups(2, 0)
 
 
-def test_ages_are_counted_in_versions_and_the_bound_is_held() -> None:
+def test_staleness_is_measured_in_versions_and_enforced() -> None:
     scheduler, rollout = make_scheduler(bound=1, version=5)
     rollout.versions = {0: 4, 1: 5}
     assert [slot.age for slot in scheduler.next_groups(2, 5, lambda owed: None)] == [1, 0]
@@ -204,12 +204,12 @@ def test_ages_are_counted_in_versions_and_the_bound_is_held() -> None:
         scheduler.next_groups(2, 5, lambda owed: None)
 
 
-def test_too_few_samplers_do_not_break_an_update_off() -> None:
+def test_sampler_shortage_does_not_interrupt_an_update() -> None:
     scheduler, _ = make_scheduler(bound=1)
     scheduler.poll_during_update(0.0)
 
 
-def test_a_vote_that_fails_beside_an_update_is_told_of_after_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_voting_error_during_an_update_is_raised_afterwards(monkeypatch: pytest.MonkeyPatch) -> None:
     scheduler, _ = make_scheduler(bound=1)
 
     def pump(seconds: float) -> None:
@@ -257,7 +257,7 @@ def actor(made: StoredGroupReader) -> Any:
     return SimpleNamespace(fetch=SimpleNamespace(options=lambda num_returns: SimpleNamespace(remote=made.fetch)))
 
 
-def test_groups_are_numbered_by_their_place_and_bring_their_prompts(model: Path, run: Path) -> None:
+def test_stored_groups_are_renumbered_and_keep_their_prompts(model: Path, run: Path) -> None:
     source = find(model, run)
     assert len(source.places) == 4
     assert [prompt.text for prompt in source.prompts.prompts] == ["5", "6", "7", "9"]
@@ -269,7 +269,7 @@ def test_groups_are_numbered_by_their_place_and_bring_their_prompts(model: Path,
     assert group.completions[0].token_ids.tolist() == [10, 9, 1]
 
 
-def test_a_source_that_grew_is_still_the_same_and_another_is_not(model: Path, run: Path) -> None:
+def test_source_hash_ignores_added_steps_but_detects_other_data(model: Path, run: Path) -> None:
     whole = find(model, run)
     last = closed_files(run)[1].path
     last.rename(last.with_suffix(".away"))
@@ -288,14 +288,14 @@ def test_a_source_that_grew_is_still_the_same_and_another_is_not(model: Path, ru
         (["data.groups=nowhere"], DataError, "data.groups=nowhere is not a run"),
     ],
 )
-def test_what_does_not_fit_is_refused_before_anything_starts(
+def test_incompatible_stored_groups_are_rejected(
     model: Path, run: Path, overrides: list[str], error: type[Exception], words: str
 ) -> None:
     with pytest.raises(error, match=words):
         find(model, run, *overrides)
 
 
-def test_another_tokenizers_groups_are_refused(model: Path, run: Path) -> None:
+def test_stored_groups_from_another_tokenizer_are_rejected(model: Path, run: Path) -> None:
     other = config(model, run)
     with pytest.raises(DataError, match="tokenizer"):
         find_groups(other, AutoTokenizer.from_pretrained("data/demo/base"))
@@ -316,14 +316,16 @@ def test_another_tokenizers_groups_are_refused(model: Path, run: Path) -> None:
         ),
     ],
 )
-def test_what_a_mode_cannot_do_is_refused(model: Path, run: Path, mode: str, words: list[str], said: str) -> None:
+def test_settings_unsupported_by_the_run_mode_are_rejected(
+    model: Path, run: Path, mode: str, words: list[str], said: str
+) -> None:
     given = [f"run.mode={mode}", f"model.path={model}", f"run.dir={run / 'new'}", "run.num_steps=2"]
     given += [f"rollout.prompts_per_step={P}", *(word.replace("RUN", str(run)) for word in words)]
     with pytest.raises(ConfigError, match=said):
         preflight(load_config("demo", given), new_run=True)
 
 
-def test_a_group_that_was_given_up_leaves_an_empty_slot() -> None:
+def test_dropped_group_is_returned_without_metadata() -> None:
     scheduler, rollout = make_scheduler(bound=0)
     rollout.given_up = {GroupKey(0, Role.TRAIN, 1)}
     first, second = scheduler.next_groups(2, 0, lambda owed: None)

@@ -41,14 +41,14 @@ def prompts(*texts: str, dropped: int = 0) -> PromptSet:
     return PromptSet(tuple(made), dropped)
 
 
-def test_prompts_of_both_kinds_and_long_ones_are_told_of() -> None:
+def test_notes_report_long_prompts_and_train_eval_overlap() -> None:
     assert prompt_notes(prompts("a", "b"), prompts("c")) == prompt_notes(prompts("a"), None) == []
     long, shared = prompt_notes(prompts("a", "b", dropped=1200), prompts("b", "c", "a"))
     assert long == "1,200 training prompts are longer than data.max_prompt_tokens and are skipped."
     assert shared.startswith("2 of 3 evaluation prompts are also training prompts")
 
 
-def test_a_rate_that_is_a_slip_and_steps_larger_than_the_data_are_told_of() -> None:
+def test_notes_report_suspicious_settings() -> None:
     assert setting_notes(load_config("demo"), 6000) == []
     odd = load_config("demo", overrides=["learner.learning_rate=1", "rollout.prompts_per_step=1000"])
     rate, step = setting_notes(odd, 600)
@@ -60,7 +60,7 @@ def test_a_rate_that_is_a_slip_and_steps_larger_than_the_data_are_told_of() -> N
     assert "8 updates per epoch, but 4 prompts allow at most 4" in updates
 
 
-def test_an_answer_column_that_is_not_there_is_told_of_with_the_nearest(tmp_path) -> None:
+def test_missing_answer_column_note_suggests_the_nearest_name(tmp_path) -> None:
     path = tmp_path / "test.jsonl"
     path.write_text('{"prompt": "1+1", "solution": "2", "meta": {"gold": "2"}}\n')
     sources = [DataSource(path=str(path), columns={"answer": name}) for name in ("solution", "meta.gold", "solutions")]
@@ -68,7 +68,7 @@ def test_an_answer_column_that_is_not_there_is_told_of_with_the_nearest(tmp_path
     assert "no column 'solutions' (setting columns.answer)" in note and "did you mean 'solution'?" in note
 
 
-def test_evaluation_data_without_answers_is_told_of_and_prompts_to_train_on_are_not(tmp_path) -> None:
+def test_only_evaluation_data_needs_ground_truth(tmp_path) -> None:
     path = tmp_path / "test.jsonl"
     path.write_text('{"prompt": "1+1", "label": "2"}\n')
     sources = [DataSource(path=str(path))]
@@ -98,20 +98,20 @@ def plan_and_notes(folder: Path, *prompts: str, overrides: tuple[str, ...] = ())
     return line, "\n".join(checked.notes)
 
 
-def test_a_form_that_the_vote_does_not_read_is_told_of_with_the_setting(tmp_path: Path) -> None:
+def test_unreadable_answer_format_note_names_the_setting(tmp_path: Path) -> None:
     line, notes = plan_and_notes(tmp_path, ASKED)
     assert "####" in line and "does not read it" in line
     assert "voting.extractor=boxed cannot extract" in notes and "Set voting.extractor=auto" in notes
 
 
-def test_each_source_has_its_own_reader(tmp_path: Path) -> None:
+def test_each_source_is_checked_with_its_own_extractor(tmp_path: Path) -> None:
     own = "data.train.1.extractor=answer_tags"
     line, notes = plan_and_notes(tmp_path, "How many?", ASKED, overrides=("voting.extractor=auto", own))
     assert "no particular answer format, and voting.extractor reads any format" in line
     assert "Set data.train.1.extractor=auto" in notes
 
 
-def test_runs_that_began_earlier_append_the_whole_suffix(tmp_path: Path) -> None:
+def test_legacy_runs_append_the_whole_suffix(tmp_path: Path) -> None:
     overrides = ("voting.extractor=auto", f"data.prompt_suffix={BOX}")
     assert "asks for      ####, and" in plan_and_notes(tmp_path, ASKED, overrides=overrides)[0]
     (tmp_path / "run").mkdir()
@@ -174,14 +174,14 @@ def dry_run(tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch):
     return run
 
 
-def test_a_preset_that_one_gpu_cannot_hold_is_refused_with_what_makes_it_fit(dry_run) -> None:
+def test_preset_too_large_for_one_gpu_is_rejected_with_a_fix(dry_run) -> None:
     code, output = dry_run(1)
     assert code == 4 and "sleeping engine need 168" in output and "set learner.offload=optimizer" in output, output
     code, output = dry_run(1, "learner.offload=optimizer")
     assert code == 0 and "colocate: true" in output and "learner rank" in output, output
 
 
-def test_eight_gpus_are_all_used_in_turn_and_a_slower_layout_is_told_of(dry_run) -> None:
+def test_eight_gpus_are_colocated_and_slower_layouts_get_a_note(dry_run) -> None:
     code, output = dry_run(8)
     assert code == 0 and "8 GPUs, each shared by a rank and a sampler worker" in output, output
     assert "num_samplers: 8" in output and "num_ranks: 8" in output and "`quorum plan` estimates" not in output
@@ -190,7 +190,7 @@ def test_eight_gpus_are_all_used_in_turn_and_a_slower_layout_is_told_of(dry_run)
     assert "cluster.colocate=true learner.num_ranks=8" in output
 
 
-def test_a_run_that_failed_after_its_last_step_only_writes_its_model(tmp_path: Path) -> None:
+def test_resume_after_the_last_step_only_exports_the_model(tmp_path: Path) -> None:
     checked = Preflight(plan=None, model=None, train=prompts("a"), evaluation=None)  # type: ignore[arg-type]
     config = run_config(tmp_path / "run", run={"num_steps": 4}, learner={"zero_stage": 2})
     run = RunDir.create(config, checked.prompts_hash)
@@ -202,7 +202,7 @@ def test_a_run_that_failed_after_its_last_step_only_writes_its_model(tmp_path: P
     ]
 
 
-def test_a_run_that_was_moved_goes_on_where_it_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_moved_run_resumes_in_its_new_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     RunDir.create(run_config(tmp_path / "run")).close()
     (tmp_path / "run").rename(tmp_path / "moved")
     found, path = config_of_run(None, [], tmp_path / "moved")
@@ -214,7 +214,7 @@ def test_a_run_that_was_moved_goes_on_where_it_is(tmp_path: Path, monkeypatch: p
         config_of_run(None, [f"run.dir={tmp_path / 'other'}"], tmp_path / "moved")
 
 
-def test_a_resume_with_the_same_command_keeps_what_its_first_one_set(tmp_path: Path) -> None:
+def test_resume_with_the_same_command_keeps_earlier_overrides(tmp_path: Path) -> None:
     file = tmp_path / "mine.yaml"
     file.write_text("model: {path: m}\ndata: {train: [{path: p}]}\nrun: {num_steps: 100}\n")
     words = [f"run.dir={tmp_path / 'run'}", "run.num_steps=3", "learner.learning_rate=3e-6"]

@@ -54,7 +54,7 @@ def checkpoint(path: Path, step: int, branch: int = 0) -> None:
 FALLING = {0: 0.8, 1: 0.85, 2: 0.9, 3: 0.85, 4: 0.7, 5: 0.6}
 
 
-def test_without_actions_it_speaks_and_records(tmp_path: Path) -> None:
+def test_alarm_without_actions_is_logged_and_recorded(tmp_path: Path) -> None:
     guarding, said = make(tmp_path, section())
     drive(guarding, tmp_path, FALLING)
     warning, alarm = said
@@ -63,7 +63,7 @@ def test_without_actions_it_speaks_and_records(tmp_path: Path) -> None:
     assert [row.kind for row in GuardRecord(tmp_path).rows] == ["warning", "alarm"]
 
 
-def test_lower_lr_and_raise_kl_multiply_from_the_alarm_on_and_again_when_patience_ends(tmp_path: Path) -> None:
+def test_lower_lr_and_raise_kl_apply_at_the_alarm_and_after_patience(tmp_path: Path) -> None:
     guard = section(on_alarm=["lower_lr", "raise_kl"], patience_steps=2, learning_rate_factor=0.5, kl_factor=3.0)
     guarding, _ = make(tmp_path, guard)
     drive(guarding, tmp_path, {**FALLING, 6: 0.5})
@@ -75,7 +75,7 @@ def test_lower_lr_and_raise_kl_multiply_from_the_alarm_on_and_again_when_patienc
     assert guarding.factors(6).kl == 9.0
 
 
-def test_a_finished_run_that_goes_on_for_more_steps_knows_its_last_evaluation(tmp_path: Path) -> None:
+def test_extended_run_replays_its_last_evaluation(tmp_path: Path) -> None:
     guard = section(on_alarm=["lower_lr"])
     first, _ = make(tmp_path, guard)
     drive(first, tmp_path, {step: FALLING[step] for step in range(4)})
@@ -88,7 +88,7 @@ def test_a_finished_run_that_goes_on_for_more_steps_knows_its_last_evaluation(tm
     assert longer.factors(4).learning_rate == 0.5 and "are undone" not in "".join(said)
 
 
-def test_a_step_that_is_made_again_without_an_alarm_takes_back_what_it_turned_down(tmp_path: Path) -> None:
+def test_repeated_step_without_an_alarm_undoes_the_intervention(tmp_path: Path) -> None:
     guard = section(on_alarm=["lower_lr"])
     first, _ = make(tmp_path, guard)
     drive(first, tmp_path, FALLING)
@@ -103,7 +103,7 @@ def test_a_step_that_is_made_again_without_an_alarm_takes_back_what_it_turned_do
     assert [third.factors(step).learning_rate for step in (4, 5)] == [0.5, 0.5]
 
 
-def test_a_resume_in_the_middle_repeats_alarms_and_actions_and_counts_them_once(tmp_path: Path) -> None:
+def test_resume_repeats_alarms_but_applies_actions_once(tmp_path: Path) -> None:
     guard = section(on_alarm=["lower_lr"], patience_steps=2)
     calm, said = make(tmp_path / "calm", guard)
     (tmp_path / "calm").mkdir()
@@ -120,7 +120,7 @@ def test_a_resume_in_the_middle_repeats_alarms_and_actions_and_counts_them_once(
         assert second.factors(7) == calm.factors(7)
 
 
-def test_a_rollback_goes_to_the_healthiest_checkpoint_and_is_recorded_first(tmp_path: Path) -> None:
+def test_rollback_is_recorded_and_targets_the_healthiest_checkpoint(tmp_path: Path) -> None:
     for step in (1, 2, 4):
         checkpoint(tmp_path, step)
     guarding, _ = make(tmp_path, section(on_alarm=["lower_lr", "rollback"]))
@@ -138,7 +138,7 @@ def test_a_rollback_goes_to_the_healthiest_checkpoint_and_is_recorded_first(tmp_
     assert said == [] and again.factors(3).learning_rate == 0.5, "the lower rate survives the rollback"
 
 
-def test_without_a_checkpoint_it_goes_back_to_the_base_model(tmp_path: Path) -> None:
+def test_rollback_without_checkpoints_targets_the_base_model(tmp_path: Path) -> None:
     guarding, _ = make(tmp_path, section(on_alarm=["rollback"]))
     with pytest.raises(RollbackOrdered) as caught:
         drive(guarding, tmp_path, FALLING)
@@ -149,7 +149,7 @@ def test_without_a_checkpoint_it_goes_back_to_the_base_model(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(("when_spent", "stops"), [("stop", True), ("log", False)])
-def test_when_the_rollbacks_are_spent_it_stops_or_only_speaks(tmp_path: Path, when_spent: str, stops: bool) -> None:
+def test_guard_stops_or_logs_when_no_rollbacks_are_left(tmp_path: Path, when_spent: str, stops: bool) -> None:
     guard = section(on_alarm=["rollback"], max_rollbacks=1, when_spent=when_spent)
     row = {"score": 1.0, "reason": "", "kind": "alarm"}
     GuardRecord(tmp_path).add(Intervention(branch=0, step=9, rollback_to=0, actions=("rollback",), **row))
@@ -166,7 +166,7 @@ def test_when_the_rollbacks_are_spent_it_stops_or_only_speaks(tmp_path: Path, wh
 
 
 @pytest.mark.parametrize("more", [{"max_rollbacks": 1}, {"when_spent": "log"}])
-def test_a_resume_may_raise_the_budget_or_go_on_without_one(tmp_path: Path, more: dict[str, Any]) -> None:
+def test_resume_can_raise_the_rollback_limit_or_disable_the_stop(tmp_path: Path, more: dict[str, Any]) -> None:
     checkpoint(tmp_path, 2)
     spent = {"on_alarm": ["lower_lr", "rollback"], "max_rollbacks": 0}
     guarding, _ = make(tmp_path, section(**spent))
@@ -183,7 +183,7 @@ def test_a_resume_may_raise_the_budget_or_go_on_without_one(tmp_path: Path, more
     assert again.factors(5).learning_rate == 0.5, "lowered once"
 
 
-def test_a_resume_that_asks_for_more_gets_it_once(tmp_path: Path) -> None:
+def test_actions_added_on_resume_are_applied_once(tmp_path: Path) -> None:
     checkpoint(tmp_path, 2)
     first, _ = make(tmp_path, section(on_alarm=["lower_lr", "stop"]))
     with pytest.raises(StoppedByGuard):
@@ -197,7 +197,7 @@ def test_a_resume_that_asks_for_more_gets_it_once(tmp_path: Path) -> None:
     assert second.factors(5).kl > 1
 
 
-def test_without_evaluations_it_goes_back_to_before_the_trouble_began(tmp_path: Path) -> None:
+def test_rollback_without_evaluations_targets_the_last_healthy_step(tmp_path: Path) -> None:
     for step in (4, 12, 14):
         checkpoint(tmp_path, step)
     detector = {"name": "modal_answer", "options": {"window": 5, "min_history": 5}}
@@ -209,7 +209,7 @@ def test_without_evaluations_it_goes_back_to_before_the_trouble_began(tmp_path: 
     assert caught.value.step == 4
 
 
-def test_a_rollback_that_was_cut_short_is_completed_and_the_new_branch_left_alone(tmp_path: Path) -> None:
+def test_interrupted_rollback_is_completed_without_touching_the_new_branch(tmp_path: Path) -> None:
     for step, branch in [(2, 0), (4, 0), (6, 0), (8, 1)]:
         checkpoint(tmp_path, step, branch)
     (tmp_path / "checkpoints" / "latest").unlink()  # The run is killed at this point.
@@ -219,7 +219,7 @@ def test_a_rollback_that_was_cut_short_is_completed_and_the_new_branch_left_alon
     set_back(tmp_path / "none", 0, branch=1)
 
 
-def test_a_warning_is_looked_into_once_in_a_while(tmp_path: Path) -> None:
+def test_warning_triggers_periodic_evaluations(tmp_path: Path) -> None:
     guard = {"detectors": [{"name": "kl", "options": {"min_history": 5, "persist": 1}}], "patience_steps": 4}
     guarding, _ = make(tmp_path, GuardSection.model_validate(guard))
     asked = []
@@ -231,7 +231,7 @@ def test_a_warning_is_looked_into_once_in_a_while(tmp_path: Path) -> None:
     assert asked == [9, 13]
 
 
-def test_a_jump_of_the_kl_early_in_a_run_is_looked_into_though_nothing_warns(tmp_path: Path) -> None:
+def test_early_kl_jump_triggers_an_evaluation_without_a_warning(tmp_path: Path) -> None:
     guarding, _ = make(tmp_path, GuardSection(patience_steps=1))
     asked = []
     for step in range(12):
@@ -242,7 +242,7 @@ def test_a_jump_of_the_kl_early_in_a_run_is_looked_into_though_nothing_warns(tmp
     assert asked == [9]
 
 
-def test_an_alarm_that_ends_the_run_is_not_turned_into_a_warnings_rollback(tmp_path: Path) -> None:
+def test_alarm_stop_takes_precedence_over_warning_rollback(tmp_path: Path) -> None:
     guarding, _ = make(tmp_path, section(on_warning=["lower_lr", "rollback"], on_alarm=["stop"]))
     with pytest.raises(StoppedByGuard, match="guard.on_warning"):
         drive(guarding, tmp_path, {0: 0.9, 1: 0.9, 2: 0.4})

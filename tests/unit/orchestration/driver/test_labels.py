@@ -125,7 +125,7 @@ def options_of(source: str, root: Path) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("source", sorted(LABEL_SOURCES))
-def test_with_every_unrevealed_reference_corrupted_rewards_do_not_change(source: str, tmp_path: Path) -> None:
+def test_rewards_do_not_depend_on_hidden_ground_truth(source: str, tmp_path: Path) -> None:
     data = write_rows(tmp_path / "data.jsonl")
     config = config_of(data, source, options_of(source, tmp_path))
     expected = rewards_of(config)
@@ -142,7 +142,7 @@ def test_with_every_unrevealed_reference_corrupted_rewards_do_not_change(source:
         assert rewards_of(config) != expected, "revealed labels must affect the rewards"
 
 
-def test_two_views_wait_for_each_other_and_are_each_others_jury(tmp_path: Path) -> None:
+def test_paraphrases_wait_for_and_vote_on_each_other(tmp_path: Path) -> None:
     config = config_of(write_rows(tmp_path / "data.jsonl"), "cross_view")
     assert needs_pairs(config)
     table = Groups()
@@ -157,7 +157,7 @@ def test_two_views_wait_for_each_other_and_are_each_others_jury(tmp_path: Path) 
     assert [r.pseudo_label for r in resolve([first.tally_future, second.tally_future], config.voting)] == ["5", "4"]
 
 
-def test_scores_reach_the_vote_of_their_group_and_weigh_its_answers(tmp_path: Path) -> None:
+def test_learner_scores_weight_the_votes(tmp_path: Path) -> None:
     rule = json.dumps({"name": "majority", "options": {"weight": "self_certainty"}})
     config = config_of(write_rows(tmp_path / "data.jsonl"), "vote", rule=rule)
     assert needs_scores(config)
@@ -174,7 +174,7 @@ def test_scores_reach_the_vote_of_their_group_and_weigh_its_answers(tmp_path: Pa
     assert decided.agreement == pytest.approx(5 / 7.5)
 
 
-def test_labels_for_nobody_are_a_data_error_before_anything_starts(tmp_path: Path) -> None:
+def test_unusable_label_table_is_rejected_before_the_run(tmp_path: Path) -> None:
     data = write_rows(tmp_path / "data.jsonl")
     path = tmp_path / "labels.parquet"
     write_labels(path, [{"prompt_id": "f" * 32, "label": "7", "agreement": 1.0}], {})
@@ -188,7 +188,7 @@ def test_labels_for_nobody_are_a_data_error_before_anything_starts(tmp_path: Pat
         make_dispenser(config_of(data, "table", {"path": str(tmp_path / "none.parquet")}), prompts_of(config))
 
 
-def test_views_of_a_prompt_must_not_be_parted(tmp_path: Path) -> None:
+def test_settings_that_separate_paraphrases_are_rejected(tmp_path: Path) -> None:
     data = write_rows(tmp_path / "data.jsonl")
     check_pairs(config_of(data, "cross_view"))
     parted = config_of(data, "cross_view", batch="{max_rounds: 3}")

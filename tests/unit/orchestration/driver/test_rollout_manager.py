@@ -31,13 +31,13 @@ def failed_call(cause: Exception) -> Exception:
     return made
 
 
-def test_an_object_that_went_with_its_node_is_drawn_again() -> None:
+def test_object_loss_errors_are_recognized() -> None:
     for kind in (exceptions.ObjectLostError, exceptions.OwnerDiedError, exceptions.ObjectReconstructionFailedError):
         assert is_lost(kind("ab" * 28, None, ""))
         assert is_lost(failed_call(kind("ab" * 28, None, "")))
 
 
-def test_a_full_disk_and_a_dead_writer_are_told_as_what_they_are() -> None:
+def test_full_disk_and_dead_writer_are_reported_as_storage_errors() -> None:
     full, dead = failed_call(StorageError("disk full")), exceptions.ActorDiedError()
     assert not is_lost(full) and not is_lost(dead)
     assert str(storage_error(full, "append")) == "disk full"
@@ -97,17 +97,17 @@ def make_manager(monkeypatch: pytest.MonkeyPatch) -> Callable[..., RolloutManage
     return make
 
 
-def test_a_group_that_an_earlier_incarnation_gave_up_is_not_drawn_again(make_manager) -> None:
+def test_group_dropped_by_an_earlier_attempt_is_not_regenerated(make_manager) -> None:
     manager = make_manager(pool := Pool(), Future(), {KEY: None})
     assert manager.groups[KEY].is_quarantined and pool.finished == []
 
 
-def test_a_run_that_only_learns_names_what_used_its_groups_up(make_manager) -> None:
+def test_exhausted_stored_groups_error_names_the_setting(make_manager) -> None:
     with pytest.raises(StageError, match="voting.batch.max_rounds replaces filtered groups"):
         make_manager(None, Future())
 
 
-def test_a_log_that_hangs_ends_the_run_by_its_name(make_manager, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_log_write_raises_an_error_with_the_path(make_manager, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rollout_manager, "STALL_SECONDS", 0.0)
     said, manager = Told(), make_manager(Pool(), Future(), save_seconds=0.2)
     with pytest.raises(StorageError, match=r"runs/mine/groups .*deadlines\.save_seconds.*--resume"):
@@ -115,7 +115,7 @@ def test_a_log_that_hangs_ends_the_run_by_its_name(make_manager, monkeypatch: py
     assert "train 0. Status: 1 generated groups are waiting to be written to the log; sampler-0 is idle" in said[0]
 
 
-def test_a_group_that_is_lost_while_an_attempt_ends_is_left_to_the_next_one(make_manager) -> None:
+def test_group_lost_during_shutdown_is_not_resubmitted(make_manager) -> None:
     manager = make_manager(pool := Pool(), written := Future())
     manager.pump(0.0)
     written.set_exception(exceptions.ObjectLostError("ab" * 28, None, ""))
@@ -123,7 +123,7 @@ def test_a_group_that_is_lost_while_an_attempt_ends_is_left_to_the_next_one(make
     assert pool.finished == [], "the group must not be resubmitted to an abandoned pool"
 
 
-def test_groups_that_finish_while_a_run_is_stopped_are_written_too(make_manager) -> None:
+def test_groups_that_finish_during_shutdown_are_logged(make_manager) -> None:
     manager = make_manager(pool := Pool(), Future(), save_seconds=0.1)
     manager.flush_finished_groups()
     assert pool.finished == [] and manager.num_on_the_way == 1, "the group is being written to the log"
@@ -135,7 +135,7 @@ def drawn(number: int, prompt: str, ref: str, role: Role = Role.TRAIN, prompt_to
     return Group(GroupKey(0, role, number), request=request, receipt=receipt, ref=ref)
 
 
-def test_the_newest_group_of_a_prompt_comes_with_its_next_request() -> None:
+def test_request_carries_the_latest_group_of_its_prompt() -> None:
     earlier = DraftCache(is_enabled=True)
     assert earlier.with_past(make_request(1, prompt="a")).past == ()
     earlier.add(drawn(1, "a", "first"))
@@ -145,7 +145,7 @@ def test_the_newest_group_of_a_prompt_comes_with_its_next_request() -> None:
     assert earlier.with_past(make_request(4, prompt="b")).past == ()
 
 
-def test_memory_is_bounded_and_nothing_is_kept_where_nobody_drafts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_draft_cache_is_bounded_and_empty_when_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rollout_manager, "MAX_DRAFT_TOKENS", 25)
     earlier, off = DraftCache(is_enabled=True), DraftCache(is_enabled=False)
     for number, prompt in enumerate("abc"):

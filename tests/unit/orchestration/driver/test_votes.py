@@ -91,14 +91,14 @@ def test_one_readable_answer_in_five_is_enough(texts: list[str], overrides: list
     ("overrides", "is_hopeless"),
     [([], True), (["voting.truncated=vote"], False), (["voting.truncated=vote", "learner.overlong.mask=true"], True)],
 )
-def test_completions_cut_at_the_limit_are_no_answers_unless_they_count(overrides: list[str], is_hopeless: bool) -> None:
+def test_truncated_completions_are_unusable_only_when_masked(overrides: list[str], is_hopeless: bool) -> None:
     config = load_config("demo", overrides)
     vote = voted(config, [BOXED], end="length")
     assert is_unread(config, vote) is is_hopeless
     assert "rollout.max_completion_tokens" in str(unread(config, vote, Log()))  # type: ignore[arg-type]
 
 
-def test_the_error_shows_completions_harmlessly_and_names_the_setting() -> None:
+def test_error_escapes_example_completions_and_names_the_setting() -> None:
     config = load_config("demo")
     vote = voted(config, [BOXED, *[PLAIN + "la " * 500] * 31])
     told = str(unread(config, vote, Log()))  # type: ignore[arg-type]
@@ -116,7 +116,7 @@ def receipt(*finish_reasons: str):  # type: ignore[no-untyped-def]
     return make_receipt(make_scored(make_group(completions), [1.0] * len(completions)))
 
 
-def test_a_group_whose_completions_are_all_left_out_for_their_length_ends_as_too_long() -> None:
+def test_fully_masked_group_ends_as_too_long() -> None:
     receipts = [receipt("stop", "length"), receipt("length", "length")]
     config = load_config("demo", ["learner.overlong.mask=true"])
     assert kept_states(config, receipts, has_learner=True) == [EndState.TRAINED, EndState.TOO_LONG]
@@ -137,7 +137,7 @@ def config_of(**prompts: Any) -> RunConfig:
     return run_config(voting={"prompts": prompts})
 
 
-def test_nothing_is_remembered_or_known_unless_the_vote_asks_for_it() -> None:
+def test_no_history_is_kept_unless_the_vote_needs_it() -> None:
     history = label_history(VotingSection())
     history.visit("p", (), "7")
     assert history.past("p") == PromptPast("7")
@@ -145,7 +145,7 @@ def test_nothing_is_remembered_or_known_unless_the_vote_asks_for_it() -> None:
     assert load_base_agreements(config_of()) == {}
 
 
-def test_a_past_is_the_history_with_the_tables_agreement() -> None:
+def test_prompt_history_includes_the_table_agreement() -> None:
     section = config_of(flips={"window": 10}).voting
     history = label_history(section)
     for label, agreement in (("7", 0.5), ("8", 0.75)):
@@ -156,7 +156,7 @@ def test_a_past_is_the_history_with_the_tables_agreement() -> None:
     )
 
 
-def test_a_table_is_read_by_prompt_id_and_one_of_other_prompts_is_refused(tmp_path: Path) -> None:
+def test_agreement_table_is_keyed_by_prompt_id_and_must_match_the_data(tmp_path: Path) -> None:
     path = tmp_path / "labels.parquet"
     known = prompt_id_of("unit", "0")
     rows: list[dict[str, Any]] = [
@@ -189,7 +189,7 @@ def switch(run: Path) -> None:
     )
 
 
-def test_labels_are_the_configured_ones_until_a_rollback_switched_them(tmp_path: Path) -> None:
+def test_label_source_changes_only_after_switch_vote(tmp_path: Path) -> None:
     run = tmp_path / "run"
     made = config(run, SWITCH)
     assert with_safe_labels(made, run).voting.labels.name == "vote"
@@ -197,7 +197,7 @@ def test_labels_are_the_configured_ones_until_a_rollback_switched_them(tmp_path:
     assert with_safe_labels(made, run).voting.labels.name == "anchored"
 
 
-def test_the_safe_teacher_is_there_from_the_start_and_after_the_guard_was_turned_off(tmp_path: Path) -> None:
+def test_fallback_teacher_is_planned_from_the_start_and_with_the_guard_disabled(tmp_path: Path) -> None:
     pytest.importorskip("transformers")
     run = tmp_path / "run"
     waiting = preflight(config(run, SWITCH), new_run=True)
@@ -215,7 +215,7 @@ def test_the_safe_teacher_is_there_from_the_start_and_after_the_guard_was_turned
         ("voting.rule=ttrl_compat", "After the guard's switch_vote action: .*supports only the group's own vote"),
     ],
 )
-def test_a_vote_that_could_not_go_on_is_refused_before_the_run(tmp_path: Path, word: str, said: str) -> None:
+def test_invalid_switch_vote_settings_are_rejected_before_the_run(tmp_path: Path, word: str, said: str) -> None:
     pytest.importorskip("transformers")
     with pytest.raises(ConfigError, match=said):
         preflight(config(tmp_path / "run", SWITCH, word), new_run=True)
