@@ -1,4 +1,4 @@
-"""Pre-run checks. They report all detectable errors at once, warn about unusual settings and format the run plan."""
+"""Pre-run checks. They report all detectable errors together, warn about unusual settings and format the run plan."""
 
 from __future__ import annotations
 
@@ -142,9 +142,7 @@ def asked_answers(
             if names and not is_read:
                 notes.append(
                     f"The prompts ask for an answer as {' or '.join(names)}, which "
-                    f"{setting}={own or config.voting.extractor.name} cannot extract. Set "
-                    f"{setting}={own or config.voting.extractor.name} does not read: set "
-                    f"{setting}={ANY_FORM}"
+                    f"{setting}={own or config.voting.extractor.name} cannot extract. Set {setting}={ANY_FORM}."
                 )
     return *found[0], notes
 

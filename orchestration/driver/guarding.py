@@ -67,7 +67,7 @@ class Guarding:
         self._record = GuardRecord(run_path)
         self._guard = Guard(section.detectors, section.alarm_at)
         self._active_alerts: dict[str, tuple[int, int]] = {}
-        """For an active warning or alarm, the step of the last action on it and `Verdict.newest` at that time."""
+        """Maps an active warning or alarm to the step of the last action on it and `Verdict.newest` then."""
         self._verdict: Verdict | None = None
         self._kl, self._has_jumped = Drift(KL_JUMP), False
         self._evaluated_at = 0

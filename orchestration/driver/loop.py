@@ -165,7 +165,7 @@ class TrainingLoop:
     def _select_labels_and_reward(self, groups: Sequence[Group]) -> None:
         """Select each group's pseudo-label, then compute rewards for the groups that pass filtering.
 
-        Labels are selected for the whole round at once, in group order, because filters compare groups with each other.
+        Labels are selected for a whole round together, in group order, because filters compare groups with each other.
 
         Raises:
             VotingError: a voting worker failed or timed out.

@@ -136,7 +136,7 @@ def unread(config: RunConfig, vote: StepVote, log: DurableLog) -> NothingToLearn
     [(metric, count)] = why.most_common(1)
     shown = "".join(f"\n  | {text}" for text in _examples(vote, log))
     return NothingToLearn(
-        f"Only {num_read:,} of {num_drawn:,} completions have an answer to learn from. Examples without one:{shown}\n"
+        f"Only {num_read:,} of {num_drawn:,} completions have an answer to learn from. Examples of the others:{shown}\n"
         f"{metric} is {count / num_drawn:.0%}: {ADVICE[metric]}"
     )
 

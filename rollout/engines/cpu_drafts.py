@@ -39,7 +39,7 @@ _PRIOR, _MEMORY = 64.0, 0.98
 Drafting pauses while the acceptance rate is low, and resumes as the counts decay.
 """
 _PIECE_BYTES = 16 << 20
-"""The maximum size of the logits that are sampled at once.
+"""The maximum size of the logits that are sampled in one call.
 
 With a vocabulary of 150,000, one row takes about half a megabyte, and sampling makes several copies of it.
 """
@@ -188,7 +188,7 @@ class Seeds:
 
     def __init__(self) -> None:
         self._returned: WeakKeyDictionary[torch.Generator, list[int]] = WeakKeyDictionary()
-        """For each generator, a stack of rewound random numbers that are used before any new ones."""
+        """Maps each generator to a stack of rewound random numbers that are used before any new ones."""
         self._used: list[int] = []
 
     def forward(

@@ -148,7 +148,7 @@ def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
     else:
         arguments |= _gpu_memory_arguments(settings)
     if settings.tensor_parallel_size > 1:
-        # Inside a Ray placement group vLLM would otherwise start Ray actors of its own.
+        # Inside a Ray placement group vLLM would otherwise start separate Ray actors.
         arguments["distributed_executor_backend"] = "mp"
     if settings.speculates:
         arguments["speculative_config"] = SPECULATION

@@ -156,7 +156,7 @@ def test_guard_stops_or_logs_when_no_rollbacks_are_left(tmp_path: Path, when_spe
     checkpoint(tmp_path, 2, branch=1)
     guarding, said = make(tmp_path, guard, branch=1)
     if stops:
-        with pytest.raises(StoppedByGuard, match=r"after 2 steps: `quorum export .* --step 2`") as caught:
+        with pytest.raises(StoppedByGuard, match=r"from step 2: `quorum export .* --step 2`") as caught:
             drive(guarding, tmp_path, FALLING, branch=1)
         assert caught.value.exit_code == 6
     else:
@@ -175,7 +175,7 @@ def test_resume_can_raise_the_rollback_limit_or_disable_the_stop(tmp_path: Path,
     again, said = make(tmp_path, section(**{**spent, **more}), step=4)
     if "when_spent" in more:
         drive(again, tmp_path, FALLING, first=4)
-        assert said[0].endswith("lower_lr")
+        assert said[0].endswith("Actions: lower_lr.")
     else:
         with pytest.raises(RollbackOrdered) as caught:
             drive(again, tmp_path, FALLING, first=4)
