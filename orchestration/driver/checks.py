@@ -616,4 +616,4 @@ def sample_lines(sample: PromptSample, most_tokens: int) -> Iterator[str]:
     yield from (f"  | {line}" for line in inert(sample.text).split("\n"))
     yield f"answer format    {asked_shown(sample)}"
     yield f"last tokens      {tokens_shown(sample.last_tokens)}"
-    yield f"generation stops at {ends_shown(sample)}, or after {most_tokens:,} tokens"
+    yield f"generation stops with {ends_shown(sample)}, or after {most_tokens:,} tokens"
