@@ -106,6 +106,10 @@ def _as_saved(model: Any, state: dict[str, Tensor]) -> dict[str, Tensor]:
 def read_parts(parts: Sequence[Part], engine: ZeroEngine, max_bytes: int) -> Iterator[tuple[str, Tensor]]:
     """Every tensor by name, in the type in which it is published. A collective under ZeRO-3, to be gone through to the
     end: consecutive parts are gathered together whose sources are at most `max_bytes`; a larger one goes alone."""
+    # vLLM's NCCL producer resumes this generator on alternating CUDA streams, so no stream order can be assumed.
+    is_cuda = engine.device.type == "cuda"
+    if is_cuda:
+        torch.cuda.synchronize()  # The optimizer may still be writing on another stream.
     together: list[Part] = []
     used = 0
     for part in [*parts, None]:
@@ -113,11 +117,19 @@ def read_parts(parts: Sequence[Part], engine: ZeroEngine, max_bytes: int) -> Ite
         if together and (part is None or used + size > max_bytes):
             with engine.gathered([source for one in together for source in one.sources]):
                 tensors = [named for one in together for named in one.read()]
-            yield from tensors
+                if is_cuda:
+                    torch.cuda.current_stream().synchronize()  # Finish the merges and casts.
+            yield from map(_record_current_stream, tensors) if is_cuda else tensors
             together, used, tensors = [], 0, []  # nothing stays beside what is gathered next
         if part is not None:
             together.append(part)
             used += size
+
+
+def _record_current_stream(named: tuple[str, Tensor]) -> tuple[str, Tensor]:
+    """Keep the allocator from reusing a tensor's memory until the current CUDA stream has finished reading it."""
+    named[1].record_stream(torch.cuda.current_stream())
+    return named
 
 
 def adapters_alone(parts: Sequence[Part]) -> list[Part]:

@@ -17,11 +17,10 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from quorum.deadline import run_within
 from quorum.errors import EngineDied, EngineTimeout, WeightSyncError, is_death, reason
 from quorum.machine import one_thread
 from quorum.types import TransferInit, WeightBackend, WeightManifest, WeightReceipt, WeightUpdate
-from quorum.wire import bucket_bytes, checksum, join_gloo, layout, plan_buckets, raw_bytes
+from quorum.wire import TransferAborted, bucket_bytes, checksum, join_gloo, layout, plan_buckets, raw_bytes
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -44,6 +43,8 @@ class Member(NamedTuple):
     """Of its actor: a replacement has the same id."""
     num_workers: int
     actor: Any
+    shared_ranks: tuple[int, ...] = ()
+    """Learner ranks whose GPUs the sampler's workers share. Empty if it is not colocated or the ranks are unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,8 +90,7 @@ class SamplerClient:
     def __init__(self, sending: Sending, first_epoch: int) -> None:
         """Place the members in their groups, numbered from `first_epoch` on: with gloo each sampler has one of its own
         with the learner, so that it alone fails if it dies; with nccl all are in one."""
-        self.on_loss: Callable[[], None] = lambda: None
-        """Called when a sampler is gone that the learner and others wait for."""
+        self._abort_reason: str | None = None
         self.places: dict[str, dict[str, int]] = {}
         """By sampler: epoch, world size and first rank in its group."""
         is_alone, rank = sending.backend == "gloo", 1
@@ -111,13 +111,22 @@ class SamplerClient:
         self.receipts: dict[str, WeightReceipt] = {}
         self.failed: dict[str, str] = {}
         self.lost: dict[str, str] = {}
-        self._ends: dict[str, float] = {}
-        """Until when an answer is waited for, by sampler."""
+        self._interrupted: dict[str, str] = {}
+        """Reason by sampler ID, for samplers whose transfer ended through another member's failure."""
+        self._hurried: dict[str, float] = {}
+        """Time by which a sampler whose group is broken must answer, by sampler ID."""
+        self._last_progress = time.monotonic()
 
     @property
     def members(self) -> Sequence[Member]:
-        """Those that nothing has befallen."""
-        return [one for one in self.sending.members if one.sampler_id not in self.failed | self.lost]
+        """The samplers that still take part in the transfer."""
+        out = self.failed | self.lost | self._interrupted
+        return [] if self.is_aborted else [one for one in self.sending.members if one.sampler_id not in out]
+
+    @property
+    def is_aborted(self) -> bool:
+        """Whether the transfer was given up for all samplers. This happens only with NCCL."""
+        return self._abort_reason is not None
 
     def init_weight_transfer_engine(self, init_info: dict[str, Any]) -> None:
         calls = {}
@@ -131,7 +140,7 @@ class SamplerClient:
                 **self.places[member.sampler_id],
             )
             calls[member.sampler_id] = member.actor.join_transfer.remote(init)
-        self._answers(calls, self.sending.join_seconds)
+        self._wait_for_answers(calls.items(), self.sending.join_seconds + REPLY_SECONDS)
 
     def start_weight_update(self) -> None:
         for one in self.members:
@@ -139,52 +148,94 @@ class SamplerClient:
             self._updates[one.sampler_id] = one.actor.update_weights.remote(update)
 
     def update_weights(self, update_info: Any) -> None:
-        """With ipc a chunk; otherwise the rank broadcasts beside this call, which ends with the last receipt."""
-        limit = self.sending.update.timeout_seconds
-        if self.sending.backend == "ipc":
-            self._answers({one.sampler_id: one.actor.take_chunk.remote(update_info) for one in self.members}, limit)
-        else:
-            num_buckets = len(self.sending.update.manifest.buckets)
-            self.receipts = self._answers(self._updates, limit * (num_buckets + LAST_STEPS))
+        """With IPC, have the samplers load one chunk. Otherwise wait for their receipts while the rank broadcasts."""
+        if self.sending.backend != "ipc":
+            self._wait_for_receipts()
+            return
+        calls = [(one.sampler_id, one.actor.take_chunk.remote(update_info)) for one in self.members]
+        # An update call that ends before the last chunk has failed, and its sampler will not take this chunk.
+        calls += [(name, self._updates[name]) for name, _ in calls]
+        # No margin is added, so that a frozen sampler is dropped before the others stop waiting for the next chunk.
+        self._wait_for_answers(calls, self.sending.update.timeout_seconds)
 
     def finish_weight_update(self, weight_version: str | None = None) -> None:
         if self.sending.backend == "ipc":
             for member in self.members:
                 member.actor.take_chunk.remote(None)
-            self.receipts = self._answers(self._updates, LAST_STEPS * self.sending.update.timeout_seconds)
+            self._wait_for_receipts()
+
+    def report_progress(self) -> None:
+        """Restart the timeout for the samplers' answers, because the transfer has advanced."""
+        self._last_progress = time.monotonic()
 
     def hurry(self, name: str) -> None:
-        """Whoever does not answer soon never will: its group is broken."""
-        self._ends[name] = min(self._ends.get(name, math.inf), time.monotonic() + REPLY_SECONDS)
+        """Give a sampler whose group is broken only `REPLY_SECONDS` more to answer."""
+        self._hurried.setdefault(name, time.monotonic() + REPLY_SECONDS)
 
-    def _answers(self, calls: dict[str, Any], seconds: float) -> dict[str, Any]:
-        """Of those who did what they were asked, within `seconds`; the others are noted."""
+    def abort(self, why: str) -> None:
+        """Give up an NCCL transfer, and tell the samplers to stop waiting for it. Any thread may call this."""
+        if self.is_aborted:
+            return
+        self._abort_reason = why
+        for member in self.sending.members:
+            if member.sampler_id in self._updates:
+                member.actor.cancel_transfer.remote(self.places[member.sampler_id]["epoch"])
+                self.hurry(member.sampler_id)
+
+    def delivery(self, checksums: dict[str, str]) -> Delivery:
+        """Return the outcome of the finished transfer, with the `checksums` of the tensors that were sent.
+
+        If the transfer broke although no sampler failed, it counts as a failure of every sampler without a receipt.
+        This limits the number of retries.
+        """
+        failed = self.failed
+        if not failed and not self.lost:
+            missing = [one.sampler_id for one in self.sending.members if one.sampler_id not in self.receipts]
+            failed = {name: self._abort_reason or self._interrupted[name] for name in missing}
+        return Delivery(self.receipts, failed, self.lost, checksums)
+
+    def _wait_for_receipts(self) -> None:
+        calls = [(name, ref) for name, ref in self._updates.items() if name not in self.lost]
+        self.receipts = self._wait_for_answers(calls, self.sending.update.timeout_seconds + REPLY_SECONDS)
+
+    def _wait_for_answers(self, calls: Iterable[tuple[str, Any]], seconds: float) -> dict[str, Any]:
+        """Wait for each sampler's first answer. Return the successful ones by sampler ID, and record the failures.
+
+        Args:
+            calls: pairs of a sampler ID and the Ray reference of a call to that sampler.
+            seconds: time without progress after which samplers that have not answered count as lost.
+        """
         import ray
 
-        names, answers = {ref: name for name, ref in calls.items()}, {}
-        self._ends = dict.fromkeys(calls, time.monotonic() + seconds + REPLY_SECONDS)
-        while names:
-            done, _ = ray.wait(list(names), num_returns=1, timeout=POLL_SECONDS)
-            for ref in done:
-                name = names.pop(ref)
+        pending, answers = {ref: name for name, ref in calls}, {}
+        self.report_progress()
+        while pending:
+            done, _ = ray.wait(list(pending), num_returns=1, timeout=POLL_SECONDS)
+            if done:
+                ended = {name := pending[done[0]]}
                 try:
-                    answers[name] = ray.get(ref, timeout=REPLY_SECONDS)
+                    answer = ray.get(done[0], timeout=REPLY_SECONDS)
+                    if not self.is_aborted:  # A member that aborts may forward undefined bytes to the next one.
+                        answers[name] = answer
                 except ray.exceptions.RayError as error:
-                    is_gone = is_death(error) or isinstance(error, TimeoutError)
-                    if is_gone or isinstance(getattr(error, "cause", None), EngineDied | EngineTimeout):
-                        self._lose(name, reason(error), names.values())
-                    else:
-                        self.failed[name] = reason(error)
-            for ref in [ref for ref, name in names.items() if time.monotonic() > self._ends[name]]:
-                self._lose(names.pop(ref), "it did not answer in time", names.values())
+                    self._record_error(name, error)
+            else:
+                now, deadline = time.monotonic(), self._last_progress + seconds
+                ended = {name for name in pending.values() if now > min(deadline, self._hurried.get(name, math.inf))}
+                self.lost |= dict.fromkeys(ended, "It did not answer in time.")
+            pending = {ref: name for ref, name in pending.items() if name not in ended}
+            if self.sending.backend == "nccl" and (problems := self._interrupted | self.failed | self.lost):
+                self.abort(next(iter(problems.values())))  # A broadcast cannot complete without every member.
         return answers
 
-    def _lose(self, name: str, why: str, others: Iterable[str]) -> None:
-        self.lost[name] = why
-        if self.sending.backend == "nccl":  # the others may wait for it for ever
-            self.on_loss()
-            for other in others:
-                self.hurry(other)
+    def _record_error(self, name: str, error: Exception) -> None:
+        cause = getattr(error, "cause", None)
+        if is_death(error) or isinstance(error, TimeoutError) or isinstance(cause, EngineDied | EngineTimeout):
+            self.lost[name] = reason(error)
+        elif isinstance(cause, TransferAborted):
+            self._interrupted[name] = reason(error)
+        else:
+            self.failed[name] = reason(error)
 
 
 class PolicyWeights:
@@ -210,14 +261,16 @@ class PolicyWeights:
         published = published_parts(model, dtype)
         self._parts = adapters_alone(published) if only_adapters else published
         self._merges = plan_merges(published) if only_adapters else ()
-        self._engine, self._max_bytes = engine, max_bytes
+        self._engine, self.max_bytes = engine, max_bytes
         self.checksums: dict[str, str] | None = None
         """Of what is read, by name, where a dictionary was put here."""
+        self.on_read: Callable[[], None] = lambda: None
+        """Called after each tensor is read, to report progress."""
 
     def manifest(self, version: int, incarnation: int) -> WeightManifest:
         """What is read, as samplers are told."""
         metas = [meta for part in self._parts for meta in part.tensors]
-        buckets = plan_buckets(metas, self._max_bytes)
+        buckets = plan_buckets(metas, self.max_bytes)
         return WeightManifest(version=version, incarnation=incarnation, buckets=buckets, merges=self._merges)
 
     def metadata(self) -> list[Any]:
@@ -230,9 +283,10 @@ class PolicyWeights:
     def __iter__(self) -> Iterator[tuple[str, Tensor]]:
         from quorum.learner.export import read_parts
 
-        for name, tensor in read_parts(self._parts, self._engine, self._max_bytes):
+        for name, tensor in read_parts(self._parts, self._engine, self.max_bytes):
             if self.checksums is not None:
                 self.checksums[name] = checksum(raw_bytes(tensor))
+            self.on_read()
             yield name, tensor
 
     def read_checksums(self) -> dict[str, str]:
@@ -313,6 +367,7 @@ class GlooTrainer:
             except RuntimeError:  # its own answer says why, if it comes
                 del self.groups[name]
                 self.client.hurry(name)
+        self.client.report_progress()
 
     def shutdown(self) -> None:
         """Leave all groups; who waits in one gets an error."""
@@ -347,23 +402,20 @@ class Connection:
             client = self.engine.client
             client.begin(sending)
         sent: dict[str, str] = {}
+        source.on_read = client.report_progress
         source.checksums = sent if update.verify and self._rank == 0 else None
         try:
             if self.engine is None:
                 self.engine, self._members = self._connect(sending, client, source), members
             self.engine.source = source
             self.engine.send_weights()
-        except TimeoutError as error:
-            for _ in source:  # the other ranks gather, with this one or without
-                pass
-            client.lost |= {member.sampler_id: str(error) for member in client.members}
         finally:
             source.checksums = None
         if self._rank:
             return None
-        if client.failed or client.lost:
+        if client.is_aborted or len(client.receipts) < len(members):
             self.close()
-        return Delivery(client.receipts, client.failed, client.lost, sent)
+        return client.delivery(sent)
 
     def close(self) -> None:
         """Leave the group, if there is one; members that wait in it get an error."""
@@ -379,33 +431,22 @@ class Connection:
             if not self._rank:
                 trainer.connect(self._host, port, sending.join_seconds)
             return trainer
-        from vllm.distributed.weight_transfer.factory import WeightTransferTrainerFactory
-        from vllm.distributed.weight_transfer.ipc_engine import IPCTrainerInitInfo
-        from vllm.distributed.weight_transfer.nccl_engine import NCCLTrainerInitInfo
+        from quorum.learner.gpu_transfer import IpcTrainer, NcclTrainer
 
+        shared = {"client": client, "source": source, "is_sender": not self._rank, "packed": True}
+        if sending.backend == "nccl":
+            nccl = NcclTrainer(**shared, packed_buffer_size_bytes=source.max_bytes)
+            if not self._rank:
+                world_size = client.places[sending.members[0].sampler_id]["world_size"]
+                nccl.connect(self._host, port, world_size, sending.join_seconds)
+            return nccl
+        # Unlike NCCL's buffer, the shared buffer must hold the largest tensor.
         size = max(map(bucket_bytes, sending.update.manifest.buckets), default=0)
-        info: Any
-        if sending.backend == "ipc":
-            info = IPCTrainerInitInfo(packed=True, packed_buffer_size_bytes=size, rank=self._rank)
-        else:
-            if not self._rank:  # NCCL takes no port that is bound
-                listener, port = listen(self._host, port)
-                listener.close()
-            info = NCCLTrainerInitInfo(
-                master_address=self._host,
-                master_port=port,
-                world_size=client.places[sending.members[0].sampler_id]["world_size"],
-                packed_buffer_size_bytes=size,
-                rank=self._rank,
-            )
-        engine = run_within(  # vLLM's own wait for all members without a deadline
-            sending.join_seconds + 2 * REPLY_SECONDS,
-            lambda: WeightTransferTrainerFactory.trainer_init(info, client=client, source=source),
-            "the samplers' joining",
-        )
-        if sending.backend == "nccl" and not self._rank:
-            client.on_loss = engine.shutdown  # aborts what waits for it
-        return engine
+        ipc = IpcTrainer(**shared, packed_buffer_size_bytes=size)
+        ipc.has_receiver = any(self._rank in one.shared_ranks or not one.shared_ranks for one in sending.members)
+        if not self._rank:
+            client.init_weight_transfer_engine({"packed": True})
+        return ipc
 
 
 def listen(host: str, port: int) -> tuple[socket.socket, int]:
@@ -428,19 +469,37 @@ def listen(host: str, port: int) -> tuple[socket.socket, int]:
 
 
 def serve_store(host: str, port: int, world_size: int | None, seconds: float) -> tuple[TCPStore, int]:
-    """A rendezvous store that listens on `host` alone, and its port; returns at once, before anyone joined. Raises what
-    `listen` raises."""
+    """Start a rendezvous store that listens only on `host`. Return it and its port without waiting for clients.
+
+    Raises:
+        WeightSyncError: the port is in use.
+    """
+    listener, port = listen(host, port)
+    return open_store(listener, host, world_size, seconds, wait=False), port
+
+
+def open_store(listener: socket.socket, host: str, world_size: int | None, seconds: float, *, wait: bool) -> TCPStore:
+    """Start a rendezvous store that takes over a listening socket.
+
+    Args:
+        listener: the socket, bound to `host`.
+        host: the address that clients connect to.
+        world_size: number of members including this process, or None if it is not fixed.
+        seconds: timeout of the store's operations.
+        wait: whether to block until all members have connected.
+
+    Raises:
+        RuntimeError: `wait` is set and a member did not connect within `seconds`.
+    """
     from torch.distributed import TCPStore
 
-    listener, port = listen(host, port)
-    store = TCPStore(
+    return TCPStore(
         host,
-        port,
+        listener.getsockname()[1],
         world_size,
         is_master=True,
         timeout=timedelta(seconds=seconds),
-        wait_for_workers=False,
+        wait_for_workers=wait,
         master_listen_fd=listener.detach(),
         use_libuv=True,
     )
-    return store, port

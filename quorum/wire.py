@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from quorum.errors import WeightSyncError
 from quorum.machine import interface_of, own_address
 from quorum.types import TensorMeta
 
@@ -22,6 +23,10 @@ _ROW, _PART_ROWS = 4096, 2048
 _SHUFFLED_ROWS = 32
 """First rows of a tensor, 1 MiB, of which the order of words within a row counts too."""
 _STEP = 6364136223846793005
+
+
+class TransferAborted(WeightSyncError):
+    """A weight transfer ended early because another member failed or stalled. This member can take part in a retry."""
 
 
 def bucket_bytes(bucket: Sequence[TensorMeta]) -> int:

@@ -36,6 +36,7 @@ from quorum.types import (
     WeightUpdate,
     unpacked_request,
 )
+from quorum.wire import TransferAborted
 
 _LOG = logging.getLogger(__name__)
 ANSWER_SECONDS = 10.0
@@ -234,7 +235,15 @@ class Sampler:
         try:
             await self._running_engine().join_transfer(init)
         except WeightSyncError as exc:
-            raise WeightSyncError(f"{self._name}: {exc}") from exc
+            raise _with_prefix(self._name, exc) from exc
+
+    async def cancel_transfer(self, epoch: int) -> None:
+        """Stop waiting for weights in the transfer group `epoch`, which the learner has aborted.
+
+        Engines without a `cancel_transfer` method wait until their own timeout.
+        """
+        if (cancel := getattr(self._running_engine(), "cancel_transfer", None)) is not None:
+            cancel(epoch)
 
     async def update_weights(self, update: WeightUpdate) -> WeightReceipt:
         """Receive and load a new policy version. Groups may be running only if `update.keeps_requests` is set.
@@ -258,7 +267,7 @@ class Sampler:
             receipt = await engine.update_weights(update, self._settings.sampler_id)
             self._version = version
         except WeightSyncError as exc:
-            raise WeightSyncError(f"{self._name}, version {version}: {exc}") from exc
+            raise _with_prefix(f"{self._name}, version {version}", exc) from exc
         finally:
             self._updated.set()
         return receipt
@@ -321,6 +330,11 @@ class Sampler:
         if self._engine is None:
             raise ResourceError(f"{self._name} has not been started or has already stopped.")
         return self._engine
+
+
+def _with_prefix(prefix: str, error: WeightSyncError) -> WeightSyncError:
+    """Return the error with `prefix` before its message. An abort keeps its type, so that the sampler is not blamed."""
+    return (TransferAborted if isinstance(error, TransferAborted) else WeightSyncError)(f"{prefix}: {error}")
 
 
 async def gpus_of(bundles: Sequence[int]) -> list[str]:

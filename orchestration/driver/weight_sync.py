@@ -47,6 +47,12 @@ def check_receipt(receipt: WeightReceipt, manifest: WeightManifest, sent: Mappin
         )
 
 
+def _shared_ranks(sampler: SamplerHandle) -> tuple[int, ...]:
+    """Return the learner ranks whose GPUs a colocated sampler uses. Samplers and ranks fill the GPUs in one order."""
+    first = sampler.slot * sampler.num_workers
+    return tuple(range(first, first + sampler.num_workers)) if sampler.settings.shares_device else ()
+
+
 class WeightSync:
     """Holds the current version, and gives it to samplers that lack it."""
 
@@ -156,7 +162,9 @@ class WeightSync:
         )
         port = config.sync.port if self._of == "policy" else 0
         sending = Sending(
-            members=tuple(Member(s.sampler_id, s.info.pid, s.num_workers, s.actor) for s in members if s.info),
+            members=tuple(
+                Member(s.sampler_id, s.info.pid, s.num_workers, s.actor, _shared_ranks(s)) for s in members if s.info
+            ),
             backend=backend,
             update=update,
             join_seconds=config.sync.join_seconds,
@@ -189,7 +197,8 @@ class WeightSync:
             self._pool.roster.lose(member, f"in the transfer of version {self.version}: {why}")
         else:
             self._pool.mark_stale(member)
-            member.failed_transfers += not delivery.lost  # a death explains the errors of those it left waiting
+            # A lost sampler explains the others' errors. A sampler that was only interrupted is not in `failed`.
+            member.failed_transfers += member.sampler_id in delivery.failed and not delivery.lost
 
     def _give_up_on(self, members: Sequence[SamplerHandle], failed: Mapping[str, str]) -> None:
         """Replace those that have failed too often.

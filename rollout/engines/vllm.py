@@ -30,6 +30,7 @@ from quorum.rollout.engine import EngineProbe, SamplerSettings, group_of, versio
 from quorum.rollout.engines.vllm_completions import completion_text, past_of, sampling_params
 from quorum.rollout.engines.vllm_options import engine_arguments, set_environment
 from quorum.rollout.transfer import register
+from quorum.rollout.transfer.progress import ProgressFile
 from quorum.types import (
     Completion,
     Float32Array,
@@ -41,6 +42,7 @@ from quorum.types import (
     WeightReceipt,
     WeightUpdate,
 )
+from quorum.wire import TransferAborted
 
 # ---- What the engine's processes say
 
@@ -148,10 +150,16 @@ class VllmEngine:
         self._joined: TransferInit | None = None
         self._chunks: asyncio.Queue[tuple[dict[str, Any] | None, asyncio.Future[None]]] | None = None
         """Parts of the update under way, where they come in calls of their own."""
+        self._progress: ProgressFile | None = None
+        """The progress file of the current weight update, or None between updates."""
+        self._is_cancelled = False
+        """Whether the learner has given up the transfer group that this engine joined last."""
+        self._temporary_folder: str | None = None
 
     async def start(self) -> None:
         """Start the engine processes. The call blocks the event loop: a sampler that starts has nothing else to do."""
         set_environment(self._settings, os.environ)
+        self._temporary_folder = os.environ.get("TMPDIR")  # The sampler's watchdog removes this folder.
         from vllm import AsyncEngineArgs, SamplingParams
         from vllm.v1.engine.async_llm import AsyncLLM
 
@@ -179,7 +187,7 @@ class VllmEngine:
         if llm is not None:
             await asyncio.wait_for(asyncio.to_thread(llm.shutdown), self._settings.stop_seconds)
 
-    async def _answer(self, call: Awaitable[T], seconds: float) -> T:
+    async def _answer(self, call: Awaitable[T], seconds: float, progress: ProgressFile | None = None) -> T:
         """The answer of the engine process to a call. When the process dies vLLM leaves calls that are under way
         without one; here its death ends them.
 
@@ -190,8 +198,11 @@ class VllmEngine:
         from vllm.v1.engine.exceptions import EngineDeadError
 
         llm, task, deadline = self._llm, asyncio.ensure_future(call), time.monotonic() + seconds
+        seen = progress.read() if progress else None
         try:
             while True:
+                if progress and (latest := progress.read()) != seen:
+                    seen, deadline = latest, time.monotonic() + seconds
                 left = deadline - time.monotonic()
                 await asyncio.wait({task}, timeout=max(0.0, min(left, _LOOK_SECONDS)))
                 if task.done():
@@ -346,88 +357,139 @@ class VllmEngine:
     # ---- weights
 
     async def join_transfer(self, init: TransferInit) -> None:
-        from vllm.distributed.weight_transfer.base import WeightTransferInitRequest
-
+        self._joined, self._is_cancelled = None, False
         info = dict(init.options)
         if init.backend != "ipc":
             info |= {"rank_offset": init.rank_offset, "world_size": init.world_size}
         if init.backend == "gloo":
             info |= {"master_address": init.host, "master_port": init.port}
             info |= {"epoch": init.epoch, "timeout_seconds": init.timeout_seconds}
-        call = self._llm.init_weight_transfer_engine(WeightTransferInitRequest(init_info=info))
+        call = self._call_workers("init_weight_transfer_engine", info)
         await self._phase(f"join epoch {init.epoch}", call, init.timeout_seconds)
         self._joined = init
 
+    def cancel_transfer(self, epoch: int) -> None:
+        """Abort the current or next update in the transfer group `epoch`. Do nothing if the engine is in another."""
+        if self._joined is not None and self._joined.epoch == epoch:
+            self._is_cancelled = True
+            if self._progress is not None:
+                self._progress.cancel()
+
     async def update_weights(self, update: WeightUpdate, sampler_id: str) -> WeightReceipt:
-        llm, limit, version = self._llm, update.timeout_seconds, update.manifest.version
+        limit, version = update.timeout_seconds, update.manifest.version
         if (epoch := self._joined and self._joined.epoch) != update.epoch:
             raise WeightSyncError(f"phase update: epoch {update.epoch} was not joined, this engine is in {epoch}")
-        stamp, merges = next(self._stamps), list(update.manifest.merges)
+        if self._is_cancelled:
+            raise TransferAborted("The transfer was cancelled because another member failed.")
+        stamp = next(self._stamps)
+        self._progress = progress = ProgressFile.create(self._temporary_folder)
         self._chunks = asyncio.Queue()
         try:
-            await self._phase("pause", llm.pause_generation(mode="keep", clear_cache=False), limit)
-            expected = llm.collective_rpc("quorum_expect", kwargs={"verify": update.verify, "merges": merges})
-            await self._phase("expect", expected, limit)
-            await self._phase("start", llm.start_weight_update(), limit)
-            num_buckets = max(1, len(update.manifest.buckets))  # each has its deadline
-            await self._phase("update", self._receive(update), limit * num_buckets)
-            await self._phase("finish", llm.finish_weight_update(stamp), limit)
-            await self._phase("reset", self._clear_caches(update, stamp), limit)
-            receipts = await self._phase("receipt", llm.collective_rpc("quorum_receipt"), limit)
-            if any(receipt["checksums"] != receipts[0]["checksums"] for receipt in receipts):
-                raise WeightSyncError("phase receipt: the engine's workers received different bytes")
+            receipt = await self._load_weights(update, stamp, progress)
         except BaseException as error:
-            await self._settle_failure(limit)
-            if self._settings.tensor_parallel_size > 1 and isinstance(error, WeightSyncError):
-                # vLLM stops to read the workers' answers at the first error, and takes the rest for the next call's.
-                raise EngineDied(f"an engine of several workers cannot go on after {error}") from error
+            self._is_paused = True  # The weights are undefined, so running completions must not continue.
+            if not isinstance(error, EngineDied | EngineTimeout):
+                await self._recover_from_failure(limit)
             raise
         finally:
             self._refuse_chunks()
+            progress.cancel()
+            self._progress = None
         self.stamp, self._versions[stamp] = stamp, version
         self._is_paused = True
         await self._phase("resume", self._resume(), limit)
-        drafted, accepted = receipts[0]["drafts"]
+        drafted, accepted = receipt["drafts"]
         return WeightReceipt(
             sampler_id=sampler_id,
             version=version,
-            checksums=receipts[0]["checksums"],
+            checksums=receipt["checksums"],
             num_drafted=drafted,
             num_accepted=accepted,
         )
 
-    async def _receive(self, update: WeightUpdate) -> None:
-        from vllm.distributed.weight_transfer.base import WeightTransferUpdateRequest
+    async def _load_weights(self, update: WeightUpdate, stamp: str, progress: ProgressFile) -> Any:
+        """Pause generation, receive and load the weights, and clear the caches. Return the first worker's receipt."""
+        llm, limit = self._llm, update.timeout_seconds
+        options = {
+            "verify": update.verify,
+            "merges": list(update.manifest.merges),
+            "seconds": limit,
+            "progress_path": progress.path,
+        }
+        await self._phase("pause", llm.pause_generation(mode="keep", clear_cache=False), limit)
+        await self._phase("expect", llm.collective_rpc("quorum_expect", kwargs=options), limit)
+        await self._phase("start", llm.start_weight_update(), limit)
+        await self._phase("update", self._receive(update, progress), limit)
+        await self._phase("finish", llm.finish_weight_update(stamp), limit)
+        await self._phase("reset", self._clear_caches(update, stamp), limit)
+        receipts = await self._phase("receipt", llm.collective_rpc("quorum_receipt"), limit)
+        if any(receipt["checksums"] != receipts[0]["checksums"] for receipt in receipts):
+            raise WeightSyncError("phase receipt: the engine's workers received different bytes")
+        return receipts[0]
 
+    async def _receive(self, update: WeightUpdate, progress: ProgressFile) -> None:
         backend, metas = self._joined and self._joined.backend, update.manifest.tensors
-        if backend != "ipc":
-            info: dict[str, Any] = {
-                "names": [meta.name for meta in metas],
-                "dtype_names": [meta.dtype for meta in metas],
-                "shapes": [list(meta.shape) for meta in metas],
-            }
-            if backend == "gloo":
-                counts = [len(bucket) for bucket in update.manifest.buckets]
-                info |= {"counts": counts, "timeout_seconds": update.timeout_seconds}
-            await self._llm.update_weights(WeightTransferUpdateRequest(update_info=info))
+        if backend == "ipc":
+            await self._receive_chunks(update.timeout_seconds, progress)
             return
+        info: dict[str, Any] = {
+            "names": [meta.name for meta in metas],
+            "dtype_names": [meta.dtype for meta in metas],
+            "shapes": [list(meta.shape) for meta in metas],
+        }
+        if backend == "gloo":
+            counts = [len(bucket) for bucket in update.manifest.buckets]
+            info |= {"counts": counts, "timeout_seconds": update.timeout_seconds}
+        await self._call_workers("update_weights", info)
+
+    async def _receive_chunks(self, seconds: float, progress: ProgressFile) -> None:
+        """Load the IPC chunks that `take_chunk` queues, until it queues None. `seconds` is the timeout per chunk."""
         assert self._chunks is not None
         while True:
-            part, is_loaded = await asyncio.wait_for(self._chunks.get(), update.timeout_seconds)
+            try:  # The margin lets this engine outlast the learner's wait for a frozen sampler.
+                part, is_loaded = await asyncio.wait_for(self._chunks.get(), seconds + _REPLY_SECONDS / 2)
+            except TimeoutError as error:
+                raise TransferAborted(f"No bucket arrived for {seconds:g} s (deadlines.sync_seconds).") from error
+            progress.report()
             try:
-                if part is not None:  # vLLM's messages know no such handles
+                if part is not None:  # vLLM's message format cannot encode IPC handles.
                     part = part | {"ipc_handles": pickle.dumps(part["ipc_handles"])}
-                    await self._llm.update_weights(WeightTransferUpdateRequest(update_info=part))
+                    await self._call_workers("update_weights", part)
             except BaseException:
                 is_loaded.set_exception(WeightSyncError("phase update: a part of the weights was not loaded"))
                 raise
+            progress.report()
             is_loaded.set_result(None)
             if part is None:
                 return
 
+    async def _call_workers(self, method: str, info: dict[str, Any]) -> None:
+        """Call a transfer method on every worker.
+
+        Raises:
+            TransferAborted: the workers stopped because of another member of the transfer.
+            WeightSyncError: a worker failed.
+        """
+        answers = await self._llm.collective_rpc("quorum_try", kwargs={"method": method, "info": info})
+        if errors := [answer for answer in answers if answer is not None]:
+            first = min(errors, key=lambda error: error["is_aborted"])  # A worker's own failure explains the aborts.
+            raise (TransferAborted if first["is_aborted"] else WeightSyncError)(first["message"])
+
     async def take_chunk(self, info: dict[str, Any] | None) -> None:
-        """See `rollout.sampler.Sampler.take_chunk`."""
-        if self._chunks is None:
+        """Load one IPC chunk of the current update, or end the update if `info` is None.
+
+        Ray does not keep the order of calls to an asynchronous actor, so the first chunk may arrive before its update.
+        It then waits for the update for at most `sync.join_seconds`.
+
+        Raises:
+            WeightSyncError: no update began in time, or the update failed.
+        """
+        joined = self._joined
+        deadline = time.monotonic() + (joined.timeout_seconds if joined else 0.0)
+        while self._chunks is None and self._joined is joined and time.monotonic() < deadline:
+            await asyncio.sleep(0.005)
+        # After a new join, the chunk belongs to a transfer that the learner has given up.
+        if self._chunks is None or self._joined is not joined:
             raise WeightSyncError("phase update: a part of the weights came without an update")
         is_loaded = asyncio.get_running_loop().create_future()
         self._chunks.put_nowait((info, is_loaded))
@@ -446,14 +508,14 @@ class VllmEngine:
         if not await self._llm.reset_prefix_cache(reset_running_requests=bool(self._running)):
             raise WeightSyncError("the prefix cache could not be reset: blocks of the old weights are in use")
 
-    async def _settle_failure(self, limit: float) -> None:
-        """Keep what runs paused: its weights are undefined. An engine with nothing to run need not stay so."""
-        self._is_paused = True
-        if not self._running:
-            try:
+    async def _recover_from_failure(self, limit: float) -> None:
+        """Prepare the workers for a retry after a failed update. Resume the engine only if no completion is running."""
+        try:
+            await self._phase("leave", self._llm.collective_rpc("quorum_leave_transfer"), limit)
+            if not self._running:
                 await self._phase("resume", self._resume(), limit)
-            except WeightSyncError as exc:
-                _LOG.warning("after a failed weight update: %s", exc)
+        except WeightSyncError as exc:
+            _LOG.warning("The engine did not recover from a failed weight update: %s", exc)
 
     async def _resume(self) -> None:
         """Whoever calls sees to it that nothing runs, or that it has whole weights."""
@@ -461,10 +523,21 @@ class VllmEngine:
         self._is_paused = False
 
     async def _phase(self, name: str, call: Awaitable[T], limit: float) -> T:
+        """Run one phase of a weight transfer, and name it in any error. Each received bucket restarts the timeout.
+
+        Raises:
+            EngineDied, EngineTimeout: the engine is unusable and must be replaced.
+            WeightSyncError: the phase failed, and the engine can take part in a retry.
+        """
         try:
-            return await self._answer(call, limit + _REPLY_SECONDS)
+            return await self._answer(call, limit + _REPLY_SECONDS, self._progress)
+        except (EngineDied, EngineTimeout, TransferAborted) as exc:
+            raise type(exc)(f"phase {name}: {exc}") from exc
         except Exception as exc:
-            raise WeightSyncError(f"phase {name}: {exc}") from exc
+            # After a worker raises, vLLM takes the other workers' unread answers for answers to the next call.
+            is_out_of_step = self._settings.tensor_parallel_size > 1 and not isinstance(exc, WeightSyncError)
+            kind = EngineDied if is_out_of_step or self._llm.errored else WeightSyncError
+            raise kind(f"phase {name}: {exc}") from exc
 
     # ---- memory of a device that a learner rank shares
 

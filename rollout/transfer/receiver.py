@@ -32,10 +32,22 @@ from vllm.model_executor.layers.vocab_parallel_embedding import (
 from vllm.model_executor.model_loader.mtp_validation import disable_mtp_completeness_check
 from vllm.model_executor.model_loader.reload.layerwise import get_layerwise_info
 
+from quorum.errors import first_line
 from quorum.machine import give_back, one_thread, trim_heap
+from quorum.nccl_group import NcclGroup
 from quorum.rollout.transfer import register
+from quorum.rollout.transfer.progress import ProgressFile
 from quorum.types import AdapterMerge, TensorMeta
-from quorum.wire import adapter_names, bucket_bytes, checksum, join_gloo, layout, merge_adapter, raw_bytes
+from quorum.wire import (
+    TransferAborted,
+    adapter_names,
+    bucket_bytes,
+    checksum,
+    join_gloo,
+    layout,
+    merge_adapter,
+    raw_bytes,
+)
 
 # ---- Whole weights from adapters that travel alone: the base is read from the model directory, tensor by tensor.
 #
@@ -183,9 +195,16 @@ class Receiver:
         self._base: BaseWeights | None = None
         self.expect(verify=False, merges=())
 
-    def expect(self, *, verify: bool, merges: Sequence[Any]) -> None:
-        """Before an update: whether to hash what arrives, and what to make of adapters that travel alone."""
-        self._verify = verify
+    def expect(self, *, verify: bool, merges: Sequence[Any], seconds: float = 0.0, progress_path: str = "") -> None:
+        """Prepare for the next update.
+
+        Args:
+            verify: whether to compute a checksum of each received tensor.
+            merges: the manifest's `AdapterMerge` entries as plain sequences. Empty if full weights are sent.
+            seconds: timeout for each bucket.
+            progress_path: path of the update's `ProgressFile`.
+        """
+        self._verify, self._seconds, self.progress = verify, seconds, ProgressFile(progress_path)
         self._merges = tuple(AdapterMerge(_meta(*meta), *rest) for meta, *rest in merges)
         self._adapters: dict[str, Tensor] = {}
         self.checksums: dict[str, str] = {}
@@ -204,6 +223,7 @@ class Receiver:
 
     def _take(self, weights: Iterable[tuple[str, Tensor]]) -> Any:
         tensors = list(weights)
+        self.progress.report()
         if self._verify:
             self.checksums.update((name, checksum(raw_bytes(tensor))) for name, tensor in tensors)
         if self._merges:
@@ -224,7 +244,30 @@ class Receiver:
 
 
 class NcclReceiver(Receiver, NCCLWeightTransferEngine):
-    """vLLM's."""
+    """Receives weights with vLLM's NCCL engine, and adds a timeout per bucket and cancellation."""
+
+    model_update_group: Any
+
+    def init_transfer_engine(self, init_info: NCCLWeightTransferInitInfo) -> None:
+        """Free the previous communicator, which vLLM would leak, and join the new group."""
+        self.shutdown()
+        try:
+            super().init_transfer_engine(init_info)
+        except torch.distributed.DistError as error:
+            raise TransferAborted(f"The learner closed the rendezvous: {first_line(error)}") from error
+        communicator, self.model_update_group = self.model_update_group, None
+        self.model_update_group = NcclGroup(communicator)
+
+    def receive_weights(self, update_info: Any) -> None:
+        with self.model_update_group.watch(self._seconds, self.progress.is_cancelled):
+            super().receive_weights(update_info)
+
+    def _take(self, weights: Iterable[tuple[str, Tensor]]) -> Any:
+        loaded = super()._take(weights)
+        # vLLM receives on alternating CUDA streams. A layer that spans two chunks is loaded on the second chunk's
+        # stream, and that must finish before the first chunk's memory is reused.
+        torch.cuda.current_stream().synchronize()
+        return loaded
 
 
 class IpcReceiver(Receiver, IPCWeightTransferEngine):
@@ -329,9 +372,27 @@ class ReceiptExtension:
         """Let drafts from earlier answers begin."""
         self.model_runner.drafter.begin(self.model_runner)
 
-    def quorum_expect(self, verify: bool, merges: list[Any]) -> None:
-        """Before an update: see `Receiver.expect`."""
-        self.weight_transfer_engine.expect(verify=verify, merges=merges)
+    def quorum_expect(self, **options: Any) -> None:
+        """Prepare for the next update. `Receiver.expect` describes the options."""
+        self.weight_transfer_engine.expect(**options)
+
+    def quorum_try(self, method: str, info: dict[str, Any]) -> dict[str, Any] | None:
+        """Call one of the worker's transfer methods. Return None if it succeeds, and otherwise describe its error.
+
+        The error is returned because raising it would break an engine with several workers: vLLM stops reading their
+        answers at the first error, and takes the remaining ones for answers to the next call.
+        """
+        try:
+            getattr(self, method)(info)
+        except Exception as error:  # noqa: BLE001 - the sampler raises it
+            self.weight_transfer_engine.progress.cancel()  # The other workers must not wait for this one.
+            return {"message": first_line(error), "is_aborted": isinstance(error, TransferAborted)}
+        return None
+
+    def quorum_leave_transfer(self) -> None:
+        """Free the communicator or shared buffer of a failed update, and allow a new update to start."""
+        self._weight_update_active = False
+        self.weight_transfer_engine.shutdown()
 
     def quorum_receipt(self) -> dict[str, Any]:
         """After it: checksums by name, tokens drafted and accepted since the last one."""

@@ -242,7 +242,7 @@ def test_a_killed_engine_process_ends_every_wait_within_seconds(stage: Stage) ->
     ends = stage.run(kill())
     assert {name: type(exc) for name, (exc, _) in ends.items()} == {
         "generate": EngineDied,
-        "update": WeightSyncError,
+        "update": EngineDied,
         "check": EngineDied,
         "abandon": EngineDied,
         "later": EngineDied,
