@@ -1,7 +1,7 @@
-"""The policy as others load it: the names, shapes and buffers of its weights, and a Hugging Face directory of them.
+"""Converts the policy's weights to the checkpoint layout that samplers load, and writes Hugging Face directories.
 
-transformers keeps the experts of a layer in one parameter, and renames what older model families call otherwise. It
-undoes both when it saves; samplers load what it saves, so what is sent to them goes the same way.
+transformers fuses a layer's experts into one parameter and renames the weights of some older model families. It
+reverses both when it saves a model. Samplers expect the saved layout, so weight transfers use the same conversion.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ from quorum.wire import adapter_names
 
 @dataclass(frozen=True, eq=False)
 class Part:
-    """Weights that are read together, and the tensors that are published of them."""
+    """Model weights that must be read together, and the checkpoint tensors that are made from them."""
 
     tensors: tuple[TensorMeta, ...]
     weights: tuple[Weight, ...]
-    """In the model; several where one tensor is made of them."""
+    """The weights as the model holds them. There are several if one checkpoint tensor combines them."""
     model: nn.Module | None = None
-    """Whose conversion turns the weights into the tensors; None where they are the same."""
+    """The model whose save conversion turns the weights into the tensors, or None if they need no conversion."""
 
     @property
     def sources(self) -> list[Tensor]:
-        """What has to be gathered to read it."""
+        """The parameters and buffers that must be gathered before `read` is called."""
         return [source for weight in self.weights for source in weight.sources]
 
     def read(self) -> list[tuple[str, Tensor]]:
-        """The tensors by name, while their sources are gathered."""
+        """Return the checkpoint tensors as (name, tensor) pairs. The sources must be gathered."""
         held = {weight.name: weight.read() for weight in self.weights}
         made = list(held.values())
         if self.model is not None:
@@ -52,14 +52,14 @@ class Part:
 
 
 def published_parts(model: nn.Module, dtype: str) -> list[Part]:
-    """All that samplers need of a model, in its order: tied weights once, adapters merged.
+    """List the tensors that samplers need, in the model's order. Tied weights appear once, and adapters are merged.
 
     Args:
-        model: may be partitioned; nothing is read.
-        dtype: the samplers' type. Buffers keep their own: a router's bias is more precise than its weights.
+        model: the model. It may be partitioned, because no weight is read.
+        dtype: the samplers' dtype. Buffers keep their own dtype, because a router's bias needs more precision.
 
     Raises:
-        DataError: what transformers saves cannot be told part by part.
+        DataError: transformers' save conversion cannot be applied to each part separately.
     """
     named = {name for name, _ in model.named_buffers()}
     buffers = [Weight(base_name(n), tuple(b.shape), (b,)) for n, b in model.state_dict().items() if n in named]
@@ -71,17 +71,23 @@ def published_parts(model: nn.Module, dtype: str) -> list[Part]:
         group = {name: shells[name] for name in names}
         saved = _as_saved(model, group)
         metas = [TensorMeta(name, types.get(names[0], dtype), tuple(shell.shape)) for name, shell in saved.items()]
-        is_converted = list(map(id, saved.values())) != list(map(id, group.values()))  # more than the name differs
+        is_converted = list(map(id, saved.values())) != list(map(id, group.values()))  # Renaming keeps the tensors.
         parts.append(Part(tuple(metas), tuple(weights[name] for name in names), model if is_converted else None))
     if missing := _as_saved(model, shells).keys() ^ {meta.name for part in parts for meta in part.tensors}:
         raise DataError(
-            f"{type(model).__name__} is saved in parts that depend on each other: {', '.join(sorted(missing))}"
+            f"Cannot send or export {type(model).__name__} one part at a time, because transformers builds these "
+            f"tensors from several parts: {', '.join(sorted(missing))}. Choose a model of another family."
         )
     return parts
 
 
 def _saved_together(model: nn.Module, shells: Mapping[str, Tensor]) -> list[list[str]]:
-    """Names of weights, each once; several where one saved tensor is made of them."""
+    """Partition the weights' names so that weights which contribute to one checkpoint tensor share a group.
+
+    Args:
+        model: the model whose save conversion applies.
+        shells: a meta tensor with the shape of each weight, by name.
+    """
     groups: list[list[str]] = []
     of_saved: dict[str, list[str]] = {}
     for name, shell in shells.items():
@@ -95,7 +101,7 @@ def _saved_together(model: nn.Module, shells: Mapping[str, Tensor]) -> list[list
 
 
 def _as_saved(model: Any, state: dict[str, Tensor]) -> dict[str, Tensor]:
-    """What transformers would write for a part of a model's state; `state` itself where it converts nothing."""
+    """Return the tensors that transformers would save for `state`, which is a subset of the model's state dict."""
     from transformers import PreTrainedModel
     from transformers.core_model_loading import revert_weight_conversion
 
@@ -104,8 +110,11 @@ def _as_saved(model: Any, state: dict[str, Tensor]) -> dict[str, Tensor]:
 
 @torch.no_grad()
 def read_parts(parts: Sequence[Part], engine: ZeroEngine, max_bytes: int) -> Iterator[tuple[str, Tensor]]:
-    """Every tensor by name, in the type in which it is published. A collective under ZeRO-3, to be gone through to the
-    end: consecutive parts are gathered together whose sources are at most `max_bytes`; a larger one goes alone."""
+    """Yield each checkpoint tensor of `parts` as a (name, tensor) pair, in the dtype in which it is sent.
+
+    Consecutive parts are gathered together up to `max_bytes`, and a larger part is gathered alone. Under ZeRO-3 this is
+    a collective: every rank must iterate to the end.
+    """
     # vLLM's NCCL producer resumes this generator on alternating CUDA streams, so no stream order can be assumed.
     is_cuda = engine.device.type == "cuda"
     if is_cuda:
@@ -120,7 +129,7 @@ def read_parts(parts: Sequence[Part], engine: ZeroEngine, max_bytes: int) -> Ite
                 if is_cuda:
                     torch.cuda.current_stream().synchronize()  # Finish the merges and casts.
             yield from map(_record_current_stream, tensors) if is_cuda else tensors
-            together, used, tensors = [], 0, []  # nothing stays beside what is gathered next
+            together, used, tensors = [], 0, []  # Free the tensors before the next gather.
         if part is not None:
             together.append(part)
             used += size
@@ -133,8 +142,10 @@ def _record_current_stream(named: tuple[str, Tensor]) -> tuple[str, Tensor]:
 
 
 def adapters_alone(parts: Sequence[Part]) -> list[Part]:
-    """The A and B matrices of published weights, each by itself, in the type in which they train: the sum is formed of
-    that."""
+    """Return one part for each LoRA matrix in `parts`, leaving out the base weights.
+
+    The matrices keep their training dtype, so that samplers compute the same merged weights as the learner.
+    """
     alone = []
     for part in parts:
         for weight in part.weights:
@@ -145,24 +156,27 @@ def adapters_alone(parts: Sequence[Part]) -> list[Part]:
 
 
 def plan_merges(parts: Sequence[Part]) -> tuple[AdapterMerge, ...]:
-    """How receivers make the published tensors of adapters alone.
+    """Describe how samplers rebuild each tensor of `parts` from the base checkpoint and the LoRA matrices.
 
     Raises:
-        DataError: the base model on disk has an adapter's weight in another shape.
+        DataError: the base checkpoint stores an adapted weight in another shape than the model holds it.
     """
     merges = []
     for part in parts:
         first, has_adapter = part.weights[0], any(len(weight.sources) > 1 for weight in part.weights)
         if has_adapter and [meta.shape for meta in part.tensors] != [weight.shape for weight in part.weights]:
-            raise DataError(f"{first.name} has an adapter and is saved in other parts; set sync.lora to merged")
+            raise DataError(
+                f"Cannot send the LoRA adapter of {first.name} separately, because the base checkpoint stores this "
+                "weight in another shape. Set sync.lora=merged."
+            )
         base_dtype = name_of(first.sources[0].dtype)
         scale = first.scale if has_adapter else None
         merges += [AdapterMerge(meta, base_dtype, scale, first.is_transposed) for meta in part.tensors]
     return tuple(merges)
 
 
-# ---- What transformers 4 reads of a model that transformers 5 wrote: it finds the rotary embedding and the tokenizer
-# under older names, and where one is missing takes a default of its own without a word.
+# ---- Compatibility with transformers 4. It looks for the RoPE and tokenizer settings under older names than
+# transformers 5 writes, and silently uses a default if a name is missing.
 
 _NEOX = {"rope_theta": "rotary_emb_base", "partial_rotary_factor": "rotary_pct"}
 _RENAMED = {
@@ -170,16 +184,18 @@ _RENAMED = {
     "gpt_neox_japanese": _NEOX,
     "modernbert-decoder": {"rope_theta": "global_rope_theta", "rope_local_base_freq": "local_rope_theta"},
 }
-"""Model types with names of their own."""
+"""The RoPE settings that some model types name differently in transformers 4, by model type."""
 _BY_LAYER_TYPE = ("gemma3_text", "gemma3n_text", "olmo3", "modernbert-decoder")
-"""Those that rotate by layer type and that transformers 4 knows; OLMo 3 has one base there."""
+"""Model types in transformers 4 whose RoPE settings depend on the layer type. OLMo 3 has only one base frequency."""
 _THREE_FIELDS = ("phi3", "phi4_multimodal")
-"""Those whose rope_scaling must have exactly these: type, short_factor, long_factor."""
+"""Model types whose `rope_scaling` must have exactly the keys `type`, `short_factor` and `long_factor`."""
 
 
 def with_older_rope(config: Mapping[str, Any]) -> dict[str, Any]:
-    """A configuration with rope_theta, rope_scaling and partial_rotary_factor beside each `rope_parameters`, that of a
-    text model inside it too."""
+    """Return a model configuration with the transformers 4 RoPE settings added beside each `rope_parameters`.
+
+    These are `rope_theta`, `rope_scaling` and `partial_rotary_factor`. Nested configurations are converted too.
+    """
     values = {name: with_older_rope(value) if _is_config(value) else value for name, value in config.items()}
     rope, kind = values.get("rope_parameters"), str(values.get("model_type", ""))
     if not rope:
@@ -198,11 +214,11 @@ def with_older_rope(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def with_older_tokenizer(config: Mapping[str, Any], named: str | None) -> dict[str, Any]:
-    """A tokenizer's configuration with a class that transformers 4 has, and its special tokens under the older name.
+    """Return a tokenizer configuration whose class name and special-token key transformers 4 understands.
 
     Args:
-        config: as transformers 5 writes it.
-        named: class that the source's configuration names.
+        config: the configuration that transformers 5 wrote.
+        named: the tokenizer class in the base model's configuration, if it names one.
     """
     values = dict(config)
     if named is not None:
@@ -219,7 +235,10 @@ def _is_config(value: Any) -> bool:
 
 
 def _scaling(rope: Mapping[str, Any], kind: str) -> dict[str, Any] | None:
-    """None where nothing is scaled: some model types scale unless they are told."""
+    """Return the transformers 4 `rope_scaling` for the RoPE parameters `rope` of the model type `kind`.
+
+    The result is None if nothing is scaled. That must be written too, because some model types scale by default.
+    """
     scaling = {name: value for name, value in rope.items() if name not in ("rope_theta", "partial_rotary_factor")}
     if scaling.get("rope_type", "default") == "default":
         return None
@@ -231,12 +250,14 @@ def _scaling(rope: Mapping[str, Any], kind: str) -> dict[str, Any] | None:
 # ---- The Hugging Face directory
 
 GATHER_BYTES = 1 << 28
-"""Parameters gathered at once under ZeRO-3."""
+"""Bytes of parameters that an export gathers together under ZeRO-3."""
 
 
 def collect_state(model: nn.Module, engine: ZeroEngine, dtype: str, *, keep: bool) -> dict[str, Tensor]:
-    """A model's published tensors on the host, of the ranks that `keep` them; the others only take part in gathering. A
-    collective under ZeRO-3."""
+    """Return a CPU copy of the model's checkpoint tensors, by name. Under ZeRO-3, all ranks must call this.
+
+    A rank that passes `keep=False` only takes part in the gathers and gets an empty dictionary.
+    """
     read = read_parts(published_parts(model, dtype), engine, GATHER_BYTES)
     return {name: tensor.to("cpu", copy=True) for name, tensor in read if keep}
 
@@ -249,20 +270,21 @@ def write_model(
     path: Path,
     adapter: dict[str, Tensor] | None = None,
 ) -> None:
-    """Write weights, configuration, generation defaults and tokenizer to `path`, complete or not at all.
+    """Write weights, configuration, generation defaults and tokenizer to `path`. No partial directory is left there.
 
-    Both configurations hold what transformers 4 looks for beside what transformers 5 and vLLM read.
+    The model and tokenizer configurations can be read by transformers 4, transformers 5 and vLLM.
 
     Args:
-        model: the policy's model; its configuration is written.
-        state: of `collect_state`; None: the model holds its weights itself.
-        section: where the tokenizer is.
-        dtype: type of the weights.
-        path: a directory there is replaced.
-        adapter: of `lora.collect_adapter`; goes to `path`/adapter in peft's format, unless it is empty.
+        model: the policy's Hugging Face model.
+        state: the result of `collect_state`, or None to save the weights that `model` holds.
+        section: the model settings, which locate the tokenizer.
+        dtype: the weights' dtype, for the configuration.
+        path: the output directory. An existing one is replaced.
+        adapter: the result of `lora.collect_adapter`. If it is not empty, it is written to `path`/adapter in peft's
+            format.
 
     Raises:
-        StorageError: the disk refused.
+        StorageError: a file could not be written.
     """
     from transformers import AutoTokenizer
     from transformers.models.auto.tokenization_auto import get_tokenizer_config
@@ -272,7 +294,7 @@ def write_model(
         shutil.rmtree(staged, ignore_errors=True)
         staged.mkdir(parents=True)
         keep_valid_defaults(model)
-        is_converted = state is not None  # which transformers would do again
+        is_converted = state is not None  # transformers must not convert the state a second time.
         model.save_pretrained(staged, state_dict=state, save_original_format=not is_converted)
         _rewrite(staged / "config.json", lambda values: with_older_rope({**values, "dtype": dtype}))
         tokenizer = AutoTokenizer.from_pretrained(
@@ -291,8 +313,11 @@ def write_model(
 
 
 def keep_valid_defaults(model: Any) -> None:
-    """Reduce a model's generation defaults to its special tokens where transformers would refuse to save them: models
-    of earlier years name a temperature without sampling, of which loading only warns."""
+    """Reset the model's generation config to its special tokens if transformers would refuse to save it.
+
+    Some older models set a temperature without enabling sampling. transformers loads that with a warning, but does not
+    save it.
+    """
     from transformers import GenerationConfig
 
     given = model.generation_config

@@ -1,7 +1,8 @@
-"""Low-rank adapters (LoRA, arXiv 2106.09685) through peft: W + (alpha / rank) * B A, of which only A and B train.
+"""Low-rank adapters (LoRA, arXiv 2106.09685) through peft. A weight is W + (alpha / rank) * B A, and only A and B
+train.
 
-The adapters are injected into the model in place. Whoever takes weights out of the policy sees the base model's own
-names, with the adapters merged in; the trained weights themselves are never merged.
+Adapters are injected into the model in place. Weight transfers and exports get merged copies under the base model's
+names. The model that is trained is never merged.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ _BASE = ".base_layer"
 
 
 def add_adapters(model: nn.Module, section: LoraSection) -> None:
-    """Put adapters on a model's linear layers, in place, and freeze everything else. They change nothing at first.
+    """Add adapters to a model's linear layers in place, and freeze all other parameters. New adapters change no output.
 
     Raises:
-        DataError: no layer is named so, or one of them is no linear layer.
+        DataError: `section.target_modules` matches no layer, or matches a layer that is not linear.
     """
     from peft import LoraConfig, inject_adapter_in_model
     from peft.tuners.lora import Linear
@@ -41,30 +42,33 @@ def add_adapters(model: nn.Module, section: LoraSection) -> None:
     try:
         inject_adapter_in_model(config, model, ADAPTER)
     except ValueError as error:
-        raise DataError(f"learner.lora.target_modules {list(section.target_modules)}: {error}") from error
+        raise DataError(f"Cannot use learner.lora.target_modules={list(section.target_modules)}: {error}") from error
     others = sorted(name for name, layer in _adapters(model).items() if not isinstance(layer, Linear))
     if others:
-        raise DataError(f"learner.lora.target_modules names {', '.join(others)}: only linear layers can have adapters")
+        raise DataError(
+            f"learner.lora.target_modules matches {', '.join(others)}, but only linear layers can have adapters. "
+            "Remove these layers from the setting."
+        )
     if getattr(model, "is_gradient_checkpointing", False):
-        model.enable_input_require_grads()  # else the first checkpointed layer has no input with a gradient
+        model.enable_input_require_grads()  # Checkpointed layers need an input that requires a gradient.
 
 
 @dataclass(frozen=True)
 class Weight:
-    """One weight of the base model."""
+    """One weight of the base model, with its LoRA adapter if it has one."""
 
     name: str
     shape: tuple[int, ...]
     sources: tuple[nn.Parameter, ...]
-    """What has to be gathered to read it: the parameter, and the adapter's A and B."""
+    """The base parameter, followed by the adapter's matrices A and B if there is an adapter."""
     scale: float = 0.0
-    """alpha / rank."""
+    """The adapter's factor, alpha / rank."""
     is_transposed: bool = False
-    """Whether the layer keeps its weight as [inputs, outputs]."""
+    """Whether the layer stores its weight as [inputs, outputs]."""
 
     @torch.no_grad()
     def read(self) -> Tensor:
-        """The weight while its sources are gathered: the parameter itself, or base and adapter summed in float32."""
+        """Return the base parameter, or its float32 sum with the adapter. The sources must be gathered."""
         if len(self.sources) == 1:
             return self.sources[0].detach()
         base, a, b = (source.detach() for source in self.sources)
@@ -72,7 +76,7 @@ class Weight:
 
 
 def published_weights(model: nn.Module) -> list[Weight]:
-    """All weights of a model, with or without adapters: the base model's names in its order, tied weights once."""
+    """List a model's weights under the base model's names and in its order. Tied weights appear once."""
     adapters = _adapters(model)
     of_adapters = {id(part) for layer in adapters.values() for part in _parts(layer)}
     weights = []
@@ -94,17 +98,17 @@ def published_weights(model: nn.Module) -> list[Weight]:
 
 
 def name_of(dtype: torch.dtype) -> str:
-    """A type's name without its prefix: "bfloat16"."""
+    """Return a dtype's name without the "torch." prefix, such as "bfloat16"."""
     return str(dtype).removeprefix("torch.")
 
 
 def base_name(name: str) -> str:
-    """Name in the base model of a parameter or buffer of the model with adapters."""
+    """Return the name that a parameter or buffer had before peft wrapped its layer."""
     return name.replace(_BASE, "")
 
 
 def _adapters(model: nn.Module) -> dict[str, Any]:
-    """Layers with adapters by name; none without peft."""
+    """Return the layers that have a LoRA adapter, by name."""
     if not hasattr(model, "peft_config"):
         return {}
     from peft.tuners.lora import LoraLayer
@@ -117,7 +121,7 @@ def _parts(layer: Any) -> tuple[nn.Parameter, nn.Parameter]:
 
 
 class WithoutAdapters:
-    """The base model inside a policy with adapters: reference of the KL penalty at no cost in memory."""
+    """Runs a LoRA policy with its adapters disabled. This gives the KL reference model without a second copy."""
 
     def __init__(self, engine: ZeroEngine, model: nn.Module) -> None:
         self._engine = engine
@@ -125,7 +129,7 @@ class WithoutAdapters:
 
     @torch.no_grad()
     def forward(self, *inputs: Any, **options: Any) -> Any:
-        """The forward pass with every adapter off; a collective under ZeRO-3."""
+        """Run the base model's forward pass without gradients. Under ZeRO-3, all ranks must call this."""
         # peft's enable_adapters() also sets requires_grad, which would unhook the parameters from the optimizer.
         for layer in self._layers:
             layer._disable_adapters = True
@@ -137,7 +141,10 @@ class WithoutAdapters:
 
 
 def collect_adapter(model: nn.Module, engine: ZeroEngine, dtype: str, *, keep: bool) -> dict[str, Tensor]:
-    """The adapters on the host under peft's names. A collective under ZeRO-3; see `export.collect_state`."""
+    """Return a CPU copy of the LoRA matrices under peft's names. Under ZeRO-3, all ranks must call this.
+
+    A rank that passes `keep=False` only takes part in the gathers and gets an empty dictionary.
+    """
     state: dict[str, Tensor] = {}
     for name, layer in _adapters(model).items():
         with engine.gathered(_parts(layer)):
@@ -149,8 +156,14 @@ def collect_adapter(model: nn.Module, engine: ZeroEngine, dtype: str, *, keep: b
 
 
 def write_adapter(model: Any, state: dict[str, Tensor], base: str, directory: Path) -> None:
-    """Write what `collect_adapter` collected of a model as peft reads it; `base` is the path or hub name of the model
-    that the adapters belong on."""
+    """Write LoRA matrices to a new directory in peft's format.
+
+    Args:
+        model: the model that holds the peft configuration.
+        state: the result of `collect_adapter`.
+        base: path or Hugging Face Hub name of the base model.
+        directory: the directory to create.
+    """
     from safetensors.torch import save_file
 
     directory.mkdir()

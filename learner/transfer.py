@@ -1,8 +1,10 @@
-"""The learner's end of a weight transfer: vLLM's own trainer engines for GPUs, and one of the same kind for CPUs.
+"""The learner's side of a weight transfer to the samplers.
 
-`Connection.send` has an engine read a version (`PolicyWeights`) and bring it to the samplers (`SamplerClient`). torch
-is imported where weights are read: the driver knows `Sending` and `Delivery` alone. Ranks on CPUs do without vLLM,
-which takes them ten seconds to import.
+`Connection.send` reads the weights through `PolicyWeights` and calls the samplers through `SamplerClient`. A transfer
+engine moves the bytes: `GlooTrainer` on CPUs, and the engines of `gpu_transfer.py` on GPUs.
+
+torch and vLLM are imported lazily. The driver needs only `Sending` and `Delivery`, and ranks on CPUs never need vLLM,
+which takes ten seconds to import.
 """
 
 from __future__ import annotations
@@ -29,18 +31,18 @@ if TYPE_CHECKING:
     from quorum.learner.zero import ZeroEngine
 
 REPLY_SECONDS = 20.0
-"""For an answer to come back after the deadline that its call keeps itself."""
+"""Extra time for a sampler's answer to arrive after the sampler's own timeout has expired."""
 POLL_SECONDS = 0.5
 LAST_STEPS = 3
-"""Deadlines of a bucket for what an update does besides."""
+"""Number of bucket timeouts that `Sending.seconds` allows for the phases before and after the buckets."""
 
 
 class Member(NamedTuple):
-    """A sampler that is to get weights."""
+    """A sampler that takes part in a weight transfer."""
 
     sampler_id: str
     pid: int
-    """Of its actor: a replacement has the same id."""
+    """Process ID of the sampler's actor. It tells a restarted sampler from its predecessor."""
     num_workers: int
     actor: Any
     shared_ranks: tuple[int, ...] = ()
@@ -49,50 +51,52 @@ class Member(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Sending:
-    """A version for some samplers, all with the same transport."""
+    """A request to send one policy version to a set of samplers that all use the same backend."""
 
     members: tuple[Member, ...]
     backend: WeightBackend
     update: WeightUpdate
     join_seconds: float
     port: int = 0
-    """On which the learner is joined; 0: any free one."""
+    """Port on which rank 0 listens for the samplers, or 0 for any free port."""
     is_average: bool = False
-    """Whether the weights are those of the policy's moving average."""
+    """Whether to send the policy's moving average instead of the policy."""
 
     @property
     def seconds(self) -> float:
-        """After which all patience ends: each bucket has its own deadline."""
+        """Upper bound on the duration of the whole transfer, if every bucket takes its full timeout."""
         num_buckets = len(self.update.manifest.buckets) + LAST_STEPS
         return self.join_seconds + self.update.timeout_seconds * num_buckets + 2 * REPLY_SECONDS
 
 
 class Delivery(NamedTuple):
-    """What became of it, by sampler id."""
+    """The outcome of a weight transfer. A sampler that was only interrupted by another's failure is not listed."""
 
     receipts: dict[str, WeightReceipt]
     failed: dict[str, str]
-    """Who answered that it could not take it, and why."""
+    """Error message by sampler ID, for samplers that reported an error and can try again."""
     lost: dict[str, str]
-    """Who is gone, or did not answer."""
+    """Reason by sampler ID, for samplers that died or did not answer and must be replaced."""
     checksums: dict[str, str]
-    """Of what was sent, by tensor; empty unless asked for."""
+    """Checksum of each sent tensor, by name. Empty if the transfer was not verified."""
 
 
 class SamplerClient:
-    """The samplers as trainer engines see them: vLLM's `VLLMWeightSyncClient` over the actors of one group.
+    """Calls the sampler actors on behalf of a transfer engine. It implements vLLM's `VLLMWeightSyncClient`.
 
-    No call here raises for a sampler that fails: the learner's ranks go on through their collectives, the other
-    samplers take the weights, and the driver hears afterwards who did not. The methods without a docstring are those of
-    vLLM's protocol; `Connection.send` says when an engine calls them.
+    A sampler's failure is recorded instead of raised, so that the learner ranks can finish their collectives.
+    `delivery` returns the outcome. `Connection.send` describes when an engine calls the protocol's methods.
     """
 
     def __init__(self, sending: Sending, first_epoch: int) -> None:
-        """Place the members in their groups, numbered from `first_epoch` on: with gloo each sampler has one of its own
-        with the learner, so that it alone fails if it dies; with nccl all are in one."""
+        """Assign the samplers to process groups, whose generation numbers start at `first_epoch`.
+
+        With Gloo, each sampler has a separate group with the learner, so that its failure affects no other sampler.
+        With NCCL, all samplers share one group.
+        """
         self._abort_reason: str | None = None
         self.places: dict[str, dict[str, int]] = {}
-        """By sampler: epoch, world size and first rank in its group."""
+        """Each sampler's group generation (`epoch`), group size and first rank in the group, by sampler ID."""
         is_alone, rank = sending.backend == "gloo", 1
         everybody = 1 + sum(member.num_workers for member in sending.members)
         for number, member in enumerate(sending.members):
@@ -105,7 +109,7 @@ class SamplerClient:
         self.begin(sending)
 
     def begin(self, sending: Sending) -> None:
-        """Another version for the same samplers."""
+        """Clear the previous outcome, to send another version to the same samplers."""
         self.sending = sending
         self._updates: dict[str, Any] = {}
         self.receipts: dict[str, WeightReceipt] = {}
@@ -239,22 +243,23 @@ class SamplerClient:
 
 
 class PolicyWeights:
-    """A version where training keeps it: it is that version until the optimizer writes. A `WeightSource` of vLLM's.
+    """Yields the policy's weights as (name, tensor) pairs, without keeping a copy. It is a vLLM `WeightSource`.
 
-    To iterate is a collective of all ranks under ZeRO-3, to be gone through to the end.
+    The values are those of the live model, so they change with the next optimizer step. Under ZeRO-3, iteration is a
+    collective: every rank must iterate to the end.
     """
 
     def __init__(
         self, model: nn.Module, engine: ZeroEngine, dtype: str, max_bytes: int, *, only_adapters: bool = False
     ) -> None:
-        """Describe a model's weights; nothing is read yet.
+        """Plan which tensors to send, without reading any.
 
         Args:
-            model: the Hugging Face model inside the engine, or one partitioned alike.
-            engine: gathers them.
-            dtype: the samplers' type.
-            max_bytes: gathered at once, and the size of a bucket.
-            only_adapters: leave the base weights out, which receivers read themselves.
+            model: the Hugging Face model inside `engine`, or another model that is partitioned in the same way.
+            engine: the ZeRO engine that gathers the parameters.
+            dtype: the samplers' dtype, such as "bfloat16".
+            max_bytes: size of a bucket, which is also the most that is gathered together.
+            only_adapters: whether to send only the LoRA matrices. Samplers then read the base weights from disk.
         """
         from quorum.learner.export import adapters_alone, plan_merges, published_parts
 
@@ -263,18 +268,18 @@ class PolicyWeights:
         self._merges = plan_merges(published) if only_adapters else ()
         self._engine, self.max_bytes = engine, max_bytes
         self.checksums: dict[str, str] | None = None
-        """Of what is read, by name, where a dictionary was put here."""
+        """If this is set to a dictionary, iteration stores each tensor's checksum in it, by name."""
         self.on_read: Callable[[], None] = lambda: None
         """Called after each tensor is read, to report progress."""
 
     def manifest(self, version: int, incarnation: int) -> WeightManifest:
-        """What is read, as samplers are told."""
+        """Return the list of tensors and buckets that the samplers receive for a policy version."""
         metas = [meta for part in self._parts for meta in part.tensors]
         buckets = plan_buckets(metas, self.max_bytes)
         return WeightManifest(version=version, incarnation=incarnation, buckets=buckets, merges=self._merges)
 
     def metadata(self) -> list[Any]:
-        """See vLLM's."""
+        """Return each tensor's name, dtype and shape as vLLM's `ParamMeta`, in the order of iteration."""
         import torch
         from vllm.distributed.weight_transfer.base import ParamMeta
 
@@ -290,24 +295,27 @@ class PolicyWeights:
             yield name, tensor
 
     def read_checksums(self) -> dict[str, str]:
-        """Of every tensor, by name. A collective under ZeRO-3."""
+        """Return the checksum of every tensor, by name. Under ZeRO-3, all ranks must call this."""
         return {name: checksum(raw_bytes(tensor)) for name, tensor in self}
 
 
 class GlooTrainer:
-    """Like vLLM's trainer engines, with a Gloo group for each sampler: one that dies fails alone."""
+    """Sends weights to samplers on CPUs, with the same interface as vLLM's trainer engines.
+
+    Each sampler has a separate Gloo group, so that one sampler's death does not break the others' transfer.
+    """
 
     def __init__(self, client: SamplerClient, source: PolicyWeights, *, is_sender: bool) -> None:
         self.client, self.source, self._is_sender = client, source, is_sender
         self._store: TCPStore | None = None
         self.groups: dict[str, Any] = {}
-        """By sampler."""
+        """The Gloo process group of each connected sampler, by sampler ID."""
 
     def connect(self, host: str, port: int, seconds: float) -> None:
-        """Serve the store where members meet at this rank, have them join, and keep the groups that came about."""
+        """Create a group with each sampler. Samplers that do not join within `seconds` are recorded as failed."""
         self._store, port = serve_store(host, port, None, seconds)
         names = [member.sampler_id for member in self.client.members]
-        threads = ThreadPoolExecutor(len(names) + 1)  # all join at once
+        threads = ThreadPoolExecutor(len(names) + 1)  # All samplers join concurrently.
         told = threads.submit(self.client.init_weight_transfer_engine, {"master_address": host, "master_port": port})
         joins = {}
         for name in names:
@@ -321,10 +329,10 @@ class GlooTrainer:
             if joining.done() and joining.exception(timeout=0) is None
         }
         for name in joins.keys() - self.groups.keys():
-            self.client.failed.setdefault(name, f"it did not join within {seconds:g} s")
+            self.client.failed.setdefault(name, f"It did not join within {seconds:g} s (sync.join_seconds).")
 
     def send_weights(self) -> None:
-        """Bring a version to all members. A collective; the other ranks only gather."""
+        """Send the weights to all connected samplers. All ranks must call this, but only rank 0 broadcasts."""
         if not self._is_sender:
             for _ in self.source:
                 pass
@@ -333,7 +341,7 @@ class GlooTrainer:
         thread = ThreadPoolExecutor(1)
         try:
             answers = thread.submit(self.client.update_weights, None)
-            with one_thread():  # samplers load meanwhile
+            with one_thread():  # Leave the other cores to the samplers, which load at the same time.
                 self._send()
             answers.result(timeout=self.client.sending.seconds)
         finally:
@@ -341,7 +349,7 @@ class GlooTrainer:
         self.client.finish_weight_update()
 
     def _send(self) -> None:
-        """Bucket by bucket; one is under way while the next is put together."""
+        """Broadcast the buckets in order. Each bucket is packed while the previous one is in flight."""
         import torch
 
         update = self.client.sending.update
@@ -357,41 +365,44 @@ class GlooTrainer:
             deadline = timedelta(seconds=update.timeout_seconds)
             under_way = {name: group.broadcast(flat, 0, timeout=deadline) for name, group in self.groups.items()}
         self._finish(under_way, update.timeout_seconds)
-        next(pairs, None)  # to the end, as the other ranks
+        next(pairs, None)  # Exhaust the iterator, as the other ranks do.
 
     def _finish(self, under_way: dict[str, Any], seconds: float) -> None:
-        """Wait for a bucket; who does not take it has left."""
+        """Wait for a bucket's broadcasts, given by sampler ID. Drop samplers whose broadcast fails or times out."""
         for name, work in under_way.items():
             try:
                 work.wait(timedelta(seconds=seconds))
-            except RuntimeError:  # its own answer says why, if it comes
+            except RuntimeError:  # The sampler's own answer gives the reason, if it arrives.
                 del self.groups[name]
                 self.client.hurry(name)
         self.client.report_progress()
 
     def shutdown(self) -> None:
-        """Leave all groups; who waits in one gets an error."""
+        """Close all groups. Samplers that are waiting in one get an error."""
         self.groups, self._store = {}, None
 
 
 class Connection:
-    """One rank's part of a group of samplers, for as many versions as its members stay the same."""
+    """One rank's connection to a set of samplers. It is reused until the set changes or a transfer fails."""
 
     def __init__(self, rank: int, host: str) -> None:
         self._rank, self._host = rank, host
         self.engine: Any = None
-        """vLLM's or ours, while there is a group."""
+        """The transfer engine, or None while there is no connection."""
         self._members: Sequence[tuple[str, int]] = ()
         self._num_epochs = self._num_groups = 0
 
     def send(self, sending: Sending, source: PolicyWeights) -> Delivery | None:
-        """Bring a version to samplers. A collective of all ranks; rank 0 says what became of it.
+        """Send a policy version to samplers. All ranks must call this.
 
-        The engine calls the client back: `init_weight_transfer_engine` when it is made; at each version
-        `start_weight_update`, `update_weights` (with ipc for each chunk) and `finish_weight_update`.
+        The engine calls the client's `init_weight_transfer_engine` once per connection. For each version it then calls
+        `start_weight_update`, `update_weights` (with IPC once per chunk) and `finish_weight_update`.
+
+        Returns:
+            The outcome on rank 0, and None on the other ranks.
 
         Raises:
-            WeightSyncError: the port is taken.
+            WeightSyncError: the port is in use, or NCCL is disabled.
         """
         update, members = sending.update, [(member.sampler_id, member.pid) for member in sending.members]
         if self.engine is None or self._members != members:
@@ -418,13 +429,14 @@ class Connection:
         return client.delivery(sent)
 
     def close(self) -> None:
-        """Leave the group, if there is one; members that wait in it get an error."""
+        """Close the connection, if there is one."""
         engine, self.engine = self.engine, None
         if engine is not None:
             engine.shutdown()
 
     def _connect(self, sending: Sending, client: SamplerClient, source: PolicyWeights) -> Any:
-        port = sending.port + self._num_groups % 2 if sending.port else 0  # that of the group before may be busy
+        # Alternate between two ports, because the previous group's port may still be in use.
+        port = sending.port + self._num_groups % 2 if sending.port else 0
         self._num_groups += 1
         if sending.backend == "gloo":
             trainer = GlooTrainer(client, source, is_sender=not self._rank)
@@ -450,10 +462,10 @@ class Connection:
 
 
 def listen(host: str, port: int) -> tuple[socket.socket, int]:
-    """Bind a listening socket to `host`, on a free port for 0.
+    """Return a socket that listens on `host`, and its port. If `port` is 0, any free port is used.
 
     Raises:
-        WeightSyncError: the port is taken.
+        WeightSyncError: the port is in use.
     """
     listener = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -462,7 +474,7 @@ def listen(host: str, port: int) -> tuple[socket.socket, int]:
     except OSError as error:
         listener.close()
         raise WeightSyncError(
-            f"the learner cannot listen for samplers on {host}:{port}: {error}; set sync.port to 0 for any free one"
+            f"The learner cannot listen for samplers on {host}:{port}: {error}. Set sync.port=0 to use any free port."
         ) from error
     listener.listen(128)
     return listener, listener.getsockname()[1]

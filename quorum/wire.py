@@ -1,7 +1,6 @@
-"""The bytes of a weight transfer, as learner and samplers both see them: sizes, layout of a bucket, checksums; and the
-Gloo group that carries them between CPUs.
+"""The parts of a weight transfer that learner and samplers share: bucket layout, checksums and connection setup.
 
-A bucket is its tensors' raw little-endian bytes in C order, concatenated in manifest order, without padding.
+A bucket consists of its tensors' raw little-endian bytes in C order, concatenated in manifest order without padding.
 """
 
 from __future__ import annotations
@@ -19,9 +18,9 @@ from quorum.machine import interface_of, own_address
 from quorum.types import TensorMeta
 
 _ROW, _PART_ROWS = 4096, 2048
-"""Words of 8 bytes in a row, and rows that a checksum takes at once: 64 MiB."""
+"""Number of 8-byte words in one row of a checksum's table, and number of rows (64 MiB) that are processed together."""
 _SHUFFLED_ROWS = 32
-"""First rows of a tensor, 1 MiB, of which the order of words within a row counts too."""
+"""Number of leading rows (1 MiB) in which the checksum also depends on the order of the words within a row."""
 _STEP = 6364136223846793005
 
 
@@ -30,12 +29,12 @@ class TransferAborted(WeightSyncError):
 
 
 def bucket_bytes(bucket: Sequence[TensorMeta]) -> int:
-    """Size of a bucket on the wire."""
+    """Return the total size in bytes of a bucket's tensors."""
     return sum(meta.num_bytes for meta in bucket)
 
 
 def plan_buckets(tensors: Sequence[TensorMeta], max_bytes: int) -> tuple[tuple[TensorMeta, ...], ...]:
-    """Consecutive tensors in buckets of at most `max_bytes`; a larger tensor has a bucket of its own."""
+    """Group consecutive tensors into buckets of at most `max_bytes`. A larger tensor gets a separate bucket."""
     buckets: list[list[TensorMeta]] = []
     used = 0
     for meta in tensors:
@@ -48,7 +47,7 @@ def plan_buckets(tensors: Sequence[TensorMeta], max_bytes: int) -> tuple[tuple[T
 
 
 def layout(bucket: Sequence[TensorMeta]) -> Iterator[tuple[TensorMeta, slice]]:
-    """Where each tensor's bytes stand in its bucket."""
+    """Yield each tensor's metadata with the slice of the bucket's bytes that the tensor occupies."""
     start = 0
     for meta in bucket:
         end = start + meta.num_bytes
@@ -57,10 +56,18 @@ def layout(bucket: Sequence[TensorMeta]) -> Iterator[tuple[TensorMeta, slice]]:
 
 
 def join_gloo(host: str, port: int, epoch: int, rank: int, world_size: int, seconds: float) -> Any:
-    """torch's process group of an epoch, once all its members have joined at the learner's store.
+    """Join a Gloo process group, and return it once all members have joined.
+
+    Args:
+        host: address of the learner's rendezvous store.
+        port: port of that store.
+        epoch: generation number of the group. It separates groups that use the same store.
+        rank: this process's rank in the group. The learner is rank 0.
+        world_size: number of members.
+        seconds: timeout for joining, and the default timeout of the group's operations.
 
     Raises:
-        RuntimeError: they have not within `seconds`, which every later wait in the group keeps too.
+        RuntimeError: the group was not complete in time.
     """
     from torch.distributed import PrefixStore, ProcessGroupGloo, TCPStore
 
@@ -84,33 +91,33 @@ def select_nccl_interface(address: str, environ: MutableMapping[str, str]) -> No
 
 
 def raw_bytes(tensor: Any) -> Any:
-    """[num_bytes] uint8 view of a tensor; of a copy where it is not contiguous."""
+    """Return a tensor's bytes as a flat uint8 tensor. The result is a view unless the tensor is not contiguous."""
     import torch
 
     return tensor.detach().contiguous().reshape(-1).view(torch.uint8)
 
 
 def checksum(raw: Any) -> str:
-    """Hash of a tensor's bytes, as 16 hex digits, at the speed of reading them.
+    """Return a hash of a tensor's bytes as 16 hex digits. It is about as fast as reading them.
 
-    The bytes are a table of words. Its rows are added up, of the first mebibyte the columns too; the sums are mixed,
-    and added with a factor each. So words may change places unseen only within 32 KiB, and behind that mebibyte; any
-    other error is missed with odds of about 2^-60. Integers alone: a device hashes its own memory and agrees with the
-    host.
+    The bytes are treated as a table of 8-byte words with rows of 32 KiB. Each row is summed, and so is each column of
+    the first MiB. The sums are mixed, weighted by position and added. After the first MiB, the hash therefore misses
+    words that swap places within one row. It misses any other error with a probability of about 2^-60. Only integer
+    arithmetic is used, so GPUs and CPUs give the same result.
 
     Args:
-        raw: [n] uint8 torch tensor, on any device.
+        raw: [n] uint8 torch tensor on any device.
     """
     int64, total = raw[:0].long().dtype, raw.numel()
     factors = raw.new_tensor(_factors(_ROW + _PART_ROWS), dtype=int64)
     of_columns, of_rows = factors[:_ROW], factors[_ROW:]
     for index, part in enumerate(raw.split(_PART_ROWS * 8 * _ROW)):
-        if part.numel() % (8 * _ROW) or part.storage_offset() % 8:  # a copy: whole rows, aligned
+        if part.numel() % (8 * _ROW) or part.storage_offset() % 8:  # Copy it to pad and align it.
             whole = part.new_zeros(part.numel() + -part.numel() % (8 * _ROW))
             whole[: part.numel()] = part
             part = whole
         words = part.view(int64).view(-1, _ROW)
-        # Sums wrap around. Unmixed, two errors in the highest bits would cancel out whatever their factors.
+        # Sums wrap around. Without mixing, two errors in the highest bit would cancel for any choice of factors.
         sums = (_mixed(words.sum(1)) * of_rows[: len(words)]).sum()
         if index == 0:
             sums = sums + (_mixed(words[:_SHUFFLED_ROWS].sum(0)) * of_columns).sum()
@@ -119,13 +126,13 @@ def checksum(raw: Any) -> str:
 
 
 def _mixed(words: Any) -> Any:
-    """Their high halves in the low ones too; no two words become one."""
+    """XOR the high half of each 64-bit word into its low half. Different words stay different."""
     return words ^ ((words >> 32) & 0xFFFFFFFF)
 
 
 @functools.cache
 def _factors(count: int) -> NDArray[np.int64]:
-    """[count] odd and without a pattern (splitmix64)."""
+    """Return `count` odd pseudo-random 64-bit integers, generated with splitmix64."""
     values = np.arange(1, count + 1, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
         values = (values ^ (values >> np.uint64(shift))) * np.uint64(factor)
@@ -134,17 +141,17 @@ def _factors(count: int) -> NDArray[np.int64]:
 
 
 def adapter_names(weight: str) -> tuple[str, str]:
-    """Names under which the A and B matrices of a weight's adapter travel alone."""
+    """Return the names under which a weight's LoRA matrices A and B are sent when `sync.lora` is `adapters`."""
     return f"{weight}.lora_A", f"{weight}.lora_B"
 
 
 def merge_adapter(base: Any, a: Any, b: Any, scale: float, *, is_transposed: bool) -> Any:
-    """W + scale * B A in float32, the only way in which learner and receivers form it: their bits are the same.
+    """Return `base + scale * b @ a` in float32. Learner and samplers both use this function, to get identical bits.
 
     Args:
-        base: [outputs, inputs] tensor; [inputs, outputs] if transposed.
-        a: [rank, inputs]
-        b: [outputs, rank]
+        base: [outputs, inputs] weight, or [inputs, outputs] if `is_transposed` is set.
+        a: [rank, inputs] LoRA matrix A.
+        b: [outputs, rank] LoRA matrix B.
     """
     base, a, b = base.float(), a.float(), b.float()
     return base.addmm(*((a.T, b.T) if is_transposed else (b, a)), alpha=scale)

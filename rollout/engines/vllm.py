@@ -1,8 +1,8 @@
-"""vLLM behind the Engine protocol: one AsyncLLM, its engine core and workers in processes of their own.
+"""Implements the `Engine` protocol with vLLM's `AsyncLLM`, whose engine core and workers run in separate processes.
 
-Every completion is a request of its own, with a seed of its own.
-Weights are updated under completions that go on: pause, load, clear the caches, resume. Every call to the engine
-process ends, and a start that fails says why, by the last lines that its processes wrote.
+Each completion is a separate vLLM request with its own seed. Weights can be updated while completions are running: the
+engine pauses, loads the weights, clears its caches and resumes. Calls end with an error if the engine process dies. If
+the engine fails to start, the error quotes the cause from its processes' output.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from quorum.types import (
 )
 from quorum.wire import TransferAborted
 
-# ---- What the engine's processes say
+# ---- Capturing the output of vLLM's processes
 
 _KEPT_LINES = 400
 _ERROR_LINE = re.compile(r"(?:^|\s)((?:[A-Za-z_]\w*\.)*[A-Z]\w*(?:Error|Exception|Interrupt|Exit)\b: ?\S.*)$")
@@ -54,13 +54,15 @@ _WRAPPERS = (
     "WorkerProc initialization failed",
     "Failed core proc",
 )
-"""What vLLM's outer processes say about a failure further in."""
+"""Messages with which vLLM's outer processes report that an inner process failed. They do not name the cause."""
 
 
 @contextmanager
 def overheard(lines: deque[str]) -> Iterator[None]:
-    """In the body, what is written to stdout and stderr goes to stderr, and into `lines` too. Processes started there
-    are overheard for as long as they live."""
+    """Redirect stdout and stderr to stderr inside the block, and append a copy of each line to `lines`.
+
+    Processes that start inside the block stay redirected until they exit.
+    """
     sys.stdout.flush()
     sys.stderr.flush()
     saved = {descriptor: os.dup(descriptor) for descriptor in (1, 2)}
@@ -87,7 +89,7 @@ def _copy(read_end: int, copy_to: int, lines: deque[str]) -> None:
 
 
 def last_error_line(lines: Sequence[str]) -> str | None:
-    """The last line that names an error, leaving out those that only report another process's failure.
+    """Return the last exception message in a log, preferring causes to vLLM's reports of another process's failure.
 
     Example:
         >>> last_error_line(["(Worker) ERROR ValueError: no space", "RuntimeError: Engine core initialization failed."])
@@ -102,54 +104,55 @@ def last_error_line(lines: Sequence[str]) -> str | None:
 
 _LOG = logging.getLogger(__name__)
 _LOOK_SECONDS = 0.2
-"""Between two looks at whether the process still lives."""
+"""Interval between checks that the engine process is alive."""
 _REPLY_SECONDS = 15.0
-"""Time for an answer to come back after the engine process's own deadline has passed."""
+"""Extra time for an answer to arrive after the engine process's own timeout has expired."""
 _SETTLE_SECONDS = 0.2
-"""Time for the last words of a dead engine process to arrive."""
+"""Time to wait for the last output of an engine process that has died."""
 _END_SECONDS = 15.0
-"""Time for completions that were told to end."""
+"""Timeout for aborted completions to end."""
 _WARM_UP_TOKENS = 4
 _WARM_UP_SECONDS = 300.0
-"""For the first tokens of all; the sampler's start has a deadline of its own."""
+"""Timeout for the warm-up request. The driver has a separate timeout for the sampler's whole start."""
 _SLEEP_SECONDS = 120.0
-"""Time for giving up the device's memory or taking it back."""
+"""Timeout for releasing GPU memory or for allocating it again."""
 T = TypeVar("T")
 
 
 class VllmEngine:
-    """See `rollout.engine.Engine`, which says what the methods without a docstring do."""
+    """A rollout engine backed by vLLM. `rollout.engine.Engine` documents the methods that have no docstring here."""
 
     def __init__(self, settings: SamplerSettings, options: Options) -> None:
-        del options  # they are in settings.engine_options; the model only checks them
+        del options  # They are read from settings.engine_options. This argument only served to validate them.
         self._settings = settings
         self._llm: Any = None
         self._tokenizer: Any = None
         self._lines: deque[str] = deque(maxlen=_KEPT_LINES)
-        """The last that its processes wrote."""
+        """The most recent output lines of vLLM's processes."""
         self._serial = itertools.count()
         self._running: dict[str, tuple[GroupKey, int]] = {}
-        """Request id -> group and index of each completion."""
+        """The group and the index of each running completion, by vLLM request ID."""
         self._stopped: set[str] = set()
-        """Those that were asked to end where they are."""
+        """Request IDs of the completions that `stop_completions` ended early."""
         self._finished_tokens = 0
         self._stops: set[asyncio.Task[None]] = set()
         self._has_cache = True
         self._waking: asyncio.Future[None] | None = None
-        """The KV cache is being given its memory."""
+        """The running call that allocates the KV cache after a sleep, or None."""
         self._stamps = map(str, itertools.count())
         self.stamp = next(self._stamps)
-        """Names the load of the weights held; vLLM says of each token under which it was drawn. A version may be loaded
-        twice, after a learner's restart with other bytes."""
+        """A unique label of the loaded weights, which vLLM attaches to the tokens that it generates. The policy version
+        is not unique, because a restarted learner may send the same version with different weights."""
         self._versions = {self.stamp: settings.initial_version}
-        """Stamp -> policy version."""
+        """The policy version of each stamp."""
         self._salt: str | None = None
-        """Cache salt of requests that come now; set once old weights' blocks had to stay in the prefix cache."""
+        """Prefix cache salt for new requests. It changes when an update leaves blocks of the old weights in the cache.
+        """
         self._is_paused = False
-        """Whether an update failed under completions, which wait for the next one."""
+        """Whether generation is paused because an update failed. Running completions then wait for the next update."""
         self._joined: TransferInit | None = None
         self._chunks: asyncio.Queue[tuple[dict[str, Any] | None, asyncio.Future[None]]] | None = None
-        """Parts of the update under way, where they come in calls of their own."""
+        """The current update's IPC chunks, each with a future that is set once it is loaded. None between updates."""
         self._progress: ProgressFile | None = None
         """The progress file of the current weight update, or None between updates."""
         self._is_cancelled = False
@@ -157,7 +160,7 @@ class VllmEngine:
         self._temporary_folder: str | None = None
 
     async def start(self) -> None:
-        """Start the engine processes. The call blocks the event loop: a sampler that starts has nothing else to do."""
+        """Start and warm up vLLM. This blocks the event loop, which has no other work during startup."""
         set_environment(self._settings, os.environ)
         self._temporary_folder = os.environ.get("TMPDIR")  # The sampler's watchdog removes this folder.
         from vllm import AsyncEngineArgs, SamplingParams
@@ -172,7 +175,7 @@ class VllmEngine:
                 await self._answer(llm.collective_rpc("quorum_empty_cache"), _REPLY_SECONDS)
                 if self._settings.speculates:
                     await self._answer(llm.collective_rpc("quorum_draft"), _REPLY_SECONDS)
-                # An engine's first tokens take seconds, which those of a sampler that is ready should not.
+                # The first request takes seconds, so run one before the sampler reports that it is ready.
                 params = SamplingParams(
                     max_tokens=_WARM_UP_TOKENS, temperature=1.0, seed=0, logprobs=0, ignore_eos=True
                 )
@@ -188,12 +191,13 @@ class VllmEngine:
             await asyncio.wait_for(asyncio.to_thread(llm.shutdown), self._settings.stop_seconds)
 
     async def _answer(self, call: Awaitable[T], seconds: float, progress: ProgressFile | None = None) -> T:
-        """The answer of the engine process to a call. When the process dies vLLM leaves calls that are under way
-        without one; here its death ends them.
+        """Await a call to the engine process for at most `seconds`. Each report in `progress` restarts the timeout.
+
+        This also watches the process, because vLLM never answers pending calls after it has died.
 
         Raises:
-            EngineDied: the engine process is gone.
-            EngineTimeout: there was no answer in time.
+            EngineDied: the engine process died.
+            EngineTimeout: no answer arrived in time.
         """
         from vllm.v1.engine.exceptions import EngineDeadError
 
@@ -208,38 +212,38 @@ class VllmEngine:
                 if task.done():
                     return await task
                 if llm.errored:
-                    raise EngineDied("the engine process died")
+                    raise EngineDied("The engine process died.")
                 if left <= 0:
-                    raise EngineTimeout(f"no answer from the engine process within {seconds:g} s")
+                    raise EngineTimeout(f"The engine process did not answer within {seconds:g} s.")
         except EngineDeadError as exc:
-            raise EngineDied("the engine process died") from exc
+            raise EngineDied("The engine process died.") from exc
         finally:
             task.cancel()
 
     async def check(self, seconds: float) -> None:
-        """vLLM's own check reads a flag; this one asks every worker."""
+        """Require an answer from every worker within `seconds`. vLLM's own health check only reads a flag."""
         try:
             await self._answer(self._llm.collective_rpc("check_health", timeout=seconds), seconds)
         except RolloutError:
             raise
         except Exception as exc:
-            raise EngineTimeout(f"a worker of the engine did not answer: {first_line(exc)}") from exc
+            raise EngineTimeout(f"A worker of the engine did not answer: {first_line(exc)}") from exc
 
     def probe(self) -> EngineProbe:
-        """Count tokens in the output processor: no message to the engine, no work per token."""
+        """Return the numbers of generated tokens and running completions, without calling the engine process."""
         if self._llm is None:
             return EngineProbe(tokens_generated=0, num_running=0)
         states = list(self._llm.output_processor.request_states.values())
         live = sum(state.detokenizer.num_output_tokens() for state in states if state.detokenizer is not None)
         return EngineProbe(tokens_generated=self._finished_tokens + live, num_running=len(states))
 
-    # ---- completions
+    # ---- Generation
 
     async def generate(
         self, request: GroupRequest, version: int, on_completion: Callable[[Completion], None] | None = None
     ) -> tuple[RolloutGroup, int]:
         self._versions[self.stamp] = version
-        # Known before anything is awaited: weights may change before vLLM has heard of it.
+        # Register the requests before the first await, because an update may begin before vLLM has received them.
         names = {f"{'-'.join(map(str, request.key))}-{i}-{next(self._serial)}": i for i in request.drawn}
         self._running |= {name: (request.key, index) for name, index in names.items()}
         params = sampling_params(request)
@@ -269,19 +273,23 @@ class VllmEngine:
             self._running.pop(name, None)
         self._finished_tokens += len(output.outputs[0].token_ids)
         if output.outputs[0].finish_reason == "abort" and name not in self._stopped:
-            raise RolloutError(f"request {name} was abandoned")
+            raise RolloutError(f"Request {name} was abandoned.")
         completion = self._completion(output.outputs[0], request, index)
         if on_completion is not None:
             on_completion(completion)
         return completion, output.num_cached_tokens or 0
 
     def _completion(self, answer: Any, request: GroupRequest, index: int) -> Completion:
-        """Raises RolloutError where it did not end as one does."""
+        """Convert vLLM's output `answer` to completion number `index` of the request.
+
+        Raises:
+            RolloutError: the finish reason is unknown, or the log-probabilities do not match the tokens.
+        """
         token_ids, sampled = list(answer.token_ids), answer.logprobs
         if answer.finish_reason not in ("stop", "length", "abort"):
-            raise RolloutError(f"completion {index} ended with {answer.finish_reason!r}, expected stop or length")
+            raise RolloutError(f"vLLM ended completion {index} with the unexpected reason {answer.finish_reason!r}.")
         if list(sampled.token_ids) != token_ids:
-            raise RolloutError(f"completion {index}: vLLM's log-probabilities are of other tokens than it drew")
+            raise RolloutError(f"vLLM's log-probabilities do not match the tokens of completion {index}.")
         text = answer.text
         if not request.sampling.stop:
             without_end = token_ids[:-1] if answer.finish_reason == "stop" else token_ids
@@ -301,7 +309,7 @@ class VllmEngine:
         from vllm.v1.engine.exceptions import EngineDeadError
 
         await self._take_cache()
-        prompt = tokens_input(prompt_ids, cache_salt=self._salt)  # anything else goes through a thread
+        prompt = tokens_input(prompt_ids, cache_salt=self._salt)  # vLLM prepares other prompt types in a thread.
         final = None
         try:
             async for output in self._llm.generate(prompt, params, name):
@@ -310,20 +318,20 @@ class VllmEngine:
             raise
         except Exception as exc:
             await asyncio.sleep(_SETTLE_SECONDS)
-            # Its death also shows as whatever its broken connection raises.
+            # A dead engine process can also surface as any error of the broken connection.
             if isinstance(exc, EngineDeadError) or self._llm is None or self._llm.errored:
                 cause = last_error_line(list(self._lines)) or first_line(exc)
-                raise EngineDied(f"the engine process died: {cause}") from exc
-            raise RolloutError(f"request {name}: {type(exc).__name__}: {exc}") from exc
+                raise EngineDied(f"The engine process died: {cause}") from exc
+            raise RolloutError(f"Request {name} failed: {type(exc).__name__}: {exc}") from exc
         if final is None or not final.finished:
-            raise RolloutError(f"request {name}: the engine ended it without a result")
+            raise RolloutError(f"The engine ended request {name} without a result.")
         return final
 
     async def score(self, token_ids: Sequence[int]) -> Float32Array:
         from vllm import SamplingParams
 
         if self._is_paused:
-            raise RolloutError("no score: the weights are undefined since an update failed")
+            raise RolloutError("Cannot score tokens, because the last weight update failed and left undefined weights.")
         params = SamplingParams(max_tokens=1, prompt_logprobs=0, temperature=0.0, detokenize=False)
         output = await self._run(list(token_ids), params, f"score-{next(self._serial)}")
         pairs = zip(token_ids[1:], output.prompt_logprobs[1:], strict=True)
@@ -340,10 +348,10 @@ class VllmEngine:
         try:
             await self._answer(self._end(names), _END_SECONDS)
         except RolloutError as exc:
-            _LOG.warning("completions that need not go on were not stopped: %s", exc)
+            _LOG.warning("Could not stop completions that are no longer needed: %s", exc)
 
     async def _end(self, names: Collection[str]) -> None:
-        """Abort until they are gone: one that is just being handed over is not known to vLLM yet."""
+        """Abort the requests with the IDs `names`. This retries, because vLLM may not know a request yet."""
         while left := [name for name in names if name in self._running]:
             await self._llm.abort(left)
             await asyncio.sleep(0.005)
@@ -351,10 +359,10 @@ class VllmEngine:
     async def abandon(self) -> None:
         self._stopped.clear()
         await self._answer(self._end(list(self._running)), _END_SECONDS)
-        # Its answer comes after the engine process has handled the aborts.
+        # The engine process answers this call only after it has handled the aborts.
         await self._answer(self._resume(), _END_SECONDS)
 
-    # ---- weights
+    # ---- Weight updates
 
     async def join_transfer(self, init: TransferInit) -> None:
         self._joined, self._is_cancelled = None, False
@@ -378,7 +386,9 @@ class VllmEngine:
     async def update_weights(self, update: WeightUpdate, sampler_id: str) -> WeightReceipt:
         limit, version = update.timeout_seconds, update.manifest.version
         if (epoch := self._joined and self._joined.epoch) != update.epoch:
-            raise WeightSyncError(f"phase update: epoch {update.epoch} was not joined, this engine is in {epoch}")
+            raise WeightSyncError(
+                f"phase update: The weights are for transfer epoch {update.epoch}, but the engine joined epoch {epoch}."
+            )
         if self._is_cancelled:
             raise TransferAborted("The transfer was cancelled because another member failed.")
         stamp = next(self._stamps)
@@ -424,7 +434,7 @@ class VllmEngine:
         await self._phase("reset", self._clear_caches(update, stamp), limit)
         receipts = await self._phase("receipt", llm.collective_rpc("quorum_receipt"), limit)
         if any(receipt["checksums"] != receipts[0]["checksums"] for receipt in receipts):
-            raise WeightSyncError("phase receipt: the engine's workers received different bytes")
+            raise WeightSyncError("phase receipt: The engine's workers received different weights.")
         return receipts[0]
 
     async def _receive(self, update: WeightUpdate, progress: ProgressFile) -> None:
@@ -456,7 +466,7 @@ class VllmEngine:
                     part = part | {"ipc_handles": pickle.dumps(part["ipc_handles"])}
                     await self._call_workers("update_weights", part)
             except BaseException:
-                is_loaded.set_exception(WeightSyncError("phase update: a part of the weights was not loaded"))
+                is_loaded.set_exception(WeightSyncError("phase update: A chunk of the weights could not be loaded."))
                 raise
             progress.report()
             is_loaded.set_result(None)
@@ -490,7 +500,7 @@ class VllmEngine:
             await asyncio.sleep(0.005)
         # After a new join, the chunk belongs to a transfer that the learner has given up.
         if self._chunks is None or self._joined is not joined:
-            raise WeightSyncError("phase update: a part of the weights came without an update")
+            raise WeightSyncError("phase update: A chunk of weights arrived, but no update is running.")
         is_loaded = asyncio.get_running_loop().create_future()
         self._chunks.put_nowait((info, is_loaded))
         await is_loaded
@@ -498,15 +508,18 @@ class VllmEngine:
     def _refuse_chunks(self) -> None:
         chunks, self._chunks = self._chunks, None
         while chunks is not None and not chunks.empty():
-            chunks.get_nowait()[1].set_exception(WeightSyncError("phase update: it failed before"))
+            chunks.get_nowait()[1].set_exception(WeightSyncError("phase update: The update has already failed."))
 
     async def _clear_caches(self, update: WeightUpdate, stamp: str) -> None:
-        """Leave no block of old weights to requests that come later, nor, unless kept, to those that go on."""
+        """Keep new requests from reusing KV cache blocks that were computed with the old weights.
+
+        Running requests recompute their blocks too, unless `update.kv_cache` is "keep".
+        """
         if self._running and update.kv_cache == "keep":
             self._salt = stamp
             return
         if not await self._llm.reset_prefix_cache(reset_running_requests=bool(self._running)):
-            raise WeightSyncError("the prefix cache could not be reset: blocks of the old weights are in use")
+            raise WeightSyncError("Cannot reset the prefix cache, because blocks of the old weights are in use.")
 
     async def _recover_from_failure(self, limit: float) -> None:
         """Prepare the workers for a retry after a failed update. Resume the engine only if no completion is running."""
@@ -518,7 +531,7 @@ class VllmEngine:
             _LOG.warning("The engine did not recover from a failed weight update: %s", exc)
 
     async def _resume(self) -> None:
-        """Whoever calls sees to it that nothing runs, or that it has whole weights."""
+        """Resume generation. The caller must ensure that the weights are complete or that nothing is running."""
         await self._llm.resume_generation()
         self._is_paused = False
 
@@ -539,7 +552,7 @@ class VllmEngine:
             kind = EngineDied if is_out_of_step or self._llm.errored else WeightSyncError
             raise kind(f"phase {name}: {exc}") from exc
 
-    # ---- memory of a device that a learner rank shares
+    # ---- Sleep and wake on a GPU that is shared with a learner rank
 
     async def sleep(self) -> None:
         if self._gives_memory_up:
@@ -547,8 +560,10 @@ class VllmEngine:
             self._has_cache = False
 
     async def wake(self) -> None:
-        """The KV cache's memory is taken by the first completion: until then the learner's copy of the new weights has
-        its place."""
+        """Allocate GPU memory for the weights after a sleep.
+
+        The KV cache is allocated only by the next request, which leaves room for the weight transfer's buffers.
+        """
         if self._gives_memory_up:
             await self._answer(self._llm.wake_up(tags=["weights"]), _SLEEP_SECONDS)
 
@@ -560,13 +575,13 @@ class VllmEngine:
         if not self._has_cache:
             if self._waking is None:
                 self._waking = asyncio.ensure_future(self._wake_cache())
-            await asyncio.shield(self._waking)  # others wait for it too
+            await asyncio.shield(self._waking)  # Cancelling this request must not cancel the others' wait.
 
     async def _wake_cache(self) -> None:
         try:
             await self._answer(self._llm.wake_up(tags=["kv_cache"]), _SLEEP_SECONDS)
         except Exception as exc:
-            raise EngineDied(f"the engine did not get its KV cache's memory back: {first_line(exc)}") from exc
+            raise EngineDied(f"The engine could not allocate its KV cache after sleeping: {first_line(exc)}") from exc
         finally:
             self._waking = None
         self._has_cache = True

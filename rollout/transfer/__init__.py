@@ -1,4 +1,4 @@
-"""Receiving halves of the weight transports: vLLM's own engines with a small addition, and Gloo for CPUs.
+"""The samplers' side of weight transfers: extensions of vLLM's NCCL and IPC engines, and a Gloo engine for CPUs.
 
 Importing this package imports neither vLLM nor torch.
 """
@@ -6,15 +6,15 @@ Importing this package imports neither vLLM nor torch.
 from __future__ import annotations
 
 ENGINE_NAMES = {"gloo": "gloo", "nccl": "quorum_nccl", "ipc": "quorum_ipc"}
-"""Transport -> name in vLLM's registry, which has its own nccl and ipc."""
+"""The name of each backend's receiver in vLLM's registry. vLLM already uses the names "nccl" and "ipc"."""
 
 _RECEIVERS = {"gloo": "GlooReceiver", "nccl": "NcclReceiver", "ipc": "IpcReceiver"}
 
 
 def register() -> None:
-    """Register our receivers with vLLM. The entry point `vllm.general_plugins` calls it in every vLLM process.
+    """Register Quorum's weight receivers with vLLM. Names that are already registered are left unchanged.
 
-    A second call changes nothing, and neither does a call in a process where another plug-in took the name.
+    vLLM calls this in each of its processes through the entry point `vllm.general_plugins`.
     """
     _allow_amx()
     from vllm.distributed.weight_transfer.factory import WeightTransferEngineFactory
@@ -26,8 +26,11 @@ def register() -> None:
 
 
 def _allow_amx() -> None:
-    """Ask the kernel for the processor's matrix tiles (AMX). vLLM's attention in bfloat16 uses them without asking, and
-    dies of an illegal instruction unless something else in its process asked before."""
+    """Ask the Linux kernel for permission to use the processor's AMX instructions, if it has them.
+
+    vLLM's bfloat16 attention uses AMX without asking, and crashes with an illegal instruction unless the process
+    already has permission.
+    """
     import torch
 
     if torch.cpu._is_amx_tile_supported():

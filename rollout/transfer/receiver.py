@@ -1,7 +1,7 @@
-"""The samplers' end of a weight transfer, in vLLM's worker: its own engines, which also keep a receipt, make whole
-weights of adapters, and write the largest layers over the old ones; and one of the same kind for Gloo.
+"""Receives weights inside a vLLM worker, over NCCL, CUDA IPC or Gloo.
 
-Only vLLM itself imports this module: by name, in every worker, before the model is loaded.
+The receivers extend vLLM's transfer engines. They compute checksums, merge separately sent LoRA adapters, and load the
+largest layers in place. vLLM imports this module by name in every worker before it loads the model.
 """
 
 from __future__ import annotations
@@ -49,20 +49,24 @@ from quorum.wire import (
     raw_bytes,
 )
 
-# ---- Whole weights from adapters that travel alone: the base is read from the model directory, tensor by tensor.
+# ---- Merging separately sent LoRA adapters into base weights from the model directory
 #
-# The learner rounds the base weights to its own type when it loads them, sums in float32, and rounds to the samplers'
-# type: the same three steps are taken here, so what is loaded equals what a merged transfer would have brought.
+# The learner rounds the base weights to its own dtype, adds the adapter in float32, and rounds the sum to the samplers'
+# dtype. This code takes the same three steps, so the result equals that of a merged transfer bit for bit.
 
 _FILES = "model*.safetensors"
-_REMEDY = "set sync.lora to merged"
+_REMEDY = "Set sync.lora=merged."
 
 
 class BaseWeights:
-    """A model's safetensors, mapped and read lazily."""
+    """Reads single tensors from a model's memory-mapped safetensors files."""
 
     def __init__(self, model: str, revision: str | None = None) -> None:
-        """Open those of a directory, or of a hub name that the engine has loaded. Raises RuntimeError without any."""
+        """Open the files of `model`, which is a directory or a Hugging Face Hub name.
+
+        Raises:
+            RuntimeError: the model has no safetensors files.
+        """
         from huggingface_hub import snapshot_download
         from safetensors import safe_open
 
@@ -72,24 +76,36 @@ class BaseWeights:
                 folder = Path(snapshot_download(model, revision=revision, allow_patterns=_FILES))
         files: list[Any] = [safe_open(path, framework="pt") for path in sorted(folder.glob(_FILES))]
         if not files:
-            raise RuntimeError(f"{model} has no safetensors to merge adapters into; {_REMEDY}")
-        self._file_of = {name: file for file in files for name in file.keys()}  # noqa: SIM118 - no mapping
+            raise RuntimeError(f"{model} has no safetensors files to merge the adapters into. {_REMEDY}")
+        self._file_of = {name: file for file in files for name in file.keys()}  # noqa: SIM118 - it is not a dict
 
     def read(self, name: str, shape: Sequence[int]) -> Tensor:
-        """One weight as it is on disk. Raises RuntimeError where there is none of that name and shape."""
+        """Return the tensor `name` in its stored dtype.
+
+        Raises:
+            RuntimeError: the tensor is missing, or its shape is not `shape`.
+        """
         if name not in self._file_of:
-            raise RuntimeError(f"the model directory has no tensor {name}, which the learner knows; {_REMEDY}")
+            raise RuntimeError(f"The learner has a tensor {name}, but the model directory does not. {_REMEDY}")
         tensor: Tensor = self._file_of[name].get_tensor(name)
         if tuple(tensor.shape) != tuple(shape):
-            raise RuntimeError(f"{name} is {list(tensor.shape)} on disk and {list(shape)} in the learner; {_REMEDY}")
+            raise RuntimeError(
+                f"{name} has shape {list(tensor.shape)} on disk but {list(shape)} in the learner. {_REMEDY}"
+            )
         return tensor
 
 
 def merged_weights(
     base: BaseWeights, adapters: Mapping[str, Tensor], merges: Sequence[AdapterMerge], device: torch.device
 ) -> Iterator[tuple[str, Tensor]]:
-    """Whole weights by name, in the order of `merges`, made one at a time as they are asked for; `adapters` are the A
-    and B matrices, as they arrived."""
+    """Yield the full weights as (name, tensor) pairs, computing one at a time.
+
+    Args:
+        base: the base checkpoint.
+        adapters: the received LoRA matrices, by name.
+        merges: how to build each weight, in loading order.
+        device: the device on which to merge.
+    """
     for merge in merges:
         name, dtype, shape = merge.weight
         tensor = base.read(name, shape).to(device, getattr(torch, merge.base_dtype))
@@ -99,15 +115,18 @@ def merged_weights(
         yield name, tensor.to(getattr(torch, dtype))
 
 
-# ---- Layers whose new weights are written over the old ones.
+# ---- Loading in place
 #
-# vLLM's reload builds a layer anew beside the old one, and binds and loads each of its tensors twice. A vocabulary's
-# matrix is the largest tensor of a small model, and a mixture has thousands of expert tensors.
+# vLLM's reload builds a second copy of each layer and loads every tensor twice. That costs most for the embedding,
+# which is a small model's largest tensor, and for a mixture of experts, which has thousands of tensors.
 
 
 class InPlace:
-    """Layers of a freshly loaded model whose weights lie as they are loaded: those with a row per token, and experts,
-    as far as they are not quantized."""
+    """Loads unquantized embeddings, output layers and experts in place, bypassing vLLM's layerwise reload.
+
+    Create it from a freshly loaded model. For each update, call `begin`, start vLLM's reload, and call `leave_out`. On
+    a CPU, call `finish` after the reload has ended.
+    """
 
     def __init__(self, model: torch.nn.Module) -> None:
         self._vocabulary = [
@@ -121,8 +140,10 @@ class InPlace:
         self._tie_packed()
 
     def begin(self, model: torch.nn.Module) -> None:
-        """Before vLLM's layerwise reload, which passes over what counts as begun; `leave_out` has to follow it. What an
-        update that was cut short left in other layers is forgotten."""
+        """Mark the in-place layers as already started, so that vLLM's layerwise reload skips them.
+
+        This also discards the tensors that an interrupted update left queued in other layers.
+        """
         for layer in model.modules():
             info = get_layerwise_info(layer)
             if info.can_load():
@@ -132,42 +153,45 @@ class InPlace:
             get_layerwise_info(layer).load_numel_total = 0
         for layer in self._experts if self._is_packed else ():
             shapes = get_layerwise_info(layer).restore_metadata[0]
-            for name in ("w13_weight", "w2_weight"):  # what is packed is let go first
+            for name in ("w13_weight", "w2_weight"):  # Replace the packed weights with unpacked buffers.
                 getattr(layer, name).data = torch.empty(shapes[name].shape, dtype=shapes[name].dtype)
 
     def leave_out(self) -> None:
-        """After it has begun: their tensors go straight to the old weights."""
+        """Remove the marks of `begin`, so that incoming tensors are written directly into the in-place layers."""
         for layer in [*self._vocabulary, *self._experts]:
             get_layerwise_info(layer).reset()
 
     def finish(self) -> None:
-        """On a CPU vLLM packs each matrix for its products: the new one, once the old one is let go."""
+        """Repack the in-place layers for vLLM's CPU kernels. The old packed matrices are freed first."""
         for layer in self._vocabulary:
             layer.__dict__.pop("cpu_linear", None)
         for layer in self._vocabulary:
             if layer not in self._tied_heads:
                 layer.quant_method.process_weights_after_loading(layer)
         for layer in self._experts:
-            layer.quant_method.moe_kernel = None  # experts are packed only where their kernel is made
+            layer.quant_method.moe_kernel = None  # vLLM packs experts only when it creates their kernel.
             layer.quant_method.process_weights_after_loading(layer)
         self._tie_packed()
 
     def _tie_packed(self) -> None:
-        """One packed matrix serves a tied output layer and its embedding, which alone is loaded by name."""
+        """Make each tied output layer use its embedding's packed matrix, because only the embedding is loaded."""
         for head, embedding in self._tied_heads.items():
             if hasattr(embedding, "cpu_linear"):
                 head.cpu_linear = embedding.cpu_linear
 
 
 def _has_plain_experts(layer: torch.nn.Module) -> bool:
-    """Whether a mixture's kernel reads its weights as they are loaded, as Triton's does, or packs them, as a CPU's."""
+    """Return whether `layer` holds experts that can be loaded in place.
+
+    They must be unquantized, have no bias, and use the Triton or the CPU kernel.
+    """
     if not isinstance(layer, RoutedExperts) or type(layer.quant_method) is not UnquantizedFusedMoEMethod:
         return False
     return layer.quant_method.unquantized_backend.name in ("TRITON", "CPU") and not layer.quant_method.moe.has_bias
 
 
 def find_tied_heads(model: torch.nn.Module) -> dict[torch.nn.Module, torch.nn.Module]:
-    """Output layer -> input embedding that shares its weight, read off a freshly loaded model."""
+    """Map each tied output layer of a freshly loaded model to the input embedding that shares its weight."""
     layers = [layer for layer in model.modules() if isinstance(layer, VocabParallelEmbedding)]
     heads = [layer for layer in layers if isinstance(layer, ParallelLMHead) and layer.weight.numel()]
     return {
@@ -182,8 +206,10 @@ def find_tied_heads(model: torch.nn.Module) -> dict[torch.nn.Module, torch.nn.Mo
 
 
 class Receiver:
-    """What is added to vLLM's engines, whose own methods have no docstring here. They hand all that arrives to the
-    model's `load_weights`."""
+    """A mixin for vLLM's transfer engines that adds checksums, LoRA merging, in-place loading and progress reports.
+
+    vLLM's engines pass every received tensor to the model's `load_weights`, which this class intercepts.
+    """
 
     model: Any
     model_config: Any
@@ -240,7 +266,7 @@ class Receiver:
         super().finish_weight_update()  # type: ignore[misc]
         if self.device.type == "cpu":
             self._in_place.finish()
-            trim_heap()  # layers came and went: what they took would stay with this process
+            trim_heap()  # Return the temporary layers' memory to the operating system.
 
 
 class NcclReceiver(Receiver, NCCLWeightTransferEngine):
@@ -271,7 +297,7 @@ class NcclReceiver(Receiver, NCCLWeightTransferEngine):
 
 
 class IpcReceiver(Receiver, IPCWeightTransferEngine):
-    """vLLM's; handles arrive pickled by the sampler actor, this worker's ancestor."""
+    """Receives weights with vLLM's CUDA IPC engine. The buffer handles arrive pickled from the worker's own sampler."""
 
     def parse_update_info(self, update_dict: dict[str, Any]) -> Any:
         return super().parse_update_info(update_dict | {"ipc_handles": pickle.loads(update_dict["ipc_handles"])})
@@ -279,7 +305,7 @@ class IpcReceiver(Receiver, IPCWeightTransferEngine):
 
 @dataclass(kw_only=True)
 class GlooInitInfo(NCCLWeightTransferInitInfo):
-    """As for NCCL, and what Gloo needs to end a wait."""
+    """NCCL's connection settings, plus the group's generation number and the timeout for joining."""
 
     epoch: int
     timeout_seconds: float
@@ -287,30 +313,29 @@ class GlooInitInfo(NCCLWeightTransferInitInfo):
 
 @dataclass
 class GlooUpdateInfo(NCCLWeightTransferUpdateInfo):
-    """As for NCCL, with the number of tensors in each bucket."""
+    """NCCL's list of tensors, plus the number of tensors in each bucket and the timeout per bucket."""
 
     counts: list[int] = field(default_factory=list)
     timeout_seconds: float = 0.0
 
 
 class GlooReceiver(Receiver, NCCLWeightTransferEngine):
-    """vLLM's NCCL engine with Gloo for its transport: one broadcast from rank 0 for each bucket, whose tensors' bytes
-    are one flat uint8 tensor."""
+    """Receives weights on a CPU over Gloo. Rank 0 broadcasts each bucket as one flat uint8 tensor."""
 
     init_info_cls = GlooInitInfo
     update_info_cls = GlooUpdateInfo
     model_update_group: Any
 
     def init_transfer_engine(self, init_info: GlooInitInfo) -> None:
-        """Leave the group of the epoch before and join this one."""
+        """Leave the previous group and join the new one."""
         self.shutdown()
         host, port = str(init_info.master_address), int(init_info.master_port or 0)
         rank, size = init_info.rank_offset + self.parallel_config.rank, init_info.world_size
         self.model_update_group = join_gloo(host, port, init_info.epoch, rank, size, init_info.timeout_seconds)
 
     def update_weights(self, update_info: dict[str, Any]) -> None:
-        """Receive and load all buckets. A CPU has no queue to wait for, as vLLM's own would."""
-        with one_thread():  # the learner puts the next bucket together
+        """Receive and load all buckets. Unlike vLLM's method, this does not synchronize an accelerator afterwards."""
+        with one_thread():  # Leave the other cores to the learner, which packs the next bucket.
             self.receive_weights(self.parse_update_info(update_info))
 
     def receive_weights(self, update_info: GlooUpdateInfo) -> None:
@@ -329,15 +354,15 @@ class GlooReceiver(Receiver, NCCLWeightTransferEngine):
                 flat, work = under_way
                 try:
                     work.wait(timeout)
-                    if number + 1 < len(buckets):  # comes while this one is loaded
+                    if number + 1 < len(buckets):  # Receive the next bucket while this one is loaded.
                         under_way = begin(buckets[number + 1])
                 except RuntimeError as error:
-                    self.shutdown()  # the learner must not wait for this one
-                    raise RuntimeError(f"bucket {number + 1} of {len(buckets)} did not arrive") from error
+                    self.shutdown()  # Closing the group ends the learner's wait for this worker.
+                    raise RuntimeError(f"Weight bucket {number + 1} of {len(buckets)} did not arrive.") from error
                 self._take((meta.name, _tensor(flat[place], meta)) for meta, place in layout(bucket))
 
     def shutdown(self) -> None:
-        """Leave the group, if there is one."""
+        """Leave the Gloo group, if there is one."""
         self.model_update_group = None
 
 
@@ -351,25 +376,28 @@ def _tensor(raw: Tensor, meta: TensorMeta) -> Tensor:
     return aligned.view(dtype).view(meta.shape)
 
 
-register()  # where the project is on the path without being installed, no entry point does it
+register()  # The entry point is missing if Quorum is on the path but not installed.
 
 
 class ReceiptExtension:
-    """Methods that `AsyncLLM.collective_rpc` can call on a worker."""
+    """Methods that vLLM adds to its worker class, so that the sampler can call them with `collective_rpc`."""
 
     model_runner: Any
     weight_transfer_engine: Any
 
     def quorum_empty_cache(self) -> None:
-        """Give back a KV cache that nothing was written to yet: vLLM fills it with zeros, which on a CPU takes all of
-        its memory at once instead of what completions use."""
+        """Return the memory of an unused CPU KV cache to the operating system.
+
+        vLLM fills the cache with zeros at startup, which commits all of its pages. After this call, only the pages that
+        completions use take memory.
+        """
         caches = [part for cache in self.model_runner.kv_caches for part in (cache if type(cache) is list else [cache])]
         storages = [cache.untyped_storage() for cache in caches if cache.device.type == "cpu"]
         for address, num_bytes in {storage.data_ptr(): storage.nbytes() for storage in storages}.items():
             give_back(address, num_bytes)
 
     def quorum_draft(self) -> None:
-        """Let drafts from earlier answers begin."""
+        """Enable speculative decoding with draft tokens from earlier answers to the same prompt."""
         self.model_runner.drafter.begin(self.model_runner)
 
     def quorum_expect(self, **options: Any) -> None:
@@ -395,7 +423,8 @@ class ReceiptExtension:
         self.weight_transfer_engine.shutdown()
 
     def quorum_receipt(self) -> dict[str, Any]:
-        """After it: checksums by name, tokens drafted and accepted since the last one."""
+        """Return the last update's checksums by name, and the numbers of drafted and accepted tokens since the last
+        call."""
         proposer: Any = getattr(self.model_runner, "drafter", None)
         drafts = list(proposer.drafter.take_counts()) if hasattr(proposer, "drafter") else [0, 0]
         return {"checksums": self.weight_transfer_engine.checksums, "drafts": drafts}

@@ -1,4 +1,4 @@
-"""One contract for every engine: order kept, seeds honoured, versions stamped, updates lose nothing, waits end."""
+"""The contract of every rollout engine: completion order, seeds, version labels, weight updates and timeouts."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ KV_CACHE = ("recompute", "keep")
 
 @dataclass
 class Subject:
-    """An engine under test, and how weights get into it."""
+    """An engine under test, with a way to send it weights."""
 
     engine: Any
     run: Run
     weights: list[tuple[str, Any]] | None
-    """Its own; None for an engine that needs no bytes."""
+    """The weights that the engine started with, or None for an engine that receives no bytes."""
     epochs: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
     async def update(
@@ -57,7 +57,7 @@ class Subject:
         keeps_requests: bool = True,
         kv_cache: Literal["recompute", "keep"] = "recompute",
     ) -> None:
-        """An update with the weights that the engine has, or one that ends in the middle."""
+        """Send the engine its initial weights as `version`. With `breaks`, the transfer stops midway."""
         epoch = next(self.epochs)
         if self.weights is None:
             await self.engine.join_transfer(
@@ -89,7 +89,7 @@ class Subject:
         )
 
     async def under_way(self, request: GroupRequest) -> asyncio.Task[tuple[RolloutGroup, int]]:
-        """A group that has some of its tokens."""
+        """Start generating a group, and return its task once the completions have a few tokens."""
         before = self.engine.probe().tokens_generated
         task = asyncio.ensure_future(self.engine.generate(request, 3))
         async with asyncio.timeout(60):
@@ -122,7 +122,7 @@ def tokens(group: RolloutGroup) -> list[list[int]]:
     return [completion.token_ids.tolist() for completion in group.completions]
 
 
-def test_completions_come_in_index_order_with_the_requests_identity_and_the_version_held(subject: Subject) -> None:
+def test_completions_are_ordered_and_carry_the_request_identity_and_version(subject: Subject) -> None:
     built, run = subject.engine, subject.run
     group, num_prefilled = run(built.generate(REQUEST, 3))
     assert [completion.index for completion in group.completions] == [0, 1, 2, 3]
@@ -138,7 +138,7 @@ def test_completions_come_in_index_order_with_the_requests_identity_and_the_vers
         assert completion.spans == (VersionSpan(3, 0),)
 
 
-def test_completion_i_depends_on_seed_plus_i_alone(subject: Subject) -> None:
+def test_completion_i_depends_only_on_seed_plus_i(subject: Subject) -> None:
     built, run = subject.engine, subject.run
     group, _ = run(built.generate(REQUEST, 3))
     again, _ = run(built.generate(REQUEST, 3))
@@ -162,7 +162,7 @@ def test_groups_sampled_together_equal_groups_sampled_alone(subject: Subject) ->
     assert len(set(batch)) == 4
 
 
-def test_a_probe_counts_the_tokens_made(subject: Subject) -> None:
+def test_probe_counts_generated_tokens(subject: Subject) -> None:
     built, run = subject.engine, subject.run
     before = built.probe()
     group, _ = run(built.generate(REQUEST, 3))
@@ -171,14 +171,14 @@ def test_a_probe_counts_the_tokens_made(subject: Subject) -> None:
     assert before.num_running == after.num_running == 0
 
 
-def test_scores_are_one_per_token_after_the_first_and_repeat(subject: Subject) -> None:
+def test_scores_cover_each_token_after_the_first_and_are_repeatable(subject: Subject) -> None:
     built, run = subject.engine, subject.run
     scores = run(built.score([3, 4, 5, 6, 7]))
     assert scores.shape == (4,) and scores.dtype == np.float32 and np.all(scores <= 0)
     assert np.array_equal(scores, run(built.score([3, 4, 5, 6, 7])))
 
 
-def test_a_part_of_a_group_holds_its_completions_alone(subject: Subject) -> None:
+def test_partial_request_returns_only_the_requested_completions(subject: Subject) -> None:
     built, run = subject.engine, subject.run
     whole, _ = run(built.generate(REQUEST, 3))
     part, num_prefilled = run(built.generate(replace(REQUEST, indices=(3, 1)), 3))
@@ -187,7 +187,7 @@ def test_a_part_of_a_group_holds_its_completions_alone(subject: Subject) -> None
     assert num_prefilled <= 2 * len(REQUEST.prompt.token_ids)
 
 
-def test_completions_are_told_as_they_finish(subject: Subject) -> None:
+def test_callback_gets_each_completion_as_it_finishes(subject: Subject) -> None:
     built, run = subject.engine, subject.run
     told: list[Completion] = []
     group, _ = run(built.generate(replace(LONG, indices=tuple(range(16))), 3, told.append))
@@ -197,7 +197,7 @@ def test_completions_are_told_as_they_finish(subject: Subject) -> None:
     assert lengths[0] < lengths[-1]
 
 
-def test_stopped_completions_end_where_they_are_and_the_others_are_whole(subject: Subject) -> None:
+def test_stopped_completions_end_early_and_the_others_are_unchanged(subject: Subject) -> None:
     engine, run = subject.engine, subject.run
     calm, _ = run(engine.generate(LONG, 3))
 
@@ -223,7 +223,7 @@ def test_stopped_completions_end_where_they_are_and_the_others_are_whole(subject
 
 
 @pytest.mark.parametrize("kv_cache", KV_CACHE)
-def test_an_update_under_running_completions_loses_no_token_and_says_where_it_came(
+def test_update_during_generation_keeps_all_tokens_and_records_version_spans(
     subject: Subject, kv_cache: Literal["recompute", "keep"]
 ) -> None:
     engine, run = subject.engine, subject.run
@@ -246,7 +246,7 @@ def test_an_update_under_running_completions_loses_no_token_and_says_where_it_ca
     assert {completion.spans for completion in group.completions if completion not in changed} <= {(VersionSpan(3, 0),)}
 
 
-def test_after_a_failed_update_what_runs_stays_paused_until_the_next_one(subject: Subject) -> None:
+def test_running_completions_stay_paused_after_a_failed_update_until_the_next(subject: Subject) -> None:
     engine, run = subject.engine, subject.run
     calm, _ = run(engine.generate(LONG, 3))
 
@@ -268,7 +268,7 @@ def test_after_a_failed_update_what_runs_stays_paused_until_the_next_one(subject
 
 
 @pytest.mark.parametrize("is_paused", [False, True])
-def test_abandoned_groups_raise_and_the_engine_goes_on_with_others(subject: Subject, is_paused: bool) -> None:
+def test_abandoned_groups_raise_and_the_engine_stays_usable(subject: Subject, is_paused: bool) -> None:
     engine, run = subject.engine, subject.run
 
     async def abandon() -> None:
@@ -288,7 +288,7 @@ def test_abandoned_groups_raise_and_the_engine_goes_on_with_others(subject: Subj
     assert tokens(run(engine.generate(REQUEST, 3))[0]) == calm
 
 
-def test_an_idle_engine_serves_on_after_a_failed_update_sleep_and_another_update(subject: Subject) -> None:
+def test_idle_engine_recovers_from_a_failed_update_followed_by_sleep(subject: Subject) -> None:
     engine, run = subject.engine, subject.run
     calm, _ = run(engine.generate(REQUEST, 3))
     with pytest.raises(WeightSyncError, match="phase update"):
@@ -301,7 +301,7 @@ def test_an_idle_engine_serves_on_after_a_failed_update_sleep_and_another_update
     assert {completion.spans for completion in group.completions} == {(VersionSpan(4, 0),)}
 
 
-def test_a_check_is_answered_while_completions_run(subject: Subject) -> None:
+def test_health_check_is_answered_during_generation(subject: Subject) -> None:
     async def check() -> None:
         task = await subject.under_way(LONG)
         await subject.engine.check(20)

@@ -1,4 +1,4 @@
-"""Weights that arrived over Gloo leave an engine equal, bit for bit, to one that loaded them from disk."""
+"""An engine that received weights over Gloo equals one that loaded them from disk, bit for bit."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(1200)]
 
 
 async def answers(engine: VllmEngine) -> tuple[bytes, list[str]]:
-    """Scores of a text, and groups, with the weights that it holds."""
+    """Return the engine's log-probabilities for a fixed text, and the hashes of four generated groups."""
     groups = [(await engine.generate(request(i, k=4, tokens=48), 0))[0] for i in range(4)]
     return (await engine.score(PROBE)).tobytes(), [group.content_hash() for group in groups]
 
 
 @pytest.mark.parametrize("is_tied", [True, False])
-def test_a_transfer_equals_a_load_also_after_one_that_stopped_midway(tmp_path: Path, is_tied: bool) -> None:
+def test_transfer_equals_a_load_from_disk_even_after_an_interrupted_transfer(tmp_path: Path, is_tied: bool) -> None:
     models = save_models(tmp_path, is_tied=is_tied)
     weights = load_weights(models[1])
 

@@ -1,6 +1,6 @@
-"""Weights that change under running completions of a real vLLM engine, and an engine process that stops or dies.
+"""Weight updates during generation on a real vLLM engine, and an engine process that freezes or dies.
 
-The engine holds the base model except inside the tests that say otherwise. The last test kills it.
+Each test leaves the engine with the base weights. The last test kills the engine.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ KV_CACHE = ("recompute", "keep")
 
 @dataclass
 class Stage:
-    """The engine, the two models' weights, and what the groups are when nothing disturbs them."""
+    """The engine, two sets of weights, and the groups that the base weights generate without an update (`calm`)."""
 
     engine: VllmEngine
     run: Callable[[Coroutine[Any, Any, Any]], Any]
@@ -47,7 +47,7 @@ class Stage:
         return [group for group, _ in drawn]
 
     async def under_way(self, requests: list[GroupRequest]) -> asyncio.Task[list[RolloutGroup]]:
-        """Groups whose completions have some 10 tokens each."""
+        """Start generating groups, and return their task once the completions have about 10 tokens each."""
         num_completions = sum(len(request.drawn) for request in requests)
         before = self.engine.probe().tokens_generated
         task = asyncio.ensure_future(self.groups(requests))
@@ -91,7 +91,7 @@ def pairs(calm: list[RolloutGroup], disturbed: list[RolloutGroup]) -> list[tuple
 
 
 @pytest.mark.parametrize("kv_cache", KV_CACHE)
-def test_the_same_weights_in_flight_change_no_bit(stage: Stage, kv_cache: KvCache) -> None:
+def test_update_with_identical_weights_changes_no_bit(stage: Stage, kv_cache: KvCache) -> None:
     disturbed = stage.run(stage.through_update(stage.base, 1, kv_cache))
     assert [group.content_hash() for group in disturbed] == [group.content_hash() for group in stage.calm]
     changed = [c for group in disturbed for c in group.completions if len(c.spans) > 1]
@@ -100,7 +100,7 @@ def test_the_same_weights_in_flight_change_no_bit(stage: Stage, kv_cache: KvCach
 
 
 @pytest.mark.parametrize("kv_cache", KV_CACHE)
-def test_other_weights_in_flight_leave_the_tokens_before_as_they_were_and_vllm_counts_the_same(
+def test_update_keeps_earlier_tokens_and_changes_later_ones(
     stage: Stage, kv_cache: KvCache, back_to_base: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING, "rollout"):
@@ -118,15 +118,15 @@ def test_other_weights_in_flight_leave_the_tokens_before_as_they_were_and_vllm_c
     assert num_changed >= 3 and num_other >= 0.8 * num_changed
 
 
-def test_new_weights_are_those_that_it_answers_with(stage: Stage, back_to_base: None) -> None:
-    """Those of the output layer too, which vLLM repacks on a CPU and which is the embedding here."""
+def test_engine_computes_with_the_new_weights(stage: Stage, back_to_base: None) -> None:
+    """This includes the output layer, which is tied to the embedding here and which vLLM repacks on a CPU."""
     stage.run(stage.sender.push(stage.perturbed, 1, keeps_requests=False))
     ours = stage.run(stage.engine.score(PROBE))
     old, new = (transformers_scores(weights, stage.warm.model) for weights in (stage.base, stage.perturbed))
     assert np.abs(ours - new).mean() < 0.2 * np.abs(old - new).mean()
 
 
-def test_vllm_labels_its_tokens_with_the_load_that_the_adapter_counts(stage: Stage) -> None:
+def test_vllm_labels_tokens_with_the_engines_weight_stamp(stage: Stage) -> None:
     from vllm import SamplingParams
 
     async def label() -> Any:
@@ -139,7 +139,7 @@ def test_vllm_labels_its_tokens_with_the_load_that_the_adapter_counts(stage: Sta
     assert [(span.version, span.start) for span in spans] == [(stage.engine.stamp, 0)]
 
 
-def test_recomputed_cache_is_the_new_policys_and_kept_cache_is_neither_ones(stage: Stage, back_to_base: None) -> None:
+def test_recomputed_cache_matches_the_new_policy_and_kept_cache_does_not(stage: Stage, back_to_base: None) -> None:
     gaps = {}
     for kv_cache in KV_CACHE:
         disturbed = stage.run(stage.through_update(stage.perturbed, 1, kv_cache))
@@ -151,7 +151,7 @@ def test_recomputed_cache_is_the_new_policys_and_kept_cache_is_neither_ones(stag
 
 
 def tail_gap(stage: Stage, group: RolloutGroup, completion: Any) -> np.ndarray:
-    """|log-probability when sampled - the new policy's|, of the tokens after the update."""
+    """Return the absolute gap between sampled and new-policy log-probabilities, for each token after the update."""
     scores = stage.run(stage.engine.score([*group.prompt_token_ids.tolist(), *completion.token_ids.tolist()]))
     start = completion.spans[1].start
     own = scores[len(group.prompt_token_ids) - 1 :]
@@ -177,10 +177,8 @@ def test_requests_after_an_update_that_kept_the_cache_never_hit_blocks_of_the_ol
     assert [group.content_hash() for group in groups] == expected
 
 
-def test_requests_that_waited_through_an_update_lend_newer_ones_nothing_of_the_old_weights(
-    stage: Stage, back_to_base: None
-) -> None:
-    """The cache keeps whole blocks of the prompt, which who waited begins with."""
+def test_queued_requests_do_not_leak_old_cache_blocks_to_newer_requests(stage: Stage, back_to_base: None) -> None:
+    """A request that was queued before the update starts from cached prompt blocks of the old weights."""
     newer = request(9, prompt_tokens=260, k=32, tokens=20)
     waiting = dataclasses.replace(newer, allows_newer=True)
     stage.run(stage.sender.push(stage.perturbed, 1, keeps_requests=False))
@@ -189,7 +187,7 @@ def test_requests_that_waited_through_an_update_lend_newer_ones_nothing_of_the_o
     [old] = stage.run(stage.groups([waiting]))
 
     async def later() -> tuple[RolloutGroup, RolloutGroup]:
-        # More than run at a time, of which many end at once: then those begin that waited, and the newer ones.
+        # Overfill the engine. When many completions end together, queued and newer requests start together.
         others = await stage.under_way([request(8, k=440, tokens=40, allows_newer=True)])
         waits = asyncio.ensure_future(stage.groups([waiting]))
         await asyncio.sleep(0)
@@ -204,13 +202,13 @@ def test_requests_that_waited_through_an_update_lend_newer_ones_nothing_of_the_o
     assert found.content_hash() == expected.content_hash()
 
 
-def test_an_engine_process_that_stands_still_is_noticed_by_a_check_and_goes_on_when_it_can(stage: Stage) -> None:
+def test_health_check_detects_a_frozen_engine_which_later_recovers(stage: Stage) -> None:
     stage.run(stage.engine.check(10))
     os.kill(stage.warm.pid, signal.SIGSTOP)
     began = time.monotonic()
     with pytest.raises(EngineTimeout, match=r"within 0.5 s"):
         stage.run(stage.engine.check(0.5))
-    assert time.monotonic() - began < 20, "and not as long as it stands still"
+    assert time.monotonic() - began < 20, "the check must not wait for the frozen process"
     os.kill(stage.warm.pid, signal.SIGCONT)
     stage.run(stage.engine.check(10))
     assert stage.run(stage.groups(REQUESTS[:1]))[0].content_hash() == stage.calm[0].content_hash()
@@ -219,7 +217,7 @@ def test_an_engine_process_that_stands_still_is_noticed_by_a_check_and_goes_on_w
 def test_a_killed_engine_process_ends_every_wait_within_seconds(stage: Stage) -> None:
     async def kill() -> dict[str, tuple[BaseException, float]]:
         task = await stage.under_way(REQUESTS)
-        # An update that nobody feeds: it is in the worker when the process dies.
+        # This update gets no buckets, so the worker is still waiting for one when the process dies.
         update = asyncio.ensure_future(stage.sender.push(stage.base, 1, num_buckets=0))
         await asyncio.sleep(0.3)
         assert not update.done() and not task.done()
@@ -247,4 +245,4 @@ def test_a_killed_engine_process_ends_every_wait_within_seconds(stage: Stage) ->
         "abandon": EngineDied,
         "later": EngineDied,
     }
-    assert max(seconds for _, seconds in ends.values()) < 12, "none of their deadlines, of 15 s and more"
+    assert max(seconds for _, seconds in ends.values()) < 12, "no call may wait for its timeout of 15 s or more"

@@ -16,7 +16,7 @@ from tests.integration.tiny_models import save_models
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(400)]
 
 
-def test_what_fails_in_every_worker_leaves_no_answer_to_the_next_call(tmp_path: Path) -> None:
+def test_engine_with_two_workers_stays_usable_after_a_refused_update(tmp_path: Path) -> None:
     model = save_models(tmp_path, is_tied=True)[0]
     settings = SamplerSettings(
         sampler_id="s", model=str(model), max_model_len=128, tensor_parallel_size=2, kv_cache_gib=0.25

@@ -1,4 +1,4 @@
-"""Exported models, for older readers too."""
+"""Exported Hugging Face directories, including their compatibility with transformers 4."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def tiny() -> LlamaForCausalLM:
     )
 
 
-def test_defaults_that_transformers_refuses_to_save_are_reduced_to_the_special_tokens(tmp_path: Path) -> None:
+def test_invalid_generation_config_is_reduced_to_special_tokens(tmp_path: Path) -> None:
     model = tiny()
     model.generation_config = GenerationConfig(temperature=0.9, top_p=0.6, eos_token_id=[3, 4], pad_token_id=5)
     with pytest.raises(ValueError, match="GenerationConfig is invalid"):
@@ -35,7 +35,7 @@ def test_defaults_that_transformers_refuses_to_save_are_reduced_to_the_special_t
     assert (saved.eos_token_id, saved.pad_token_id, saved.top_p) == ([3, 4], 5, GenerationConfig().top_p)
 
 
-def test_valid_defaults_stay() -> None:
+def test_valid_generation_config_is_kept() -> None:
     model = tiny()
     model.generation_config = GenerationConfig(do_sample=True, temperature=0.9)
     keep_valid_defaults(model)
@@ -71,7 +71,7 @@ SCALED = {"rope_type": "linear", "factor": 8.0}
         ("gpt2", None, {}),
     ],
 )
-def test_the_rotary_embedding_has_its_older_names(
+def test_rope_settings_get_their_transformers_4_names(
     kind: str, rope: dict[str, Any] | None, older: dict[str, Any], tmp_path: Path
 ) -> None:
     given = {"model_type": kind, **({"rope_parameters": rope} if rope else {})}
@@ -81,7 +81,7 @@ def test_the_rotary_embedding_has_its_older_names(
 
 
 @pytest.mark.parametrize(("kind", "rope"), [("llama", DEFAULT), ("qwen2", LINEAR), ("gemma3_text", LAYERS)])
-def test_transformers_5_reads_the_same_as_before(kind: str, rope: dict[str, Any], tmp_path: Path) -> None:
+def test_added_rope_settings_change_nothing_for_transformers_5(kind: str, rope: dict[str, Any], tmp_path: Path) -> None:
     given = {"model_type": kind, "rope_parameters": rope}
     read = []
     for values in (given, with_older_rope(given)):
@@ -100,7 +100,7 @@ def test_a_tokenizer_has_a_class_and_special_tokens_that_transformers_4_knows() 
         assert with_older_tokenizer(given, named)["tokenizer_class"] == "PreTrainedTokenizerFast"
 
 
-def test_an_exported_model_has_both_and_the_driver_sees_it_grow(tmp_path: Path) -> None:
+def test_export_has_old_and_new_settings_and_reports_progress(tmp_path: Path) -> None:
     source, out = tmp_path / "source", tmp_path / "out"
     sizes = {"vocab_size": 8, "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1}
     model = LlamaForCausalLM(LlamaConfig(**sizes, num_attention_heads=1, rope_parameters=dict(DEFAULT)))

@@ -1,4 +1,4 @@
-"""Adapters on one process: what trains, what is published, and what an export holds."""
+"""LoRA in a single process: which parameters train, and which weights are sent to samplers."""
 
 import copy
 
@@ -30,14 +30,14 @@ def qwen2():
 
 
 def gpt2():
-    """Its layers keep their weights transposed."""
+    """Return a tiny GPT-2, whose layers store their weights transposed."""
     torch.manual_seed(0)
     config = transformers.GPT2Config(vocab_size=32, n_embd=16, n_layer=1, n_head=2, n_positions=16)
     return transformers.GPT2LMHeadModel(config).eval()
 
 
 def adapted(model, **section):
-    """A copy with adapters whose B is not zero."""
+    """Return a copy of the model with adapters whose matrices B are not zero."""
     made = copy.deepcopy(model)
     add_adapters(made, LoraSection(rank=4, alpha=8, **section))
     with torch.no_grad():
@@ -47,7 +47,7 @@ def adapted(model, **section):
     return made
 
 
-def test_fresh_adapters_change_nothing_and_are_all_that_trains():
+def test_new_adapters_change_no_output_and_are_the_only_trained_parameters():
     model = qwen2()
     made = copy.deepcopy(model)
     add_adapters(made, LoraSection(rank=4))
@@ -72,7 +72,7 @@ def test_published_weights_have_the_base_models_names_and_give_the_adapted_model
 
 
 def test_the_sum_is_formed_in_float32_from_bfloat16_parts():
-    """The base is 1, the adapter adds 2^-10: in bfloat16 the sum would be 1 again."""
+    """The base is 1 and the adapter adds 2^-10. A bfloat16 sum would round back to 1."""
     made = adapted(qwen2().to(torch.bfloat16), target_modules=("q_proj",))
     weight = next(weight for weight in published_weights(made) if len(weight.sources) == 3)
     base, a, b = weight.sources
@@ -83,6 +83,6 @@ def test_the_sum_is_formed_in_float32_from_bfloat16_parts():
 
 
 @pytest.mark.parametrize(("target", "said"), [("no_such_layer", "no_such_layer"), ("embed_tokens", "only linear")])
-def test_layers_that_cannot_have_adapters_are_named(target, said):
+def test_invalid_target_modules_are_named_in_the_error(target, said):
     with pytest.raises(DataError, match=said):
         add_adapters(qwen2(), LoraSection(rank=4, target_modules=(target,)))

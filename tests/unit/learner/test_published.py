@@ -1,4 +1,4 @@
-"""What samplers are sent, held against what transformers saves."""
+"""The tensors that samplers receive, compared with those that transformers saves."""
 
 import pytest
 
@@ -16,11 +16,11 @@ from quorum.learner.transfer import PolicyWeights  # noqa: E402
 from tests.families import FAMILIES, make_family  # noqa: E402
 
 JOINED = "hrm_text"
-"""Its checkpoints hold as one what the model has in parts."""
+"""A model family whose checkpoints fuse weights that the model holds separately."""
 
 
 class WholeEngine:
-    """Counts how often a parameter is gathered."""
+    """A fake ZeRO engine for an unpartitioned model. It records each parameter that is gathered."""
 
     world_size, device = 1, torch.device("cpu")
 
@@ -35,7 +35,7 @@ class WholeEngine:
 
 
 def publish(model, max_bytes):
-    """By name what is sent, and the engine."""
+    """Return the sent tensors by name, and the engine that gathered them."""
     engine = WholeEngine()
     weights = PolicyWeights(model, engine, "bfloat16", max_bytes)
     sent = dict(weights)
@@ -54,7 +54,7 @@ def test_samplers_get_the_tensors_of_the_saved_model(tmp_path, family, max_bytes
     sent, engine = publish(model, max_bytes)
     assert sent.keys() == saved.keys()
     assert all(sent[name].dtype == saved[name].dtype and torch.equal(sent[name], saved[name]) for name in saved)
-    if max_bytes > 1 << 19:  # all of a layer's experts in one bucket: gathered once
+    if max_bytes > 1 << 19:  # A layer's experts fit in one bucket, so each is gathered once.
         assert len(engine.gathers) == len(set(engine.gathers))
 
 
@@ -66,7 +66,7 @@ def test_a_routers_bias_keeps_its_precision():
     assert torch.equal(publish(model, 1 << 20)[0][name], router.e_score_correction_bias)
 
 
-def test_adapters_of_a_model_with_experts_travel_alone_and_the_experts_are_read_from_disk():
+def test_mixture_sends_only_adapters_and_reads_experts_from_disk():
     model = make_family("mixtral")
     names = {meta.name for part in published_parts(model, "bfloat16") for meta in part.tensors}
     add_adapters(model, LoraSection(rank=2, target_modules=("q_proj", "v_proj")))
@@ -79,17 +79,17 @@ def test_adapters_of_a_model_with_experts_travel_alone_and_the_experts_are_read_
     }
 
 
-def test_an_adapter_of_a_weight_that_is_saved_in_another_shape_has_to_be_merged():
+def test_adapter_of_a_reshaped_weight_cannot_be_sent_separately():
     model = make_family(JOINED)
     add_adapters(model, LoraSection(rank=2, target_modules=("q_proj",)))
-    with pytest.raises(DataError, match="set sync.lora to merged"):
+    with pytest.raises(DataError, match="Set sync.lora=merged"):
         plan_merges(published_parts(model, "bfloat16"))
 
 
-def test_parts_that_cannot_be_told_one_by_one_are_refused(monkeypatch):
+def test_model_that_cannot_be_converted_part_by_part_is_rejected(monkeypatch):
     def save(model, state):
         return {"all": None} if len(state) > 1 else {f"{name}.alone": tensor for name, tensor in state.items()}
 
     monkeypatch.setattr("quorum.learner.export._as_saved", save)
-    with pytest.raises(DataError, match="LlamaForCausalLM is saved in parts that depend on each other: all, lm_head"):
+    with pytest.raises(DataError, match="LlamaForCausalLM one part at a time.* from several parts: all, lm_head"):
         published_parts(make_family("llama"), "bfloat16")

@@ -1,4 +1,4 @@
-"""The wire format: sizes, layout, checksums."""
+"""Bucket sizes, bucket layout and checksums of weight transfers."""
 
 import pytest
 
@@ -13,23 +13,23 @@ BUCKET = (
 )
 
 
-def test_a_bucket_is_its_tensors_without_padding() -> None:
+def test_bucket_layout_has_no_padding() -> None:
     assert [meta.num_bytes for meta in BUCKET] == [6, 16, 4, 0]
     assert bucket_bytes(BUCKET) == 26
     assert [place for _, place in layout(BUCKET)] == [slice(0, 6), slice(6, 22), slice(22, 26), slice(26, 26)]
 
 
-def test_a_dtype_that_nobody_sends_is_named() -> None:
+def test_unsupported_dtype_is_named_in_the_error() -> None:
     with pytest.raises(ValueError, match="tensor x has dtype 'complex64'"):
         assert TensorMeta("x", "complex64", (1,)).num_bytes
 
 
-def test_a_checksum_tells_bytes_apart_wherever_they_lie(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checksum_detects_changes_at_any_position(monkeypatch: pytest.MonkeyPatch) -> None:
     torch = pytest.importorskip("torch")
     monkeypatch.setattr("quorum.wire._PART_ROWS", 2)
     raw = torch.randint(0, 256, (3 * 2**19 + 3,), dtype=torch.uint8, generator=torch.Generator().manual_seed(1))
     told = {"whole": checksum(raw), "shorter": checksum(raw[:-1])}
-    assert checksum(raw[1:]) == checksum(raw[1:].clone()), "it may begin anywhere"
+    assert checksum(raw[1:]) == checksum(raw[1:].clone()), "the checksum must not depend on alignment"
     for name, place in {"first": 0, "sign": 3, "middle": 2**20, "last": -1}.items():
         raw[place] ^= 0x80
         told[name] = checksum(raw)
@@ -44,12 +44,12 @@ def test_a_checksum_tells_bytes_apart_wherever_they_lie(monkeypatch: pytest.Monk
     assert checksum(raw) == told["whole"] and len(told["whole"]) == 16
 
 
-def test_a_checksum_is_the_same_in_other_processes() -> None:
+def test_checksum_has_a_fixed_value() -> None:
     torch = pytest.importorskip("torch")
     assert checksum(torch.arange(10, dtype=torch.uint8)) == "81c0e2b32de122f2"
 
 
-def test_buckets_hold_consecutive_tensors_up_to_the_limit_and_a_large_one_alone():
+def test_buckets_respect_the_limit_and_isolate_large_tensors():
     metas = [TensorMeta("a", "bfloat16", (2, 3)), TensorMeta("b", "float32", (4,)), TensorMeta("c", "bfloat16", (100,))]
     names = [[meta.name for meta in bucket] for bucket in plan_buckets(metas, 28)]
     assert names == [["a", "b"], ["c"]]

@@ -1,4 +1,4 @@
-"""Whole weights made of adapters and of what is on disk."""
+"""Merging separately sent LoRA adapters into base weights from disk."""
 
 import pytest
 import torch
@@ -19,7 +19,7 @@ MERGES = (
 
 @pytest.fixture
 def receiver():
-    """Imports vLLM."""
+    """Return the receiver module. It is imported late, because it imports vLLM."""
     from quorum.rollout.transfer import receiver
 
     return receiver
@@ -31,7 +31,7 @@ def adapters(scale=1.0):
 
 
 def test_the_base_is_rounded_to_the_learners_type_and_the_sum_formed_in_float32(tmp_path, receiver):
-    """1 + 2^-10 is 1 in bfloat16; the adapter adds 4 * 2^-13 / 2, which float32 keeps."""
+    """bfloat16 rounds the base, 1 + 2^-10, to 1. The adapter adds 4 * 2^-13 / 2, which float32 preserves."""
     save_file(STATE, tmp_path / "model.safetensors")
     made = dict(receiver.merged_weights(receiver.BaseWeights(str(tmp_path)), adapters(), MERGES, CPU))
     assert torch.equal(made["layer.weight"], torch.full((2, 3), 1 + 2**-12))
@@ -45,19 +45,19 @@ def test_a_weight_is_found_in_any_shard(tmp_path, receiver):
     assert all(torch.equal(base.read(name, tensor.shape), tensor) for name, tensor in STATE.items())
 
 
-def test_what_cannot_be_merged_is_named_with_the_way_out(tmp_path, receiver):
-    with pytest.raises(RuntimeError, match="has no safetensors to merge adapters into; set sync.lora to merged"):
+def test_merge_errors_name_the_problem_and_the_fix(tmp_path, receiver):
+    with pytest.raises(RuntimeError, match="has no safetensors files to merge the adapters into. Set sync.lora=merged"):
         receiver.BaseWeights(str(tmp_path))
     save_file(STATE, tmp_path / "model.safetensors")
     base = receiver.BaseWeights(str(tmp_path))
-    with pytest.raises(RuntimeError, match="no tensor other.weight, which the learner knows; set sync.lora"):
+    with pytest.raises(RuntimeError, match="tensor other.weight, but the model directory does not. Set sync.lora"):
         base.read("other.weight", (1,))
-    with pytest.raises(RuntimeError, match=r"norm\.weight is \[3\] on disk and \[4\] in the learner"):
+    with pytest.raises(RuntimeError, match=r"norm\.weight has shape \[3\] on disk but \[4\] in the learner"):
         base.read("norm.weight", (4,))
 
 
-def test_a_hub_name_is_looked_up_in_the_cache_as_transformers_does(tmp_path, monkeypatch, receiver):
-    """A cache as huggingface_hub lays it out, no network."""
+def test_hub_name_is_resolved_from_the_local_cache(tmp_path, monkeypatch, receiver):
+    """The test builds a cache with huggingface_hub's layout and uses no network."""
     pytest.importorskip("transformers")
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     repo = tmp_path / "models--someone--model"

@@ -1,4 +1,4 @@
-"""Weights on GPUs that a sampler shares with learner ranks. The transfer is vLLM's; CUDA is played."""
+"""vLLM's CUDA IPC transfer to a sampler that shares GPUs with learner ranks. CUDA is faked."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ class Model(torch.nn.Linear):
         self.taken = name, tensor.tolist()
 
 
-def test_each_worker_of_a_sampler_opens_the_handle_of_its_own_gpus_rank(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All workers get one message with the handles of all ranks."""
+def test_each_worker_opens_the_handle_of_the_rank_on_its_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every worker gets the same message, which holds the handles of all ranks."""
     from vllm.distributed.weight_transfer.ipc_engine import IPCTrainerWeightTransferEngine
     from vllm.distributed.weight_transfer.packed_tensor import PackedBufferImporter
 
@@ -39,7 +39,7 @@ def test_each_worker_of_a_sampler_opens_the_handle_of_its_own_gpus_rank(monkeypa
     IPCTrainerWeightTransferEngine._do_send(
         rank_0, [META.name], [META.dtype], [[*META.shape]], handles, tensor_sizes=[META.num_bytes]
     )
-    message = messages[0] | {"ipc_handles": pickle.dumps(messages[0]["ipc_handles"])}  # as `VllmEngine` hands it on
+    message = messages[0] | {"ipc_handles": pickle.dumps(messages[0]["ipc_handles"])}  # `VllmEngine` does the same.
     for worker in range(2):
         config, model = SimpleNamespace(parallel_config=None, model_config=None), Model(3, 2)
         receiver = IpcReceiver(None, config, torch.device("cuda", worker), model)

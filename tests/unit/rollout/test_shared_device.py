@@ -1,4 +1,4 @@
-"""A vLLM engine on a GPU that a learner rank shares: what memory it takes back, and when. vLLM is played."""
+"""Sleep and wake of a vLLM engine that shares its GPU with a learner rank. vLLM is faked."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_gro
 
 
 class Played:
-    """An AsyncLLM that notes what it is told."""
+    """A fake `AsyncLLM` that records its calls."""
 
     errored = False
 
@@ -48,7 +48,7 @@ def engine_of(llm: Played, **settings: Any) -> VllmEngine:
     return engine
 
 
-def test_the_cache_takes_its_memory_with_the_first_completions_once() -> None:
+def test_kv_cache_is_allocated_once_by_the_first_request_after_waking() -> None:
     llm = Played()
 
     async def turns() -> None:
@@ -66,18 +66,18 @@ def test_the_cache_takes_its_memory_with_the_first_completions_once() -> None:
     assert llm.told == ["generate", *one_turn, "generate", "generate", *one_turn[:2], *one_turn[:2]]
 
 
-def test_an_engine_that_gets_no_memory_for_its_cache_counts_as_dead() -> None:
+def test_engine_counts_as_dead_if_its_kv_cache_does_not_fit() -> None:
     async def turns() -> None:
         engine = engine_of(Played(fails=True), shares_device=True)
         await engine.sleep()
         await engine.wake()
         await engine.score([0, 1])
 
-    with pytest.raises(EngineDied, match="KV cache's memory back: CUDA out of memory"):
+    with pytest.raises(EngineDied, match="KV cache after sleeping: CUDA out of memory"):
         asyncio.run(turns())
 
 
-def test_an_engine_with_a_device_of_its_own_gives_nothing_up() -> None:
+def test_engine_on_a_dedicated_gpu_does_not_sleep() -> None:
     llm = Played()
 
     async def turns() -> None:

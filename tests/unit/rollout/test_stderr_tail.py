@@ -6,7 +6,7 @@ import textwrap
 from quorum.rollout.engines.vllm import last_error_line
 
 
-def test_the_cause_is_found_behind_the_wrappers() -> None:
+def test_root_cause_is_preferred_to_wrapper_errors() -> None:
     lines = [
         "INFO loading",
         "(Worker pid=7) ERROR 11-24 04:00:00 [core.py:3] ValueError: No available memory for the cache blocks.",
@@ -16,7 +16,7 @@ def test_the_cause_is_found_behind_the_wrappers() -> None:
     assert last_error_line(lines) == "ValueError: No available memory for the cache blocks."
 
 
-def test_a_wrapper_is_better_than_nothing_and_plain_lines_are_no_errors() -> None:
+def test_wrapper_error_is_the_fallback_and_other_lines_are_ignored() -> None:
     dead = "EngineDeadError: EngineCore encountered an issue. See stack trace (above) for the root cause."
     assert last_error_line(["RuntimeError: head_dim=24", dead]) == "RuntimeError: head_dim=24"
     assert last_error_line(["RuntimeError: Engine core initialization failed."]) is not None
@@ -24,7 +24,7 @@ def test_a_wrapper_is_better_than_nothing_and_plain_lines_are_no_errors() -> Non
     assert last_error_line([]) is None
 
 
-def test_childrens_lines_are_kept_and_still_reach_stderr_while_stdout_comes_back(tmp_path: object) -> None:
+def test_child_output_is_captured_and_forwarded_and_stdout_is_restored(tmp_path: object) -> None:
     script = textwrap.dedent(
         """
         import subprocess, sys, time

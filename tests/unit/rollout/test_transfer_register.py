@@ -14,7 +14,7 @@ def test_importing_the_package_imports_neither_vllm_nor_torch() -> None:
     assert done.stdout == "[]\n"
 
 
-def test_the_entry_point_leads_to_the_registration() -> None:
+def test_entry_point_names_the_register_function() -> None:
     points = [point for point in entry_points(group="vllm.general_plugins") if point.name == "quorum"]
     if not points:
         pytest.skip("the project is not installed")
