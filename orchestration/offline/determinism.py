@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from quorum.configs.schema import ModelSection
@@ -110,13 +110,24 @@ async def _check(model: str, dtype: str, say: Callable[[str], None]) -> Verdict:
     try:
         say(f"Starting one sampler for {model}")
         await asyncio.wait_for(sampler.start(), START_SECONDS)
-        say("Generating the same requests one at a time, in small batches and in one large batch")
-        alone = await asyncio.wait_for(_in_batches(sampler, requests, 1), PASS_SECONDS)
+        say("Generating the same completions one at a time, in small batches and in one large batch")
+        alone = await asyncio.wait_for(_one_completion_at_a_time(sampler, requests), PASS_SECONDS)
         small = await asyncio.wait_for(_in_batches(sampler, requests, SMALL_BATCH), PASS_SECONDS)
         large = await asyncio.wait_for(_in_batches(sampler, requests[::-1], NUM_PROMPTS), PASS_SECONDS)
     finally:
         await asyncio.wait_for(sampler.stop(), settings.stop_seconds * 2)
     return compare(alone, {f"in batches of {SMALL_BATCH}": small, "in one batch": large[::-1]})
+
+
+async def _one_completion_at_a_time(sampler: Sampler, requests: Sequence[GroupRequest]) -> list[RolloutGroup]:
+    """Generate each completion in a batch of one row, for which some processors use a separate matrix kernel."""
+    from quorum.rollout.engine import group_of
+
+    groups = []
+    for request in requests:
+        parts = await _in_batches(sampler, [replace(request, indices=(index,)) for index in request.drawn], 1)
+        groups.append(group_of(request, [part.completions[0] for part in parts]))
+    return groups
 
 
 async def _in_batches(sampler: Sampler, requests: Sequence[GroupRequest], size: int) -> list[RolloutGroup]:

@@ -3,6 +3,7 @@
 import importlib.metadata
 import re
 import sysconfig
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -13,7 +14,10 @@ from quorum.orchestration.cli.doctor import doctor, report
 from quorum.orchestration.cluster import machine
 from quorum.orchestration.cluster.machine import Check
 from quorum.orchestration.cluster.running_cluster import nodes_at
+from quorum.orchestration.offline import determinism
 from quorum.orchestration.offline.determinism import COMPLETIONS_PER_PROMPT, MAX_PROMPT_TOKENS, compare, make_requests
+from quorum.rollout.engine import SamplerSettings
+from quorum.rollout.engines.fake import FakeEngine
 from tests.builders import make_completion, make_group
 from tests.own_gpu import own_gpu
 
@@ -133,6 +137,25 @@ def test_cpu_only_torch_on_a_gpu_machine_gives_a_warning(tmp_path: Path, monkeyp
     assert machine.device_here() == "cpu"
     check = machine.check_devices()
     assert check.status == "warn" and "quorum install cuda" in check.fix
+
+
+@pytest.mark.parametrize("error", [0.0, 2.0**-7])
+def test_determinism_check_detects_an_engine_that_differs_only_for_a_single_row(
+    monkeypatch: pytest.MonkeyPatch, error: float
+) -> None:
+    generate = FakeEngine.generate
+
+    async def generate_with_error(engine, request, *arguments):
+        group, num_prefilled = await generate(engine, request, *arguments)
+        if len(request.drawn) == 1:
+            [one] = group.completions
+            group = replace(group, completions=(replace(one, rollout_logprobs=one.rollout_logprobs - error),))
+        return group, num_prefilled
+
+    settings = SamplerSettings(sampler_id="s", model="none", max_model_len=64, engine="fake")
+    monkeypatch.setattr(FakeEngine, "generate", generate_with_error)
+    monkeypatch.setattr(determinism, "_plan", lambda *_: (settings, make_requests(64, 16, 16)))
+    assert determinism.check("none").is_reproducible == (error == 0)
 
 
 def test_determinism_requests_are_always_the_same_and_fit() -> None:
