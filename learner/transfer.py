@@ -68,6 +68,11 @@ class Sending:
         num_buckets = len(self.update.manifest.buckets) + LAST_STEPS
         return self.join_seconds + self.update.timeout_seconds * num_buckets + 2 * REPLY_SECONDS
 
+    @property
+    def stall_seconds(self) -> float:
+        """Longest time for which a working rank 0 may report no progress. It covers joining and one bucket."""
+        return self.update.timeout_seconds + 2 * (self.join_seconds + REPLY_SECONDS)
+
 
 class Delivery(NamedTuple):
     """The outcome of a weight transfer. A sampler that was only interrupted by another's failure is not listed."""
@@ -88,12 +93,13 @@ class SamplerClient:
     `delivery` returns the outcome. `Connection.send` describes when an engine calls the protocol's methods.
     """
 
-    def __init__(self, sending: Sending, first_epoch: int) -> None:
+    def __init__(self, sending: Sending, first_epoch: int, on_progress: Callable[[], None] = lambda: None) -> None:
         """Assign the samplers to process groups, whose generation numbers start at `first_epoch`.
 
         With Gloo, each sampler has a separate group with the learner, so that its failure affects no other sampler.
-        With NCCL, all samplers share one group.
+        With NCCL, all samplers share one group. `on_progress` is called whenever the transfer advances.
         """
+        self._on_progress = on_progress
         self._abort_reason: str | None = None
         self.places: dict[str, dict[str, int]] = {}
         """Each sampler's group generation (`epoch`), group size and first rank in the group, by sampler ID."""
@@ -171,6 +177,7 @@ class SamplerClient:
     def report_progress(self) -> None:
         """Restart the timeout for the samplers' answers, because the transfer has advanced."""
         self._last_progress = time.monotonic()
+        self._on_progress()
 
     def hurry(self, name: str) -> None:
         """Give a sampler whose group is broken only `REPLY_SECONDS` more to answer."""
@@ -343,7 +350,7 @@ class GlooTrainer:
             answers = thread.submit(self.client.update_weights, None)
             with one_thread():  # Leave the other cores to the samplers, which load at the same time.
                 self._send()
-            answers.result(timeout=self.client.sending.seconds)
+            answers.result(timeout=self.client.sending.stall_seconds)
         finally:
             thread.shutdown(wait=False)
         self.client.finish_weight_update()
@@ -385,8 +392,9 @@ class GlooTrainer:
 class Connection:
     """One rank's connection to a set of samplers. It is reused until the set changes or a transfer fails."""
 
-    def __init__(self, rank: int, host: str) -> None:
-        self._rank, self._host = rank, host
+    def __init__(self, rank: int, host: str, on_progress: Callable[[], None] = lambda: None) -> None:
+        """Prepare a connection that listens on `host`, and calls `on_progress` whenever a transfer advances."""
+        self._rank, self._host, self._on_progress = rank, host, on_progress
         self.engine: Any = None
         """The transfer engine, or None while there is no connection."""
         self._members: Sequence[tuple[str, int]] = ()
@@ -407,7 +415,7 @@ class Connection:
         update, members = sending.update, [(member.sampler_id, member.pid) for member in sending.members]
         if self.engine is None or self._members != members:
             self.close()
-            client = SamplerClient(sending, self._num_epochs + 1)
+            client = SamplerClient(sending, self._num_epochs + 1, self._on_progress)
             self._num_epochs += len(sending.members)
         else:
             client = self.engine.client
