@@ -31,6 +31,7 @@ from quorum.data.references import Dispenser
 from quorum.data.render import Remark
 from quorum.data.rows import read_rows
 from quorum.errors import ConfigError, DataError, QuorumError, ResourceError
+from quorum.learner.lora_lag import rounding_warning
 from quorum.learner.plan import needs_reference
 from quorum.orchestration.cluster.machine import Gpu, cluster_gpus, cuda_devices, device_here, what_stops
 from quorum.orchestration.cluster.nodes import needless
@@ -535,6 +536,8 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
     notes = []
     if rate >= HIGH_RATE:
         notes.append(f"learner.learning_rate {rate:g} will destroy the model in one step. Use 1e-6 to 1e-3.")
+    if (warning := rounding_warning(config)) is not None:
+        notes.append(warning)
     for name, text in (
         ("data.prompt_suffix", config.data.prompt_suffix),
         *(("rollout.stop", s) for s in config.rollout.stop),

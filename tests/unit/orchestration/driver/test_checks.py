@@ -60,6 +60,15 @@ def test_notes_report_suspicious_settings() -> None:
     assert "8 updates per epoch, but 4 prompts allow at most 4" in updates
 
 
+def test_notes_warn_about_lora_updates_lost_to_rounding_only_in_training() -> None:
+    lora = ["learner.lora.rank=16", "learner.learning_rate=1e-6", "learner.updates_per_step=1"]
+    rounded = load_run_config("demo", [*lora, "rollout.dtype=bfloat16"])
+    [note] = setting_notes(rounded, 6000)
+    assert "learner.learning_rate=1e-06" in note and "rollout.dtype=float32" in note
+    assert setting_notes(rounded, 0) == []
+    assert setting_notes(load_run_config("demo", [*lora, "rollout.dtype=float32"]), 6000) == []
+
+
 def test_missing_answer_column_note_suggests_the_nearest_name(tmp_path) -> None:
     path = tmp_path / "test.jsonl"
     path.write_text('{"prompt": "1+1", "solution": "2", "meta": {"gold": "2"}}\n')
