@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import os
 import pickle
+import socket
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -15,6 +17,7 @@ from typing import Any
 from quorum import __version__
 from quorum.configs.node_labels import matches
 from quorum.configs.schema import RunConfig
+from quorum.deadline import poll
 from quorum.errors import DataError, ResourceError, reason
 from quorum.orchestration.cluster.cluster import Cluster, nodes_of_cluster
 from quorum.orchestration.cluster.downloads import Downloads, Model, fetch_models, hub_models
@@ -24,6 +27,8 @@ from quorum.types import Device
 
 CHECK_SECONDS = 90.0
 """Timeout for the node check. It includes starting a worker process and unpacking the job's working directory."""
+CONNECT_SECONDS = 2.0
+"""Timeout for a connection that tests whether a node is still reachable."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,9 +133,26 @@ def prepare_learner_nodes(config: RunConfig, cluster: Cluster) -> None:
     if cluster.is_local:
         return
     kind = cluster.plan.rank_kind
+    # Ranks fail some seconds before Ray declares their node dead and moves their placement groups.
+    with suppress(TimeoutError):
+        poll(partial(_are_reachable_or_dead, cluster.used_by(kind)), CHECK_SECONDS, "detecting dead nodes", every=1.0)
     cluster.await_placed(cluster.groups_of(kind))
     check_new_nodes(config, cluster, [kind])
     fetch_models({kind: hub_models(config, None)[kind]}, cluster)
+
+
+def _are_reachable_or_dead(node_ids: Collection[str]) -> bool:
+    """Return whether each of these nodes either accepts a connection to its raylet or is dead according to Ray."""
+    import ray
+
+    try:
+        for node in ray.nodes():
+            if node["Alive"] and node["NodeID"] in node_ids:
+                address = node["NodeManagerAddress"], node["NodeManagerPort"]
+                socket.create_connection(address, timeout=CONNECT_SECONDS).close()
+    except OSError:
+        return False
+    return True
 
 
 def check_nodes(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeRoom]) -> None:
