@@ -30,6 +30,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_gro
 
 SEVEN_B, SMALL = "Qwen/Qwen2.5-Math-7B", "Qwen/Qwen2.5-Math-1.5B"
 NUM_STEPS = 4
+NO_GUARD = ("guard.detectors=[]", "guard.on_alarm=[]")
 GPU_PRESETS = [name for name in preset_names() if load_config(name).cluster.device == "cuda"]
 
 
@@ -45,12 +46,13 @@ def overrides_for(folder: Path, preset: RunConfig, model: str) -> list[str]:
     for name, count in (("train", preset.rollout.prompts_per_step), ("eval", 2)):
         rows = [json.dumps({"prompt": f"{name} {number}", "answer": "1"}) for number in range(count)]
         (folder / f"{name}.jsonl").write_text("\n".join(rows))
+    has_table = preset.voting.labels.name == "table"
     values = {
         "run": {"dir": str(folder / "run"), "num_steps": NUM_STEPS},
         "model": {"path": str(folder / "model")},
         "data": {"train": [{"path": str(folder / "train.jsonl")}]},
         "evaluation": {"data": [{"path": str(folder / "eval.jsonl")}], "every_steps": 2},
-        "voting": {"equivalence": "exact", **({"labels": "vote"} if preset.voting.labels.name == "table" else {})},
+        "voting": {"equivalence": "exact", "rule": "majority"} | ({"labels": "vote"} if has_table else {}),
         "checkpoint": {"every_steps": 2, "keep": NUM_STEPS, "keep_best": 1, "best_metric": "eval/health"},
         "guard": {"detectors": ["scripted"], "on_alarm": ["rollback"], "on_warning": [], "max_rollbacks": 1},
         "report": {"audit": False, "tensorboard": False},
@@ -156,7 +158,7 @@ def test_every_gpu_preset_fits_on_eight_h200(tmp_path, monkeypatch, preset):
         run_with_faults(node, tmp_path, monkeypatch, preset, config.model.path)
         return
     with node.running():
-        train(preset, [*overrides_for(tmp_path, config, config.model.path), "guard.detectors=[]"], live=False)
+        train(preset, [*overrides_for(tmp_path, config, config.model.path), *NO_GUARD], live=False)
     assert node.failures == [] and "generate" in node.events
 
 
@@ -172,7 +174,7 @@ def test_refused_layout_starts_nothing_and_fits_with_the_suggested_settings(
 ):
     node = node_of(SEVEN_B, "h100", num_gpus)
     (tmp_path / "refused").mkdir()
-    words = [*overrides_for(tmp_path / "refused", load_config("srt"), SEVEN_B), "guard.detectors=[]", *overrides]
+    words = [*overrides_for(tmp_path / "refused", load_config("srt"), SEVEN_B), *NO_GUARD, *overrides]
     with node.running(), pytest.raises(ResourceError, match=problem) as refused:
         train("srt", words, live=False)
     assert node.actors == []
@@ -192,14 +194,14 @@ def test_sigterm_saves_without_waiting_for_a_replacement_that_is_starting(tmp_pa
 
     node.on_event = kill_sampler_then_stop
     with node.running(), pytest.raises(Interrupted):
-        train("srt", [*overrides_for(tmp_path, load_config("srt"), SMALL), "guard.detectors=[]"], live=False)
+        train("srt", [*overrides_for(tmp_path, load_config("srt"), SMALL), *NO_GUARD], live=False)
     assert node.failures == [] and checkpoint_steps(tmp_path / "run") == [1]
 
 
 def test_host_without_room_for_the_offloaded_state_is_refused(tmp_path):
     model = "Qwen/Qwen2.5-32B"
     node = node_of(model, "h200", 8, host_bytes=512e9)
-    words = [*overrides_for(tmp_path, load_config("srt"), model), "guard.detectors=[]"]
+    words = [*overrides_for(tmp_path, load_config("srt"), model), *NO_GUARD]
     with node.running(), pytest.raises(ResourceError, match=r"host memory, but the node has 512\.0 GB\. Each rank off"):
         train("srt", words, live=False)
     assert node.actors == []
