@@ -51,6 +51,11 @@ CASES = (
     Case("ZeRO-3, offload all", {"zero_stage": 3, "offload": "all"}),
     Case("ZeRO-0, bfloat16", {"zero_stage": 0, "precision": "bfloat16"}, **_FEW),
     Case("ZeRO-2, bfloat16", {"zero_stage": 2, "precision": "bfloat16"}, **_FEW),
+    Case(
+        "ZeRO-3, bfloat16, checkpointing",
+        {"zero_stage": 3, "gradient_checkpointing": True, "precision": "bfloat16"},
+        **_FEW,
+    ),
 )
 
 

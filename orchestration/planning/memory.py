@@ -321,6 +321,10 @@ def _buckets(policy: _Sharded, shape: ModelShape, on_gpu: bool) -> Iterator[Part
     width = FLOAT if section.stage == 3 else policy.weight  # ZeRO-3 reduces in float32.
     elements = bucket_elements(policy.trained, largest, section)
     yield Part(BUCKETS, count * elements * width, phase="step" if policy.is_reduced_late else "always")
+    # DeepSpeed reduces float32 copies of a full bucket. A bucket that holds the whole model fills after the passes.
+    num_copies = 2 if section.stage == 3 else int(policy.weight < FLOAT)
+    copies = num_copies * FLOAT * min(elements, policy.trained)
+    yield Part("copies for gradient reduction", copies, phase="backward" if elements < policy.trained else "step")
 
 
 def _other_models(config: RunConfig, policy: _Sharded, whole: int) -> Iterator[Part]:

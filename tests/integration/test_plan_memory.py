@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.timeout(300)]
 LARGEST_ERROR = 0.15
 
 
-@pytest.mark.parametrize("case", [CASES[3], *others(*CASES[5:6])], ids=lambda case: case.name)
+@pytest.mark.parametrize("case", [CASES[3], *others(CASES[5], CASES[-1])], ids=lambda case: case.name)
 def test_predicted_and_measured_memory_of_a_rank_agree(case: Case) -> None:
     predicted, measured = compare(case, seed=0)
     assert predicted == pytest.approx(measured.peak, rel=LARGEST_ERROR)
