@@ -153,7 +153,7 @@ def test_the_first_run_that_doctor_names_fits_a_machine_with_one_gpu(
     (tmp_path / "Python.h").touch()
     with pytest.raises(SystemExit):
         run(["doctor"])
-    assert FIRST_RUN["cuda"] in capsys.readouterr().out and FIRST_RUN["cuda"] in Path("docs/gpu.md").read_text()
+    assert FIRST_RUN["cuda"] in capsys.readouterr().out and FIRST_RUN["cuda"] in Path("docs/how-to/use-gpus.md").read_text()
     with pytest.raises(SystemExit) as ended:
         run([*FIRST_RUN["cuda"].split()[1:], f"run.dir={tmp_path / 'run'}", "--dry-run"])
     assert not ended.value.code and "1 GPUs, each shared by a rank and a sampler worker" in capsys.readouterr().out
