@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import itertools
 import time
 from collections.abc import Callable, Iterator
@@ -33,6 +34,8 @@ def make_rig(monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeRig]:
     from tests.integration.transfer_rig import Rig  # It imports vLLM, which would slow down test collection.
 
     with contextlib.ExitStack() as stack:
+        gc.freeze()  # A full collection after importing vLLM can pause all threads for longer than the short timeouts.
+        stack.callback(gc.unfreeze)
         yield lambda *arguments, **options: stack.enter_context(
             contextlib.closing(Rig(monkeypatch, *arguments, **options))
         )
@@ -137,12 +140,14 @@ def test_sampler_that_dies_before_joining_costs_only_the_join_timeout(make_rig: 
 
 
 def test_slow_transfer_succeeds_while_each_bucket_is_in_time(make_rig: MakeRig) -> None:
-    rig = make_rig("nccl", SHORT_SECONDS)
+    rig = make_rig("nccl", sync_seconds=3)
     sampler = rig.add_sampler(0)
-    rig.ranks.before_gather = lambda: time.sleep(0.11)
+    rig.ranks.before_gather = lambda: time.sleep(0.16)
     rig.sync.publish(0)
+    assert [(delivery.failed, delivery.lost) for delivery, _ in rig.ranks.transfers] == [({}, {})]
     [(_, seconds)] = rig.ranks.transfers
-    assert seconds > 4 * SHORT_SECONDS and rig.has_weights(sampler)
+    assert seconds > 6, "the transfer must outlast the timeout and the margin for late answers"
+    assert rig.has_weights(sampler)
 
 
 @pytest.mark.parametrize(("is_engine_frozen", "error"), [(False, WeightSyncError), (True, EngineTimeout)])
