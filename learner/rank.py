@@ -284,7 +284,8 @@ class Rank:
         """
         of: WeightsOf = "average" if sending.is_average else "policy"
         weights = self._held(sending.update.manifest.version, of)
-        connection = self._connections.setdefault((of, sending.backend), Connection(self.settings.rank, self.host()))
+        new = Connection(self.settings.rank, self.host(), lambda: self._report("sending weights"))
+        connection = self._connections.setdefault((of, sending.backend), new)
         delivery = connection.send(sending, weights)
         if sending.backend == "ipc":
             import torch

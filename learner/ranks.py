@@ -248,15 +248,23 @@ class LearnerRanks:
                 the transfer is still running. It raises LearnerError if a rank died, failed or hangs.
         """
         refs = [actor.send.remote(sending) for actor in self.actors]
-        ends = time.monotonic() + sending.seconds
+        limit = Limit(sending.stall_seconds, "deadlines.sync_seconds")
+        seen: list[Progress | None] = []
+        asked = advanced = time.monotonic()
 
         def wait(seconds: float) -> Delivery | None:
             import ray
 
+            nonlocal seen, asked, advanced
             done, pending = ray.wait(refs, num_returns=len(refs), timeout=seconds)
-            if pending and time.monotonic() < ends and not any(map(_error_of, done)):
-                return None
-            return self._collect(refs, "the weight transfer", self._sync_timeout())[0]
+            if pending and not any(map(_error_of, done)):
+                if time.monotonic() - asked >= POLL_SECONDS:
+                    if (latest := self.progress()) != seen:
+                        seen, advanced = latest, time.monotonic()
+                    asked = time.monotonic()
+                if time.monotonic() - advanced < limit.seconds:
+                    return None
+            return self._collect(refs, "the weight transfer", limit, since=advanced)[0]
 
         return wait
 
@@ -352,6 +360,7 @@ class LearnerRanks:
         phase: str,
         limit: Limit,
         meanwhile: Callable[[float], None] | None = None,
+        since: float | None = None,
     ) -> list[Any]:
         """Wait for a call on all ranks and return the results in rank order. Any failure kills all ranks.
 
@@ -360,6 +369,7 @@ class LearnerRanks:
             phase: a description of the call, for error messages.
             limit: the timeout for all ranks together.
             meanwhile: a callback that is called repeatedly during the wait, with its time budget in seconds.
+            since: the monotonic time at which the timeout started. The default is now.
 
         Raises:
             RankFailure: a rank died or failed. A timeout raises `limit.error` instead if all ranks still respond.
@@ -367,7 +377,8 @@ class LearnerRanks:
         """
         import ray
 
-        deadline, asked, seen, pending = time.monotonic() + limit.seconds, time.monotonic(), None, list(refs)
+        asked, seen, pending = time.monotonic(), None, list(refs)
+        deadline = (asked if since is None else since) + limit.seconds
         while pending:
             wait = min(POLL_SECONDS, max(0.0, deadline - time.monotonic()))
             if meanwhile is not None:

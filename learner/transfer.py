@@ -33,8 +33,6 @@ if TYPE_CHECKING:
 REPLY_SECONDS = 20.0
 """Extra time for a sampler's answer to arrive after the sampler's own timeout has expired."""
 POLL_SECONDS = 0.5
-LAST_STEPS = 3
-"""Number of bucket timeouts that `Sending.seconds` allows for the phases before and after the buckets."""
 
 
 class Member(NamedTuple):
@@ -61,12 +59,6 @@ class Sending:
     """Port on which rank 0 listens for the samplers, or 0 for any free port."""
     is_average: bool = False
     """Whether to send the policy's moving average instead of the policy."""
-
-    @property
-    def seconds(self) -> float:
-        """Upper bound on the duration of the whole transfer, if every bucket takes its full timeout."""
-        num_buckets = len(self.update.manifest.buckets) + LAST_STEPS
-        return self.join_seconds + self.update.timeout_seconds * num_buckets + 2 * REPLY_SECONDS
 
     @property
     def stall_seconds(self) -> float:
