@@ -1,4 +1,4 @@
-"""What the tests of documentation pages share."""
+"""Helpers for the tests of documentation pages."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ def read_page(name: str) -> str:
 
 
 def blocks(text: str, language: str) -> list[str]:
-    """What a page shows in one language."""
+    """Return the contents of a page's fenced code blocks in one language."""
     found = re.findall(r"^```(\w*)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     return [block for name, block in found if name == language]
 
 
 def is_setting(name: str) -> bool:
-    """Whether a dotted name is a section or field of the configuration, or an option of one of a field's plug-ins."""
+    """Return whether a dotted name is a configuration section, a setting or an option of a plug-in."""
     field, is_option, option = name.partition(".options.")
     if is_option:
         models = [entry.options for entry in registries().get(field, {}).values()]

@@ -1,50 +1,44 @@
-"""docs/guide.md: its commands accept its configuration, and the metrics and messages that it names exist."""
+"""Tests that the overrides, metrics and messages in the tutorial and the how-to pages exist."""
 
 from __future__ import annotations
 
 import re
-from itertools import takewhile
 from pathlib import Path
+
+import pytest
 
 from quorum.orchestration.planning.registries import load_run_config
 from quorum.orchestration.watch.metrics import METRICS
 from tests.unit.docs.pages import ROOT, blocks, read_page
 
-PAGE = read_page("guide.md")
+NAMES = ("handle-a-collapse", "monitor-a-run", "resume", "troubleshoot", "tune-throughput", "use-lora")
+TEXT = "".join(read_page(f"how-to/{name}.md") for name in NAMES) + read_page("tutorial.md")
+COMMANDS = re.findall(r"^quorum (?:train|plan|submit) my.yaml.*$", TEXT, re.MULTILINE)
 SOURCES = ("configs", "data", "rollout", "voting", "learner", "orchestration")
 
 
-def rows(start: str) -> list[list[str]]:
-    """Cells of the table whose header begins so."""
-    lines = PAGE[PAGE.index(start) :].splitlines()[2:]
-    table = takewhile(lambda line: line.startswith("|"), lines)
-    return [[cell.strip() for cell in line.strip("|").split(" | ")] for line in table]
+def test_pages_contain_training_commands() -> None:
+    assert len(COMMANDS) >= 10
 
 
-def test_the_commands_accept_its_configuration(tmp_path: Path) -> None:
-    [text] = blocks(PAGE, "yaml")
-    (tmp_path / "my.yaml").write_text(text)
-    commands = re.findall(r"^quorum (?:train|plan) my.yaml(.*)$", PAGE, re.MULTILINE)
-    assert len(commands) >= 5
-    for words in commands:
-        overrides = [word for word in words.partition("#")[0].split() if re.match(r"[a-z_]+\.[a-z_.]+=", word)]
-        load_run_config(str(tmp_path / "my.yaml"), overrides)
+@pytest.mark.parametrize("command", COMMANDS)
+def test_overrides_are_valid_for_the_tutorial_configuration(tmp_path: Path, command: str) -> None:
+    [configuration] = blocks(read_page("tutorial.md"), "yaml")
+    (tmp_path / "my.yaml").write_text(configuration)
+    overrides = [word for word in command.partition("#")[0].split() if re.match(r"[a-z_]+\.[a-z_.\d]+=", word)]
+    assert load_run_config(str(tmp_path / "my.yaml"), overrides)
 
 
-def test_every_metric_that_it_names_exists() -> None:
-    named = set(re.findall(r"`([a-z_]+/[a-z_]+)`", PAGE))
+def test_documented_metrics_exist() -> None:
+    named = set(re.findall(r"`((?!runs/)[a-z_]+/[a-z_]+)`", TEXT))
     assert len(named) > 12 and sorted(named - METRICS.keys()) == []
 
 
-def test_every_message_that_it_explains_is_in_the_source() -> None:
+def test_documented_messages_are_in_the_source() -> None:
     source = "".join(path.read_text() for name in SOURCES for path in sorted((ROOT / name).rglob("*.py")))
     source = re.sub(r'"\s*\n\s*f?"', "", source)
-    parts = [
-        part.strip()
-        for row in rows("| the line says |")
-        for message in re.findall(r"`([^`]+)`", row[0])
-        for part in message.split("...")
-        if part.strip()
-    ]
-    assert len(parts) >= 10
+    table = read_page("how-to/troubleshoot.md").partition("| Message |")[2].partition("\n\n")[0]
+    cells = " ".join(re.findall(r"^\| (.*?) \|", table, re.MULTILINE))
+    parts = [part.strip() for message in re.findall(r"`([^`]+)`", cells) for part in message.split("...")]
+    assert len(list(filter(None, parts))) >= 10
     assert [part for part in parts if part not in source] == []

@@ -1,4 +1,4 @@
-"""docs/coming-from.md: every setting of ours that it names exists; TRL's names are fields of its configuration."""
+"""Tests that the Quorum and TRL settings named in docs/how-to/migrate.md exist."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from tests.unit.docs.pages import is_setting, read_page
 
 ROWS = [
     [cell.strip() for cell in line.strip("|").split("|")]
-    for line in read_page("coming-from.md").splitlines()
+    for line in read_page("how-to/migrate.md").splitlines()
     if line.startswith("| ")
 ]
 
 
-def test_a_name_that_is_no_setting_is_found() -> None:
+def test_is_setting_rejects_misspelled_names() -> None:
     assert is_setting("learner.kl.place") and not is_setting("learner.kl.plaice") and not is_setting("lerner")
     assert is_setting("learner.loss.options.clip_low") and not is_setting("learner.loss.options.clip_lo")
 
 
-def test_every_setting_of_ours_in_the_table_exists() -> None:
+def test_quorum_settings_in_the_table_exist() -> None:
     ours = [name for row in ROWS[1:] for name in re.findall(r"`([a-z_.]+\.[a-z_.]+)`", row[-1])]
     assert len(ours) > 35
     assert [name for name in ours if not is_setting(name)] == []
 
 
-def test_every_name_of_theirs_leads_to_a_setting_of_its_row() -> None:
+def test_suggestions_for_other_trainers_names_match_the_table() -> None:
     rows: dict[str, str] = {}
     for row in ROWS[1:]:
         for name in re.findall(r"`(?:--)?([A-Za-z_.]+)[^`]*`", " ".join(row[1:5])):
@@ -42,7 +42,7 @@ def test_every_name_of_theirs_leads_to_a_setting_of_its_row() -> None:
     assert set(names) - known == set()
 
 
-def test_trl_s_names_are_fields_of_its_configuration() -> None:
+def test_trl_names_are_fields_of_grpo_config() -> None:
     trl = pytest.importorskip("trl")
     fields = set(trl.GRPOConfig.__dataclass_fields__) | {
         "model",

@@ -1,4 +1,4 @@
-"""README and docs/: configurations that they show load, commands parse, settings and files that they name exist."""
+"""Tests that the configurations, commands, settings and file paths in the README and docs/ are valid."""
 
 from __future__ import annotations
 
@@ -16,31 +16,31 @@ from tests.unit.docs.pages import ROOT, blocks, is_setting
 
 PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
 TEXTS = {page.relative_to(ROOT).as_posix(): page.read_text("utf-8") for page in PAGES}
-WITH_MODULES_OF_THEIR_OWN = "docs/plugins.md"
-WITH_NAMES_OF_OTHERS = "docs/coming-from.md"
+PLUGINS_PAGE = "docs/how-to/write-plugins.md"
+MIGRATION_PAGE = "docs/how-to/migrate.md"
 NO_SETTINGS = {"run.json", "guard.jsonl", "report.html", "voting.election.lot"}
 CONFIGURATIONS = [
     pytest.param(block, id=f"{name}-{index}")
     for name, text in TEXTS.items()
-    if name != WITH_MODULES_OF_THEIR_OWN
+    if name != PLUGINS_PAGE
     for index, block in enumerate(blocks(text, "yaml"))
     if (keys := read_yaml(block).keys()) & RunConfig.model_fields.keys() and "arms" not in keys
 ]
 COMMANDS = re.findall(r"^quorum .*", "\n".join(TEXTS.values()).replace("\\\n", " "), re.MULTILINE)
 
 
-def test_there_is_something_to_check() -> None:
+def test_pages_contain_configurations_and_commands() -> None:
     assert len(CONFIGURATIONS) > 10 and len(COMMANDS) > 40
 
 
 @pytest.mark.parametrize("text", CONFIGURATIONS)
-def test_a_configuration_that_a_page_shows_loads(tmp_path: Path, text: str) -> None:
+def test_documented_configuration_loads(tmp_path: Path, text: str) -> None:
     (tmp_path / "shown.yaml").write_text(text if "model" in read_yaml(text) else f"extends: srt\n{text}")
     assert load_run_config(str(tmp_path / "shown.yaml"))
 
 
 @pytest.mark.parametrize("line", COMMANDS)
-def test_a_command_line_is_one_that_the_command_accepts(line: str) -> None:
+def test_documented_command_parses(line: str) -> None:
     _, name, *words = shlex.split(line, comments=True)
     command = load_command(name)
     if name == "data":
@@ -48,8 +48,8 @@ def test_a_command_line_is_one_that_the_command_accepts(line: str) -> None:
     command.make_context(name, words)  # parses options and arguments, runs nothing
 
 
-def test_settings_and_files_that_a_page_names_exist() -> None:
-    text = "".join(text for name, text in TEXTS.items() if name != WITH_NAMES_OF_OTHERS)
+def test_documented_settings_and_files_exist() -> None:
+    text = "".join(text for name, text in TEXTS.items() if name != MIGRATION_PAGE)
     settings = set(re.findall(rf"`((?:{'|'.join(RunConfig.model_fields)})\.[a-z_.]+)[:=`]", text)) - NO_SETTINGS
     assert len(settings) > 100 and [name for name in sorted(settings) if not is_setting(name)] == []
     files = re.findall(r"`((?:configs|data|orchestration|tests)/[\w./-]+)`", text)

@@ -1,4 +1,4 @@
-"""docs/plugins.md: its module, its notebook, its command and its configuration are run as they stand."""
+"""Runs the modules, notebook, command and configurations of docs/how-to/write-plugins.md unchanged."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ import pytest
 
 from tests.unit.docs.pages import ROOT, blocks, read_page
 
-PYTHON, COMMANDS, CONFIGURATIONS = (blocks(read_page("plugins.md"), language) for language in ("python", "sh", "yaml"))
+PAGE = read_page("how-to/write-plugins.md")
+PYTHON, COMMANDS, CONFIGURATIONS = (blocks(PAGE, language) for language in ("python", "sh", "yaml"))
 
 
 def python(folder: Path, code: str, *words: str) -> subprocess.CompletedProcess[str]:
@@ -23,7 +24,7 @@ def python(folder: Path, code: str, *words: str) -> subprocess.CompletedProcess[
 
 
 def printed(folder: Path, code: str, *words: str) -> str:
-    """What it says when all goes well."""
+    """Run Python in `folder`, assert that it succeeds and return its output."""
     done = python(folder, code, *words)
     assert done.returncode == 0, done.stderr[-2000:]
     return done.stdout.strip()
@@ -31,7 +32,7 @@ def printed(folder: Path, code: str, *words: str) -> str:
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """A working directory with the page's modules in it."""
+    """Return a working directory that contains the page's modules."""
     (tmp_path / "my_votes.py").write_text(PYTHON[0])
     (tmp_path / "my_learning.py").write_text(PYTHON[2])
     return tmp_path
@@ -41,13 +42,13 @@ def test_the_page_has_two_modules_a_notebook_a_command_and_two_configurations() 
     assert (len(PYTHON), len(COMMANDS), len(CONFIGURATIONS)) == (3, 1, 2)
 
 
-def test_the_notebook_runs_as_it_stands_also_inside_an_event_loop(folder: Path) -> None:
+def test_the_notebook_runs_with_and_without_an_event_loop(folder: Path) -> None:
     (folder / "cell.py").write_text(PYTHON[1])
     run = "runpy.run_path('cell.py')"
     printed(folder, f"import asyncio, runpy\n{run}\nasync def notebook():\n    {run}\nasyncio.run(notebook())")
 
 
-def test_the_command_compares_the_page_s_rules(folder: Path) -> None:
+def test_the_command_compares_the_example_rules(folder: Path) -> None:
     rows = [
         {"prompt_id": "a", "completions": ["Answer: 1, 2", "Answer: 2,1", "Answer: 3"], "answer": "1,2"},
         {"prompt_id": "b", "completions": ["Answer: 5", "So 5", "So 5"], "answer": "5"},
@@ -93,7 +94,10 @@ def test_a_configuration_finds_its_module_without_torch(
 
 
 def test_the_algorithm_and_the_loss_compute_what_the_page_says(folder: Path) -> None:
-    """Ratios 1 and 1.2 with A = 1 and -1: -1, and 1.2 + 0.04 / 0.4; gradients -1, and 1.2 (1 + 0.2 / 0.2)."""
+    """Ratios of 1 and 1.2 with advantages of 1 and -1 give the losses -1 and 1.2 + 0.04 / 0.4.
+
+    The gradients are -1 and 1.2 * (1 + 0.2 / 0.2).
+    """
     pytest.importorskip("torch")
     code = """
 import my_learning, numpy as np, torch

@@ -1,4 +1,4 @@
-"""docs/settings.md says what the configuration is today, all of it."""
+"""Tests that docs/reference/settings.md is current and describes every setting."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from scripts.settings_page import FOR_TESTS, page
 from tests.unit.docs.pages import read_page
 
 
-def test_the_page_is_what_the_configuration_says() -> None:
+def test_settings_page_matches_the_schema() -> None:
     assert read_page("reference/settings.md") == page(), "run: python scripts/settings_page.py"
 
 
-def test_every_option_says_what_it_is() -> None:
+def test_every_plugin_option_has_a_description() -> None:
     silent = [
         f"{field} {name}: {option}"
         for field, registry in registries().items()
@@ -22,7 +22,7 @@ def test_every_option_says_what_it_is() -> None:
     assert silent == []
 
 
-def test_an_option_that_does_not_exist_is_refused_by_all_but_vllm() -> None:
-    """Its own options are checked against the installed one."""
+def test_every_plugin_except_vllm_rejects_unknown_options() -> None:
+    """The vLLM engine's options are checked against the installed vLLM instead."""
     entries = [named for registry in registries().values() for named in registry.items()]
     assert [name for name, entry in entries if entry.options.model_config.get("extra") != "forbid"] == ["vllm"]
