@@ -18,7 +18,7 @@ PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
 TEXTS = {page.relative_to(ROOT).as_posix(): page.read_text("utf-8") for page in PAGES}
 PLUGINS_PAGE = "docs/how-to/write-plugins.md"
 MIGRATION_PAGE = "docs/how-to/migrate.md"
-NO_SETTINGS = {"run.json", "guard.jsonl", "report.html", "voting.election.lot"}
+NO_SETTINGS = {"run.json", "run.log", "guard.jsonl", "report.html", "voting.election.lot"}
 CONFIGURATIONS = [
     pytest.param(block, id=f"{name}-{index}")
     for name, text in TEXTS.items()
