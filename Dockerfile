@@ -1,4 +1,4 @@
-# An image for every node of a Ray cluster, with Quorum and its pinned dependencies. See docs/cluster.md.
+# An image for every node of a Ray cluster, with Quorum and its pinned dependencies. See docs/how-to/use-a-cluster.md.
 #
 #   docker build --tag quorum:VERSION .                              for NVIDIA GPUs
 #   docker build --tag quorum:VERSION-cpu --build-arg STACK=cpu .    for CPUs

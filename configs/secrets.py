@@ -35,7 +35,7 @@ def refuse_secrets(values: Mapping[str, Any], environment: Mapping[str, str] | N
     problems = [
         (
             f"{name} holds {what}. Pass secrets only through environment variables on the cluster's nodes (see "
-            "docs/cluster.md). Remove it from the configuration, and revoke it if it was ever stored."
+            "docs/how-to/use-a-cluster.md). Remove it from the configuration, and revoke it if it was ever stored."
         )
         for name, value in flattened(values)
         if isinstance(value, str) and (what := _secret_in(value, known))

@@ -1,7 +1,7 @@
 # A long-lived Ray cluster for any number of runs. It needs KubeRay 1.6 or newer and Ray 2.60.
 # Learners, samplers and voting workers each have a worker group that scales independently.
-# Set the image and the resource amounts first; docs/cluster.md shows the commands. A worker's CPUs and GPUs should be
-# whole multiples of what `quorum train --dry-run` reports for one rank, sampler or voting worker.
+# Set the image and the resource amounts first; docs/how-to/use-a-cluster.md shows the commands. A worker's CPUs and
+# GPUs should be whole multiples of what `quorum train --dry-run` reports for one rank, sampler or voting worker.
 apiVersion: ray.io/v1
 kind: RayCluster
 metadata:

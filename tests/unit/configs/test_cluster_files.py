@@ -199,8 +199,8 @@ def test_the_job_resumes_a_run_on_shared_storage_and_its_entry_point_parses():
 
 
 def documented_command(heading, program):
-    """Return the words of the first command in a section of docs/cluster.md that starts with `program`."""
-    page = (FOLDER.parents[1] / "docs" / "cluster.md").read_text().replace("\\\n", " ")
+    """Return the words of the first command in a section of the cluster page that starts with `program`."""
+    page = (FOLDER.parents[1] / "docs/how-to/use-a-cluster.md").read_text().replace("\\\n", " ")
     lines = page.partition(f"\n## {heading}\n")[2].splitlines()
     return shlex.split(next(line for line in lines if line.startswith(program)))
 
