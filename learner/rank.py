@@ -249,7 +249,14 @@ class Rank:
         fetched = ray.get(list(groups), timeout=config.deadlines.learn_seconds)
         limit = micro_batch_tokens(config.learner, self.settings.device)
         with out_of_memory_named(self.settings.rank, "the scoring pass"):
-            return score_groups(self._models.policy, fetched, limit, self._engine.device, self._report)
+            scores = score_groups(self._models.policy, fetched, limit, self._engine.device, self._report)
+        self._empty_cache_if_colocated()
+        return scores
+
+    def _empty_cache_if_colocated(self) -> None:
+        """Free torch's cached GPU memory, which the engine's process could not use otherwise."""
+        if self.settings.device == "cuda" and self.settings.config.cluster.colocate:
+            self.release_gpu_memory(offload=False)
 
     def describe_version(self, version: int, incarnation: int, of: WeightsOf = "policy") -> WeightManifest:
         """Label the current weights of the policy or its average as `version`, and return their manifest.
@@ -287,10 +294,7 @@ class Rank:
         new = Connection(self.settings.rank, self.host(), lambda: self._report("sending weights"))
         connection = self._connections.setdefault((of, sending.backend), new)
         delivery = connection.send(sending, weights)
-        if sending.backend == "ipc":
-            import torch
-
-            torch.cuda.empty_cache()  # The sampler allocates its KV cache next.
+        self._empty_cache_if_colocated()
         return delivery
 
     def _held(self, version: int, of: WeightsOf) -> PolicyWeights:

@@ -114,7 +114,8 @@ class TrainingLoop:
                 self._apply_guard_actions()
                 is_last = self.state.step == self.config.run.num_steps
                 if self.stack.cluster.is_learner_draining():
-                    self.save()  # The node may vanish during the next step, so complete the checkpoint now.
+                    self._begin_save()
+                    self.checkpoints.settle()  # The node may vanish during the next step.
                 elif is_last or self.checkpoints.is_due(self.state.step, self._eval_metrics):
                     self._begin_save()
             self.log.settle()

@@ -91,7 +91,8 @@ def sampler_memory(
     offloads = is_colocated(config) and wanted > share_left(config, shape, device_bytes, offloads=False) * device_bytes
     share = own_share or share_left(config, shape, device_bytes, offloads=offloads)
     room = max(0.0, share * device_bytes - fixed_bytes)
-    cache = own_cache or (room if own_share else min(room, useful_cache))
+    has_recurrent_layers = shape.kv_layers < shape.layers  # vLLM keeps their state in the cache too, in larger blocks.
+    cache = own_cache or (room if own_share or has_recurrent_layers else min(room, useful_cache))
     tokens = int(cache / per_token)
     return SamplerMemory(
         memory=Memory.of([*fixed, Part("KV cache", cache)]),
@@ -145,7 +146,7 @@ def bytes_beside_engine(config: RunConfig, shape: ModelShape, *, offloads: bool)
         return receiving
     learner = learner_memory(config, shape, on_gpu=True)
     resident = learner.during("always") - (offloadable_bytes(learner, config.learner) if offloads else 0.0)
-    return resident + max(learner.during("sync") + receiving, learner.during("score"))
+    return resident + receiving + max(learner.during("sync"), learner.during("score"))
 
 
 def learner_gpu_bytes(config: RunConfig, shape: ModelShape) -> float:

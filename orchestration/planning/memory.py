@@ -303,12 +303,14 @@ def transfer_bytes(config: RunConfig, shape: ModelShape) -> TransferBytes:
     largest = width * shape.largest_published
     of_layer = max(math.prod(size) for _, size in shape.parameters if size != (shape.vocabulary, shape.hidden))
     gathered, merging = width * of_layer, 2 * FLOAT * of_layer if config.learner.lora.rank else 0
-    if config.cluster.colocate:
-        chunk = max(bucket, largest)
-        return TransferBytes(sender=2 * chunk + bucket + gathered + merging, receiver=chunk)
-    return TransferBytes(
+    by_nccl = TransferBytes(
         sender=2 * largest + 4 * bucket + 2 * gathered + merging, receiver=largest + 3 * bucket + 2 * gathered
     )
+    if not config.cluster.colocate:
+        return by_nccl
+    chunk, teacher = max(bucket, largest), started_teacher(config)
+    to_teacher = by_nccl.sender if teacher is not None and teacher.is_average else 0  # A teacher has dedicated GPUs.
+    return TransferBytes(sender=max(2 * chunk + bucket + gathered + merging, to_teacher), receiver=chunk)
 
 
 def _buckets(policy: _Sharded, shape: ModelShape, on_gpu: bool) -> Iterator[Part]:

@@ -13,7 +13,7 @@ from quorum.data.model_files import ModelFacts
 from quorum.errors import DataError, ResourceError
 from quorum.machine import memory_bytes
 from quorum.orchestration.cluster.machine import BFLOAT16_CAPABILITY, Gpu
-from quorum.orchestration.cluster.plan import ResourcePlan, SamplerPlan
+from quorum.orchestration.cluster.plan import ResourcePlan, SamplerPlan, started_teacher
 from quorum.orchestration.planning.estimate import Planner, faster_layout, fp8_note
 from quorum.orchestration.planning.gpu_budget import learner_gpu_bytes, offloaded_bytes, sampler_memory
 from quorum.orchestration.planning.left_open import MOST_GPUS
@@ -173,17 +173,22 @@ def with_gpu_budget(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) 
     config, (shape, room) = _with_mode_of(config, plan), known
     is_size_certain = not config.cluster.can_grow and room.gpus == len(gpus)
 
-    def limited(sampler: SamplerPlan) -> SamplerPlan:
+    def limited(sampler: SamplerPlan, *, colocate: bool) -> SamplerPlan:
         if sampler.device != "cuda":
             return sampler
-        alike = changed(config, {"rollout.tensor_parallel_size": sampler.tensor_parallel_size})
+        alike = changed(
+            config, {"rollout.tensor_parallel_size": sampler.tensor_parallel_size, "cluster.colocate": colocate}
+        )
         budget = sampler_memory(alike, shape, device_bytes=room.gpu_bytes)
         cache = budget.kv_cache_bytes if is_size_certain else None
         return replace(sampler, gpu_share=budget.gpu_share, kv_cache_bytes=cache)
 
+    teacher = started_teacher(config)
+    receives_weights = teacher is not None and teacher.is_average  # Other teachers keep vLLM's default limits.
     return replace(
         plan,
-        samplers=tuple(map(limited, plan.samplers)),
+        samplers=tuple(limited(one, colocate=plan.colocate) for one in plan.samplers),
+        teachers=tuple(limited(one, colocate=False) if receives_weights else one for one in plan.teachers),
         offloads_learner=sampler_memory(config, shape, device_bytes=room.gpu_bytes).offloads_learner,
     )
 

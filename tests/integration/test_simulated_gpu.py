@@ -137,6 +137,7 @@ def test_default_layout_fits_in_every_phase(tmp_path, monkeypatch, model, device
         *others(
             ["rollout.tensor_parallel_size=4"],
             ["learner.lora.rank=32"],
+            ["voting.labels=ema_teacher"],
             ["learner.algorithm=ppo"],
             ["learner.offload=optimizer"],
             ["learner.zero_stage=2"],

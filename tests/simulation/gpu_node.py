@@ -21,6 +21,7 @@ from unittest import mock
 import ray
 import torch
 
+from quorum.configs.sections import changed
 from quorum.learner.objective import SUMS
 from quorum.learner.plan import StepSums
 from quorum.learner.rank import Rank
@@ -145,6 +146,7 @@ class SimulatedEngine(FakeEngine):
     def __init__(self, node, settings):
         super().__init__(settings, FakeOptions(answers=("\\boxed{1}", "\\boxed{2}"), seconds_per_group=0.05))
         self._node, self._name, self._real = node, settings.sampler_id, VllmEngine(settings, Options())
+        self._is_colocated = settings.shares_device
         self.vllm = self._real._llm = node.engines[self._name] = SimulatedVllm(node, settings)
 
     async def start(self):
@@ -159,7 +161,7 @@ class SimulatedEngine(FakeEngine):
 
     async def update_weights(self, update, sampler_id):
         assert (self.vllm, "engine weights") in self.vllm.gpus[0].bookings(), "weights arrive while the engine sleeps"
-        self.vllm.book("transfer", self._node.receiver_bytes())
+        self.vllm.book("transfer", self._node.receiver_bytes(is_colocated=self._is_colocated))
         self.vllm.free("transfer")
         return await super().update_weights(update, sampler_id)
 
@@ -192,7 +194,7 @@ class SimulatedModels:
     def __init__(self, node, gpu):
         self._node, self._gpu, self._tensors = node, gpu, {}
         self.memory = planner.learner_memory(node.config, node.shape, on_gpu=True)
-        self.policy = self.average = None
+        self.policy, self.average = self, None
         self.num_updates, self.kl_coefficient = 0, 0.0
 
     def allocate(self, *, with_moments):
@@ -235,6 +237,31 @@ class SimulatedModels:
         return json.loads(next(directory.glob("state-*.json")).read_text())
 
 
+class SimulatedConnection:
+    """Books a rank's transfer buffers and has the samplers take an update. No bytes move."""
+
+    def __init__(self, rank, *_):
+        self._rank = rank
+
+    def send(self, sending, models):
+        models.cache("send", ("sync",))
+        if self._rank:
+            return None
+        init = TransferInit(
+            backend=sending.backend, epoch=0, host="", port=0, world_size=2, rank_offset=1, timeout_seconds=10
+        )
+        ray.get([one.actor.join_transfer.remote(init) for one in sending.members], timeout=10)
+        receipts = ray.get([one.actor.update_weights.remote(sending.update) for one in sending.members], timeout=10)
+        return Delivery({receipt.sampler_id: receipt for receipt in receipts}, {}, {}, {})
+
+
+def score_groups(models, groups, *_):
+    """Book the memory of a scoring pass, and give each completion its index as its score."""
+    models.cache("score", ("score",))
+    indices = (tuple(float(one.index) for one in group.completions) for group in groups)
+    return [GroupScores(entropies=values, self_certainties=values) for values in indices]
+
+
 class SimulatedRank(Rank):
     """The real rank without a process group, around simulated models."""
 
@@ -256,31 +283,15 @@ class SimulatedRank(Rank):
     def start(self, host, port):
         SimulatedRank.current.rank = self
         self._updater, self._recomputation = self._models, None
+        self._engine = SimpleNamespace(device="cuda")
         self._models.allocate(with_moments=False)
         self.node.record("rank start")
         return {}, True
 
     def describe_version(self, version, incarnation, of="policy"):
+        self._published[of], self._weights[of] = version, self._models
         meta = TensorMeta("weight", "bfloat16", (1,))
         return WeightManifest(version=version, incarnation=incarnation, buckets=((meta,),))
-
-    def score(self, groups):
-        self._models.cache("score", ("score",))
-        SimulatedRank.empty_cache()
-        return [self.node.scores_of(group) for group in ray.get(list(groups), timeout=10)]
-
-    def send(self, sending):
-        self._models.cache("send", ("sync",))
-        receipts = {}
-        for member in sending.members if self.settings.rank == 0 else ():
-            init = TransferInit(
-                backend=sending.backend, epoch=0, host="", port=0, world_size=2, rank_offset=1, timeout_seconds=10
-            )
-            ray.get(member.actor.join_transfer.remote(init), timeout=10)
-            receipts[member.sampler_id] = ray.get(member.actor.update_weights.remote(sending.update), timeout=10)
-        if sending.backend == "ipc":
-            SimulatedRank.empty_cache()
-        return None if self.settings.rank else Delivery(receipts, {}, {}, {})
 
     def export(self, path):
         self._models.cache("export", ("sync",))
@@ -324,12 +335,8 @@ class GpuNode:
         first += width * (int(slot) + (self.plan.num_samplers if kind == "teacher" else 0))
         return self.gpus[first : first + width]
 
-    def receiver_bytes(self):
-        return planner.transfer_bytes(self.config, self.shape).receiver
-
-    def scores_of(self, group):
-        values = tuple(float(one.index) for one in group.completions)
-        return GroupScores(entropies=values, self_certainties=values)
+    def receiver_bytes(self, *, is_colocated):
+        return planner.transfer_bytes(changed(self.config, {"cluster.colocate": is_colocated}), self.shape).receiver
 
     def copy_model_files(self, path):
         shutil.copytree(self.config.model.path, path)
@@ -366,6 +373,8 @@ class GpuNode:
             "quorum.orchestration.planning.room.count_parameters": lambda model: None,  # Skips the disk check.
             "quorum.orchestration.planning.room.read_shape": lambda model: self.shape,
             "quorum.learner.memory.memory_bytes": lambda: (scaled_host, scaled_host),
+            "quorum.learner.policy.score_groups": score_groups,
+            "quorum.learner.rank.Connection": SimulatedConnection,
             "quorum.rollout.sampler.gpus_of": gpus_of,
             "quorum.rollout.sampler.without_collecting": nullcontext,
             "quorum.rollout.sampler.tempfile": SimpleNamespace(mkdtemp=lambda prefix: ""),

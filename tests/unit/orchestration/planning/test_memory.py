@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -154,6 +155,11 @@ def test_small_model_gets_no_larger_cache_than_its_sequences_can_fill(shape: Mod
     made = sampler_memory(config, shape, device_bytes=80e9)
     assert made.concurrent_full == 1024 and made.cached_tokens < 2 * 1024 * config.max_model_len
     assert made.kv_cache_bytes is not None and made.kv_cache_bytes < 1e9
+
+
+def test_model_with_recurrent_layers_leaves_the_cache_size_to_vllm(large: ModelShape) -> None:
+    hybrid = replace(large, kv_layers=large.layers // 4)
+    assert sampler_memory(laid_out(load_config("srt"), 8), hybrid, device_bytes=80e9).kv_cache_bytes is None
 
 
 def test_users_memory_limit_is_not_overridden_by_a_cache_size(large: ModelShape) -> None:
