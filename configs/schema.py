@@ -358,7 +358,7 @@ class DeadlineSection(Section):
     learn_seconds: PositiveFloat = 1800
     """Timeout for the learner to finish one micro-batch."""
     sync_seconds: PositiveFloat = 300
-    """Timeout for one weight sync."""
+    """Timeout for each bucket of a weight sync, and for a colocated engine to sleep or wake up."""
     save_seconds: PositiveFloat = 600
     """Timeout for writing one record to the group log, and for a checkpoint or export that has stopped growing.
     The final upload to `run.copy_to` fails after this long without progress."""

@@ -23,7 +23,7 @@ def has_separate_kernel_for_one_row() -> bool:
     """Return whether this processor has AVX-512 without bfloat16 instructions.
 
     There, oneDNN multiplies a single bfloat16 row with a matrix-vector kernel, which sums in another order than the
-    kernel for batches. See "The same run twice" in docs/rollout.md.
+    kernel for batches. See docs/explanation/reproducibility.md.
     """
     import torch
 
