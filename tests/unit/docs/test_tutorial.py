@@ -18,6 +18,8 @@ from tests.unit.docs.pages import ROOT, blocks, read_page
 
 PAGE = read_page("tutorial.md")
 DEMO, OWN_PROMPTS = PAGE.split("\n## 2. ")
+RESULT_DEPENDENT = r" (rose|fell|went|points|which is within the sampling noise)\b"
+"""Words of a run's summary that depend on its results, which can differ between processors."""
 
 
 def commands(text: str) -> list[str]:
@@ -47,8 +49,8 @@ def assert_output_is_current(text: str, output: str) -> None:
     """Assert that the sample output in `text` occurs in `output`, ignoring numbers, line breaks and `...` gaps."""
 
     def words(sample: str) -> str:
-        without_changes = re.sub(r"\b(rose|fell) from\b", "went from", " ".join(sample.split()))
-        return " ".join(re.findall(r"[A-Za-z]+", without_changes))
+        letters = " ".join(re.findall(r"[A-Za-z]+", sample))
+        return re.sub(RESULT_DEPENDENT, "", letters)
 
     parts = [part for block in blocks(text, "text") for part in block.split("...")]
     assert parts and [part for part in parts if words(part) not in words(output)] == []
