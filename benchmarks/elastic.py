@@ -18,9 +18,9 @@ from quorum.benchmarks.models import prepare, small
 from quorum.benchmarks.results import Figures
 from quorum.benchmarks.simulated import SimulatedLearner, simulated_run
 from quorum.errors import StageError
+from quorum.orchestration.cluster.scaling import RunControl
+from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.loop import TrainingLoop
-from quorum.orchestration.elastic.control import RunControl
-from quorum.orchestration.planning.registries import load_run_config
 from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.jsonl import read_ledger
 from quorum.rollout.handle import SamplerState

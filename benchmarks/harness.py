@@ -19,15 +19,15 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from quorum.benchmarks.models import PROMPT_TOKENS
+from quorum.cli.common import say
 from quorum.errors import StageError
 from quorum.machine import trim_heap
-from quorum.orchestration.cli.common import say
-from quorum.orchestration.cluster.machine import device_here, fast_dtype
+from quorum.orchestration.cluster.diagnostics import device_here, fast_dtype
 from quorum.rollout import watchdog
 
 if TYPE_CHECKING:
     from quorum.configs.schema import RunConfig
-    from quorum.orchestration.cluster.stack import OpenStack
+    from quorum.orchestration.cluster.actors import OpenStack
     from quorum.orchestration.driver.loop import TrainingLoop
 
 ANSWER_SECONDS = 900.0
@@ -211,11 +211,11 @@ def training_loop(config: RunConfig, open_stack: OpenStack | None = None) -> Ite
 
     `open_stack` can replace the usual actors, for example with a simulated learner.
     """
-    from quorum.orchestration.cluster.stack import own_stack
-    from quorum.orchestration.driver.checks import preflight
+    from quorum.orchestration.cluster.actors import own_stack
+    from quorum.orchestration.driver.preflight import preflight
     from quorum.orchestration.driver.training import open_attempts
+    from quorum.orchestration.monitoring.display import Display
     from quorum.orchestration.records.run_dir import RunDir
-    from quorum.orchestration.watch.display import Display
     from quorum.signals import StopSignals
 
     checked, run_dir = preflight(config, new_run=True), RunDir.create(config)

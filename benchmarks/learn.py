@@ -24,9 +24,9 @@ from quorum.benchmarks.results import Figures, Median
 from quorum.benchmarks.trl_side import TrlWork, serve_trl
 from quorum.configs.schema import RunConfig
 from quorum.errors import StageError
-from quorum.learner.plan import StepOrders, plan_step
+from quorum.learner.batching import StepOrders, plan_step
 from quorum.learner.rank import Rank, RankSettings
-from quorum.orchestration.cluster.machine import usable_cores
+from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.orchestration.planning.shape import Sizes, make_shape
 from quorum.types import RolloutGroup
 

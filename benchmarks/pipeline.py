@@ -25,9 +25,9 @@ from quorum.benchmarks.harness import (
 from quorum.benchmarks.models import prepare, small
 from quorum.benchmarks.results import Figures, Median
 from quorum.benchmarks.rollout import build_step_requests
-from quorum.orchestration.cluster.machine import usable_cores
+from quorum.orchestration.cluster.diagnostics import usable_cores
+from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.loop import TrainingLoop
-from quorum.orchestration.planning.registries import load_run_config
 
 MICRO_BATCH_ROWS = 16
 """Sequences per micro-batch in the baseline's loop. On CPUs, 16 is faster than 32 and as fast as 8."""

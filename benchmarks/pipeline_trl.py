@@ -32,8 +32,8 @@ from quorum.benchmarks.models import SHAPES, prepare, small
 from quorum.benchmarks.results import Figures, Median
 from quorum.benchmarks.trl_side import TrlWork, serve_trl
 from quorum.errors import ConfigError, StageError
-from quorum.orchestration.cluster.machine import device_here, usable_cores
-from quorum.orchestration.planning.registries import load_run_config
+from quorum.orchestration.cluster.diagnostics import device_here, usable_cores
+from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.planning.shape import Sizes
 
 TRY_SECONDS = 1800.0

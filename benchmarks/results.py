@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeGuard
 
+from quorum.cli.common import SCHEMA, result_line, table
+from quorum.cli.common import machine as this_machine
+from quorum.cli.common import versions as installed_versions
 from quorum.errors import ConfigError, DataError, StageError
-from quorum.orchestration.cli.common import SCHEMA, result_line, table
-from quorum.orchestration.cli.common import machine as this_machine
-from quorum.orchestration.cli.common import versions as installed_versions
 from quorum.orchestration.records.run_dir import commit
 
 Figures = Mapping[str, object]

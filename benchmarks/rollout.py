@@ -20,11 +20,11 @@ from quorum.configs.schema import RunConfig
 from quorum.data.model_files import load_tokenizer
 from quorum.data.prompts import PromptOrder, load_prompts
 from quorum.errors import StageError
-from quorum.orchestration.cluster.plan import make_plan
-from quorum.orchestration.cluster.stack import Stack, StackRequest
+from quorum.orchestration.cluster.actors import Stack, StackRequest
+from quorum.orchestration.cluster.resources import make_plan
+from quorum.orchestration.cluster.scaling import sampler_count
+from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.sampling import train_key, train_sampling
-from quorum.orchestration.elastic.control import sampler_count
-from quorum.orchestration.planning.registries import load_run_config
 from quorum.rollout.pool import FinishedGroup, SamplerPool
 from quorum.types import GroupRequest, group_seed
 

@@ -22,9 +22,9 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.orchestration.cluster.cluster import Cluster
 from quorum.orchestration.cluster.fleet import reserve_places, sampler_fleet
-from quorum.orchestration.cluster.plan import make_plan
+from quorum.orchestration.cluster.resources import make_plan
+from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.training import train
-from quorum.orchestration.planning.registries import load_run_config
 from quorum.rollout.pool import SamplerPool
 
 

@@ -22,14 +22,14 @@ from quorum.benchmarks.run_summary import PHASES, Point, summarize
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import ConfigError, StageError
-from quorum.orchestration.cluster.plan import ResourcePlan, resolve_device
+from quorum.orchestration.cluster.resources import ResourcePlan, resolve_device
 from quorum.orchestration.cluster.running_cluster import in_all, nodes_at
+from quorum.orchestration.cluster.scaling import CALL_SECONDS, RunControl, sampler_count
+from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.orchestration.driver.step_report import count_devices
-from quorum.orchestration.elastic.control import CALL_SECONDS, RunControl, sampler_count
+from quorum.orchestration.planning.auto_defaults import settled
 from quorum.orchestration.planning.estimate import busy_rate
-from quorum.orchestration.planning.left_open import settled
-from quorum.orchestration.planning.registries import load_run_config
 
 WITHOUT_SIDE_EFFECTS = (
     "evaluation.data=[]",

@@ -13,9 +13,9 @@ from typing import Any
 from quorum.benchmarks.harness import training_loop
 from quorum.learner.rank import WeightsOf
 from quorum.learner.transfer import Delivery, SamplerClient, Sending
-from quorum.orchestration.cluster.stack import Stack, StackRequest
+from quorum.orchestration.cluster.actors import Stack, StackRequest
+from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.loop import TrainingLoop
-from quorum.orchestration.planning.registries import load_run_config
 from quorum.rollout.engine import NO_VERSION
 from quorum.signals import StopSignals
 from quorum.types import TensorMeta, TrainingBatch, UpdateStats, WeightManifest

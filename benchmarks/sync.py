@@ -23,7 +23,7 @@ from quorum.benchmarks.results import Figures, Median
 from quorum.configs.schema import RunConfig
 from quorum.errors import StageError
 from quorum.learner.rank import LANES, Rank, RankSettings
-from quorum.learner.ranks import LearnerRanks
+from quorum.learner.rank_group import LearnerRanks
 from quorum.learner.transfer import Member, Sending
 from quorum.machine import trim_heap
 from quorum.registry import Options

@@ -17,7 +17,7 @@ import numpy as np
 
 from quorum.benchmarks.harness import PeakMemory, next_order
 from quorum.benchmarks.models import Work
-from quorum.orchestration.cluster.machine import usable_cores
+from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.voting.extractors.last_number import extract_last_number
 
 ABANDON_RATIO = 3.0

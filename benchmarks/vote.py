@@ -25,8 +25,8 @@ from quorum.orchestration.records.jsonl import read_rows
 from quorum.registry import Entry
 from quorum.types import RolloutGroup
 from quorum.voting.answers import mathematics
+from quorum.voting.api import each
 from quorum.voting.equivalence import EQUIVALENCES, MathVerify, MathVerifyOptions
-from quorum.voting.library import each
 from quorum.voting.phases import Phases
 
 PROMPTS, K = 512, 32

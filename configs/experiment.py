@@ -10,11 +10,11 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, ValidationError, model_validator
 
+from quorum.configs.aliases import own_name
 from quorum.configs.load import find_file, load_config, preset_names, read_tree
-from quorum.configs.other_names import own_name
-from quorum.configs.problems import check_plugin, describe
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.configs.sections import EvalTemperature, NonNegativeInt, Plugin, PositiveFloat, PositiveInt, Section
+from quorum.configs.validation import check_plugin, describe
 from quorum.errors import ConfigError
 from quorum.registry import Registry
 
@@ -103,7 +103,7 @@ class ExperimentConfig(Section):
     evaluation: ManifestSection = ManifestSection()
     """Evaluation settings for all arms."""
     figures: dict[str, Plugin] = {}
-    """Summary metrics to report, by name. Each is a function from `orchestration.experiments.figures` with options."""
+    """Summary metrics to report, by name. Each is a function from `quorum.experiments.figures` with options."""
 
     @model_validator(mode="after")
     def _check_arms(self) -> ExperimentConfig:

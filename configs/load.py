@@ -16,11 +16,11 @@ from typing import Any
 import yaml
 from pydantic import BaseModel, ValidationError
 
-from quorum.configs import consent
-from quorum.configs.other_names import own_name, with_own_names
-from quorum.configs.problems import check_plugin, describe, section_at, unknown_name, way_to_write
+from quorum.configs import trust
+from quorum.configs.aliases import own_name, with_own_names
 from quorum.configs.schema import Plugin, RunConfig
 from quorum.configs.sections import merged
+from quorum.configs.validation import check_plugin, describe, section_at, unknown_name, way_to_write
 from quorum.errors import ConfigError, nearest
 from quorum.registry import Registry
 from quorum.text_files import read_text
@@ -159,7 +159,7 @@ def load_config(
 
     Raises:
         ConfigError: The file is unreadable or malformed, a setting is unknown or invalid, settings conflict, or a
-            stored run needs approval (see `configs.consent`). The error lists all problems found. Plug-in names and
+            stored run needs approval (see `configs.trust`). The error lists all problems found. Plug-in names and
             options are checked only after the other settings are valid.
     """
     tree, problems = _read_source(source) if source is not None else ({"run": {}, "model": {}, "data": {}}, [])
@@ -171,7 +171,7 @@ def load_config(
     problems.extend(found)
     if config is not None:
         if not isinstance(source, RunConfig):  # a loaded configuration was already checked for approval
-            consent.ask(config, source, overrides, is_used=registries is not None)
+            trust.ask(config, source, overrides, is_used=registries is not None)
         problems.extend(_check_plugins(config, registries) if registries is not None else [])
     if problems or config is None:
         raise ConfigError(list(dict.fromkeys(problems)))
@@ -223,10 +223,10 @@ def import_plugins(modules: Sequence[str]) -> None:
     Raises ConfigError if any module cannot be imported, or if one is inside a run directory and is not approved.
     """
     if modules:
-        sys.path[:] = consent.with_here(sys.path)
+        sys.path[:] = trust.with_here(sys.path)
     problems: list[str] = []
     for module in modules:
-        consent.check_module(module)
+        trust.check_module(module)
         try:
             importlib.import_module(module)
         except Exception as error:  # noqa: BLE001 - a user's module can raise anything on import

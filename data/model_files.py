@@ -12,8 +12,8 @@ from typing import Any
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
-from quorum.configs.consent import PLACEHOLDER, check_name
 from quorum.configs.schema import DataSection, ModelSection, RunConfig
+from quorum.configs.trust import PLACEHOLDER, check_name
 from quorum.data.answer_forms import MARKS, fitting_suffix
 from quorum.data.conversation import with_backslashes
 from quorum.data.render import ChatTemplate, Renderer, own_template, uses_chat_template

@@ -24,9 +24,9 @@ from itertools import chain, islice, takewhile, zip_longest
 from pathlib import Path
 from typing import Any, BinaryIO, TextIO
 
-from quorum.configs.consent import check_name, is_hub_name
 from quorum.configs.schema import ColumnNames, DataSource
 from quorum.configs.sections import changed
+from quorum.configs.trust import check_name, is_hub_name
 from quorum.data.columns import ANSWER_COLUMNS, DATA_SOURCE_COLUMN, PROMPT_COLUMNS, Row, fold, kept_columns
 from quorum.data.conversation import is_conversation
 from quorum.data.reasoning_gym_source import PREFIX, generate_rows

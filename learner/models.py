@@ -18,10 +18,10 @@ from quorum.configs.schema import LearnerSection, ModelSection, RunConfig
 from quorum.errors import LearnerError
 from quorum.learner import devices
 from quorum.learner.algorithms import ALGORITHMS
+from quorum.learner.batching import needs_reference
 from quorum.learner.checkpoint import writing
 from quorum.learner.lora import WithoutAdapters, add_adapters
 from quorum.learner.packed import run_body
-from quorum.learner.plan import needs_reference
 from quorum.learner.policy import Forward, Policy, load_policy_model
 from quorum.learner.zero import (
     CHECKPOINT_TAG,

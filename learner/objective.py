@@ -19,8 +19,8 @@ from quorum.configs.schema import LearnerSection
 from quorum.errors import LearnerError, NonFiniteLoss
 from quorum.learner.algorithms import LOSSES, MAX_LOG_RATIO, LossInputs
 from quorum.learner.attention import data_group
+from quorum.learner.batching import StepTable, UpdateShare
 from quorum.learner.packed import TokenArrays
-from quorum.learner.plan import StepTable, UpdateShare
 
 KL_CLAMP = 10.0
 """Bound on per-token KL estimates, which keeps a single token from dominating a completion's reward."""

@@ -19,7 +19,7 @@ from transformers import AttentionInterface, AttentionMaskInterface
 from transformers.masking_utils import eager_mask
 
 from quorum.learner.attention import KINDS, PACKED, ULYSSES, Packing, own_slice, packed_attention, shared_attention
-from quorum.learner.plan import MicroBatch, RowKey
+from quorum.learner.batching import MicroBatch, RowKey
 from quorum.types import RolloutGroup
 
 # ---- Running a Hugging Face model on a packed row, for any attention implementation.

@@ -23,8 +23,8 @@ from quorum.configs.schema import ModelSection
 from quorum.errors import DataError
 from quorum.learner import devices
 from quorum.learner.attention import PACKED, Slice, groups, share_rows
+from quorum.learner.batching import MicroBatch, Row, StepOrders, computed_tokens, plan_rows
 from quorum.learner.packed import Collated, TokenArrays, choose_attention, collate, first_layers, run_body, run_model
-from quorum.learner.plan import MicroBatch, Row, StepOrders, computed_tokens, plan_rows
 from quorum.types import GroupScores, RolloutGroup
 
 # ---- Float32 logits from a half-precision output layer, matching what the samplers compute on GPUs.

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import WeightSyncError
+from quorum.learner.batching import StepOrders, StepSums, micro_batch_tokens
 from quorum.learner.checkpoint import DIRECTORY, hash_share, read_manifest, staging_directory, verify_share, writing
 from quorum.learner.devices import DEVICES, allocator, trim_heap_if_short
-from quorum.learner.plan import StepOrders, StepSums, micro_batch_tokens
 from quorum.learner.transfer import Connection, Delivery, PolicyWeights, Sending, serve_store
 from quorum.machine import FRESH_MEMORY, interface_of, stay_awake, trim_heap, without_collecting
 from quorum.types import GroupScores, RolloutGroup, WeightManifest

@@ -21,6 +21,7 @@ from quorum.configs.schema import LearnerSection, RunConfig
 from quorum.errors import NonFiniteLoss
 from quorum.learner.algorithms import ALGORITHMS, Algorithm
 from quorum.learner.attention import data_group
+from quorum.learner.batching import RowKey, StepOrders, StepSums, StepTable, UpdateShare, token_weights
 from quorum.learner.models import LearnerModels, value_losses
 from quorum.learner.objective import (
     SUMS,
@@ -33,7 +34,6 @@ from quorum.learner.objective import (
     penalised,
 )
 from quorum.learner.packed import Collated, TokenArrays, collate
-from quorum.learner.plan import RowKey, StepOrders, StepSums, StepTable, UpdateShare, token_weights
 from quorum.learner.policy import run_passes
 from quorum.learner.zero import NOT_STEPPED
 from quorum.types import RolloutGroup

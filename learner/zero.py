@@ -27,9 +27,9 @@ from torch import Tensor, nn
 from quorum.configs.schema import LearnerSection
 from quorum.configs.sections import merged
 from quorum.errors import DataError, LearnerError, NonFiniteLoss
+from quorum.learner.batching import MAX_COALESCED_BYTES, bucket_elements
 from quorum.learner.devices import DEVICES
 from quorum.learner.memory import storage_of
-from quorum.learner.plan import MAX_COALESCED_BYTES, bucket_elements
 
 
 def weights_dtype(section: LearnerSection) -> torch.dtype:

@@ -11,25 +11,25 @@ from typing import TYPE_CHECKING, Any
 from quorum._compat.importer import install as _install_compat
 
 if TYPE_CHECKING:
+    from quorum.offline.evaluate_model import evaluate
+    from quorum.orchestration.config_loader import load_run_config as load_config
     from quorum.orchestration.driver.training import train
-    from quorum.orchestration.offline.evaluate_model import evaluate
-    from quorum.orchestration.planning.registries import load_run_config as load_config
+    from quorum.orchestration.monitoring.metrics import read_metrics
     from quorum.orchestration.records.group_table import read_groups
     from quorum.orchestration.records.jsonl import read_ledger
-    from quorum.orchestration.watch.metrics import read_metrics
-    from quorum.voting.library import vote
+    from quorum.voting.api import vote
 
 __all__ = ["evaluate", "load_config", "read_groups", "read_ledger", "read_metrics", "train", "vote"]
 __version__ = "0.1.0"
 
 _HOMES = {
-    "evaluate": "orchestration.offline.evaluate_model:evaluate",
-    "load_config": "orchestration.planning.registries:load_run_config",
+    "evaluate": "offline.evaluate_model:evaluate",
+    "load_config": "orchestration.config_loader:load_run_config",
     "read_groups": "orchestration.records.group_table:read_groups",
     "read_ledger": "orchestration.records.jsonl:read_ledger",
-    "read_metrics": "orchestration.watch.metrics:read_metrics",
+    "read_metrics": "orchestration.monitoring.metrics:read_metrics",
     "train": "orchestration.driver.training:train",
-    "vote": "voting.library:vote",
+    "vote": "voting.api:vote",
 }
 _install_compat()
 

@@ -6,7 +6,7 @@ from quorum.signals import nothing_begun
 def run() -> None:
     """Import and run the command-line interface, then exit with the command's exit code."""
     with nothing_begun():
-        from quorum.orchestration.cli.main import run as run_command
+        from quorum.cli.main import run as run_command
     run_command()
 
 

@@ -22,7 +22,7 @@ from quorum.errors import RolloutError, StaleSamplerError, first_line, lacks_arg
 from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.handle import ALIVE, MEAN_WEIGHT, SamplerHandle, SamplerState, Work, mean_length
 from quorum.rollout.inbox import Inbox
-from quorum.rollout.roster import POLL_SECONDS, Placements, Roster
+from quorum.rollout.supervisor import POLL_SECONDS, Placements, Roster
 from quorum.types import GroupRequest, Receipt, RolloutGroup
 
 _FETCH_SECONDS = 0.1

@@ -1,7 +1,7 @@
 """The sampler (rollout worker), which hosts one inference engine and tracks its policy version and child processes.
 
-`Sampler` is a plain class that `rollout.roster` runs as a Ray actor. Its methods are coroutines on one event loop, so
-it can answer health checks during generation.
+`Sampler` is a plain class that `rollout.supervisor` runs as a Ray actor. Its methods are coroutines on one event loop,
+so it can answer health checks during generation.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from typing import Any
 ROOT = Path(__file__).parents[1]
 sys.path.insert(0, str(ROOT))
 
-from quorum.orchestration.cli.main import COMMANDS, load_command  # noqa: E402
+from quorum.cli.main import COMMANDS, load_command  # noqa: E402
 
 PAGE = ROOT / "docs/reference/cli.md"
 HELP_WIDTH = 110

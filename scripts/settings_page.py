@@ -17,7 +17,7 @@ sys.path.insert(0, str(ROOT))
 
 from quorum.configs.schema import DataSource, Plugin, RunConfig  # noqa: E402
 from quorum.configs.sections import Ramp  # noqa: E402
-from quorum.orchestration.planning.registries import registries  # noqa: E402
+from quorum.orchestration.config_loader import registries  # noqa: E402
 from quorum.registry import Registry  # noqa: E402
 
 PAGE = ROOT / "docs/reference/settings.md"

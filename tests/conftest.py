@@ -16,7 +16,7 @@ from typing import Any
 import hypothesis
 import pytest
 
-from quorum.orchestration.cluster.machine import device_here
+from quorum.orchestration.cluster.diagnostics import device_here
 from quorum.rollout import watchdog
 
 # A run starts a dozen processes, so always cache bytecode, even if the environment disables it.

@@ -75,7 +75,7 @@ FAULTS = (
         "voting/rules.py",
         "number == decided.label_cluster for number in tally.cluster]",
         "number >= decided.label_cluster for number in tally.cluster]",
-        f"{_UNIT}/voting/test_library.py",
+        f"{_UNIT}/voting/test_api.py",
     ),
     Fault(
         "a draft is read instead of the answer",
@@ -128,17 +128,17 @@ FAULTS = (
     ),
     Fault(
         "losses depend on how a step is split over ranks",
-        "learner/plan.py",
+        "learner/batching.py",
         "return np.full(table.num_tokens.shape, 1.0 / share.num_tokens)",
         "return np.full(table.num_tokens.shape, 1.0 / table.num_tokens.sum())",
         f"{_STACK}/test_objective.py::test_real_ranks_agree_with_a_plain_learner_over_two_steps",
     ),
     Fault(
         "the guard sees no collapse",
-        "orchestration/watch/guard/guard.py",
+        "orchestration/guard/guard.py",
         "drop = self._peak - max(self._last)",
         "drop = max(self._last) - self._peak",
-        f"{_UNIT}/orchestration/watch/guard/test_detectors.py",
+        f"{_UNIT}/orchestration/guard/test_detectors.py",
     ),
     Fault(
         "a misspelt setting is accepted",
@@ -163,9 +163,9 @@ FAULTS = (
     ),
     Fault(
         "text of a model runs as markup",
-        "orchestration/watch/report/report_page.py",
+        "quorum/analysis/report/report_page.py",
         "<title>{escape(title)}</title>",
         "<title>{title}</title>",
-        f"{_UNIT}/orchestration/watch/inspect/test_server.py",
+        f"{_UNIT}/analysis/inspect/test_server.py",
     ),
 )

@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.types import Resolution, RolloutGroup, ScoredGroup, Tally
-from quorum.voting.asking import Ask, JobResult, JobStatus, Steps, finish
 from quorum.voting.equivalence import make_equivalence
 from quorum.voting.extract import make_extractor
+from quorum.voting.job_runner import Ask, JobResult, JobStatus, Steps, finish
 from quorum.voting.resolve import resolve
 from quorum.voting.rewards import reward
 from quorum.voting.tally import cluster, tally

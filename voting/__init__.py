@@ -12,9 +12,9 @@ import quorum  # noqa: F401  # Needed if a program imports this folder as a top-
 if TYPE_CHECKING:
     from quorum.configs.schema import Plugin, VotingSection
     from quorum.registry import Entry, Options
+    from quorum.voting.api import VotedGroup, Voting, as_groups, variant, vote
     from quorum.voting.equivalence import EQUIVALENCES, pairwise
     from quorum.voting.extract import EXTRACTORS
-    from quorum.voting.library import VotedGroup, Voting, as_groups, variant, vote
     from quorum.voting.resolve import StepContext
     from quorum.voting.rules import VOTE_RULES, VoteRule
     from quorum.voting.sources import LABEL_SOURCES, LabelSource
@@ -46,7 +46,7 @@ _HOMES = {
     "quorum.registry": ("Entry", "Options"),
     "quorum.voting.equivalence": ("EQUIVALENCES", "pairwise"),
     "quorum.voting.extract": ("EXTRACTORS",),
-    "quorum.voting.library": ("VotedGroup", "Voting", "as_groups", "variant", "vote"),
+    "quorum.voting.api": ("VotedGroup", "Voting", "as_groups", "variant", "vote"),
     "quorum.voting.resolve": ("StepContext",),
     "quorum.voting.rules": ("VOTE_RULES", "VoteRule"),
     "quorum.voting.sources": ("LABEL_SOURCES", "LabelSource"),

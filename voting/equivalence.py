@@ -16,8 +16,8 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, field_validator
 
-from quorum.configs.problems import choose
 from quorum.configs.schema import Plugin
+from quorum.configs.validation import choose
 from quorum.registry import Entry, Options, Registry
 from quorum.types import Outcome
 from quorum.voting.answers.comparison import has_unit
@@ -26,7 +26,7 @@ from quorum.voting.answers.numeric import numbers_equal, numeric_value
 from quorum.voting.answers.reasoning_gym_scorers import check_task
 from quorum.voting.answers.spelling import to_halfwidth
 from quorum.voting.answers.wording import layout_free_key, normalize
-from quorum.voting.asking import Ask, JobResult, JobStatus, Steps
+from quorum.voting.job_runner import Ask, JobResult, JobStatus, Steps
 
 _PLAIN_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,14}")
 """Matches an integer in canonical form. Two different matches are different numbers, so no worker must compare them."""

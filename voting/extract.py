@@ -14,11 +14,11 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, Field
 
-from quorum.configs.problems import check_plugin, choose, unknown_name
 from quorum.configs.schema import Plugin
+from quorum.configs.validation import check_plugin, choose, unknown_name
 from quorum.registry import Entry, Options, Registry
 from quorum.voting.answers.comparison import is_no_answer
-from quorum.voting.extractors import first
+from quorum.voting.extractors import legacy
 from quorum.voting.extractors.auto import extract_auto
 from quorum.voting.extractors.boxed import extract_boxed, extract_boxed_raw
 from quorum.voting.extractors.last_number import extract_last_number
@@ -147,13 +147,13 @@ EXTRACTORS: Registry = {
     "regex": ExtractorEntry(extract_regex, RegexOptions),
     "json_field": ExtractorEntry(extract_json_field, JsonFieldOptions),
     "chain": ExtractorEntry(extract_chain, ChainOptions, is_linear=_is_linear_chain),
-    "boxed_1": ExtractorEntry(first.extract_boxed, is_linear=True),
-    "answer_tags_1": ExtractorEntry(first.extract_answer_tags, TagOptions, is_linear=True),
-    "final_answer_1": ExtractorEntry(first.extract_final_answer, is_linear=True),
-    "last_number_1": ExtractorEntry(first.extract_last_number, is_linear=True),
-    "choice_1": ExtractorEntry(first.extract_choice, ChoiceOptions, is_linear=True),
-    "reasoning_gym_1": ExtractorEntry(first.extract_reasoning_gym, ReasoningGymOptions, is_linear=True),
-    "json_field_1": ExtractorEntry(first.extract_json_field, JsonFieldOptions),
+    "boxed_1": ExtractorEntry(legacy.extract_boxed, is_linear=True),
+    "answer_tags_1": ExtractorEntry(legacy.extract_answer_tags, TagOptions, is_linear=True),
+    "final_answer_1": ExtractorEntry(legacy.extract_final_answer, is_linear=True),
+    "last_number_1": ExtractorEntry(legacy.extract_last_number, is_linear=True),
+    "choice_1": ExtractorEntry(legacy.extract_choice, ChoiceOptions, is_linear=True),
+    "reasoning_gym_1": ExtractorEntry(legacy.extract_reasoning_gym, ReasoningGymOptions, is_linear=True),
+    "json_field_1": ExtractorEntry(legacy.extract_json_field, JsonFieldOptions),
     "chain_1": ExtractorEntry(extract_chain, FirstChainOptions, is_linear=_is_linear_chain),
 }
 """The registry of answer extractors. Calling `target(text, options)` on an entry returns a string or None.

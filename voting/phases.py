@@ -14,9 +14,9 @@ from quorum.configs.schema import Plugin, VotingSection
 from quorum.errors import ConfigError
 from quorum.types import FinishReason, GroupScores, Resolution, RolloutGroup, ScoredGroup, Tally
 from quorum.voting.answers.comparison import is_doubtful
-from quorum.voting.asking import Asker, Steps
 from quorum.voting.equivalence import make_equivalence
 from quorum.voting.extract import VERBATIM, BoundExtractor, make_extractor
+from quorum.voting.job_runner import Asker, Steps
 from quorum.voting.resolve import check
 from quorum.voting.rewards import reward
 from quorum.voting.rules import make_rule

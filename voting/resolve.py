@@ -15,8 +15,8 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from quorum.configs.problems import check_plugin
 from quorum.configs.schema import VotingSection
+from quorum.configs.validation import check_plugin
 from quorum.configs.voting_sections import FlipSection, GateSection, PromptSection
 from quorum.types import EndState, Resolution, Tally
 from quorum.voting.election import MAJORITY, NOBODY, Ballots, lot

@@ -16,14 +16,14 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
-from quorum.configs.problems import choose
 from quorum.configs.schema import Plugin
 from quorum.configs.sections import Share
+from quorum.configs.validation import choose
 from quorum.configs.voting_sections import ElectionSection
 from quorum.registry import Entry, Options, Registry
 from quorum.types import Completion, Float32Array, Resolution, RolloutGroup, Tally
-from quorum.voting.asking import Ask, JobResult, JobStatus, Steps
 from quorum.voting.election import NOBODY, Ballots, elect, elect_shared, lot, majority_decided, resolution
+from quorum.voting.job_runner import Ask, JobResult, JobStatus, Steps
 
 Judged = tuple[Float32Array, int]
 """The result of a rule's `judge`: the [k] rewards, and the number of completions whose comparison failed or timed out.

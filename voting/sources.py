@@ -12,9 +12,9 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from quorum.configs.problems import choose
 from quorum.configs.schema import Plugin
 from quorum.configs.sections import Ramp, Share, Temperature, UserPath
+from quorum.configs.validation import choose
 from quorum.registry import Entry, Options, Registry
 from quorum.types import Tally
 from quorum.voting.election import Ballots, Electorate, count

@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Any
 
 from quorum.errors import VotingError
-from quorum.voting.asking import Budget, JobResult, JobStatus, Lane
+from quorum.voting.job_runner import Budget, JobResult, JobStatus, Lane
 from quorum.voting.worker_server import CONTROL, DONE, FORK, REAP, REPLY, encode_line
 
 GIB = 1 << 30

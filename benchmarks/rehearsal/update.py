@@ -199,7 +199,7 @@ class Counted:
 
 def rehearse_step(config: RunConfig, shape: str, work: Work) -> Counted:
     """Run three steps and measure the last. The first two allocate optimizer state and measure free memory."""
-    from quorum.learner.plan import plan_step
+    from quorum.learner.batching import plan_step
     from quorum.learner.rank import Rank, RankSettings
 
     section = config.learner

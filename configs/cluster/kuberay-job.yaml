@@ -65,7 +65,7 @@ spec:
               lifecycle: # Before the head terminates, its runs save a checkpoint and stop.
                 preStop:
                   exec:
-                    command: [python, -m, quorum.orchestration.jobs.farewell]
+                    command: [python, -m, quorum.orchestration.jobs.prestop]
               ports:
                 - {containerPort: 6379, name: gcs-server}
                 - {containerPort: 8265, name: dashboard}

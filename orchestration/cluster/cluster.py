@@ -20,7 +20,7 @@ from quorum.configs.schema import RunConfig
 from quorum.deadline import run_within
 from quorum.errors import Interrupted, ResourceError, first_line
 from quorum.machine import KEPT_MEMORY, sleep_where_busy
-from quorum.orchestration.cluster.plan import Demand, NodeRoom, ResourcePlan, least_used, most_used, shortfall
+from quorum.orchestration.cluster.resources import Demand, NodeRoom, ResourcePlan, least_used, most_used, shortfall
 from quorum.ray_job import without_job_config
 from quorum.rollout import watchdog
 from quorum.signals import HANDLED, deaf_children, held_back

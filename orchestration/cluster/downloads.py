@@ -19,9 +19,9 @@ from quorum.configs.schema import RunConfig
 from quorum.data.model_files import ask_hub
 from quorum.errors import DataError, ResourceError, translate
 from quorum.learner.algorithms import ALGORITHMS
-from quorum.learner.plan import needs_reference
+from quorum.learner.batching import needs_reference
 from quorum.orchestration.cluster.cluster import Cluster
-from quorum.orchestration.cluster.plan import Teacher
+from quorum.orchestration.cluster.resources import Teacher
 from quorum.storage import nearest_folder
 
 _LOG = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from quorum.learner.rank import WeightsOf
 from quorum.orchestration.cluster.cluster import Cluster, nodes_of_cluster
 from quorum.orchestration.cluster.downloads import hub_models
 from quorum.orchestration.cluster.nodes import NodePreparer
-from quorum.orchestration.cluster.plan import (
+from quorum.orchestration.cluster.resources import (
     NodeRoom,
     ResourcePlan,
     SamplerPlan,
@@ -128,7 +128,7 @@ def _wait_for_resource_updates(cluster: Cluster, plan: ResourcePlan) -> list[Nod
 
 
 class Fleet:
-    """Places the samplers of one pool on the cluster. It implements `rollout.roster.Placements`.
+    """Places the samplers of one pool on the cluster. It implements `rollout.supervisor.Placements`.
 
     Each slot has one placement group, which the slot's replacements reuse.
     """

@@ -20,9 +20,9 @@ from quorum.configs.schema import RunConfig
 from quorum.deadline import poll
 from quorum.errors import DataError, ResourceError, reason
 from quorum.orchestration.cluster.cluster import Cluster, nodes_of_cluster
+from quorum.orchestration.cluster.diagnostics import what_stops
 from quorum.orchestration.cluster.downloads import Downloads, Model, fetch_models, hub_models
-from quorum.orchestration.cluster.machine import what_stops
-from quorum.orchestration.cluster.plan import NodeRoom, ResourcePlan
+from quorum.orchestration.cluster.resources import NodeRoom, ResourcePlan
 from quorum.types import Device
 
 CHECK_SECONDS = 90.0

@@ -13,9 +13,9 @@ from functools import partial
 from quorum.configs.schema import RunConfig
 from quorum.orchestration.driver.rollout_manager import RolloutManager
 from quorum.orchestration.driver.sampling import evaluation_sampling
+from quorum.orchestration.guard.probe_set import Answered, ProbeBook, answered, consistency, probe_metrics
 from quorum.orchestration.records.log_client import DurableLog, RecoveredGroup
 from quorum.orchestration.records.run_dir import note_evaluation
-from quorum.orchestration.watch.guard.probe_set import Answered, ProbeBook, answered, consistency, probe_metrics
 from quorum.types import GroupKey, Prompt, Role, Tally
 
 

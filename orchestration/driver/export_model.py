@@ -10,9 +10,9 @@ from pathlib import Path
 from quorum.configs.schema import RunConfig
 from quorum.data.model_files import keep_manners
 from quorum.errors import ConfigError, DataError
-from quorum.learner.ranks import LearnerRanks
-from quorum.orchestration.cluster.stack import ranks_alone
-from quorum.orchestration.planning.registries import load_run_config
+from quorum.learner.rank_group import LearnerRanks
+from quorum.orchestration.cluster.actors import ranks_alone
+from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.records.checkpoint import LoopState, checkpoint_of_step, latest_checkpoint
 from quorum.orchestration.records.run_dir import as_begun, resolve_run, suffix_reader
 from quorum.signals import StopSignals

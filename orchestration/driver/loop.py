@@ -15,7 +15,7 @@ from functools import partial
 from quorum.errors import StageError
 from quorum.orchestration.driver.buffer import Buffer
 from quorum.orchestration.driver.evaluation import Evaluator
-from quorum.orchestration.driver.guarding import Guarding
+from quorum.orchestration.driver.guard_actions import Guarding
 from quorum.orchestration.driver.labels import needs_pairs
 from quorum.orchestration.driver.prompt_scheduler import PromptScheduler
 from quorum.orchestration.driver.resume import restore
@@ -25,13 +25,13 @@ from quorum.orchestration.driver.step_report import StepClock, StepReporter, wri
 from quorum.orchestration.driver.stored_groups import with_stored_groups
 from quorum.orchestration.driver.votes import StepVote, is_unread, kept_states, pasts_of, unread, why_empty
 from quorum.orchestration.driver.weight_sync import Weights
+from quorum.orchestration.monitoring.trace import Tracer
 from quorum.orchestration.records.checkpoint import Checkpoints
 from quorum.orchestration.records.group_state import Group, Visit
 from quorum.orchestration.records.jsonl import Ledger
 from quorum.orchestration.records.log_client import DurableLog, RecoveredGroup
 from quorum.orchestration.records.run_dir import alike_since
 from quorum.orchestration.records.start_times import EVALUATION, FILES, GROUPS, WEIGHTS
-from quorum.orchestration.watch.trace import Tracer
 from quorum.types import GroupKey, TrainingBatch, UpdateStats
 from quorum.voting.resolve import StepContext, recalled, recalls, resolve
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from quorum.configs.schema import RunConfig
 from quorum.data.prompts import PromptOrder
 from quorum.errors import RolloutError, StageError, VotingError
-from quorum.orchestration.cluster.plan import Teacher
+from quorum.orchestration.cluster.resources import Teacher
 from quorum.orchestration.driver.buffer import Buffer
 from quorum.orchestration.driver.rollout_manager import RolloutManager
 from quorum.orchestration.driver.sampling import train_sampling

@@ -8,24 +8,24 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from quorum.configs.first_readers import READERS
 from quorum.configs.identity import bit_differences, config_identity_hash, identity_differences
+from quorum.configs.legacy import READERS
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError, DataError, LearnerOutOfMemory
+from quorum.learner.batching import micro_batch_tokens
 from quorum.learner.checkpoint import read_manifest
-from quorum.learner.plan import micro_batch_tokens
-from quorum.orchestration.cluster.stack import Stack
-from quorum.orchestration.driver.checks import Preflight
-from quorum.orchestration.driver.guarding import settle_rollback
+from quorum.orchestration.cluster.actors import Stack
+from quorum.orchestration.config_loader import load_run_config
+from quorum.orchestration.driver.guard_actions import settle_rollback
+from quorum.orchestration.driver.preflight import Preflight
 from quorum.orchestration.driver.votes import label_history
-from quorum.orchestration.planning.left_open import settled, settled_as
-from quorum.orchestration.planning.registries import load_run_config
+from quorum.orchestration.planning.auto_defaults import settled, settled_as
 from quorum.orchestration.records.checkpoint import LoopState, latest_checkpoint, read_labels
 from quorum.orchestration.records.group_state import LabelHistory
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.jsonl import quarantined_groups
 from quorum.orchestration.records.log_client import DurableLog, RecoveredGroup
-from quorum.orchestration.records.mirror import fetched, is_url
+from quorum.orchestration.records.remote_copy import fetched, is_url
 from quorum.orchestration.records.run_dir import RunDir, as_begun, read_config, read_info, resolve_run
 from quorum.storage import write_atomic
 from quorum.terminal import as_word

@@ -22,13 +22,13 @@ from typing import Any
 from quorum.configs.schema import RunConfig
 from quorum.data.references import Dispenser
 from quorum.errors import QuorumError, StageError, listed, storage_error
+from quorum.orchestration.cluster.actors import Stack
 from quorum.orchestration.cluster.fleet import drafts
-from quorum.orchestration.cluster.stack import Stack
 from quorum.orchestration.driver.vote_scheduler import VoteScheduler
 from quorum.orchestration.driver.weight_sync import Weights
+from quorum.orchestration.monitoring.trace import Tracer
 from quorum.orchestration.records.group_state import Group, Groups, GroupState
 from quorum.orchestration.records.log_client import AppendLane, DurableLog, RecoveredGroup, is_lost
-from quorum.orchestration.watch.trace import Tracer
 from quorum.rollout.inbox import Inbox
 from quorum.rollout.pool import FinishedGroup
 from quorum.types import (

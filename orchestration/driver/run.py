@@ -15,14 +15,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from quorum.configs.schema import RunConfig
-from quorum.orchestration.cluster.plan import Teacher, teacher_of
-from quorum.orchestration.cluster.stack import Stack
-from quorum.orchestration.driver.checks import Preflight
-from quorum.orchestration.elastic.control import Scaling
+from quorum.orchestration.cluster.actors import Stack
+from quorum.orchestration.cluster.resources import Teacher, teacher_of
+from quorum.orchestration.cluster.scaling import Scaling
+from quorum.orchestration.driver.preflight import Preflight
+from quorum.orchestration.monitoring.audit.audit import AuditProcess
+from quorum.orchestration.monitoring.display import Display
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.records.start_times import StartTimes
-from quorum.orchestration.watch.audit.audit import AuditProcess
-from quorum.orchestration.watch.display import Display
 from quorum.signals import StopSignals
 
 

@@ -12,25 +12,25 @@ from dataclasses import replace
 import numpy as np
 
 from quorum.configs.schema import RunConfig
-from quorum.learner.plan import StepTable, needs_reference
-from quorum.orchestration.cluster.machine import ACCELERATOR
-from quorum.orchestration.cluster.plan import ResourcePlan
-from quorum.orchestration.cluster.stack import Stack
-from quorum.orchestration.driver.guarding import Guarding
+from quorum.learner.batching import StepTable, needs_reference
+from quorum.orchestration.cluster.actors import Stack
+from quorum.orchestration.cluster.diagnostics import ACCELERATOR
+from quorum.orchestration.cluster.resources import ResourcePlan
+from quorum.orchestration.cluster.scaling import StepWait
+from quorum.orchestration.driver.guard_actions import Guarding
 from quorum.orchestration.driver.rollout_manager import RolloutManager
 from quorum.orchestration.driver.run import Run
 from quorum.orchestration.driver.votes import StepVote
-from quorum.orchestration.elastic.control import StepWait
+from quorum.orchestration.monitoring.metrics import GAP, MOST_GAP, Alarms, GapLimit, alarm_limits, vote_metrics
+from quorum.orchestration.monitoring.trace import Span, StepSpan, Tracer
+from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
+from quorum.orchestration.monitoring.trackers.sink import StepFacts
 from quorum.orchestration.planning.shape import count_parameters, known_device
 from quorum.orchestration.records.checkpoint import LoopState
 from quorum.orchestration.records.group_log import RECOVERED
 from quorum.orchestration.records.group_state import Group, Visit
 from quorum.orchestration.records.jsonl import Ledger, LedgerRow
 from quorum.orchestration.records.log_client import DurableLog
-from quorum.orchestration.watch.metrics import GAP, MOST_GAP, Alarms, GapLimit, alarm_limits, vote_metrics
-from quorum.orchestration.watch.trace import Span, StepSpan, Tracer
-from quorum.orchestration.watch.trackers.fan_out import MetricsWriter
-from quorum.orchestration.watch.trackers.sink import StepFacts
 from quorum.types import EndState, Receipt, Role, ScoreReceipt, UpdateStats
 from quorum.voting.tally import MAX_COMPARED
 

@@ -18,6 +18,8 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
+from quorum.analysis.report.report import write_report
+from quorum.analysis.report.run_view import RunView
 from quorum.configs.schema import RunConfig
 from quorum.data.prompts import PromptSample
 from quorum.errors import (
@@ -31,13 +33,13 @@ from quorum.errors import (
     StoppedByGuard,
     StorageError,
 )
-from quorum.orchestration.cluster.machine import has_bfloat16_units
-from quorum.orchestration.cluster.stack import OpenStack, StackRequest, own_stack
-from quorum.orchestration.driver.checks import Preflight, preflight
-from quorum.orchestration.driver.copying import copying
+from quorum.orchestration.cluster.actors import OpenStack, StackRequest, own_stack
+from quorum.orchestration.cluster.diagnostics import has_bfloat16_units
+from quorum.orchestration.cluster.scaling import Scaling
 from quorum.orchestration.driver.export_model import write_model
-from quorum.orchestration.driver.guarding import RollbackOrdered, settle_rollback, with_safe_labels
+from quorum.orchestration.driver.guard_actions import RollbackOrdered, settle_rollback, with_safe_labels
 from quorum.orchestration.driver.loop import TrainingLoop
+from quorum.orchestration.driver.preflight import Preflight, preflight
 from quorum.orchestration.driver.resume import (
     budget_note,
     checkpoint_to_load,
@@ -49,17 +51,15 @@ from quorum.orchestration.driver.resume import (
     with_learned_budgets,
 )
 from quorum.orchestration.driver.run import Run
-from quorum.orchestration.elastic.control import Scaling
+from quorum.orchestration.monitoring.audit.audit import AuditProcess
+from quorum.orchestration.monitoring.display import Display
 from quorum.orchestration.records.checkpoint import checkpoint_steps
+from quorum.orchestration.records.copy_process import copying
 from quorum.orchestration.records.group_table import closed_files
 from quorum.orchestration.records.guard_record import GuardRecord
-from quorum.orchestration.records.mirror import check_copy_to
+from quorum.orchestration.records.remote_copy import check_copy_to
 from quorum.orchestration.records.run_dir import SAMPLE_FILE, RunDir
 from quorum.orchestration.records.start_times import CHECKS, IMPORTS, StartTimes
-from quorum.orchestration.watch.audit.audit import AuditProcess
-from quorum.orchestration.watch.display import Display
-from quorum.orchestration.watch.report.report import write_report
-from quorum.orchestration.watch.report.run_view import RunView
 from quorum.signals import StopSignals
 from quorum.storage import write_atomic
 from quorum.types import Role

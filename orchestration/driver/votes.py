@@ -11,10 +11,10 @@ from quorum.configs.schema import RunConfig, VotingSection
 from quorum.data.prompts import PromptSet
 from quorum.data.references import load_agreements
 from quorum.errors import DataError, NothingToLearn, StorageError
-from quorum.learner.plan import StepTable
+from quorum.learner.batching import StepTable
+from quorum.orchestration.monitoring.metrics import ADVICE, OUTCOME_METRICS
 from quorum.orchestration.records.group_state import Group, LabelHistory
 from quorum.orchestration.records.log_client import DurableLog
-from quorum.orchestration.watch.metrics import ADVICE, OUTCOME_METRICS
 from quorum.terminal import inert
 from quorum.types import EndState, Outcome, Prompt, Resolution, ScoreReceipt, Tally, UpdateStats
 from quorum.voting.resolve import PromptPast, recalls

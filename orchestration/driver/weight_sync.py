@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from quorum.configs.schema import RunConfig
 from quorum.errors import WeightSyncError, reason
 from quorum.learner.rank import WeightsOf
-from quorum.learner.ranks import LearnerRanks
+from quorum.learner.rank_group import LearnerRanks
 from quorum.learner.transfer import REPLY_SECONDS, Delivery, Member, Sending
 from quorum.orchestration.driver.run import Run
 from quorum.rollout.handle import SamplerHandle, SamplerState

@@ -19,17 +19,17 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeVar
 
-from quorum.configs.consent import EVERYTHING, TRUSTED, consents
 from quorum.configs.load import apply_override, check_overrides, preset_names
 from quorum.configs.schema import DeadlineSection, RunConfig
 from quorum.configs.secrets import refuse_secrets
+from quorum.configs.trust import EVERYTHING, TRUSTED, consents
 from quorum.deadline import run_within
 from quorum.errors import ConfigError, DataError, QuorumError, ResourceError, first_line
-from quorum.orchestration.elastic.control import use_token
+from quorum.orchestration.cluster.scaling import use_token
+from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.jobs.runtime_env import merge_runtime_envs
 from quorum.orchestration.jobs.supervisor import overrides_of
 from quorum.orchestration.jobs.upload_checks import HOW_TO_EXCLUDE, NOT_UPLOADED, check_needed_files, check_upload
-from quorum.orchestration.planning.registries import load_run_config
 from quorum.orchestration.records.run_dir import COMMIT, commit, resolve_run
 
 # ---- Names of submitted runs

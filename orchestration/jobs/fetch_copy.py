@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from quorum.errors import QuorumError
-from quorum.orchestration.planning.registries import load_run_config
-from quorum.orchestration.records.mirror import fetched, holds_run
+from quorum.orchestration.config_loader import load_run_config
+from quorum.orchestration.records.remote_copy import fetched, holds_run
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -12,11 +12,21 @@ from typing import Annotated, Any
 
 from pydantic import Field, ValidationError
 
-from quorum.configs.problems import describe
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import Section, changed
+from quorum.configs.validation import describe
 from quorum.errors import ConfigError
-from quorum.learner.plan import needs_reference
+from quorum.learner.batching import needs_reference
+from quorum.orchestration.planning.auto_defaults import num_gpus, teacher_gpus
+from quorum.orchestration.planning.fit_suggestions import (
+    ENGINE_OPTIONS,
+    GB,
+    Hardware,
+    layouts,
+    named,
+    refusal,
+    what_is_too_large,
+)
 from quorum.orchestration.planning.gpu_budget import (
     HEADROOM,
     SamplerMemory,
@@ -26,17 +36,7 @@ from quorum.orchestration.planning.gpu_budget import (
     offloaded_bytes,
     sampler_memory,
 )
-from quorum.orchestration.planning.left_open import num_gpus, teacher_gpus
 from quorum.orchestration.planning.memory import FLOAT, HALF, Memory, checkpoint_bytes, learner_memory, most_checkpoints
-from quorum.orchestration.planning.remedies import (
-    ENGINE_OPTIONS,
-    GB,
-    Hardware,
-    layouts,
-    named,
-    refusal,
-    what_is_too_large,
-)
 from quorum.orchestration.planning.shape import ModelShape
 
 DECODE_EFFICIENCY = 0.6
@@ -164,8 +164,8 @@ def rates_of_run(path: Path) -> Rates:
     Raises:
         ConfigError: the run has too few steps.
     """
+    from quorum.orchestration.monitoring.metrics import read_metrics
     from quorum.orchestration.records.run_dir import read_config
-    from quorum.orchestration.watch.metrics import read_metrics
 
     rows: list[dict[str, Any]] = read_metrics(path).to_pylist()
     rows = [row for row in rows[1:] if row.get("rollout/tokens_per_second") and row.get("learn/tokens_per_second")]

@@ -8,8 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 from quorum.configs.schema import LearnerSection, RunConfig
-from quorum.learner.devices import DEVICES
-from quorum.learner.plan import (
+from quorum.learner.batching import (
     MAX_COALESCED_BYTES,
     MIN_REPEATED_SHARE,
     REPEATED_WEIGHT,
@@ -17,7 +16,8 @@ from quorum.learner.plan import (
     micro_batch_tokens,
     needs_reference,
 )
-from quorum.orchestration.cluster.plan import started_teacher
+from quorum.learner.devices import DEVICES
+from quorum.orchestration.cluster.resources import started_teacher
 from quorum.orchestration.planning.shape import ModelShape
 from quorum.voting.rules import make_rule
 

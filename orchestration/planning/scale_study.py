@@ -15,8 +15,8 @@ from typing import NamedTuple
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError
 from quorum.orchestration.planning.estimate import NETWORK, Planner
+from quorum.orchestration.planning.fit_suggestions import GB, Hardware
 from quorum.orchestration.planning.memory import HALF
-from quorum.orchestration.planning.remedies import GB, Hardware
 from quorum.orchestration.planning.shape import DEVICES, PUBLISHED, ModelShape, make_shape
 from quorum.orchestration.records.group_log import MOST_GROUPS
 

@@ -18,7 +18,7 @@ from typing import Any
 from quorum.configs.schema import CheckpointSection
 from quorum.errors import DataError, QuorumError
 from quorum.learner.checkpoint import DIRECTORY, MANIFEST, OLDER, hash_file
-from quorum.learner.ranks import LearnerRanks, Saving
+from quorum.learner.rank_group import LearnerRanks, Saving
 from quorum.orchestration.records.jsonl import as_fields
 from quorum.orchestration.records.run_dir import evaluation_now
 from quorum.signals import held_back

@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from quorum.configs.schema import GuardSection
-from quorum.learner.plan import StepFactors
+from quorum.learner.batching import StepFactors
 from quorum.orchestration.records.jsonl import append_rows, as_fields, read_rows
 
 FILE_NAME = "guard.jsonl"

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import IO, Any
 
 from quorum import __version__
-from quorum.configs import first_readers
-from quorum.configs.first_readers import ONE_FORM, READERS
+from quorum.configs import legacy
+from quorum.configs.legacy import ONE_FORM, READERS
 from quorum.configs.load import dump_config, load_config
 from quorum.configs.schema import RunConfig
 from quorum.data.prompts import PromptSet
@@ -76,7 +76,7 @@ class RunInfo:
     commit: str = ""
     """Git commit of the latest driver's source, with "-dirty" for local changes, or "unknown" outside a repository."""
     readers: int = 1
-    """Version of answer extraction and prompt rendering that the run started with. See `configs.first_readers`."""
+    """Version of answer extraction and prompt rendering that the run started with. See `configs.legacy`."""
     overrides: tuple[str, ...] = ()
     """All command-line overrides given so far. They still apply if the run is resumed with its original
     configuration."""
@@ -253,12 +253,12 @@ def as_begun(path: Path, config: RunConfig, overrides: Sequence[str] = ()) -> Ru
 
     Settings named in `overrides` are left unchanged.
     """
-    return first_readers.as_begun(config, readers_of(path), overrides)
+    return legacy.as_begun(config, readers_of(path), overrides)
 
 
 def as_stored(path: Path, config: RunConfig) -> RunConfig:
     """Undo the legacy adaptations of `as_begun`, giving the configuration to write to the run's `config.yaml`."""
-    return first_readers.as_written(config, readers_of(path))
+    return legacy.as_written(config, readers_of(path))
 
 
 def suffix_reader(config: RunConfig) -> str | None:

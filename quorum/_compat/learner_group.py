@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, cast
 
 from quorum.configs.schema import RunConfig
-from quorum.learner.ranks import LearnerRanks
+from quorum.learner.rank_group import LearnerRanks
 
 
 class LearnerGroup(LearnerRanks):

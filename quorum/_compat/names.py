@@ -31,21 +31,21 @@ CURRENT_LOCATIONS = {
     "quorum.orchestration.driver.rollout_manager": "RolloutPhase",
     "quorum.orchestration.driver.loop": "TrainingLoop",
     "quorum.orchestration.driver.training": "RunResult",
-    "quorum.orchestration.experiments.figures": "FIGURES RunCurves",
-    "quorum.orchestration.offline.evaluate_model": "EvaluationResult",
+    "quorum.experiments.figures": "FIGURES RunCurves",
+    "quorum.offline.evaluate_model": "EvaluationResult",
     "quorum.orchestration.records.group_table": "group_at read_groups",
     "quorum.orchestration.records.jsonl": "LedgerRow current_rows needs_reference",
-    "quorum.orchestration.watch.audit.transitions": "PromptChange Transitions transitions",
-    "quorum.orchestration.watch.guard.guard": (
+    "quorum.orchestration.monitoring.audit.transitions": "PromptChange Transitions transitions",
+    "quorum.orchestration.guard.guard": (
         "DETECTORS Decline DeclineOptions DetectorOptions Drift DriftOptions PeakLossOptions Reading Scissors "
         "ScissorsOptions"
     ),
-    "quorum.orchestration.watch.guard.replay": "Replay replay",
-    "quorum.orchestration.watch.metrics": "Alarms alarms read_metrics",
-    "quorum.orchestration.watch.report.report": "write_report",
-    "quorum.orchestration.watch.report.story": "story",
-    "quorum.orchestration.watch.trackers.registry": "SINKS",
-    "quorum.orchestration.watch.trackers.sink": "MetricSink SinkRun StepFacts",
+    "quorum.orchestration.guard.replay": "Replay replay",
+    "quorum.orchestration.monitoring.metrics": "Alarms alarms read_metrics",
+    "quorum.analysis.report.report": "write_report",
+    "quorum.analysis.report.summary": "story",
+    "quorum.orchestration.monitoring.trackers.registry": "SINKS",
+    "quorum.orchestration.monitoring.trackers.sink": "MetricSink SinkRun StepFacts",
     "quorum.registry": "Entry Options",
     "quorum.rollout.engine": "Engine EngineProbe NO_VERSION SamplerInfo SamplerProbe SamplerSettings",
     "quorum.rollout.engines": "ENGINES",
@@ -59,9 +59,9 @@ CURRENT_LOCATIONS = {
         "EQUIVALENCES EXTRACTORS Jury LABEL_SOURCES LabelSource StepContext VOTE_RULES VoteRule VotedGroup Voting "
         "as_groups pairwise variant vote"
     ),
-    "quorum.voting.asking": "Ask Asker",
+    "quorum.voting.job_runner": "Ask Asker",
     "quorum.voting.election": "Ballots elect lot",
-    "quorum.voting.extractors.first": (
+    "quorum.voting.extractors.legacy": (
         "ChoiceOptions extract_answer_tags extract_boxed extract_choice extract_final_answer extract_json_field "
         "extract_last_number extract_reasoning_gym"
     ),
@@ -93,11 +93,15 @@ COMMANDS = {
     "data.prepare.miniatures": "quorum.data.prepare.miniatures",
     "orchestration.__main__": "quorum.__main__",
     "orchestration.jobs.supervisor": "quorum.orchestration.jobs.supervisor",
-    "orchestration.watch.audit": "quorum.orchestration.watch.audit.audit",
+    "orchestration.watch.audit": "quorum.orchestration.monitoring.audit.audit",
     "quorum.benchmarks.format_game": "scripts.benchmarks.format_game",
     "quorum.benchmarks.growth": "scripts.benchmarks.growth",
     "quorum.benchmarks.log_records": "scripts.benchmarks.log_records",
     "quorum.benchmarks.probe_verdicts": "scripts.benchmarks.probe_verdicts",
     "quorum.benchmarks.prompts": "scripts.benchmarks.prompts",
+    "quorum.orchestration.driver.copying": "quorum.orchestration.records.copy_process",
+    "quorum.orchestration.jobs.farewell": "quorum.orchestration.jobs.prestop",
+    "quorum.orchestration.watch.audit.__main__": "quorum.orchestration.monitoring.audit.audit",
+    "quorum.orchestration.watch.audit.audit": "quorum.orchestration.monitoring.audit.audit",
 }
 """Module in a released `python -m` command -> the module that runs now. Those in `scripts` need a checkout."""

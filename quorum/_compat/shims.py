@@ -7,7 +7,7 @@ import math
 from quorum._compat.importer import LOCATION_OF
 from quorum._compat.names import COMMANDS
 from quorum._compat.released import OFFERED_NAMES
-from quorum.orchestration.watch.guard import guard
+from quorum.orchestration.guard import guard
 from quorum.types import prompt_id_of
 
 OLD_NAMES = COMMANDS | {

@@ -29,8 +29,8 @@ PROMPTS, TEST_PROMPTS = 10_000, 500
 LONG_STEPS, LONG_GROUPS = 1000, 4
 """The same two numbers for the commands that read only the metrics and the ledger."""
 PAGE = (
-    "import sys; from pathlib import Path; from quorum.orchestration.watch.inspect.index import RunIndex, Selection; "
-    "from quorum.orchestration.watch.inspect.pages import list_page; "
+    "import sys; from pathlib import Path; from quorum.analysis.inspect.index import RunIndex, Selection; "
+    "from quorum.analysis.inspect.pages import list_page; "
     "list_page(RunIndex(Path(sys.argv[1])), Selection())"
 )
 SPAN = (

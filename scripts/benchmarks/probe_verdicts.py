@@ -15,9 +15,9 @@ import math
 from collections.abc import Sequence
 from pathlib import Path
 
-from quorum.orchestration.cli.common import result_line
-from quorum.orchestration.experiments.figures import gains, rank_correlation, read_run
-from quorum.orchestration.offline.probe import MIN_GAIN, Outlook, outlook, try_out
+from quorum.cli.common import result_line
+from quorum.experiments.figures import gains, rank_correlation, read_run
+from quorum.offline.probe import MIN_GAIN, Outlook, outlook, try_out
 from quorum.orchestration.records.run_dir import read_config, read_info
 
 SEED = 1000

@@ -19,7 +19,7 @@ from quorum.benchmarks.harness import Side, folder
 from quorum.benchmarks.results import BenchResult
 from quorum.configs.schema import DataSection, DataSource
 from quorum.data.prompts import load_prompts
-from quorum.orchestration.cluster.machine import usable_cores
+from quorum.orchestration.cluster.diagnostics import usable_cores
 
 FEW = 1000
 LIMIT_SECONDS = 3600.0

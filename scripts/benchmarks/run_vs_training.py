@@ -19,7 +19,7 @@ from statistics import fmean
 from typing import Any
 
 from quorum.benchmarks.harness import folder
-from quorum.orchestration.cli.common import tell_result
+from quorum.cli.common import tell_result
 from quorum.orchestration.records.jsonl import read_rows
 
 TOLERANCE = 0.1

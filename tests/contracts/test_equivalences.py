@@ -10,8 +10,8 @@ import pytest
 
 from quorum.configs.schema import Plugin
 from quorum.types import Outcome, Tally
-from quorum.voting.asking import Asker, Steps
 from quorum.voting.equivalence import EQUIVALENCES, Equivalence, make_equivalence
+from quorum.voting.job_runner import Asker, Steps
 from quorum.voting.tally import cluster
 from tests.votes import Pool, pool_of
 

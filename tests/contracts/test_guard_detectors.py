@@ -8,9 +8,9 @@ import pytest
 
 from quorum.configs.schema import Plugin
 from quorum.errors import ConfigError
+from quorum.orchestration.guard.guard import DETECTORS, make_detectors
+from quorum.orchestration.monitoring.metrics import METRICS
 from quorum.orchestration.records.jsonl import needs_reference
-from quorum.orchestration.watch.guard.guard import DETECTORS, make_detectors
-from quorum.orchestration.watch.metrics import METRICS
 
 EVERY = sorted(DETECTORS)
 

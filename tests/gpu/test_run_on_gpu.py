@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from quorum.orchestration.cluster.machine import cuda_devices
-from quorum.orchestration.watch.metrics import read_metrics
+from quorum.orchestration.cluster.diagnostics import cuda_devices
+from quorum.orchestration.monitoring.metrics import read_metrics
 from tests.integration.run_helpers import Finished, quorum
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(450)]

@@ -9,7 +9,7 @@ import tempfile
 from functools import cache
 from pathlib import Path
 
-from quorum.orchestration.watch.metrics import METRICS, read_metrics
+from quorum.orchestration.monitoring.metrics import METRICS, read_metrics
 from tests.integration.demo_data import write_data
 from tests.integration.run_helpers import history
 

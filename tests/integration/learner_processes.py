@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from quorum.configs.schema import RunConfig
+from quorum.learner.batching import plan_step
 from quorum.learner.checkpoint import clear_staging, publish_checkpoint
-from quorum.learner.plan import plan_step
 from quorum.learner.rank import Rank, RankSettings
 from quorum.types import ScoredGroup, TrainingBatch
 from tests.builders import make_receipt

@@ -7,8 +7,8 @@ import tempfile
 import threading
 from pathlib import Path
 
-from quorum.orchestration.watch.inspect.server import InspectServer
-from quorum.orchestration.watch.report.report import write_report
+from quorum.analysis.inspect.server import InspectServer
+from quorum.analysis.report.report import write_report
 from quorum.types import Role
 from tests.integration.browser import picture
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from quorum.orchestration.cli.doctor import FIRST_RUN
-from quorum.orchestration.cli.main import run
+from quorum.cli.doctor import FIRST_RUN
+from quorum.cli.main import run
 from tests.own_gpu import own_gpu
 
 pytestmark = [pytest.mark.timeout(120)]
@@ -153,7 +153,10 @@ def test_the_first_run_that_doctor_names_fits_a_machine_with_one_gpu(
     (tmp_path / "Python.h").touch()
     with pytest.raises(SystemExit):
         run(["doctor"])
-    assert FIRST_RUN["cuda"] in capsys.readouterr().out and FIRST_RUN["cuda"] in Path("docs/how-to/use-gpus.md").read_text()
+    assert (
+        FIRST_RUN["cuda"] in capsys.readouterr().out
+        and FIRST_RUN["cuda"] in Path("docs/how-to/use-gpus.md").read_text()
+    )
     with pytest.raises(SystemExit) as ended:
         run([*FIRST_RUN["cuda"].split()[1:], f"run.dir={tmp_path / 'run'}", "--dry-run"])
     assert not ended.value.code and "1 GPUs, each shared by a rank and a sampler worker" in capsys.readouterr().out
@@ -182,8 +185,8 @@ def test_a_model_that_states_no_limits_is_accepted(
 
 def begun_run(tmp_path: Path, prompts: Path) -> Path:
     """Return the directory of a run on `prompts`, as a killed driver would leave it."""
-    from quorum.orchestration.driver.checks import preflight
-    from quorum.orchestration.planning.registries import load_run_config
+    from quorum.orchestration.config_loader import load_run_config
+    from quorum.orchestration.driver.preflight import preflight
     from quorum.orchestration.records.run_dir import RunDir
 
     words = [word for word in train(tmp_path, prompts)[3:]]
@@ -205,7 +208,7 @@ def test_resuming_with_other_prompts_is_refused(
 
 
 def test_resuming_with_another_number_of_ranks_says_what_that_changes(tmp_path: Path, prompts: Path) -> None:
-    from quorum.orchestration.driver.checks import preflight
+    from quorum.orchestration.driver.preflight import preflight
     from quorum.orchestration.driver.resume import config_of_run, resume_notes
 
     begun = begun_run(tmp_path, prompts)

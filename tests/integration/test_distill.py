@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
+from quorum.cli.main import load_command
 from quorum.configs.load import dump_config
 from quorum.errors import ResourceError
-from quorum.orchestration.cli.main import load_command
-from quorum.orchestration.offline.distill import (
+from quorum.offline.distill import (
     Distilled,
     DistillOptions,
     Pair,
@@ -24,7 +24,7 @@ from quorum.orchestration.offline.distill import (
     read_voted,
 )
 from tests.integration.learner_processes import make_config, make_model
-from tests.unit.orchestration.offline.test_distill_pairs import write_run
+from tests.unit.offline.test_distill_pairs import write_run
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(300)]
 OPTIONS = DistillOptions(method="sft", learning_rate=1e-3, batch_size=4, micro_batch_size=2, epochs=3)

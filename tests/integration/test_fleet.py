@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.jsonl import read_ledger
-from quorum.orchestration.watch.metrics import read_metrics
 from tests.integration.exact_runs import PROMPTS, plain_arguments
 from tests.integration.run_helpers import quorum
 

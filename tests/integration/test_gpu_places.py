@@ -13,8 +13,8 @@ import pytest
 from quorum.configs.schema import RunConfig
 from quorum.orchestration.cluster.cluster import Cluster, nodes_of_cluster
 from quorum.orchestration.cluster.fleet import Places, reserve_places, sampler_fleet
-from quorum.orchestration.cluster.plan import make_plan
-from quorum.orchestration.planning.left_open import settled
+from quorum.orchestration.cluster.resources import make_plan
+from quorum.orchestration.planning.auto_defaults import settled
 from quorum.rollout.sampler import gpus_of
 from tests.integration.cluster import RayNodes, let_in, ray_nodes
 

@@ -10,10 +10,10 @@ from pathlib import Path
 import pyarrow.parquet as pq
 import pytest
 
+from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.guard_record import FILE_NAME, GuardRecord
 from quorum.orchestration.records.jsonl import read_ledger, read_rows
 from quorum.orchestration.records.run_dir import evaluation_now, read_info
-from quorum.orchestration.watch.metrics import read_metrics
 from tests.integration.run_helpers import quorum
 
 pytestmark = [

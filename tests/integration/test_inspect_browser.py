@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from quorum.orchestration.watch.inspect.server import InspectServer
-from quorum.orchestration.watch.report.report import write_report
+from quorum.analysis.inspect.server import InspectServer
+from quorum.analysis.report.report import write_report
 from quorum.types import Role
 from tests.integration.browser import chromium, picture
-from tests.unit.orchestration.watch.run_builder import audited_run
+from tests.unit.run_builder import audited_run
 
 EVIL = "</pre><script>document.title='taken'</script><img src=x onerror=\"document.title='taken'\">"
 

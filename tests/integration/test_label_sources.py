@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.jsonl import read_ledger
-from quorum.orchestration.watch.metrics import read_metrics
 from quorum.types import Role
 from tests.integration.demo_data import write_data
 from tests.integration.exact_runs import K, plain_arguments

@@ -17,7 +17,7 @@ from quorum.configs.schema import RunConfig
 from quorum.orchestration.cluster.cluster import Cluster, nodes_of_cluster
 from quorum.orchestration.cluster.fleet import Fleet, reserve_places, sampler_fleet
 from quorum.orchestration.cluster.nodes import NodePreparer, check_cluster
-from quorum.orchestration.cluster.plan import make_plan
+from quorum.orchestration.cluster.resources import make_plan
 from quorum.rollout.pool import SamplerPool
 from tests.integration.cluster import RayNodes, let_in, ray_nodes
 from tests.integration.run_helpers import ROOT

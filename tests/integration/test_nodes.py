@@ -13,7 +13,7 @@ from quorum.configs.rollout_sections import RestartSection, RolloutSection
 from quorum.configs.schema import DeadlineSection, RunConfig
 from quorum.errors import EngineDied, RolloutError, translate
 from quorum.orchestration.cluster.cluster import Cluster
-from quorum.orchestration.cluster.plan import make_plan
+from quorum.orchestration.cluster.resources import make_plan
 from quorum.rollout.pool import SamplerPool
 from tests.integration.cluster import RayNodes, let_in, ray_nodes
 from tests.rollouts import ListedPlacements, fake_sampler, make_request

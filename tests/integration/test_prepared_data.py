@@ -12,8 +12,8 @@ import pytest
 
 from quorum.data.prepare.subset import id_of
 from quorum.data.prepare.write import read_prepared
+from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.group_table import read_groups
-from quorum.orchestration.watch.metrics import read_metrics
 from quorum.types import Role
 from tests.integration.demo_data import demo_rows
 from tests.integration.run_helpers import quorum

@@ -11,8 +11,8 @@ import pytest
 from quorum.configs.schema import ModelSection
 from quorum.data.model_files import require_hub
 from quorum.errors import DataError
+from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.group_table import read_groups
-from quorum.orchestration.watch.metrics import read_metrics
 from tests.integration.run_helpers import quorum
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(600)]

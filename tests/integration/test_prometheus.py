@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.orchestration.watch.trackers.sink_runs import exported_names
+from tests.unit.orchestration.monitoring.trackers.sink_runs import exported_names
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(120)]
 
 SCRIPT = """
 import pathlib, socket, time, urllib.request
 import ray
-from quorum.orchestration.watch.trackers.prometheus import PrometheusOptions, PrometheusSink
-from quorum.orchestration.watch.trackers.sink import SinkRun, StepFacts
+from quorum.orchestration.monitoring.trackers.prometheus import PrometheusOptions, PrometheusSink
+from quorum.orchestration.monitoring.trackers.sink import SinkRun, StepFacts
 
 with socket.socket() as free:
     free.bind(("127.0.0.1", 0))

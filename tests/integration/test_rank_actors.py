@@ -19,7 +19,7 @@ import pytest
 import torch
 
 from quorum.errors import DataError, LearnerError, ResourceError
-from quorum.learner.ranks import LearnerRanks
+from quorum.learner.rank_group import LearnerRanks
 from quorum.learner.transfer import Sending
 from quorum.types import WeightUpdate
 from quorum.wire import checksum, raw_bytes

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from quorum.orchestration.cli.main import load_command
+from quorum.cli.main import load_command
+from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.checkpoint import latest_checkpoint, read_labels
-from quorum.orchestration.watch.metrics import read_metrics
 from tests.integration.demo_data import write_data
 from tests.integration.run_helpers import (
     Finished,

@@ -20,14 +20,14 @@ from pathlib import Path
 
 import pytest
 
+from quorum.cli.main import load_command
 from quorum.errors import ConfigError, DataError
-from quorum.orchestration.cli.main import load_command
 from quorum.orchestration.driver.export_model import export
+from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.checkpoint import latest_checkpoint
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.jsonl import read_rows
 from quorum.orchestration.records.run_dir import read_info
-from quorum.orchestration.watch.metrics import read_metrics
 from quorum.types import Role
 from tests.integration.chaos import Chaos
 from tests.integration.exact_runs import FAST, PROMPTS, arguments, assert_same, data, environment

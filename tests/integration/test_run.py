@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.run_dir import read_info
 from quorum.orchestration.records.start_times import read_start
-from quorum.orchestration.watch.metrics import read_metrics
 from tests.integration.conftest import MainRun
 from tests.integration.exact_runs import PROMPTS, STEPS, data_folder
 from tests.integration.run_helpers import quorum

@@ -15,10 +15,10 @@ from quorum.configs.load import load_config, preset_names
 from quorum.configs.schema import RunConfig
 from quorum.errors import Interrupted, ResourceError
 from quorum.orchestration.driver.training import train
+from quorum.orchestration.guard.guard import DETECTORS, DetectorOptions, Reading
 from quorum.orchestration.planning.shape import find_device
 from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.run_dir import read_info
-from quorum.orchestration.watch.guard.guard import DETECTORS, DetectorOptions, Reading
 from quorum.registry import Entry
 from quorum.types import Role
 from tests.integration.run_helpers import ROOT

@@ -12,7 +12,7 @@ pytest.importorskip("ray")
 
 from quorum.errors import StorageError  # noqa: E402
 from quorum.learner.rank import Progress  # noqa: E402
-from quorum.learner.ranks import LearnerRanks  # noqa: E402
+from quorum.learner.rank_group import LearnerRanks  # noqa: E402
 from tests.integration.learner_processes import make_config  # noqa: E402
 from tests.integration.local_ray import local_ray  # noqa: E402
 
@@ -55,7 +55,7 @@ def group_of(ray: Any, tmp_path: Path, **rank: Any) -> LearnerRanks:
 
 @pytest.fixture(autouse=True)
 def _looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorum.learner.ranks.POLL_SECONDS", 0.2)
+    monkeypatch.setattr("quorum.learner.rank_group.POLL_SECONDS", 0.2)
 
 
 def test_a_checkpoint_that_grows_is_waited_for(ray: Any, tmp_path: Path) -> None:

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.jsonl import read_ledger
 from quorum.orchestration.records.run_dir import read_info
-from quorum.orchestration.watch.metrics import read_metrics
 from quorum.types import EndState
 from tests.integration.demo_data import write_data
 from tests.integration.exact_runs import plain_arguments

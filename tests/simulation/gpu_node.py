@@ -22,14 +22,14 @@ import ray
 import torch
 
 from quorum.configs.sections import changed
+from quorum.learner.batching import StepSums
 from quorum.learner.objective import SUMS
-from quorum.learner.plan import StepSums
 from quorum.learner.rank import Rank
 from quorum.learner.transfer import Delivery
-from quorum.orchestration.cluster import stack
+from quorum.orchestration.cluster import actors
 from quorum.orchestration.cluster.cluster import Cluster
+from quorum.orchestration.cluster.diagnostics import Gpu
 from quorum.orchestration.cluster.fleet import Place, Places
-from quorum.orchestration.cluster.machine import Gpu
 from quorum.orchestration.planning import memory as planner
 from quorum.orchestration.planning.gpu_budget import HEADROOM, RUNTIME_BYTES, sampler_memory
 from quorum.registry import Entry, Options
@@ -368,10 +368,10 @@ class GpuNode:
         replaced = {
             "torch.cuda.device_count": lambda: len(self.gpus),
             "torch.cuda.empty_cache": SimulatedRank.empty_cache,
-            "quorum.orchestration.driver.checks.cuda_devices": lambda: listed,
-            "quorum.orchestration.driver.checks.what_stops": lambda *_: [],
-            "quorum.orchestration.planning.room.count_parameters": lambda model: None,  # Skips the disk check.
-            "quorum.orchestration.planning.room.read_shape": lambda model: self.shape,
+            "quorum.orchestration.driver.preflight.cuda_devices": lambda: listed,
+            "quorum.orchestration.driver.preflight.what_stops": lambda *_: [],
+            "quorum.orchestration.planning.capacity.count_parameters": lambda model: None,  # Skips the disk check.
+            "quorum.orchestration.planning.capacity.read_shape": lambda model: self.shape,
             "quorum.learner.memory.memory_bytes": lambda: (scaled_host, scaled_host),
             "quorum.learner.policy.score_groups": score_groups,
             "quorum.learner.rank.Connection": SimulatedConnection,
@@ -391,7 +391,7 @@ class GpuNode:
             patches.enter_context(mock.patch.multiple(watchdog, **no_processes))
             patches.enter_context(mock.patch.object(Cluster, "start", self._start_cluster))
             patches.enter_context(mock.patch.object(Cluster, "release", lambda *_: None))
-            patches.enter_context(mock.patch.object(stack, "reserve_places", self._reserve_places))
+            patches.enter_context(mock.patch.object(actors, "reserve_places", self._reserve_places))
             for actor_class in (SimulatedRank, SimulatedSampler):
                 patches.enter_context(mock.patch.object(actor_class, "node", self))
             self.actors = patches.enter_context(in_process_ray({Rank: SimulatedRank, Sampler: SimulatedSampler}))

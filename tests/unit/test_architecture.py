@@ -121,12 +121,12 @@ def test_the_base_install_imports_without_any_heavy_library() -> None:
         if "prepare" not in path.parts and not name(path).startswith(COMPAT)
     ]
     modules += [
-        "quorum.orchestration.cli.main",
-        "quorum.orchestration.cli.doctor",
-        "quorum.orchestration.cli.runs",
-        "quorum.orchestration.cli.vote",
-        "quorum.orchestration.cluster.machine",
-        "quorum.orchestration.offline.revote",
+        "quorum.cli.main",
+        "quorum.cli.doctor",
+        "quorum.cli.runs",
+        "quorum.cli.vote",
+        "quorum.orchestration.cluster.diagnostics",
+        "quorum.offline.revote",
     ]
     code = f"""
 import importlib, sys
@@ -137,7 +137,7 @@ class Blocker:
 sys.meta_path.insert(0, Blocker())
 for module in {modules!r}:
     importlib.import_module(module)
-from quorum.orchestration.planning.registries import registries
+from quorum.orchestration.config_loader import registries
 assert all(registries().values())
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=120, cwd=ROOT)
@@ -160,7 +160,7 @@ def test_tests_of_the_base_install_need_no_heavy_library_to_be_collected() -> No
 def test_help_imports_nothing_that_is_slow() -> None:
     code = f"""
 import sys
-from quorum.orchestration.cli.main import app
+from quorum.cli.main import app
 try:
     app(['--help'], prog_name='quorum')
 except SystemExit:

@@ -18,7 +18,7 @@ from quorum.benchmarks.gpu_check import code_hash
 from quorum.benchmarks.gpu_stages import ROOT, STAGES, Stage, is_met, step_figures, training_operations
 from quorum.configs.load import load_config
 from quorum.errors import DataError
-from quorum.orchestration.cluster.machine import Gpu
+from quorum.orchestration.cluster.diagnostics import Gpu
 from quorum.orchestration.planning.gpu_budget import sampler_memory
 from quorum.orchestration.planning.shape import PUBLISHED, make_shape, model_sizes
 from tests.worker_processes import left_after
@@ -28,7 +28,7 @@ import os, subprocess, sys, time
 from pathlib import Path
 from unittest import mock
 from quorum.benchmarks import gpu_check, gpu_stages
-from quorum.orchestration.cluster.machine import Gpu
+from quorum.orchestration.cluster.diagnostics import Gpu
 
 HERE = Path(__file__).parent
 

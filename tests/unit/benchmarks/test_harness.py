@@ -96,6 +96,6 @@ def test_last_progress_message_is_repeated_during_a_long_silence(monkeypatch: py
 def test_dtype_follows_the_device_on_a_host_without_bfloat16(
     monkeypatch: pytest.MonkeyPatch, device: str, wanted: str
 ) -> None:
-    monkeypatch.setattr("quorum.orchestration.cluster.machine.has_bfloat16_units", lambda: False)
+    monkeypatch.setattr("quorum.orchestration.cluster.diagnostics.has_bfloat16_units", lambda: False)
     monkeypatch.setattr("quorum.benchmarks.harness.device_here", lambda: device)
     assert sampler_dtype() == sampler_dtype(device) == wanted

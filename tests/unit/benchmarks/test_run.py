@@ -22,8 +22,8 @@ from quorum.benchmarks.run_summary import (
     summarize,
 )
 from quorum.errors import ConfigError, StageError
-from quorum.orchestration.cluster.plan import make_plan
-from quorum.orchestration.planning.registries import load_run_config
+from quorum.orchestration.cluster.resources import make_plan
+from quorum.orchestration.config_loader import load_run_config
 from tests.unit.docs.pages import is_setting
 
 ASYNC = ("rollout.max_off_policy_steps=1", "learner.importance.mode=truncate")
@@ -61,8 +61,8 @@ def counts_by_run(layouts: list[Layout]) -> list[list[int]]:
 def machine(monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
     """Simulate a machine with 4 cores and an adjustable number of GPUs."""
     hardware = {"gpus": 0}
-    monkeypatch.setattr("quorum.orchestration.cluster.plan._num_local_gpus", lambda: hardware["gpus"])
-    monkeypatch.setattr("quorum.orchestration.planning.left_open.usable_cores", lambda: 4)
+    monkeypatch.setattr("quorum.orchestration.cluster.resources._num_local_gpus", lambda: hardware["gpus"])
+    monkeypatch.setattr("quorum.orchestration.planning.auto_defaults.usable_cores", lambda: 4)
     return hardware
 
 

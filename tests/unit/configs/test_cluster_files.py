@@ -19,10 +19,10 @@ import jsonschema
 import pytest
 import yaml
 
-from quorum.configs.consent import EVERYTHING, TRUSTED
 from quorum.configs.load import load_config
+from quorum.configs.trust import EVERYTHING, TRUSTED
 from quorum.errors import ResourceError
-from quorum.orchestration.cluster.plan import make_plan
+from quorum.orchestration.cluster.resources import make_plan
 from quorum.orchestration.jobs.client import NAME, RUN, STOP_DEADLINES, STOP_SPARE_SECONDS
 
 FOLDER = Path(__file__).parents[3] / "configs" / "cluster"
@@ -150,7 +150,7 @@ def test_each_actor_fits_a_pod_of_its_group(spec, tmp_path):
 @pytest.mark.parametrize("spec", clusters())
 def test_head_and_learner_grace_periods_allow_a_checkpoint(spec):
     """Kubernetes waits for Ray's drain, which waits for the run. The head's hook asks the run to stop."""
-    from quorum.orchestration.jobs import farewell
+    from quorum.orchestration.jobs import prestop
 
     ray_constants = pytest.importorskip("ray._private.ray_constants")
     assert hasattr(ray_constants, DRAIN)
@@ -162,7 +162,7 @@ def test_head_and_learner_grace_periods_allow_a_checkpoint(spec):
         (variable,) = pod["containers"][0]["env"]
         assert variable["name"] == DRAIN and needed <= int(variable["value"]) < pod["terminationGracePeriodSeconds"]
     (head,) = spec["headGroupSpec"]["template"]["spec"]["containers"]
-    assert head["lifecycle"]["preStop"]["exec"]["command"] == ["python", "-m", farewell.__name__]
+    assert head["lifecycle"]["preStop"]["exec"]["command"] == ["python", "-m", prestop.__name__]
 
 
 def test_rayjob_uses_http_mode_and_carries_the_run_name():

@@ -10,8 +10,8 @@ from quorum.configs.experiment import EXPERIMENT_DIR, experiment_names, load_exp
 from quorum.configs.identity import result_differences, result_hash
 from quorum.configs.load import write_yaml
 from quorum.errors import ConfigError
-from quorum.orchestration.experiments.figures import FIGURES
-from quorum.orchestration.planning.registries import registries
+from quorum.experiments.figures import FIGURES
+from quorum.orchestration.config_loader import registries
 
 GOOD = {
     "title": "a comparison",

@@ -10,6 +10,7 @@ import yaml
 from pydantic import Field
 
 import quorum
+from quorum.configs.aliases import ALIASES, own_name
 from quorum.configs.load import (
     dump_config,
     import_plugins,
@@ -19,8 +20,7 @@ from quorum.configs.load import (
     source_like,
     write_yaml,
 )
-from quorum.configs.other_names import ALIASES, own_name
-from quorum.configs.problems import field_names
+from quorum.configs.validation import field_names
 from quorum.errors import ConfigError
 from quorum.registry import Entry, Options
 

@@ -12,12 +12,12 @@ from pydantic import ValidationError
 from quorum.configs import schema
 from quorum.configs.learner_sections import LearnerSection
 from quorum.configs.load import load_config
-from quorum.configs.problems import field_names, section_at
 from quorum.configs.schema import CheckpointSection, RunConfig
 from quorum.configs.sections import Ramp
+from quorum.configs.validation import field_names, section_at
 from quorum.errors import ConfigError
+from quorum.orchestration.monitoring.metrics import METRICS
 from quorum.orchestration.records.run_reader import needs_reference
-from quorum.orchestration.watch.metrics import METRICS
 
 
 def problems(top_p=1.0, **settings):

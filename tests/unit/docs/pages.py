@@ -9,7 +9,7 @@ from typing import get_args
 from pydantic import BaseModel
 
 from quorum.configs.schema import RunConfig
-from quorum.orchestration.planning.registries import registries
+from quorum.orchestration.config_loader import registries
 
 ROOT = Path(__file__).parents[3]
 

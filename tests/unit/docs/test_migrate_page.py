@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from quorum.configs.other_names import HERE
-from quorum.configs.problems import field_names
+from quorum.configs.aliases import HERE
+from quorum.configs.validation import field_names
 from tests.unit.docs.pages import is_setting, read_page
 
 ROWS = [

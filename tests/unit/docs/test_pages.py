@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from quorum.cli.main import load_command
 from quorum.configs.load import read_yaml
 from quorum.configs.schema import RunConfig
-from quorum.orchestration.cli.main import load_command
-from quorum.orchestration.planning.registries import load_run_config
+from quorum.orchestration.config_loader import load_run_config
 from tests.unit.docs.pages import ROOT, blocks, is_setting
 
 PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))

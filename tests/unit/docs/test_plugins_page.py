@@ -56,7 +56,7 @@ def test_the_command_compares_the_example_rules(folder: Path) -> None:
     (folder / "samples.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     program, *words = shlex.split(COMMANDS[0].replace("\\\n", " "))
     assert program == "quorum"
-    printed(folder, "from quorum.orchestration.cli.main import run; run(sys.argv[1:])", *words)
+    printed(folder, "from quorum.cli.main import run; run(sys.argv[1:])", *words)
     votes = pq.read_table(folder / "votes.parquet").to_pylist()
     assert [(row["prompt_id"], row["pseudo_label"]) for row in votes] == [
         ("a", "2,1"),

@@ -9,7 +9,7 @@ from enum import Enum
 
 import quorum
 import quorum.voting
-from quorum.configs.other_names import ALIASES
+from quorum.configs.aliases import ALIASES
 from scripts import cli_page
 from tests.unit.docs.pages import read_page
 

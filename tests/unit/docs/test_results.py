@@ -5,10 +5,10 @@ import json
 import pytest
 
 from quorum.configs.experiment import load_experiment
-from quorum.orchestration.experiments.figures import FIGURES
-from quorum.orchestration.experiments.report import RESULTS, SUMMARY, gather
-from quorum.orchestration.experiments.runner import arm_runs
-from quorum.orchestration.experiments.stored_runs import stored_runs
+from quorum.experiments.figures import FIGURES
+from quorum.experiments.report import RESULTS, SUMMARY, gather
+from quorum.experiments.runner import arm_runs
+from quorum.experiments.stored_runs import stored_runs
 from tests.unit.docs.pages import ROOT
 
 

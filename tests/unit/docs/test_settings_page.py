@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorum.orchestration.planning.registries import registries
+from quorum.orchestration.config_loader import registries
 from scripts.settings_page import FOR_TESTS, page
 from tests.unit.docs.pages import read_page
 

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from quorum.configs.schema import LearnerSection
-from quorum.learner.plan import StepSums, needs_reference, plan_step
+from quorum.learner.batching import StepSums, needs_reference, plan_step
 from quorum.learner.update import LearnerModels, Updater
 from quorum.types import TrainingBatch
 from tests.builders import make_completion, make_group, make_prompt, make_receipt, make_scored

@@ -9,7 +9,7 @@ import pytest
 
 from quorum.configs.learner_sections import OverlongSection
 from quorum.configs.schema import LearnerSection
-from quorum.learner.plan import StepTable
+from quorum.learner.batching import StepTable
 from quorum.types import ScoreReceipt
 from tests.builders import make_completion, make_group, make_receipt, make_scored
 

@@ -11,7 +11,7 @@ from transformers import AutoConfig, GenerationConfig, LlamaConfig, LlamaForCaus
 
 from quorum.configs.schema import ModelSection
 from quorum.learner.export import keep_valid_defaults, with_older_rope, with_older_tokenizer, write_model
-from quorum.learner.ranks import LearnerRanks
+from quorum.learner.rank_group import LearnerRanks
 from tests.integration.learner_processes import make_config
 from tests.unit.data.renderings import made_up_tokenizer
 

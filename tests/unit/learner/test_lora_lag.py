@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from quorum.learner.lora_lag import estimate_lag_steps, rounding_warning
-from quorum.orchestration.planning.registries import load_run_config
+from quorum.orchestration.config_loader import load_run_config
 
 HIDDEN_SIZE = 128
 

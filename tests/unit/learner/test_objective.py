@@ -28,7 +28,7 @@ torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
 
 from quorum.learner.algorithms import ALGORITHMS  # noqa: E402
-from quorum.learner.plan import StepSums  # noqa: E402
+from quorum.learner.batching import StepSums  # noqa: E402
 from tests.unit.learner.table_learner import RATE, TableLearner  # noqa: E402
 
 

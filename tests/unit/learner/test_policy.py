@@ -6,9 +6,9 @@ import math
 
 import pytest
 
+from quorum.learner.batching import Row, computed_tokens
 from quorum.learner.models import ValueModel
 from quorum.learner.packed import collate
-from quorum.learner.plan import Row, computed_tokens
 from quorum.learner.policy import Forward, Policy, score
 from tests.builders import make_group, make_prompt
 

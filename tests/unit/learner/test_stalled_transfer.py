@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from quorum.errors import QuorumError
-from quorum.learner import ranks
+from quorum.learner import rank_group
 from quorum.learner.rank import Progress
 from quorum.learner.transfer import Sending
 from quorum.types import TensorMeta, WeightManifest, WeightUpdate
@@ -20,9 +20,9 @@ def test_ranks_fail_one_bucket_timeout_after_their_last_progress(monkeypatch):
         return [], refs
 
     monkeypatch.setitem(sys.modules, "ray", SimpleNamespace(wait=wait))
-    monkeypatch.setattr(ranks, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(rank_group, "time", SimpleNamespace(monotonic=lambda: clock.now))
     config = SimpleNamespace(deadlines=SimpleNamespace(sync_seconds=300))
-    learner = ranks.LearnerRanks(config, [SimpleNamespace(send=SimpleNamespace(remote=lambda _: "call"))], "cpu")
+    learner = rank_group.LearnerRanks(config, [SimpleNamespace(send=SimpleNamespace(remote=lambda _: "call"))], "cpu")
     monkeypatch.setattr(learner, "progress", lambda: [Progress(int(min(clock.now, 1000)), "sending weights")])
     monkeypatch.setattr(learner, "kill", lambda: None)
     manifest = WeightManifest(version=0, incarnation=0, buckets=((TensorMeta("w", "float32", (1,)),),) * 100)

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from quorum import stack_install
+from quorum.cli.install import described, install
+from quorum.cli.main import _unforeseen
 from quorum.errors import ConfigError
-from quorum.orchestration.cli.install import described, install
-from quorum.orchestration.cli.main import _unforeseen
 from quorum.stack_install import Change, InstallError, changes, pins
 
 
@@ -85,7 +85,7 @@ def test_deepspeed_installs_with_gpus_but_no_cuda_toolkit():
 
 
 def test_install_requires_confirmation_and_a_known_stack(monkeypatch):
-    monkeypatch.setattr("quorum.orchestration.cli.install.changes", lambda device: [Change("numpy", "1", "2")])
+    monkeypatch.setattr("quorum.cli.install.changes", lambda device: [Change("numpy", "1", "2")])
     monkeypatch.setattr(stack_install, "install", lambda device: pytest.fail("installed"))
     with pytest.raises(ConfigError, match="--yes"):
         install("cpu", False)

@@ -17,7 +17,7 @@ from quorum.errors import RolloutError
 from quorum.rollout import pool as module
 from quorum.rollout.handle import SamplerHandle, SamplerState, Work
 from quorum.rollout.pool import MOST_LOSSES_ALONE, Backlog, SamplerPool, join_parts, why_quarantined
-from quorum.rollout.roster import Roster, stragglers
+from quorum.rollout.supervisor import Roster, stragglers
 from quorum.types import Receipt, RolloutGroup
 from tests.builders import make_completion, make_group
 from tests.rollouts import ListedPlacements, fake_sampler, make_request
@@ -161,7 +161,7 @@ def test_sampler_that_hung_while_idle_is_marked_failed(monkeypatch) -> None:
     """The sampler never answers a health check that was sent while it was idle."""
     clock, told = [0.0], Told()
     monkeypatch.setattr("time.monotonic", lambda: clock[0])
-    monkeypatch.setattr("quorum.rollout.roster.end", lambda actor, info: None)
+    monkeypatch.setattr("quorum.rollout.supervisor.end", lambda actor, info: None)
     pool = make_pool(1)
     [sampler] = pool.samplers
     sampler.actor.check = sampler.actor.probe = SimpleNamespace(remote=lambda *_: answered(Future()))

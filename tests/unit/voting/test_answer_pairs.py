@@ -9,8 +9,8 @@ import pytest
 
 from quorum.configs.schema import Plugin
 from quorum.voting.answers.mathematics import is_comparable
-from quorum.voting.asking import JobStatus
 from quorum.voting.equivalence import make_equivalence
+from quorum.voting.job_runner import JobStatus
 from tests.rows import rows
 from tests.votes import pool_of
 

@@ -20,8 +20,8 @@ from hypothesis import strategies as st
 from quorum.configs.schema import VotingSection
 from quorum.registry import Options
 from quorum.types import RolloutGroup, ScoredGroup, Tally
-from quorum.voting.asking import Asker, JobStatus, Steps, finish
 from quorum.voting.extract import BoundExtractor
+from quorum.voting.job_runner import Asker, JobStatus, Steps, finish
 from quorum.voting.resolve import resolve
 from quorum.voting.rewards import reward
 from quorum.voting.tally import tally

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from quorum.configs.schema import Plugin
-from quorum.orchestration.watch.metrics import Alarms, alarm_limits, vote_metrics
+from quorum.orchestration.monitoring.metrics import Alarms, alarm_limits, vote_metrics
 from quorum.voting import vote
-from quorum.voting.library import default_section
+from quorum.voting.api import default_section
 
 FENCES = [f"The answer is:\n```\n{number}\n```" for number in (24, 24, 24, 25, 26, 27, 28, 29)]
 FRACTIONS = [rf"Therefore the probability is $\frac{{{above}}}{{5}}$." for above in (3, 3, 3, 2, 2, 4, 1, 1)]

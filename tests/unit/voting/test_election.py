@@ -16,8 +16,8 @@ from quorum.configs.schema import Plugin, VotingSection
 from quorum.configs.voting_sections import ElectionSection, TrainSubsetSection
 from quorum.errors import ConfigError
 from quorum.types import EndState, Outcome, Resolution, Tally
-from quorum.voting.asking import finish
 from quorum.voting.election import Ballots, Electorate, count, elect
+from quorum.voting.job_runner import finish
 from quorum.voting.resolve import check, resolve
 from quorum.voting.sources import make_source
 from quorum.voting.subset import choose_trained, low_entropy_outliers

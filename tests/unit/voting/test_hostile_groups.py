@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from quorum.types import Outcome, RolloutGroup
-from quorum.voting.library import each, group_of_texts
+from quorum.voting.api import each, group_of_texts
 from quorum.voting.phases import Phases
 from tests.hostile import hostile_texts
 from tests.votes import section_of

@@ -9,7 +9,7 @@ import pytest
 
 from quorum.configs.voting_sections import FlipSection
 from quorum.types import EndState, Resolution
-from quorum.voting.asking import finish
+from quorum.voting.job_runner import finish
 from quorum.voting.resolve import PromptPast, StepContext, check, is_relocked, recalled, resolve
 from quorum.voting.rewards import receipt_of, reward
 from tests.builders import make_group

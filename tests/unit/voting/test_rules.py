@@ -19,8 +19,8 @@ from quorum.configs.voting_sections import TrainSubsetSection
 from quorum.learner.algorithms import GRPOOptions, above_mean, group_standardized, leave_one_out
 from quorum.registry import Options
 from quorum.types import EndState, GroupScores, Resolution, RolloutGroup, Tally
-from quorum.voting.asking import finish
 from quorum.voting.election import NOBODY, Ballots, count
+from quorum.voting.job_runner import finish
 from quorum.voting.resolve import resolve
 from quorum.voting.rewards import reward
 from quorum.voting.rules import (

@@ -18,9 +18,9 @@ from quorum.configs.schema import VotingSection
 from quorum.configs.voting_sections import TrainSubsetSection
 from quorum.registry import Entry
 from quorum.types import Outcome, RolloutGroup
-from quorum.voting.asking import finish
 from quorum.voting.election import majority_decided
 from quorum.voting.equivalence import EQUIVALENCES, pairwise
+from quorum.voting.job_runner import finish
 from quorum.voting.resolve import resolve
 from quorum.voting.rules import VOTE_RULES
 from quorum.voting.service import Voter

@@ -15,9 +15,9 @@ from quorum.configs.schema import VotingSection
 from quorum.registry import Options
 from quorum.types import Outcome, Resolution, RevealedLabel, RolloutGroup, Tally
 from quorum.voting import tally as tallying
-from quorum.voting.asking import Steps, finish
 from quorum.voting.equivalence import Exact, ExactOptions, Numeric, NumericOptions, Relation
 from quorum.voting.extract import BoundExtractor
+from quorum.voting.job_runner import Steps, finish
 from quorum.voting.resolve import resolve
 from quorum.voting.rewards import receipt_of, reward, reward_hash
 from quorum.voting.tally import Jury, cluster, tally

@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorum.errors import VotingError
-from quorum.voting.asking import Budget, JobResult, JobStatus, Lane
+from quorum.voting.job_runner import Budget, JobResult, JobStatus, Lane
 from quorum.voting.workers import Call, WorkerPool
 from tests.votes import CATASTROPHE, Pool, pool_of
 from tests.worker_processes import is_running, left_after

@@ -12,7 +12,7 @@ from quorum.configs.schema import RunConfig
 from quorum.errors import ResourceError
 from quorum.orchestration.cluster import nodes as node_check
 from quorum.orchestration.cluster.nodes import look
-from quorum.orchestration.cluster.plan import NodeRoom, ResourcePlan, make_plan
+from quorum.orchestration.cluster.resources import NodeRoom, ResourcePlan, make_plan
 from tests.builders import run_config
 from tests.own_gpu import own_gpu
 

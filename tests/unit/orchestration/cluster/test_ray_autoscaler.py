@@ -13,7 +13,7 @@ import yaml
 
 from quorum.configs.load import load_config
 from quorum.configs.node_labels import matches
-from quorum.orchestration.cluster.plan import Demand, ResourcePlan, make_plan
+from quorum.orchestration.cluster.resources import Demand, ResourcePlan, make_plan
 
 pytest.importorskip("ray")
 

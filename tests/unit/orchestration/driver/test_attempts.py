@@ -24,17 +24,17 @@ from quorum.errors import (
     StorageError,
     VotingError,
 )
-from quorum.orchestration.driver.guarding import RollbackOrdered
+from quorum.orchestration.driver.guard_actions import RollbackOrdered
 from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.orchestration.driver.step_report import StepClock
 from quorum.orchestration.driver.training import RESTARTABLE, Attempts, _attempt
 from quorum.orchestration.driver.votes import StepVote
+from quorum.orchestration.monitoring.display import Display
 from quorum.orchestration.records.guard_record import GuardRecord, Intervention
 from quorum.orchestration.records.run_dir import RunDir, read_info
-from quorum.orchestration.watch.display import Display
 from quorum.signals import StopSignals
 from tests.builders import run_config
-from tests.unit.orchestration.driver.test_guarding import checkpoint
+from tests.unit.orchestration.driver.test_guard_actions import checkpoint
 from tests.unit.orchestration.records.test_checkpoint import state
 
 DIED = RankFailure("learner rank 1 (pid 12) died during the update of step 3: killed.")

@@ -16,12 +16,12 @@ from transformers import AutoTokenizer
 from quorum.configs.load import dump_config, load_config
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError, DataError, RolloutError, StageError, VotingError
+from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.buffer import Buffer
-from quorum.orchestration.driver.checks import preflight
+from quorum.orchestration.driver.preflight import preflight
 from quorum.orchestration.driver.prompt_scheduler import PromptScheduler
 from quorum.orchestration.driver.sampling import train_key
 from quorum.orchestration.driver.stored_groups import GroupSource, StoredGroupReader, find_groups
-from quorum.orchestration.planning.registries import load_run_config
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_state import Group, Groups
 from quorum.orchestration.records.group_table import StepRecord, closed_files

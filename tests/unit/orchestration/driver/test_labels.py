@@ -17,11 +17,11 @@ from quorum.configs.load import load_config
 from quorum.configs.schema import RunConfig
 from quorum.data.identity import source_identities
 from quorum.errors import ConfigError, DataError
-from quorum.orchestration.cluster.plan import teacher_of
+from quorum.offline.label_model import write_labels
+from quorum.orchestration.cluster.resources import teacher_of
+from quorum.orchestration.config_loader import registries
 from quorum.orchestration.driver.labels import check_pairs, make_dispenser, needs_pairs, needs_scores
 from quorum.orchestration.driver.vote_scheduler import VoteScheduler
-from quorum.orchestration.offline.label_model import write_labels
-from quorum.orchestration.planning.registries import registries
 from quorum.orchestration.records.group_state import Group, Groups
 from quorum.types import GroupScores, Prompt, Role, RolloutGroup, Tally, prompt_id_of
 from quorum.voting.phases import Phases

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from quorum.orchestration.cluster.plan import make_plan
+from quorum.orchestration.cluster.resources import make_plan
 from quorum.orchestration.driver import training
 from quorum.orchestration.driver.step_report import (
     count_devices,

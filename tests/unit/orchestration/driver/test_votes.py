@@ -12,8 +12,11 @@ import pytest
 from quorum.configs.load import load_config
 from quorum.configs.schema import RunConfig, VotingSection
 from quorum.errors import ConfigError, DataError, StorageError
-from quorum.orchestration.driver.checks import preflight
-from quorum.orchestration.driver.guarding import with_safe_labels
+from quorum.offline.label_model import write_labels
+from quorum.offline.replay import Span, check_steps
+from quorum.orchestration.config_loader import registries
+from quorum.orchestration.driver.guard_actions import with_safe_labels
+from quorum.orchestration.driver.preflight import preflight
 from quorum.orchestration.driver.votes import (
     StepVote,
     is_unread,
@@ -24,13 +27,10 @@ from quorum.orchestration.driver.votes import (
     unread,
     why_empty,
 )
-from quorum.orchestration.offline.label_model import write_labels
-from quorum.orchestration.offline.replay import Span, check_steps
-from quorum.orchestration.planning.registries import registries
 from quorum.orchestration.records.group_state import Group
 from quorum.orchestration.records.guard_record import GuardRecord, Intervention
 from quorum.types import EndState, GroupKey, Receipt, Role, RolloutGroup, UpdateStats, prompt_id_of
-from quorum.voting.library import Voting
+from quorum.voting.api import Voting
 from quorum.voting.resolve import PromptPast
 from tests.builders import make_completion, make_group, make_prompt, make_receipt, make_scored, run_config
 

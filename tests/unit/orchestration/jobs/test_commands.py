@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner, Result
 
+from quorum.cli.main import app
 from quorum.errors import ConfigError
-from quorum.orchestration.cli.main import app
 from quorum.orchestration.jobs import client
 from quorum.orchestration.jobs.client import Job, Jobs, Submission, run_directory
 from tests.unit.orchestration.jobs.fake_ray import FakeRay

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from quorum.cli.main import app
+from quorum.cli.train import _job_overrides
 from quorum.configs.load import load_config
 from quorum.errors import ConfigError
-from quorum.orchestration.cli.main import app
-from quorum.orchestration.cli.train import _job_overrides
 from quorum.orchestration.driver.resume import config_of_run
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.ray_job import JOB_CONFIG, is_ray_job, without_job_config

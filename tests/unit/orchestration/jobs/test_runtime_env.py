@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner, Result
 
-from quorum.orchestration.cli.main import app
+from quorum.cli.main import app
 from quorum.orchestration.jobs.client import Jobs, run_command_as_job
 from quorum.orchestration.jobs.upload_checks import NOT_UPLOADED
 from tests.unit.orchestration.jobs.fake_ray import FakeRay

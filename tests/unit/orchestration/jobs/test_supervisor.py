@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from quorum.configs.load import load_config
-from quorum.orchestration.jobs import farewell, supervisor
+from quorum.orchestration.jobs import prestop, supervisor
 from quorum.orchestration.jobs.supervisor import ancestors
-from quorum.orchestration.records.mirror import Mirror, Store
+from quorum.orchestration.records.remote_copy import Mirror, Store
 from quorum.orchestration.records.run_dir import RunDir, read_info
 from tests.worker_processes import left_after
 
@@ -184,14 +184,14 @@ def test_prestop_hook_finds_only_supervisors(tmp_path: Path) -> None:
 
     The option -S keeps Python from finding the real module.
     """
-    modules = tmp_path.joinpath(*farewell.SUPERVISOR.split("."))
+    modules = tmp_path.joinpath(*prestop.SUPERVISOR.split("."))
     modules.parent.mkdir(parents=True)
     modules.with_suffix(".py").write_text("import time; print('ready', flush=True); time.sleep(30)")
-    command = f"{sys.executable} -S -m {farewell.SUPERVISOR} --run /shared/a; echo ended by $?"
+    command = f"{sys.executable} -S -m {prestop.SUPERVISOR} --run /shared/a; echo ended by $?"
     env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     shell = subprocess.Popen(["sh", "-c", command], cwd=tmp_path, env=env, stdout=subprocess.PIPE, text=True)
     assert shell.stdout is not None and shell.stdout.readline() == "ready\n"
-    (found,) = [pid for pid in farewell.supervisors() if shell.pid in ancestors(pid)]
+    (found,) = [pid for pid in prestop.supervisors() if shell.pid in ancestors(pid)]
     os.kill(found, signal.SIGTERM)
     assert shell.communicate(timeout=SECONDS)[0] == "ended by 143\n"
 

@@ -13,8 +13,9 @@ from quorum.configs.load import load_config
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import ConfigError
-from quorum.orchestration.cluster.machine import has_bfloat16_units
+from quorum.orchestration.cluster.diagnostics import has_bfloat16_units
 from quorum.orchestration.driver.resume import dtype_notes
+from quorum.orchestration.planning.auto_defaults import laid_out, num_gpus, settled, settled_as
 from quorum.orchestration.planning.estimate import (
     Planner,
     Rates,
@@ -23,9 +24,8 @@ from quorum.orchestration.planning.estimate import (
     learner_flops_per_token,
     splits,
 )
-from quorum.orchestration.planning.left_open import laid_out, num_gpus, settled, settled_as
+from quorum.orchestration.planning.fit_suggestions import HEADROOM, Hardware
 from quorum.orchestration.planning.memory import learner_memory
-from quorum.orchestration.planning.remedies import HEADROOM, Hardware
 from quorum.orchestration.planning.scale_study import fit_of_file, study
 from quorum.orchestration.planning.shape import PUBLISHED, find_device, make_shape
 from tests.builders import run_config
@@ -132,7 +132,7 @@ def test_emulated_bfloat16_in_samplers_gives_a_warning() -> None:
     assert dtype_notes(load_config("demo"), "cpu", has_units=False) == []
 
 
-NO_PROCESSORS = "quorum.orchestration.planning.left_open.processors_of", lambda *_, **__: []
+NO_PROCESSORS = "quorum.orchestration.planning.auto_defaults.processors_of", lambda *_, **__: []
 """The function that queries a cluster's nodes. Tests patch it so that they never contact a real cluster."""
 
 
@@ -150,7 +150,7 @@ def types_of(config: RunConfig) -> tuple[str, str]:
     ],
 )
 def test_unset_dtypes_default_to_the_fastest_for_the_cpu(monkeypatch, given, has_units, expected) -> None:
-    monkeypatch.setattr("quorum.orchestration.planning.left_open.has_bfloat16_units", lambda: has_units)
+    monkeypatch.setattr("quorum.orchestration.planning.auto_defaults.has_bfloat16_units", lambda: has_units)
     config = run_config(cluster={"device": "cpu"}, **given)
     assert types_of(settled(config)) == expected
 
@@ -220,7 +220,7 @@ def test_unset_layout_is_chosen_for_the_available_gpus(gpus, given, expected) ->
 
 def test_the_layout_of_a_run_is_that_of_its_cluster_and_stays_on_a_resume(monkeypatch) -> None:
     nodes = [{"CPU": 64.0, "GPU": 4.0}, {"CPU": 64.0, "GPU": 2.0}]
-    monkeypatch.setattr("quorum.orchestration.planning.left_open.nodes_at", lambda _: nodes)
+    monkeypatch.setattr("quorum.orchestration.planning.auto_defaults.nodes_at", lambda _: nodes)
     begun = settled(load_config("srt", ["cluster.address=head:6379"]))
     assert (begun.rollout.num_samplers, begun.learner.num_ranks, begun.cluster.colocate) == (6, 6, True)
     nodes.pop()
@@ -233,7 +233,7 @@ def test_settings_that_the_layout_contradicts_are_refused_once_it_is_known(monke
     wanted = ["cluster.address=head:6379", "rollout.min_samplers=6"]
     for gpus, is_enough in ((8, True), (4, False)):
         nodes = [{"GPU": float(gpus)}]
-        monkeypatch.setattr("quorum.orchestration.planning.left_open.nodes_at", lambda _, nodes=nodes: nodes)
+        monkeypatch.setattr("quorum.orchestration.planning.auto_defaults.nodes_at", lambda _, nodes=nodes: nodes)
         if is_enough:
             assert settled(load_config("srt", wanted)).rollout.num_samplers == 8
         else:

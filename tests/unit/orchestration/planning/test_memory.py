@@ -14,11 +14,11 @@ from quorum.configs.load import load_config
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import DataError
+from quorum.orchestration.planning.auto_defaults import laid_out, num_gpus
 from quorum.orchestration.planning.estimate import Planner, fp8_note
+from quorum.orchestration.planning.fit_suggestions import Hardware, refusal
 from quorum.orchestration.planning.gpu_budget import bytes_beside_engine, sampler_memory
-from quorum.orchestration.planning.left_open import laid_out, num_gpus
 from quorum.orchestration.planning.memory import Load, activations, learner_memory
-from quorum.orchestration.planning.remedies import Hardware, refusal
 from quorum.orchestration.planning.shape import PUBLISHED, ModelShape, find_device, make_shape, model_sizes, read_shape
 from tests.builders import run_config
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from quorum.configs.load import preset_names
-from quorum.orchestration.cluster.plan import make_plan, teacher_of
+from quorum.orchestration.cluster.resources import make_plan, teacher_of
+from quorum.orchestration.config_loader import load_run_config
+from quorum.orchestration.planning.auto_defaults import laid_out
 from quorum.orchestration.planning.estimate import Planner, make_estimate
-from quorum.orchestration.planning.left_open import laid_out
-from quorum.orchestration.planning.registries import load_run_config
-from quorum.orchestration.planning.remedies import Hardware
+from quorum.orchestration.planning.fit_suggestions import Hardware
 from quorum.orchestration.planning.shape import find_device
 from tests.published_models import shape_of
 

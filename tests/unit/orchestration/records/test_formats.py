@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from quorum.orchestration.monitoring.metrics import METRICS
 from quorum.orchestration.records.group_table import COMPLETION, GROUP_SCHEMA
-from quorum.orchestration.watch.metrics import METRICS
 
 DOCS = Path(__file__).parents[4] / "docs" / "reference"
 FORMATS, DEFINITIONS = ((DOCS / name).read_text() for name in ("formats.md", "metrics.md"))

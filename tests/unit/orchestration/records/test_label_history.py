@@ -8,7 +8,7 @@ from dataclasses import replace
 from quorum.orchestration.records.group_state import LabelHistory
 from quorum.types import EndState
 from quorum.voting.resolve import PromptPast
-from tests.unit.orchestration.watch.run_builder import make_tally
+from tests.unit.run_builder import make_tally
 from tests.votes import decide
 
 

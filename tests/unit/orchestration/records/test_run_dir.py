@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from quorum.analysis.report.summary import story
 from quorum.errors import (
     ConfigError,
     DataError,
@@ -20,7 +21,7 @@ from quorum.errors import (
     StorageError,
 )
 from quorum.machine import SUBMITTED_AS
-from quorum.orchestration.driver import checks
+from quorum.orchestration.driver import preflight
 from quorum.orchestration.driver.resume import (
     LEARNED_BUDGETS,
     budget_note,
@@ -40,7 +41,6 @@ from quorum.orchestration.records.start_times import (
     StartTimes,
     read_start,
 )
-from quorum.orchestration.watch.report.story import story
 from quorum.storage import write_atomic
 from tests.builders import run_config
 from tests.told import Told
@@ -145,8 +145,8 @@ def test_original_error_is_raised_when_the_final_state_cannot_be_saved(tmp_path:
 def test_preflight_detects_an_unwritable_run_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "access", lambda path, mode: Path(path) != tmp_path)
     with pytest.raises(ResourceError, match="run.dir"):
-        checks._check_run_dir(run_config(tmp_path / "run"))
-    checks._check_run_dir(run_config(tmp_path / "not there yet" / "run"))
+        preflight._check_run_dir(run_config(tmp_path / "run"))
+    preflight._check_run_dir(run_config(tmp_path / "not there yet" / "run"))
 
 
 def test_halved_token_budget_persists_unless_the_user_changes_the_setting(tmp_path: Path) -> None:

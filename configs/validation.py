@@ -1,0 +1,219 @@
+"""Turns validation errors into messages that give the dotted setting name, the invalid value and a suggested fix."""
+
+from __future__ import annotations
+
+import typing
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from pydantic import BaseModel, ValidationError
+
+from quorum.configs.aliases import leaves, our_name
+from quorum.configs.schema import Plugin, RunConfig
+from quorum.errors import ConfigError, nearest
+from quorum.registry import Options, Registry
+
+_MAX_SHOWN = 60
+"""Maximum number of characters of an invalid value that an error message quotes."""
+_SAME_NAME = 0.8
+"""Minimum name similarity for suggesting a setting from a different section."""
+
+
+def dotted(location: Iterable[str | int]) -> str:
+    """Join a location with dots, so that `("data", "train", 0, "path")` becomes `data.train.0.path`."""
+    return ".".join(str(part) for part in location)
+
+
+def field_names(model: type[BaseModel] = RunConfig, prefix: str = "") -> Iterator[str]:
+    """Yield the dotted name of every field in the schema, each section before its fields.
+
+    List indices appear as `0`.
+    """
+    for name, field in model.model_fields.items():
+        yield prefix + name
+        section, is_list = _section_of(field.annotation)
+        if section is not None:
+            yield from field_names(section, f"{prefix}{name}.{'0.' if is_list else ''}")
+
+
+def section_at(location: Sequence[str | int], root: type[BaseModel] = RunConfig) -> type[BaseModel] | None:
+    """Return the pydantic model of the section at `location` within `root`, or None if that is not a section."""
+    model = root
+    is_key = False  # whether the next part is a list index or a mapping key
+    for part in location:
+        if isinstance(part, int) or is_key:
+            is_key = False
+            continue
+        field = model.model_fields.get(part)
+        section, is_key = _section_of(field.annotation) if field else (None, False)
+        if section is None:
+            return None
+        model = section
+    return model
+
+
+def describe(
+    error: ValidationError,
+    *,
+    prefix: tuple[str, ...] = (),
+    root: type[BaseModel] | None = RunConfig,
+    only: Callable[[Any], bool] = lambda detail: True,
+) -> list[str]:
+    """Convert a pydantic validation error into one-line messages that name the setting, the value and the fix.
+
+    Args:
+        error: The error that pydantic raised.
+        prefix: Location of the validated value within the configuration.
+        root: The model that was validated, used to suggest valid keys. None if it is unknown.
+        only: A filter that selects which of pydantic's error details to describe.
+    """
+    lines: list[str] = []
+    for detail in filter(only, error.errors(include_url=False)):
+        location, kind, text = (*prefix, *detail["loc"]), detail["type"], detail["msg"]
+        name = dotted(location)
+        if kind == "extra_forbidden":
+            theirs = _translated(name, detail["input"]) if root is RunConfig else []
+            lines += theirs or [f"{name}: unknown key{_suggest_key(location, prefix, root)}"]
+        elif kind == "missing":
+            lines.append(f"{name}: missing{_description_suffix(location)}")
+        elif kind == "value_error":
+            messages = text.removeprefix("Value error, ").splitlines()
+            lines += [f"{name}: {line}" if name else line for line in messages]
+        elif kind in ("tuple_type", "list_type", "model_type", "model_attributes_type"):
+            lines.append(f"{name}: expected {_shape(location, detail)}, got {_shown(detail['input'])}")
+        elif not _is_side_effect(detail, error):
+            lines.append(f"{name}: {text[:1].lower()}{text[1:]}, got {_shown(detail['input'])}")
+    return lines
+
+
+def check_plugin(plugin: Plugin, registry: Registry, location: str) -> list[str]:
+    """Validate a plug-in's name and options against its registry. Return the error messages, if any."""
+    entry = registry.get(plugin.name)
+    if entry is None:
+        return [f"{location}.name: {unknown_name(plugin.name, registry)}"]
+    try:
+        entry.options.model_validate(plugin.options)
+    except ValidationError as error:
+        return describe(error, prefix=(*location.split("."), "options"), root=entry.options)
+    return []
+
+
+def unknown_name(name: str, registry: Mapping[str, object]) -> str:
+    """Return an error message for an unknown plug-in name, with the closest name and a list of valid ones."""
+    guess = nearest(name, registry)
+    hint = f"; did you mean {guess!r}?" if guess else ""
+    return f"no plug-in is called {name!r}{hint} (known: {', '.join(sorted(registry))})"
+
+
+def _section_of(annotation: Any) -> tuple[type[BaseModel] | None, bool]:
+    """Return (section model or None, whether the field is a collection of sections) for a type annotation."""
+    if isinstance(annotation, type) and issubclass(annotation, BaseModel):
+        return annotation, False
+    for argument in typing.get_args(annotation):
+        section, _ = _section_of(argument)
+        if section is not None:
+            return section, typing.get_origin(annotation) in (tuple, list, dict)
+    return None, False
+
+
+_NO_SETTINGS = {
+    "config": "only the file name, without an option",
+    "config_file": "only the file name, without an option",
+    "resume_from_checkpoint": "--resume RUN",
+    "load_checkpoint": "--resume RUN",
+}
+"""Maps other trainers' command-line options that are not settings in Quorum to what the user should write instead."""
+
+
+def way_to_write(word: str) -> str:
+    """Suggest the correct syntax for a setting typed as an option (`--learner.lr=1e-6`) or for Hydra (`+a.b=1`).
+
+    Returns an empty string if neither Quorum nor another known trainer has such a setting.
+    """
+    typed, equals, value = word.lstrip("+-").partition("=")
+    name = typed.replace("-", "_")
+    if word.startswith("-") and name in _NO_SETTINGS:
+        return f"write {_NO_SETTINGS[name]}"
+    ours = name if "." in name and section_at(name.split(".")[:1]) else _guess_setting(name)
+    return f"write {our_name(ours) or ours}={value if equals else 'VALUE'}" if ours else ""
+
+
+def _guess_setting(name: str) -> str | None:
+    """Return the Quorum setting meant by another trainer's name, or by a name with a missing or wrong section."""
+    leaf = name.rpartition(".")[2]
+    own = (field for field in field_names() if field.count(".") == 1 and field.endswith(f".{leaf}"))
+    return our_name(name) or next(own, None)
+
+
+def _translated(name: str, value: object) -> list[str]:
+    """Suggest Quorum equivalents for the settings in another trainer's section. Return an empty list if none match."""
+    if not isinstance(value, dict):
+        return []
+    inside = list(leaves(name, value))
+    known = {one: ours for one in inside if (ours := _guess_setting(one))}
+    lines = [f"{one}: unknown key; did you mean {ours}?" for one, ours in known.items()]
+    if lines and len(known) < len(inside):
+        lines.append(f"{name}: unknown key; {len(inside) - len(known)} more settings in it are not known here")
+    return lines
+
+
+def _suggest_key(location: Sequence[str | int], prefix: tuple[str, ...], root: type[BaseModel] | None) -> str:
+    parent, key = location[:-1], str(location[-1])
+    inside = location[len(prefix) : -1]
+    siblings = section_at(inside, root) if root is not None else None
+    own = list(siblings.model_fields) if siblings else []
+    close = None
+    if root is RunConfig:
+        close = our_name(dotted(location)) if parent else _guess_setting(key)
+    if close is None and (guess := nearest(key, own)):
+        close = dotted((*parent, guess))
+    if close is None and root is RunConfig:
+        everywhere = list(field_names())
+        leaves = {name.rpartition(".")[2]: name for name in sorted(everywhere, key=lambda name: -name.count("."))}
+        same = nearest(key, leaves, cutoff=_SAME_NAME)
+        others = [name for name in everywhere if name != dotted(parent)]
+        close = leaves[same] if same else nearest(dotted(location), others, cutoff=0.65)
+    if close:
+        return f"; did you mean {close}?"
+    return f" (known: {', '.join(sorted(own))})" if own else " (it has no options)"
+
+
+def _description_suffix(location: Sequence[str | int]) -> str:
+    section = section_at(location[:-1])
+    field = section.model_fields.get(str(location[-1])) if section else None
+    return f" ({field.description.rstrip('.')})" if field and field.description else ""
+
+
+def _shape(location: Sequence[str | int], detail: Any) -> str:
+    """Describe the list or mapping that was expected at a location where a single value was given."""
+    section = section_at(location)
+    fields = list(section.model_fields) if section else []
+    if detail["type"] in ("tuple_type", "list_type"):
+        one = str(detail["input"])
+        return f"a list, as in [{{{fields[0]}: {one}}}]" if fields else f"a list, as in [{one}]"
+    return "a section with fields" + (f" ({', '.join(fields)})" if fields else "")
+
+
+def _is_side_effect(detail: Any, error: ValidationError) -> bool:
+    """Return whether a "list too short" error is only a side effect of invalid items, which are reported separately."""
+    location = detail["loc"]
+    return detail["type"] == "too_short" and any(
+        len(other["loc"]) > len(location) and other["loc"][: len(location)] == location for other in error.errors()
+    )
+
+
+def _shown(value: object) -> str:
+    text = repr(value)
+    return text if len(text) <= _MAX_SHOWN else text[: _MAX_SHOWN - 3] + "..."
+
+
+def choose(registry: Registry, plugin: Plugin, location: str) -> tuple[Any, Options]:
+    """Look up a configured plug-in and return (its implementation, its validated options).
+
+    Raises ConfigError for an unknown name or invalid options. `location` is the dotted setting name for the message.
+    """
+    problems = check_plugin(plugin, registry, location)
+    if problems:
+        raise ConfigError(problems)
+    entry = registry[plugin.name]
+    return entry.target, entry.options.model_validate(plugin.options)

@@ -1,0 +1,487 @@
+"""The driver's side of the learner: starts the ranks, calls them collectively and reports which rank failed.
+
+Every call has a timeout. When one rank fails, all ranks are killed, because the others may be stuck in a collective.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from quorum.configs.schema import RunConfig
+from quorum.errors import LearnerOutOfMemory, QuorumError, RankFailure, ResourceError, StorageError, first_line
+from quorum.learner.algorithms import ALGORITHMS
+from quorum.learner.batching import StepFactors, StepOrders, StepSums, plan_step
+from quorum.learner.checkpoint import beside, clear_staging, publish_checkpoint
+from quorum.learner.rank import LANES, Progress, Rank, RankSettings, WeightsOf
+from quorum.learner.transfer import Delivery, Sending
+from quorum.types import GroupScores, TrainingBatch, UpdateStats, WeightManifest
+
+PAUSE_SECONDS = 10.0
+"""If a wait overruns by more than this, the machine is assumed to have been paused and the timeout is extended."""
+POLL_SECONDS = 2.0
+"""How often the ranks are asked for progress while they work."""
+MEANWHILE_SECONDS = 0.02
+"""The time given to the driver's other work between two polls of the ranks."""
+GRACE_SECONDS = 5.0
+"""The time to wait for the other ranks' errors after one fails, so that a dead rank is reported as the cause."""
+PROBE_SECONDS = 10.0
+KILL_GRACE_SECONDS = 2.0
+"""The time a local rank has to exit after `ray.kill` before it gets SIGKILL. A suspended process would never exit."""
+SLOW_DISK = 50e6
+"""The slowest disk throughput, in bytes per second, that the checkpoint timeouts allow for."""
+
+
+class Limit(NamedTuple):
+    """A timeout for a call to the ranks, the setting that controls it, and the error to raise when it expires."""
+
+    seconds: float
+    setting: str
+    error: type[QuorumError] = RankFailure
+    progress: Callable[[], object] | None = None
+    """If set, the timeout restarts whenever this function returns a new value."""
+
+
+class Saving(NamedTuple):
+    """A checkpoint that the ranks have written and are still hashing."""
+
+    path: str
+    description: dict[str, Any]
+    """Metadata for the checkpoint's manifest."""
+    hashes: list[Any]
+    """One future per rank for its file hashes. Passing these to an actor call would block the calls behind it."""
+
+
+class LearnerRanks:
+    """The driver's handle to all learner ranks. Create it with `start`."""
+
+    def __init__(self, config: RunConfig, actors: Sequence[Any], device: str) -> None:
+        self.actors = list(actors)
+        """The Ray actors, in rank order."""
+        self.pids: list[int] = []
+        self.config = config
+        self.device = device
+        self._version = 0
+        self._may_share = False
+        self.factors = StepFactors()
+        """Multipliers for the coming steps. The collapse guard changes them."""
+        self.start_seconds: dict[str, float] = {}
+        """The duration of each startup phase on the slowest rank."""
+
+    @classmethod
+    def start(
+        cls,
+        config: RunConfig,
+        *,
+        device: str = "cpu",
+        actor_options: Sequence[Mapping[str, Any]] | None = None,
+        namespace: str | None = None,
+        keeps_average: bool = False,
+    ) -> LearnerRanks:
+        """Schedule all ranks and start them in parallel, within `deadlines.start_seconds`.
+
+        Args:
+            config: the run's configuration.
+            device: "cpu" or "cuda".
+            actor_options: Ray resources and placement for each rank. None requests `cpus_per_rank` CPUs for each.
+            namespace: the Ray namespace in which ranks are named "learner-rank-N". None leaves them unnamed.
+            keeps_average: whether to keep a moving average of the policy that can be sent to samplers.
+
+        Raises:
+            ResourceError: a rank could not be scheduled.
+            DataError: the model cannot be loaded.
+            LearnerError: a rank failed or timed out during startup.
+        """
+        import ray
+
+        options = actor_options or [{"num_cpus": config.cluster.cpus_per_rank}] * config.learner.num_ranks
+        actor_class = ray.remote(max_restarts=0, max_task_retries=0, concurrency_groups=LANES)(Rank)
+        actors = []
+        for rank, given in enumerate(options):
+            names = {"name": f"learner-rank-{rank}", "namespace": namespace} if namespace else {}
+            actors.append(
+                actor_class.options(**names, **given).remote(RankSettings(config, rank, device, keeps_average))
+            )
+        group = cls(config, actors, device)
+        try:
+            group._bring_up(options)
+        except BaseException:
+            group.kill()
+            raise
+        return group
+
+    def _bring_up(self, options: Sequence[Mapping[str, Any]]) -> None:
+        import ray
+
+        seconds, began = self.config.deadlines.start_seconds, time.monotonic()
+
+        def left() -> Limit:
+            return Limit(max(1.0, began + seconds - time.monotonic()), "deadlines.start_seconds")
+
+        refs = [actor.pid.remote() for actor in self.actors]
+        _, pending = ray.wait(refs, num_returns=len(refs), timeout=seconds)
+        if pending:
+            named = [f"rank {i} (needs {_needs(options[i])})" for i, ref in enumerate(refs) if ref in pending]
+            held = {k: v for k, v in ray.cluster_resources().items() if k in ("CPU", "GPU")}
+            raise ResourceError(
+                f"learner {', '.join(named)} could not be placed within {seconds:.0f} s. The cluster's total "
+                f"resources are {held}. Free some resources, or lower learner.num_ranks."
+            )
+        self.pids = self._collect(refs, "placement", left())
+        placed = time.monotonic() - began
+        [address] = self._collect([self.actors[0].open_rendezvous.remote()], "the rendezvous", left())
+        started: list[tuple[dict[str, float], bool]] = self._call_all("start", *address, limit=left())
+        self._may_share = started[0][1]
+        slowest = max((took for took, _ in started), key=lambda took: sum(took.values()))
+        self.start_seconds = {"process": placed, **slowest}
+
+    def describe(self) -> list[tuple[str, int]]:
+        """Return the name and process ID of every rank."""
+        return [(f"rank {i}", pid) for i, pid in enumerate(self.pids)]
+
+    def update(self, batch: TrainingBatch, meanwhile: Callable[[float], None] | None = None) -> UpdateStats:
+        """Train on one step's batch and block until the ranks finish.
+
+        A batch without any trainable tokens causes no update, and the result's `num_updates` is 0.
+
+        Args:
+            batch: the step's groups, as RolloutGroups or Ray references. Only the ranks fetch the references.
+            meanwhile: a callback that is called repeatedly during the update, with its time budget in seconds.
+
+        Raises:
+            NonFiniteLoss: the optimizer step was skipped. Restart the learner from a checkpoint to continue.
+            LearnerError: a rank died or failed, or made no progress for `deadlines.learn_seconds`.
+        """
+        start = time.monotonic()
+        planned = plan_step(batch, self.config, self.device, may_share=self._may_share)
+        if not planned:
+            return UpdateStats(step=batch.step, version=self._version)
+        refs = [
+            actor.update.remote(replace(orders, groups=_references(batch, orders), factors=self.factors))
+            for actor, orders in zip(self.actors, planned, strict=True)
+        ]
+        sums: StepSums = self._collect(refs, f"the update of step {batch.step}", self._update_timeout(), meanwhile)[0]
+        self._version += bool(sums.num_updates)
+        seconds = time.monotonic() - start
+        return UpdateStats(
+            step=batch.step,
+            version=self._version,
+            num_updates=sums.num_updates,
+            loss=sums.loss,
+            grad_norm=sums.grad_norm,
+            kl=sums.mean("kl"),
+            entropy=sums.mean("entropy"),
+            logprob_gap=sums.mean("gap"),
+            clip_share=sums.mean("clipped"),
+            num_tokens=sums.num_tokens,
+            seconds=seconds,
+            left_out=sums.left_out,
+            extra={
+                "learn/learning_rate": sums.learning_rate,
+                "learn/num_micro_batches": float(sum(len(share.micro_batches) for share in planned[0].updates)),
+                "learn/tokens_per_second": sums.num_tokens / seconds,
+                "learn/num_skipped_updates": float(sums.num_skipped),
+                **self._optional_metrics(sums),
+            },
+        )
+
+    def _optional_metrics(self, sums: StepSums) -> dict[str, float]:
+        """Return the metrics of the optional features that this configuration enables."""
+        section = self.config.learner
+        shown: dict[str, float] = {}
+        if section.importance.mode != "off":
+            shown |= {"learn/importance_mean": sums.mean("importance"), "learn/masked_share": sums.mean("masked")}
+        if section.covariance.mode != "off":
+            shown["learn/held_share"] = sums.mean("held")
+        if section.kl.target is not None or self.factors.kl != 1.0:
+            shown["learn/kl_coefficient"] = sums.kl_coefficient
+        if ALGORITHMS[section.algorithm.name].target.needs_critic:
+            shown["learn/value_loss"] = sums.mean("value_loss")
+            shown["learn/value_clipped_share"] = sums.mean("value_clipped")
+        return shown
+
+    def score(self, groups: Sequence[Any]) -> list[GroupScores]:
+        """Compute each group's entropies and self-certainty under the current policy. Blocks, and keeps the order.
+
+        Args:
+            groups: Ray references to RolloutGroups, which only the ranks fetch.
+
+        Raises:
+            LearnerError: a rank died or failed, or made no progress for `deadlines.learn_seconds`.
+        """
+        together = self.config.learner.sequence_parallel_size  # Sequence-parallel ranks score the same groups.
+        count = len(self.actors) // together
+        refs = [actor.score.remote(list(groups[i // together :: count])) for i, actor in enumerate(self.actors)]
+        parts = self._collect(refs, "the scoring pass", self._update_timeout())[::together]
+        return [parts[i % count][i // count] for i in range(len(groups))]
+
+    def release_gpu_memory(self, *, offload: bool) -> None:
+        """Free the ranks' GPU memory for colocated engines. With `offload`, the optimizer state moves to the host.
+
+        Raises:
+            LearnerError: a rank failed, or its host has no room for the state.
+        """
+        self._call_all("release_gpu_memory", offload, limit=self._update_timeout())
+
+    def describe_version(self, version: int, incarnation: int, of: WeightsOf = "policy") -> WeightManifest:
+        """Label the current weights as `version` and return their manifest. They can be sent until the next update."""
+        manifest = self._call_all("describe_version", version, incarnation, of, limit=self._sync_timeout())[0]
+        if of == "policy":
+            self._version = version
+        return manifest
+
+    def checksums(self, version: int) -> dict[str, str]:
+        """Return the checksum of every tensor of the current weight version, by name."""
+        return self._call_all("checksums", version, limit=self._sync_timeout())[0]
+
+    def send(self, sending: Sending) -> Callable[[float], Delivery | None]:
+        """Start sending the most recently described weight version to the samplers.
+
+        Returns:
+            A function that waits for up to the given number of seconds. It returns the transfer's result, or None if
+                the transfer is still running. It raises LearnerError if a rank died, failed or hangs.
+        """
+        refs = [actor.send.remote(sending) for actor in self.actors]
+        limit = Limit(sending.stall_seconds, "deadlines.sync_seconds")
+        seen: list[Progress | None] = []
+        asked = advanced = time.monotonic()
+
+        def wait(seconds: float) -> Delivery | None:
+            import ray
+
+            nonlocal seen, asked, advanced
+            done, pending = ray.wait(refs, num_returns=len(refs), timeout=seconds)
+            if pending and not any(map(_error_of, done)):
+                if time.monotonic() - asked >= POLL_SECONDS:
+                    if (latest := self.progress()) != seen:
+                        seen, advanced = latest, time.monotonic()
+                    asked = time.monotonic()
+                if time.monotonic() - advanced < limit.seconds:
+                    return None
+            return self._collect(refs, "the weight transfer", limit, since=advanced)[0]
+
+        return wait
+
+    def save(self, path: str, client_state: dict[str, Any]) -> Saving:
+        """Write a checkpoint under `path` and block until training can safely continue.
+
+        Hashing and fsync continue in the background. `finish_save` then moves the checkpoint to PATH/learner. The
+        timeout restarts whenever the checkpoint grows, so it does not limit the checkpoint's size.
+
+        Raises:
+            LearnerError, StorageError: the checkpoint was not written. An older one at the same path is kept.
+        """
+        clear_staging(Path(path))
+        refs = [actor.save.remote(path, client_state) for actor in self.actors]
+        description = self._collect(refs, "the writing of a checkpoint", self._storing(growing=path))[0]
+        hashes = [one.hash_saved.options(concurrency_group="storage").remote(path) for one in self.actors]
+        return Saving(path, description, hashes)
+
+    def has_hashed(self, saving: Saving) -> bool:
+        """Return whether all ranks have finished hashing, so that `finish_save` would not wait for them."""
+        import ray
+
+        return not ray.wait(saving.hashes, num_returns=len(saving.hashes), timeout=0)[1]
+
+    def finish_save(self, saving: Saving) -> None:
+        """Wait for the hashes and move the checkpoint that `save` wrote to its final place.
+
+        Raises:
+            LearnerError, StorageError: the checkpoint was not completed. An older one at the same path is kept.
+        """
+        hashes: dict[str, str] = {}
+        limit = self._storing(_num_bytes(Path(saving.path)) / SLOW_DISK)
+        for part in self._collect(saving.hashes, "the flushing and hashing of a checkpoint", limit):
+            hashes.update(part)
+        # The driver does this, because a rank may have died since it hashed its files.
+        publish_checkpoint(Path(saving.path), hashes, saving.description)
+
+    def load(self, path: str) -> dict[str, Any]:
+        """Load the checkpoint under `path` and return its `client_state`. Call this directly after `start`.
+
+        Raises:
+            LearnerError: the checkpoint is missing or damaged, or cannot be converted to this rank count and ZeRO
+                stage.
+            StorageError: reading is slower than `SLOW_DISK`.
+        """
+        return self._call_all("load", path, limit=self._storing(read_seconds(Path(path))))[0]
+
+    def export(self, path: str) -> None:
+        """Write the policy as a Hugging Face directory with its tokenizer, in the samplers' precision."""
+        self._call_all("export", path, limit=self._storing(growing=path))
+
+    def stop(self, timeout: float | None = None) -> None:
+        """Ask all ranks to stop, then kill them. Return when their processes have exited, or after `timeout`."""
+        import psutil
+        import ray
+
+        deadline = time.monotonic() + (self.config.deadlines.stop_seconds if timeout is None else timeout)
+        refs = [actor.stop.remote() for actor in self.actors]
+        if refs:
+            ray.wait(refs, num_returns=len(refs), timeout=max(0.0, (deadline - time.monotonic()) / 2))
+        self.kill()
+        pids = self.pids if self.config.cluster.address == "local" else []
+        kill_at = time.monotonic() + KILL_GRACE_SECONDS
+        while (left := [pid for pid in pids if psutil.pid_exists(pid)]) and time.monotonic() < deadline:
+            for pid in left if time.monotonic() > kill_at else ():
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+            time.sleep(0.05)
+
+    def progress(self) -> list[Progress | None]:
+        """Return each rank's progress, or None for a rank that does not respond."""
+        import ray
+
+        refs = [actor.progress.options(concurrency_group="probe").remote() for actor in self.actors]
+        done, _ = ray.wait(refs, num_returns=len(refs), timeout=PROBE_SECONDS)
+        return [ray.get(ref, timeout=PROBE_SECONDS) if ref in done and not _error_of(ref) else None for ref in refs]
+
+    def kill(self) -> None:
+        """Kill all ranks immediately, even if they are stuck in a collective."""
+        import ray
+
+        for actor in self.actors:
+            with contextlib.suppress(ray.exceptions.RayError):
+                ray.kill(actor, no_restart=True)
+        self.actors = []
+
+    def _call_all(self, method: str, *args: Any, limit: Limit) -> list[Any]:
+        return self._collect([getattr(one, method).remote(*args) for one in self.actors], method, limit)
+
+    def _collect(
+        self,
+        refs: Sequence[Any],
+        phase: str,
+        limit: Limit,
+        meanwhile: Callable[[float], None] | None = None,
+        since: float | None = None,
+    ) -> list[Any]:
+        """Wait for a call on all ranks and return the results in rank order. Any failure kills all ranks.
+
+        Args:
+            refs: one future per rank, or a single future of rank 0.
+            phase: a description of the call, for error messages.
+            limit: the timeout for all ranks together.
+            meanwhile: a callback that is called repeatedly during the wait, with its time budget in seconds.
+            since: the monotonic time at which the timeout started. The default is now.
+
+        Raises:
+            RankFailure: a rank died or failed. A timeout raises `limit.error` instead if all ranks still respond.
+            QuorumError: a rank raised this error deliberately.
+        """
+        import ray
+
+        asked, seen, pending = time.monotonic(), None, list(refs)
+        deadline = (asked if since is None else since) + limit.seconds
+        while pending:
+            wait = min(POLL_SECONDS, max(0.0, deadline - time.monotonic()))
+            if meanwhile is not None:
+                began = time.monotonic()
+                meanwhile(min(wait, MEANWHILE_SECONDS))
+                wait = max(0.0, began + min(wait, MEANWHILE_SECONDS) - time.monotonic())
+            began = time.monotonic()
+            done, pending = ray.wait(pending, num_returns=len(pending), timeout=wait)
+            paused = time.monotonic() - began - wait
+            if paused > PAUSE_SECONDS:  # The whole container was paused, including the ranks.
+                deadline += paused
+            if any(map(_error_of, done)):
+                raise self._failure(refs, phase)
+            if pending and limit.progress is not None and time.monotonic() - asked >= POLL_SECONDS:
+                asked = time.monotonic()
+                if (now := limit.progress()) != seen:
+                    seen, deadline = now, time.monotonic() + limit.seconds
+            if pending and time.monotonic() >= deadline:
+                late = [f"rank {i}" for i, ref in enumerate(refs) if ref in pending]
+                answers = self.progress()
+                doing = ", ".join(f"rank {i}: {one.phase if one else 'no answer'}" for i, one in enumerate(answers))
+                self.kill()
+                raise (limit.error if all(answers) else RankFailure)(
+                    f"{' and '.join(late)} did not finish {phase}: no progress for {limit.seconds:.0f} s ({doing}). "
+                    f"Raise {limit.setting} to wait longer."
+                )
+        return [ray.get(ref, timeout=PROBE_SECONDS) for ref in refs]
+
+    def _failure(self, refs: Sequence[Any], phase: str) -> QuorumError:
+        """Kill all ranks and return the error that best explains a failure. A dead rank causes errors in the others."""
+        import ray
+
+        ray.wait(list(refs), num_returns=len(refs), timeout=GRACE_SECONDS)
+        done, _ = ray.wait(list(refs), num_returns=len(refs), timeout=0)
+        errors = {i: error for i, ref in enumerate(refs) if ref in done and (error := _error_of(ref))}
+        self.kill()
+        causes = (ray.exceptions.OutOfMemoryError, ray.exceptions.RayActorError, QuorumError, Exception)
+        kind = next(kind for kind in causes if any(isinstance(error, kind) for error in errors.values()))
+        failed = {i: error for i, error in errors.items() if isinstance(error, kind)}
+        rank, error = next(iter(failed.items()))
+        if kind is ray.exceptions.OutOfMemoryError:
+            names = " and ".join(f"rank {i}" for i in failed)
+            return LearnerOutOfMemory(f"learner {names} was {first_line(error)}, during {phase}")
+        if kind is ray.exceptions.RayActorError:
+            pids = dict(enumerate(self.pids))
+            names = " and ".join(f"rank {i} (pid {pids.get(i)})" for i in failed)
+            return RankFailure(f"learner {names} died during {phase}: {first_line(error)}")
+        cause = getattr(error, "cause", error)
+        if isinstance(cause, QuorumError):
+            return cause
+        return RankFailure(f"learner rank {rank} failed during {phase}: {type(cause).__name__}: {cause}")
+
+    def _update_timeout(self) -> Limit:
+        return Limit(self.config.deadlines.learn_seconds, "deadlines.learn_seconds", progress=self.progress)
+
+    def _sync_timeout(self) -> Limit:
+        return Limit(self.config.deadlines.sync_seconds, "deadlines.sync_seconds")
+
+    def _storing(self, more_seconds: float = 0.0, growing: str | None = None) -> Limit:
+        """Return the timeout for checkpoint I/O. It raises StorageError, because restarting ranks cannot fix a slow
+        disk.
+
+        The timeout restarts whenever the directory `growing` or its temporary sibling grows.
+        """
+        progress = None if growing is None else lambda: (_num_bytes(Path(growing)), _num_bytes(beside(Path(growing))))
+        seconds = self.config.deadlines.save_seconds + more_seconds
+        return Limit(seconds, "deadlines.save_seconds", StorageError, progress)
+
+
+def _error_of(ref: Any) -> Exception | None:
+    import ray
+
+    try:
+        ray.get(ref, timeout=PROBE_SECONDS)
+    except (ray.exceptions.RayError, QuorumError) as error:
+        return error
+    return None
+
+
+def _references(batch: TrainingBatch, orders: StepOrders) -> dict[int, Any]:
+    """Return Ray references to the groups that one rank needs, keyed by position in the batch."""
+    import ray
+
+    needed = sorted({row.group for share in orders.updates for row in share.rows})
+    groups = {position: batch.groups[position] for position in needed}
+    return {i: group if isinstance(group, ray.ObjectRef) else ray.put(group) for i, group in groups.items()}
+
+
+def read_seconds(checkpoint: Path) -> float:
+    """Return the time to allow for loading a checkpoint: four passes on a slow disk (verify, read, convert, reread)."""
+    return 4 * _num_bytes(checkpoint) / SLOW_DISK
+
+
+def _num_bytes(directory: Path) -> int:
+    """Return the total size of the files under a directory that other processes may be changing."""
+    total = 0
+    for folder, _, files in os.walk(directory):
+        for file in files:
+            with contextlib.suppress(FileNotFoundError):
+                total += os.lstat(os.path.join(folder, file)).st_size
+    return total
+
+
+def _needs(options: Mapping[str, Any]) -> str:
+    wanted = {"CPU": options.get("num_cpus", 0), "GPU": options.get("num_gpus", 0), **options.get("resources", {})}
+    return ", ".join(f"{count:g} {name}" for name, count in wanted.items() if count) or "nothing"

@@ -1,0 +1,365 @@
+"""Starts a run's Ray actors in parallel (colocated ranks wait for their samplers) and stops them together."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import time
+import uuid
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import FIRST_EXCEPTION, Future, ThreadPoolExecutor, wait
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
+from quorum.errors import QuorumError, ResourceError
+from quorum.learner.rank_group import LearnerRanks, read_seconds
+from quorum.orchestration.cluster.cluster import Cluster
+from quorum.orchestration.cluster.downloads import fetch_models, hub_models
+from quorum.orchestration.cluster.fleet import (
+    Fleet,
+    Places,
+    reserve_places,
+    reserve_samplers,
+    sampler_fleet,
+    teacher_fleet,
+)
+from quorum.orchestration.cluster.nodes import check_cluster, check_new_nodes, prepare_learner_nodes
+from quorum.orchestration.cluster.resources import ResourcePlan, Teacher, make_plan
+from quorum.orchestration.cluster.running_cluster import in_all, nodes_at
+from quorum.orchestration.records.start_times import ACTORS, MODELS, NODES, RAY, StartTimes
+from quorum.rollout.engine import NO_VERSION
+from quorum.rollout.pool import SamplerPool
+from quorum.signals import StopSignals
+from quorum.types import Role
+from quorum.voting.service import VotingService
+
+_LOG = logging.getLogger(__name__)
+
+ABANDON_SECONDS = 20.0
+"""The time that the other components get to abort after one has failed to start."""
+OWN_DEADLINE_MARGIN = 30.0
+"""Seconds added to the overall startup timeout, so that a component's own, more specific timeout error comes first."""
+
+
+@dataclass(frozen=True, slots=True)
+class StackRequest:
+    """A description of the actors that one run needs."""
+
+    config: RunConfig
+    plan: ResourcePlan
+    namespace: str
+    """The Ray namespace for newly started actors."""
+    initial_version: int | None = None
+    """The samplers' initial weight version. None means no version if the plan has a learner, otherwise 0 (base model).
+    """
+    teacher: Teacher | None = None
+    """The teacher model, if the plan has teacher samplers."""
+    checkpoint: Path | None = None
+    """A checkpoint that the ranks load while the samplers start. None starts from the base model."""
+    times: StartTimes = field(default_factory=StartTimes.over)
+    """Records how long Ray and each component take to start."""
+
+
+@dataclass
+class Stack:
+    """A run's actors. `learner` is None if nothing is trained, and `pool` is None if nothing is generated."""
+
+    config: RunConfig
+    plan: ResourcePlan
+    cluster: Cluster
+    pool: SamplerPool | None
+    voting: VotingService
+    learner: LearnerRanks | None
+    teachers: SamplerPool | None
+    start_learner: Callable[[RunConfig, str, Path | None], LearnerRanks]
+    """Starts the ranks in their reserved placement, given a configuration, a namespace and a checkpoint."""
+
+    @classmethod
+    def start(cls, request: StackRequest) -> Stack:
+        """Start Ray, then all actors in parallel.
+
+        Raises:
+            QuorumError: the error of the first component that failed. All actors have been stopped.
+        """
+        config, plan, teacher, times = with_absolute_model(request.config), request.plan, request.teacher, request.times
+        if note := plan.unused_gpus_note():
+            _LOG.info(note)
+        cluster = Cluster.start(config, plan, request.namespace)
+        times.mark(RAY)
+        parts: dict[str, Future[Any]] = {}
+        executor = ThreadPoolExecutor(max_workers=4, thread_name_prefix="start")
+        try:
+            if not cluster.is_local:
+                check_cluster(config, cluster)
+                times.mark(NODES)
+            places, began = _reserve(config, plan, cluster, teacher, times), time.monotonic()
+            keeps_average = teacher is not None and teacher.is_average
+            start_learner = partial(_start_learner, plan.device, places.ranks, keeps_average)
+            if plan.samplers:
+                version = request.initial_version
+                if version is None:
+                    version = NO_VERSION if plan.num_ranks else 0
+                fleet = sampler_fleet(config, plan, cluster, version, places)
+                parts["samplers"] = executor.submit(_start_pool, config, cluster, fleet, plan.num_samplers)
+            if plan.teachers and teacher is not None:
+                fleet, count = teacher_fleet(config, plan, cluster, teacher, places), len(plan.teachers)
+                parts["teachers"] = executor.submit(_start_pool, config, cluster, fleet, count, min_samplers=1)
+            parts["voting"] = executor.submit(_start_voting, config, plan, request.namespace)
+            if plan.num_ranks:
+                # vLLM measures the GPU's free memory while it starts, so colocated ranks start afterwards.
+                before = parts.get("samplers") if plan.colocate else None
+                start = partial(start_learner, config, request.namespace, request.checkpoint)
+                parts["learner"] = executor.submit(_start_after, before, config.deadlines.start_seconds, start)
+            for name, future in parts.items():
+                future.add_done_callback(partial(_record_seconds, times.parts, name, began))
+            turns = 2 if plan.colocate and plan.num_ranks else 1  # Each turn may take deadlines.start_seconds.
+            loading = config.deadlines.save_seconds + read_seconds(request.checkpoint) if request.checkpoint else 0.0
+            started = _all_or_first_error(parts, turns * config.deadlines.start_seconds + loading)
+        except BaseException as error:
+            if isinstance(error, QuorumError) and parts and cluster.logs:
+                error.add_note(f"the workers' logs are in {cluster.logs}")
+            _abort_startup(list(parts.values()))
+            cluster.stop()
+            raise
+        finally:
+            executor.shutdown(wait=False, cancel_futures=True)
+        times.mark(ACTORS)
+        times.steps |= _steps(started, times.parts)
+        return cls(
+            config=config,
+            plan=plan,
+            cluster=cluster,
+            pool=started.get("samplers"),
+            voting=started["voting"],
+            learner=started.get("learner"),
+            teachers=started.get("teachers"),
+            start_learner=start_learner,
+        )
+
+    def restart_voting(self, config: RunConfig, namespace: str) -> None:
+        """Replace all voting workers, using `config.voting` and a namespace that has had no voting workers before.
+
+        Raises:
+            ResourceError: the new workers did not start.
+        """
+        self.voting.stop(config.deadlines.stop_seconds)
+        self.voting = _start_voting(config, self.plan, namespace)
+
+    def restart_learner(self, config: RunConfig, namespace: str, checkpoint: Path | None) -> None:
+        """Restart all learner ranks in their reserved placement. Samplers and voting workers keep running.
+
+        Args:
+            config: the configuration. Only learner settings that do not change the results may differ from before.
+            namespace: a Ray namespace that has had no ranks before.
+            checkpoint: the checkpoint to load, or None for the base model.
+
+        Raises:
+            ResourceError, DataError, LearnerError: see `LearnerRanks.start` and `load`.
+        """
+        assert self.learner is not None
+        self.learner.kill()
+        self.learner.stop()  # This only waits until the processes have exited and their memory is free.
+        self.give_gpus_to_learner()
+        prepare_learner_nodes(config, self.cluster)
+        self.learner = self.start_learner(with_absolute_model(config), namespace, checkpoint)
+
+    def give_gpus_to_learner(self, check: Callable[[], None] = lambda: None) -> None:
+        """Put colocated engines to sleep, so that the ranks can start, load, train or save. See `SamplerPool.sleep`."""
+        if self.plan.colocate and self.pool is not None and self.learner is not None:
+            self.pool.sleep(check)
+
+    def give_gpus_to_samplers(self) -> bool:
+        """Free the learner's GPU memory and wake sleeping engines. Return whether they slept and now need weights."""
+        if self.pool is None or self.learner is None or not self.pool.is_asleep:
+            return False
+        self.learner.release_gpu_memory(offload=self.plan.offloads_learner)
+        self.pool.wake_up()
+        return True
+
+    @property
+    def pools(self) -> list[SamplerPool]:
+        """The sampler pools of the policy and the teacher, in that order, as far as they exist."""
+        return [pool for pool in (self.pool, self.teachers) if pool is not None]
+
+    def pool_of(self, role: Role) -> SamplerPool:
+        """Return the sampler pool that generates the groups of this role."""
+        pool = self.teachers if role is Role.TEACHER and self.teachers is not None else self.pool
+        assert pool is not None, f"A {role.value} group was requested, but the run has no samplers."
+        return pool
+
+    def stop(self) -> None:
+        """Stop all actors within `deadlines.stop_seconds`, then the cluster. This kills all processes of a local
+        cluster.
+        """
+        deadline = self.config.deadlines.stop_seconds
+        executor = ThreadPoolExecutor(max_workers=4, thread_name_prefix="stop")
+        parts = [part for part in (*self.pools, self.voting, self.learner) if part is not None]
+        done, _ = wait([executor.submit(part.stop, deadline) for part in parts], timeout=deadline + 5)
+        executor.shutdown(wait=False)
+        self.cluster.stop()
+        for future in done:
+            future.result(timeout=0)
+
+
+@contextmanager
+def ranks_alone(config: RunConfig, purpose: str) -> Iterator[Callable[[], AbstractContextManager[LearnerRanks]]]:
+    """Start Ray with resources for a run's learner ranks only.
+
+    Args:
+        config: the run's configuration.
+        purpose: a word for the name of the Ray namespace.
+
+    Yields:
+        A function whose context manager starts a new learner and stops it on exit. Use one learner at a time.
+
+    Raises:
+        ResourceError: the ranks cannot be scheduled.
+    """
+    config = with_absolute_model(config)
+    plan = make_plan(config, with_samplers=False, with_voters=False, cluster=in_all(nodes_at(config.cluster.address)))
+    cluster = Cluster.start(config, plan, f"quorum-{purpose}-{uuid.uuid4().hex[:12]}")
+    try:
+        options = _reserve(config, plan, cluster, None, StartTimes.over()).ranks
+
+        @contextmanager
+        def open_learner() -> Iterator[LearnerRanks]:
+            learner = LearnerRanks.start(config, device=plan.device, actor_options=options)
+            try:
+                yield learner
+            finally:
+                learner.stop()
+
+        yield open_learner
+    finally:
+        cluster.stop()
+
+
+def _reserve(
+    config: RunConfig, plan: ResourcePlan, cluster: Cluster, teacher: Teacher | None, times: StartTimes
+) -> Places:
+    """Reserve resources for all actors, and make sure that their nodes have the models."""
+    places, models = reserve_places(cluster, plan), hub_models(config, teacher)
+    if any(models.values()) or not cluster.is_local:
+        reserve_samplers(cluster, plan, places)
+        check_new_nodes(config, cluster, list(models))
+    if any(models.values()):
+        fetch_models(models, cluster)
+        times.mark(MODELS)
+    return places
+
+
+def _start_pool(config: RunConfig, cluster: Cluster, fleet: Fleet, num_samplers: int, **section: int) -> SamplerPool:
+    return SamplerPool.start(
+        fleet,
+        num_samplers=num_samplers,
+        section=config.rollout.model_copy(update=section),
+        deadlines=config.deadlines,
+        namespace=cluster.namespace,
+    )
+
+
+def _start_voting(config: RunConfig, plan: ResourcePlan, namespace: str) -> VotingService:
+    return VotingService(
+        config.voting,
+        plugins=config.run.plugins,
+        deadlines=config.deadlines,
+        actor_options={"num_cpus": 1, "label_selector": dict(plan.labels_for("voter"))},
+        namespace=namespace,
+    )
+
+
+def _start_after(
+    colocated: Future[SamplerPool] | None, seconds: float, start: Callable[[], LearnerRanks]
+) -> LearnerRanks:
+    """Start the learner. If samplers share its GPUs, first wait for them to start and put them to sleep."""
+    if colocated is not None:
+        colocated.result(timeout=seconds + OWN_DEADLINE_MARGIN).sleep()
+    return start()
+
+
+def _start_learner(
+    device: str,
+    options: list[dict[str, Any]],
+    keeps_average: bool,
+    config: RunConfig,
+    namespace: str,
+    checkpoint: Path | None,
+) -> LearnerRanks:
+    learner = LearnerRanks.start(
+        config, device=device, actor_options=options, namespace=namespace, keeps_average=keeps_average
+    )
+    if checkpoint is not None:
+        learner.load(str(checkpoint))
+    return learner
+
+
+def with_absolute_model(config: RunConfig) -> RunConfig:
+    """Make a local model path absolute, because actors on an existing cluster have another working directory."""
+    if not Path(config.model.path).is_dir():
+        return config
+    return changed(config, {"model.path": str(Path(config.model.path).absolute())})
+
+
+def _abort_startup(parts: list[Future[Any]]) -> None:
+    """Kill the actors created so far until every component's startup has aborted. Only then can Ray be shut down."""
+    import ray
+
+    pending = set(parts)
+    deadline = time.monotonic() + ABANDON_SECONDS
+    while pending and time.monotonic() < deadline:
+        for name in ray.util.list_named_actors():
+            with suppress(ValueError, ray.exceptions.RayError):  # The actor has already exited.
+                ray.kill(ray.get_actor(name))
+        _, pending = wait(pending, timeout=0.5)
+
+
+def _record_seconds(seconds: dict[str, float], name: str, began: float, _: Future[Any]) -> None:
+    seconds[name] = time.monotonic() - began
+
+
+def _steps(started: dict[str, Any], parts: Mapping[str, float]) -> dict[str, dict[str, float]]:
+    """Return the duration of each startup phase for the slowest actor of each component."""
+    steps = {}
+    for name, part in started.items():
+        if isinstance(part, SamplerPool):
+            engine = max(s.info.start_seconds for s in part.samplers if s.info is not None)
+            steps[name] = {"process": parts.get(name, engine) - engine, "engine": engine}
+        if isinstance(part, LearnerRanks):
+            steps[name] = part.start_seconds
+    return steps
+
+
+def _all_or_first_error(parts: dict[str, Future[Any]], deadline: float) -> dict[str, Any]:
+    done, pending = wait(parts.values(), timeout=deadline + OWN_DEADLINE_MARGIN, return_when=FIRST_EXCEPTION)
+    for future in done:
+        future.result(timeout=0)
+    if pending:
+        late = [name for name, future in parts.items() if future in pending]
+        raise ResourceError(f"{', '.join(late)} did not start within {deadline:.0f} s (deadlines.start_seconds)")
+    return {name: future.result(timeout=0) for name, future in parts.items()}
+
+
+OpenStack = Callable[[StackRequest, StopSignals], AbstractContextManager[Stack]]
+"""A function whose context manager provides a run's actors and releases them when the run ends."""
+
+
+@contextmanager
+def own_stack(request: StackRequest, signals: StopSignals) -> Iterator[Stack]:
+    """Start actors for one run and always stop them afterwards. A shutdown error never hides an earlier error."""
+    stack = Stack.start(request)
+    try:
+        yield stack
+    except BaseException:
+        with signals.ignored():
+            try:
+                stack.stop()
+            except QuorumError as exc:
+                sys.stderr.write(f"quorum: while stopping: {exc}\n")
+        raise
+    with signals.ignored():
+        stack.stop()

@@ -1,0 +1,408 @@
+"""Scales the number of samplers during a run, on request of `quorum scale` or by the autoscaling policy.
+
+A small control actor on the driver's node passes requests to the driver and the run's status to clients.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from quorum.configs.rollout_sections import AutoscaleSection
+from quorum.configs.schema import RolloutSection, RunConfig
+from quorum.deadline import run_within
+from quorum.errors import ConfigError, ResourceError, first_line
+from quorum.orchestration.cluster.actors import Stack
+from quorum.orchestration.records.group_log import on_this_node
+from quorum.orchestration.records.run_dir import RunInfo, is_driven, read_info
+from quorum.rollout.inbox import Inbox
+from quorum.rollout.pool import SamplerPool
+from quorum.terminal import as_word
+
+REACH_SECONDS, CONNECT_SECONDS = 5.0, 30.0
+"""Timeouts for opening a connection to Ray's port and for joining the cluster as a client."""
+RETRY_SECONDS = 0.5
+ACTOR_NAME = "control"
+"""The name of the control actor in the run's Ray namespace."""
+CALL_SECONDS = 60.0
+"""Timeout for a call to the control actor. It allows for a restart of the actor on a busy machine."""
+
+
+def sampler_count(number: int) -> str:
+    """Format a number of samplers, such as "1 sampler" or "2 samplers"."""
+    return f"{number} sampler{'' if number == 1 else 's'}"
+
+
+def minimum_samplers(section: RolloutSection) -> int:
+    """Return the minimum number of samplers that `rollout.min_samplers` and `rollout.autoscale` allow."""
+    return max(section.min_samplers, section.autoscale.min_samplers if section.autoscale else 0)
+
+
+def refusal(section: RolloutSection, num_samplers: int, *, is_colocated: bool = False) -> str | None:
+    """Return why a run cannot be scaled to `num_samplers`, or None if it can."""
+    if is_colocated:
+        return (
+            "This run cannot be scaled, because its samplers share GPUs with the learner ranks (cluster.colocate). "
+            "Stop it and resume it with a different layout."
+        )
+    least, scale = minimum_samplers(section), section.autoscale
+    setting = "rollout.min_samplers" if scale is None else "rollout.min_samplers, rollout.autoscale"
+    if num_samplers < least:
+        return (
+            f"Cannot scale to {sampler_count(num_samplers)}: the minimum is {least} ({setting}). Ask for {least} "
+            "or more, or resume the run with a lower minimum."
+        )
+    if scale is not None and num_samplers > scale.max_samplers:
+        return (
+            f"Cannot scale to {num_samplers} samplers: the maximum is {scale.max_samplers} ({setting}). Ask for "
+            f"{scale.max_samplers} or fewer, or resume the run with a higher rollout.autoscale.max_samplers."
+        )
+    return None
+
+
+class Control:
+    """The actor between the driver and its clients. It validates and stores scaling requests, and stores the status."""
+
+    def __init__(self, section: RolloutSection, *, is_colocated: bool = False) -> None:
+        self._section, self._is_colocated = section, is_colocated
+        self._request: int | None = None
+        self._status: dict[str, Any] = {}
+        self._posted_at: float | None = None
+
+    def scale(self, num_samplers: int) -> tuple[bool, str]:
+        """Request `num_samplers` samplers. Return whether the request is accepted, and a message for the user.
+
+        The driver applies the request at its next poll. An autoscaling policy then continues from the new number.
+        """
+        if why := refusal(self._section, num_samplers, is_colocated=self._is_colocated):
+            return False, why
+        self._request, wanted = num_samplers, self._status.get("num_wanted")
+        were = f" (previously {wanted})" if wanted is not None else ""
+        return True, f"{sampler_count(num_samplers)} requested{were}"
+
+    def status(self) -> dict[str, Any]:
+        """Return the driver's latest status with its age as `age_seconds`, or an empty dict before the first one."""
+        if self._posted_at is None:
+            return {}
+        return self._status | {"age_seconds": time.monotonic() - self._posted_at}
+
+    def exchange(self, status: dict[str, Any]) -> int | None:
+        """Store the driver's status, and return the latest request since the previous call, if any."""
+        self._status, self._posted_at = status, time.monotonic()
+        order, self._request = self._request, None
+        return order
+
+
+class RunControl:
+    """A client of a running run's control actor. Every call has a timeout."""
+
+    def __init__(self, run: Path, actor: Any) -> None:
+        self._run, self._actor = run, actor
+
+    def scale(self, num_samplers: int) -> str:
+        """Request `num_samplers` samplers, and return the confirmation message.
+
+        Raises:
+            ConfigError: the run does not allow this number.
+            ResourceError: the run does not answer.
+        """
+        is_accepted, text = self._ask("scale", num_samplers)
+        if not is_accepted:
+            raise ConfigError(text)
+        return str(text)
+
+    def status(self) -> dict[str, Any]:
+        """Return the status described in `Control.status`. Raise ResourceError if the run does not answer."""
+        return dict(self._ask("status"))
+
+    def _ask(self, method: str, *words: Any) -> Any:
+        """Call a method of the control actor, and retry while the actor is restarting."""
+        import ray
+
+        call, deadline = getattr(self._actor, method), time.monotonic() + CALL_SECONDS
+        while True:
+            try:
+                return ray.get(call.remote(*words), timeout=max(0.1, deadline - time.monotonic()))
+            except ray.exceptions.ActorUnavailableError as exc:
+                if time.monotonic() > deadline:
+                    raise self._no_answer_error(exc) from exc
+                time.sleep(RETRY_SECONDS)
+            except ray.exceptions.RayError as exc:
+                raise self._no_answer_error(exc) from exc
+
+    def _no_answer_error(self, exc: Exception) -> ResourceError:
+        return ResourceError(
+            f"Run {self._run} did not answer in {CALL_SECONDS:g} s ({type(exc).__name__}): {_describe_state(self._run)}"
+        )
+
+
+@contextmanager
+def connected(run: Path) -> Iterator[RunControl]:
+    """Connect to the run in directory `run`, using Ray's authentication token if there is one.
+
+    Raises:
+        ConfigError: the run is not running.
+        ResourceError: its Ray cluster or its control actor cannot be reached.
+    """
+    info = read_info(run)
+    if info.state != "running" or not is_driven(run):
+        raise ConfigError(f"Run {run} cannot be scaled: {_describe_state(run)}")
+    _check_reachable(run, info)
+    use_token()
+    import ray
+
+    try:
+        try:
+            run_within(CONNECT_SECONDS, lambda: _join(info), "connecting")
+        except TimeoutError as exc:
+            raise ResourceError(f"The Ray cluster of run {run} at {info.address} did not answer: {exc}") from exc
+        try:
+            actor = ray.get_actor(ACTOR_NAME, namespace=info.namespace)
+        except ValueError as exc:
+            raise ResourceError(
+                f"Run {run} cannot be scaled now, because it is still starting or about to end. Check its state with "
+                f"`quorum top {as_word(run)} --once`, and try again in a minute."
+            ) from exc
+        yield RunControl(run, actor)
+    finally:
+        ray.shutdown()
+
+
+def _describe_state(run: Path) -> str:
+    """Describe a run's state and what the user can do, as a clause for an error message."""
+    info = read_info(run)
+    if info.state == "running" and is_driven(run):
+        return "its driver is alive but slow to answer. Try again, or check its output."
+    ended = f"it is {info.state}" if info.state != "running" else "its driver is gone (killed)"
+    more = "" if info.state == "done" else f". Resume it with `{info.way_on(run)} rollout.num_samplers=N`."
+    return ended + more
+
+
+def _check_reachable(run: Path, info: RunInfo) -> None:
+    """Raise ResourceError unless the run's Ray port accepts connections. Ray itself would retry for a long time."""
+    host, _, port = info.address.rpartition(":")
+    if not port.isdigit():
+        raise ResourceError(
+            f"Run {run} is still starting and has no Ray address yet ({info.address}). Try again in a minute."
+        )
+    try:
+        socket.create_connection((host, int(port)), timeout=REACH_SECONDS).close()
+    except OSError as exc:
+        raise ResourceError(
+            f"Cannot reach the Ray cluster of run {run} at {info.address} ({exc}). Run this command on the driver's "
+            "machine, or on one that can reach that port."
+        ) from exc
+
+
+def use_token() -> None:
+    """Turn on token authentication if a token exists. Ray servers require it by default, but clients must opt in."""
+    paths = [os.environ.get("RAY_AUTH_TOKEN_PATH"), Path.home() / ".ray" / "auth_token"]
+    if os.environ.get("RAY_AUTH_TOKEN") or any(path and Path(path).is_file() for path in paths):
+        os.environ.setdefault("RAY_AUTH_MODE", "token")
+
+
+def _join(info: RunInfo) -> None:
+    import ray
+
+    try:
+        ray.init(address=info.address, namespace=info.namespace, log_to_driver=False, logging_level="ERROR")
+    except (ConnectionError, RuntimeError, ray.exceptions.RayError) as exc:
+        raise ResourceError(
+            f"Ray at {info.address} refused the connection: {first_line(exc)}. If it uses token authentication, set "
+            "RAY_AUTH_TOKEN_PATH or RAY_AUTH_TOKEN to the driver's token, by default in its user's ~/.ray/auth_token."
+        ) from exc
+
+
+# ---- The driver's side
+
+_LOG = logging.getLogger(__name__)
+
+POLL_SECONDS = 0.5
+"""Minimum interval between two exchanges of status and requests with the control actor."""
+CLUSTER_FULL_SECONDS = 3600.0
+"""After samplers could not be placed, the policy does not exceed the number that fit for this long."""
+
+
+class Scaling:
+    """The driver's side of scaling. It applies requests and the autoscaling policy, and posts the run's status.
+
+    No method blocks on the control actor or on samplers.
+    """
+
+    def __init__(
+        self,
+        stack: Stack,
+        pool: SamplerPool,
+        control: Any,
+        phase: Callable[[], str] = lambda: "",
+        policy: Autoscaler | None = None,
+    ) -> None:
+        """Create the scaler for the policy's sampler `pool`.
+
+        `control` is the control actor, and `phase` returns a description of what the driver is doing.
+        """
+        self._stack, self._pool, self.control, self._phase, self._policy = stack, pool, control, phase, policy
+        self.step = 0
+        self._inbox, self._next_look, self._is_asking = Inbox(), 0.0, False
+        self._capacity = 0, 0.0
+        """The number of samplers that fit when the cluster was last full, and the time at which that limit expires."""
+
+    @classmethod
+    def open(cls, config: RunConfig, stack: Stack, namespace: str, phase: Callable[[], str]) -> Scaling | None:
+        """Start the control actor and return the run's scaler. Return None if the run has no samplers."""
+        if stack.pool is None:
+            return None
+        import ray
+
+        section, policy = config.rollout.autoscale, None
+        if section is not None:  # Below rollout.min_samplers, the next sampler failure would end the run.
+            policy = Autoscaler(section.model_copy(update={"min_samplers": minimum_samplers(config.rollout)}))
+        beside = {"num_cpus": 0, "max_restarts": -1, "scheduling_strategy": on_this_node()}
+        control = ray.remote(Control).options(name=ACTOR_NAME, namespace=namespace, **beside)
+        return cls(stack, stack.pool, control.remote(config.rollout, is_colocated=stack.plan.colocate), phase, policy)
+
+    def attend(self) -> None:
+        """Apply a pending request and post the status, at most once every `POLL_SECONDS`.
+
+        The driver calls this whenever it waits. No requests arrive while the control actor is down.
+        """
+        if (now := time.monotonic()) < self._next_look:
+            return
+        self._next_look = now + POLL_SECONDS
+        self._inbox.take_in(0.0)
+        if not self._is_asking:
+            self._is_asking = True
+            self._inbox.expect(self.control.exchange.remote(self._status()), self._apply_request)
+
+    def _apply_request(self, num_samplers: int | None, error: BaseException | None) -> None:
+        self._is_asking = False
+        if num_samplers is not None:
+            self._resize(num_samplers, "requested")
+
+    def _status(self) -> dict[str, Any]:
+        """Return the status that `quorum scale` and `quorum top` show."""
+        pool, roster = self._pool, self._pool.roster
+        return {
+            "phase": self._phase(),
+            "step": self.step,
+            "num_wanted": roster.num_wanted,
+            "num_ready": pool.num_ready,
+            "num_lost": roster.num_lost,
+            "num_requeued": pool.num_requeued,
+            "samplers": {one.sampler_id: one.state.value for one in pool.samplers},
+            "details": {
+                one.sampler_id: {
+                    "version": one.version,
+                    "groups": len(one.calls),
+                    "tokens_per_second": one.num_completions / one.seconds_per_token if one.seconds_per_token else None,
+                }
+                for one in pool.samplers
+            },
+            "events": list(roster.history),
+        }
+
+    def after_step(self, step: int, wait: StepWait) -> None:
+        """Record that `step` steps are done, and apply the autoscaling policy to the last step's waiting times."""
+        self.step = step
+        if self._policy is None:
+            return
+        wanted, num_stranded, now = self._pool.roster.num_wanted, self._pool.roster.num_stranded, time.monotonic()
+        if num_stranded:
+            self._capacity = wanted - num_stranded, now + CLUSTER_FULL_SECONDS
+            self._resize(wanted - num_stranded, "no node has room for more")
+            return
+        num = self._policy.observe(wait, num_wanted=wanted, num_ready=self._pool.num_ready)
+        if now < self._capacity[1]:
+            num = min(num, max(wanted, self._capacity[0]))
+        waits = f"the learner waited {wait.learner_wait_share:.0%} and samplers idled {wait.sampler_idle_share:.0%}"
+        self._resize(num, f"{waits} of the last step")
+
+    def close(self) -> None:
+        """Stop the control actor."""
+        import ray
+
+        ray.kill(self.control)
+
+    def _resize(self, num_samplers: int, why: str) -> None:
+        before = self._pool.roster.num_wanted
+        if num_samplers == before:
+            return
+        if trouble := self._stack.cluster.request_nodes(self._stack.plan.demands(num_samplers)):
+            _LOG.info(trouble)
+        try:
+            self._pool.resize(num_samplers)
+        except ResourceError as exc:
+            _LOG.info(f"Cannot scale to {num_samplers} samplers ({why}): {exc}.")
+        else:
+            _LOG.info(f"Scaling from {before} to {num_samplers} samplers ({why}).")
+
+
+class StepWait(NamedTuple):
+    """The waiting times of one step, as fractions of its wall time."""
+
+    learner_wait_share: float
+    """The fraction in which the learner waited for groups."""
+    sampler_idle_share: float
+    """The fraction in which a sampler had no work, averaged over the samplers."""
+
+
+class Autoscaler:
+    """The `rollout.autoscale` policy. It averages the waiting times of recent steps at the current sampler count."""
+
+    def __init__(self, section: AutoscaleSection) -> None:
+        self._section = section
+        self._waits: list[StepWait] = []
+        self._measured = 0
+        """The number of samplers during the steps in `_waits`."""
+
+    def observe(self, wait: StepWait, *, num_wanted: int, num_ready: int) -> int:
+        """Record a finished step, and return the number of samplers to use from now on.
+
+        A step is ignored if some samplers were not ready, because it does not show how many are needed. Any change of
+        the number starts a new average.
+
+        Args:
+            wait: the step's waiting times.
+            num_wanted: the current target number of samplers.
+            num_ready: the number of samplers that were ready at the end of the step.
+
+        Returns:
+            The new target. It differs from `num_wanted` by at most `step_samplers`, unless a larger change is needed to
+                get between `min_samplers` and `max_samplers`.
+        """
+        if num_wanted != self._measured:
+            self._waits.clear()
+            self._measured = num_wanted
+        if num_ready != num_wanted:
+            return num_wanted
+        self._waits.append(wait)
+        section, recent = self._section, self._waits[-self._section.interval_steps :]
+        lowest, highest = section.min_samplers, section.max_samplers
+        here = min(max(num_wanted, lowest), highest)
+        if here != num_wanted or len(recent) < section.interval_steps:
+            return here
+        waited = sum(one.learner_wait_share for one in recent) / len(recent)
+        idle = sum(one.sampler_idle_share for one in recent) / len(recent)
+        if waited > section.target_wait_ratio:
+            return min(num_wanted + section.step_samplers, highest)
+        fewer = max(num_wanted - section.step_samplers, lowest)
+        if idle > section.target_wait_ratio and waited < section.target_wait_ratio / 2:
+            if estimate_learner_wait(fewer, num_wanted, idle) < section.target_wait_ratio / 2:
+                return fewer
+        return num_wanted
+
+
+def estimate_learner_wait(num_fewer: int, num_samplers: int, idle: float) -> float:
+    """Estimate the fraction of a step that the learner would wait with `num_fewer` instead of `num_samplers` samplers.
+
+    Work that keeps n samplers busy for (1 - idle) of a step keeps m samplers busy for (1 - idle) * n / m of it. The
+    learner waits for the part that exceeds the step.
+    """
+    busy = (1 - idle) * num_samplers / num_fewer
+    return max(0.0, 1 - 1 / busy) if busy > 0 else 0.0

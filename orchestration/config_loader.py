@@ -1,0 +1,40 @@
+"""Collects the plug-in registries of all stages, and loads configurations that are validated against them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from quorum.configs.load import load_config
+from quorum.configs.schema import RunConfig
+from quorum.registry import Registry
+
+
+def registries() -> Mapping[str, Registry]:
+    """Return each plug-in registry, keyed by the setting that selects its entries."""
+    from quorum.learner.algorithms import ALGORITHMS, LOSSES
+    from quorum.orchestration.guard.guard import DETECTORS
+    from quorum.orchestration.monitoring.trackers.registry import SINKS
+    from quorum.rollout.engines import ENGINES
+    from quorum.voting.equivalence import EQUIVALENCES
+    from quorum.voting.extract import EXTRACTORS
+    from quorum.voting.rules import VOTE_RULES
+    from quorum.voting.sources import LABEL_SOURCES
+
+    return {
+        "rollout.engine": ENGINES,
+        "voting.extractor": EXTRACTORS,
+        "voting.equivalence": EQUIVALENCES,
+        "voting.labels": LABEL_SOURCES,
+        "voting.rule": VOTE_RULES,
+        "learner.algorithm": ALGORITHMS,
+        "learner.loss": LOSSES,
+        "guard.detectors": DETECTORS,
+        "guard.safe_labels": LABEL_SOURCES,
+        "report.sinks": SINKS,
+    }
+
+
+def load_run_config(source: str | Path | RunConfig | None, overrides: Sequence[str] = ()) -> RunConfig:
+    """Load a configuration, import its plug-ins and validate their names and options. Raise ConfigError if invalid."""
+    return load_config(source, overrides, registries=registries())

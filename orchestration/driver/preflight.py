@@ -1,0 +1,628 @@
+"""Pre-run checks. They report all detectable errors together, warn about unusual settings and format the run plan."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, ParamSpec, TypeVar
+
+from quorum.configs.schema import DataSource, ModelSection, RunConfig, VotingSection
+from quorum.configs.secrets import refuse_secrets
+from quorum.data.answer_forms import ANY_FORM, AskedForm, asked_forms
+from quorum.data.columns import ANSWER_COLUMNS, describe, fold, top_level
+from quorum.data.identity import resolved
+from quorum.data.model_files import ModelFacts, check_model_dir, check_trainable, load_tokenizer
+from quorum.data.prompts import (
+    FOLDER,
+    PromptSample,
+    PromptSet,
+    asked_shown,
+    ends_shown,
+    load_prompts,
+    sample_of,
+    tokens_shown,
+)
+from quorum.data.references import Dispenser
+from quorum.data.render import Remark
+from quorum.data.rows import read_rows
+from quorum.errors import ConfigError, DataError, QuorumError, ResourceError
+from quorum.learner.batching import needs_reference
+from quorum.learner.lora_lag import rounding_warning
+from quorum.orchestration.cluster.diagnostics import Gpu, cluster_gpus, cuda_devices, device_here, what_stops
+from quorum.orchestration.cluster.nodes import needless
+from quorum.orchestration.cluster.resources import ResourcePlan, Teacher, make_plan, teacher_of
+from quorum.orchestration.cluster.running_cluster import in_all, nodes_at
+from quorum.orchestration.driver.guard_actions import switched
+from quorum.orchestration.driver.labels import check_pairs, make_dispenser, needs_pairs, needs_scores
+from quorum.orchestration.driver.stored_groups import GroupSource, find_groups
+from quorum.orchestration.driver.votes import load_base_agreements
+from quorum.orchestration.guard.guard import make_detectors
+from quorum.orchestration.monitoring.trackers.registry import SINKS, lost_stores
+from quorum.orchestration.planning.capacity import (
+    check_gpu_dtypes,
+    check_memory,
+    check_room,
+    disk_lines,
+    with_gpu_budget,
+)
+from quorum.orchestration.records.guard_record import GuardRecord
+from quorum.orchestration.records.run_dir import cannot_be_made, is_taken, suffix_reader
+from quorum.terminal import inert
+from quorum.types import Tally
+from quorum.voting.api import Voting
+from quorum.voting.resolve import check as check_voting
+from quorum.voting.subset import stop_problems
+
+# ---- Checks that the models support the settings
+
+
+def check_weights(config: RunConfig, mode: str) -> None:
+    """Raise `DataError` if the learner would have to load a quantized model. Only samplers support those."""
+    if mode == "rollout_only":
+        return
+    check_trainable(config.model)
+    learner = config.learner
+    for path in (learner.kl.reference if needs_reference(learner.kl) else None, learner.critic.model):
+        if path not in (None, "base", "average"):
+            check_trainable(ModelSection(path=path, trust_remote_code=config.model.trust_remote_code))
+
+
+def check_tokens(sets: Sequence[PromptSet | None], model: ModelFacts, tokenizer: Any) -> None:
+    """Raise `DataError` if a prompt contains a token without an embedding, which would crash the engine."""
+    found = next((one for prompts in sets if prompts and (one := prompts.first_token_from(model.vocab_size))), None)
+    if found is not None:
+        place, token = found
+        raise DataError(
+            f"Prompt {place} contains token {token:,} ({tokenizer.convert_ids_to_tokens(token)!r}), but {model.path} "
+            f"has embeddings for only {model.vocab_size:,} tokens. Call `resize_token_embeddings` on the model and "
+            "save it again."
+        )
+
+
+def check_fit(config: RunConfig, model: ModelFacts) -> None:
+    """Raise `ConfigError` if the parallel sizes do not divide the attention heads, or the context is too long."""
+    sizes = {
+        "rollout.tensor_parallel_size": config.rollout.tensor_parallel_size,
+        "learner.sequence_parallel_size": config.learner.sequence_parallel_size,
+        **{
+            f"rollout.fleet.{i}.tensor_parallel_size": k.tensor_parallel_size
+            for i, k in enumerate(config.rollout.fleet)
+        },
+    }
+    for name, size in sizes.items():
+        if model.num_attention_heads is not None and model.num_attention_heads % size:
+            raise ConfigError(
+                f"{name} {size} does not divide the model's {model.num_attention_heads} attention heads "
+                f"({config.model.path}). Choose a divisor of {model.num_attention_heads}."
+            )
+    if model.max_positions is None or config.max_model_len <= model.max_positions:
+        return
+    prompt, completion = config.data.max_prompt_tokens, config.rollout.max_completion_tokens
+    if config.rollout.max_model_len is not None:
+        what = f"rollout.max_model_len {config.rollout.max_model_len:,} exceeds"
+    else:
+        what = f"{prompt:,} prompt tokens plus {completion:,} completion tokens exceed"
+    room = model.max_positions - prompt
+    half = model.max_positions // 2
+    fix = f"Set rollout.max_completion_tokens to at most {room:,}"
+    if room <= 0:
+        fix = f"For example, set data.max_prompt_tokens={half} rollout.max_completion_tokens={half}"
+    raise ConfigError(f"{what} the model's {model.max_positions:,} positions ({config.model.path}). {fix}.")
+
+
+# ---- Checks that the extractor can read the answer format that the prompts request
+
+_REASONING = "3 + 4"
+"""The reasoning text in the example completions. An extracted answer that contains it is wrong."""
+_FREE_FORM_EXAMPLE = AskedForm("", f"{_REASONING} = 7.", "7")
+"""An example completion for a prompt that requests no answer format."""
+
+
+def asked_answers(
+    config: RunConfig, prompts: PromptSet, sources: Sequence[DataSource], section: str
+) -> tuple[tuple[str, ...], bool, list[str]]:
+    """Check whether the extractor can read the answer format that the first prompt of each source requests.
+
+    `section` is the name of the setting that lists `sources`, for use in the notes.
+
+    Returns:
+        The formats that the first source requests (possibly none), whether its extractor reads at least one of them,
+            and a note for each source whose requested formats cannot be read.
+    """
+    parts = prompts.facts.parts if prompts.facts is not None else ()
+    firsts = [(index, part.start) for index, part in enumerate(parts) if part.stop > part.start] or [(0, 0)]
+    found, notes = [], []
+    with Voting(VotingSection(extractor=config.voting.extractor), plugins=config.run.plugins) as voting:
+        for index, place in firsts:
+            forms, own = asked_forms(prompts.prompts[place].text), sources[index].extractor
+            setting = f"{section}.{index}.extractor" if own else "voting.extractor"
+            examples = forms or (_FREE_FORM_EXAMPLE,)
+            tallies = voting.tally([[form.example] for form in examples], extractors=[own] * len(examples))
+            is_read = any(_is_read(form, tally) for form, tally in zip(examples, tallies, strict=True))
+            names = tuple(form.name for form in forms)
+            found.append((names, is_read))
+            if names and not is_read:
+                notes.append(
+                    f"The prompts ask for an answer as {' or '.join(names)}, which "
+                    f"{setting}={own or config.voting.extractor.name} cannot extract. Set {setting}={ANY_FORM}."
+                )
+    return *found[0], notes
+
+
+def _is_read(form: AskedForm, tally: Tally) -> bool:
+    answer = tally.answers[0]
+    return answer is not None and form.answer in answer and _REASONING not in answer
+
+
+# ---- All checks
+
+MAX_DISTINCT_FRACTION = 0.8
+"""A note about duplicate prompts is shown if the fraction of distinct texts is at most this value."""
+_REMARK_NOTES = {
+    Remark.CARRIES_TEMPLATE: "training prompts already contain the chat template. They are used unchanged, except "
+    "for data.prompt_suffix.",
+    Remark.CARRIES_ANOTHER: "training prompts appear to contain another model's chat template.",
+    Remark.NO_HEADER: "training prompts end without an assistant header, so the model may continue the question.",
+    Remark.ENDED: "training prompts end with an end-of-text token. Check whether the tokenizer appends one.",
+    Remark.PARTS_APART: "training prompts have choices, context, history or tools in other columns, which the "
+    "model does not see.",
+    Remark.ANSWER_LEFT_OUT: "training prompts are conversations that end with an answer. That answer is removed.",
+    Remark.ASKED_ALREADY: "training prompts already request an answer format, so the format instruction in "
+    "data.prompt_suffix is not added to them.",
+}
+_LITERAL_BREAK = re.compile(r"\\n(?![a-z])")
+"""Matches a literal backslash-n that was probably meant as a newline, but not a LaTeX command that starts with n."""
+HIGH_RATE = 0.1
+"""Learning rates at or above this value are assumed to be typing mistakes."""
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Preflight:
+    """The resource plan, prompts and notes that the pre-run checks produce for the run."""
+
+    plan: ResourcePlan
+    model: ModelFacts
+    train: PromptSet
+    evaluation: PromptSet | None
+    dispenser: Dispenser | None = None
+    """Provides the ground-truth or table labels used in training, if any."""
+    teacher: Teacher | None = None
+    source: GroupSource | None = None
+    """The stored groups to train on in `train_only` mode."""
+    base_agreements: Mapping[str, float] = field(default_factory=dict)
+    """The agreement of each prompt ID in `voting.prompts.table`, used to weight prompts."""
+    notes: tuple[str, ...] = ()
+    """Warnings for the user that do not prevent the run."""
+    memory: tuple[str, ...] = ()
+    """Lines that describe each component's estimated GPU or host memory. Empty if there is no estimate."""
+    sample: PromptSample | None = None
+    """The first prompt, exactly as the model receives it."""
+
+    @property
+    def prompts_hash(self) -> str:
+        """The hash of the training prompts, which must be unchanged when the run is resumed."""
+        return self.train.content_hash() if self.source is None else self.source.content_hash
+
+
+@dataclass
+class _Problems:
+    """Collects the errors of all checks, so that they can be reported together."""
+
+    machine: list[QuorumError] = field(default_factory=list)
+    others: list[QuorumError] = field(default_factory=list)
+
+    def attempt(self, check: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T | None:
+        """Run a check and return its result. If it raises a `QuorumError`, record the error and return None.
+
+        An `ImportError` also gives None if a problem with this machine has already been recorded.
+        """
+        try:
+            return check(*args, **kwargs)
+        except QuorumError as exc:
+            self.others.append(exc)
+        except ImportError:
+            if not self.machine:  # Otherwise the missing package is already reported.
+                raise
+        return None
+
+
+def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True) -> Preflight:
+    """Check the configuration, model, data and resources before any actor starts.
+
+    Args:
+        new_run: whether this is a new run, whose directory must not exist yet.
+        with_learner: False for a standalone evaluation, which has samplers but no learner regardless of `run.mode`.
+
+    Raises:
+        ConfigError, DataError, ResourceError: one error that lists all problems. Its type is the first of these three
+            that occurred.
+    """
+    problems = _Problems()
+    attempt = problems.attempt
+    mode = config.run.mode if with_learner else "rollout_only"
+
+    if new_run:
+        attempt(_check_run_dir, config)
+    attempt(refuse_secrets, config.model_dump(mode="json"))
+    attempt(_check_port, config)
+    attempt(_check_sinks, config)
+    attempt(_check_voting, config)
+    attempt(make_detectors, config.guard.detectors)
+    teacher = attempt(_teacher, config) if with_learner else None
+    plan, gpus = attempt(_plan, config, mode, teacher.num_samplers if teacher else 0) or (None, [])
+    problems.machine += _find_machine_problems(config, plan, mode)
+    attempt(_check_engine, config, plan)
+    if plan is not None:
+        attempt(check_gpu_dtypes, config, plan, gpus)
+    model = attempt(check_model_dir, config.model)
+    if model is not None:
+        attempt(check_fit, config, model)
+        attempt(check_weights, config, mode)
+    tokenizer = attempt(load_tokenizer, config.model) if model is not None else None
+    train, evaluation, dispenser, source = PromptSet((), 0), None, None, None
+    base: Mapping[str, float] = {}
+    if model is not None and tokenizer is not None:
+        if with_learner:
+            train, source = attempt(_training_prompts, config, tokenizer) or (train, None)
+            teacher = attempt(_with_teacher_prompts, config, teacher)
+        if train.prompts:
+            dispenser = attempt(make_dispenser, config, train)
+            base = attempt(load_base_agreements, config, train) or {}
+        if config.evaluation.data and mode != "train_only":
+            evaluation = attempt(_load, config, config.evaluation.data, tokenizer)
+        attempt(check_tokens, [train, evaluation], model, tokenizer)
+    notes = prompt_notes(train, evaluation) + setting_notes(config, len(train.prompts))
+    notes += attempt(answer_notes, config.data.train, config.evaluation.data) or []
+    notes += attempt(check_room, config, None if mode == "rollout_only" else model) or []
+    memory: list[str] = []
+    if plan is not None and model is not None:
+        prompts = train if train.prompts else evaluation
+        longest = (prompts.longest if prompts else 0) or config.data.max_prompt_tokens
+        memory, memory_notes = attempt(check_memory, config, plan, model, longest, gpus) or ([], [])
+        notes += memory_notes
+    if found := problems.machine + problems.others:
+        raise _combine_errors(found)
+    assert plan is not None and model is not None
+    plan = with_gpu_budget(config, plan, gpus)
+    sample, unread = _sample(config, train, evaluation, tokenizer)
+    notes += unread
+    return Preflight(
+        plan, model, train, evaluation, dispenser, teacher, source, base, tuple(notes), tuple(memory), sample
+    )
+
+
+def _sample(
+    config: RunConfig, train: PromptSet, evaluation: PromptSet | None, tokenizer: Any
+) -> tuple[PromptSample | None, list[str]]:
+    """Return a preview of the first prompt, and a note for each source whose answer format cannot be extracted."""
+    for name, prompts, sources in (
+        ("data.train", train, config.data.train),
+        ("evaluation.data", evaluation, config.evaluation.data),
+    ):
+        if prompts is not None and prompts.prompts:
+            sample = sample_of(prompts, sources, config.model, tokenizer, config.rollout.stop)
+            forms, is_read, notes = asked_answers(config, prompts, sources, name)
+            return replace(sample, asks_for=forms, is_read=is_read), notes
+    return None, []
+
+
+def _combine_errors(problems: list[QuorumError]) -> QuorumError:
+    """Merge errors into one. Its type is the first of `ConfigError`, `DataError` and `ResourceError` that occurs."""
+    for kind in (ConfigError, DataError, ResourceError):
+        if any(isinstance(problem, kind) for problem in problems):
+            break
+    if len(problems) == 1:
+        return problems[0]
+    lines: list[str] = []
+    for problem in problems:
+        lines += problem.problems if isinstance(problem, ConfigError) else [str(problem)]
+    if kind is ConfigError:
+        return ConfigError(lines)
+    return kind(f"{len(lines)} problems:\n" + "\n".join(f"  - {line}" for line in lines))
+
+
+def _find_machine_problems(config: RunConfig, plan: ResourcePlan | None, mode: str) -> list[QuorumError]:
+    """Return an error for each requirement of a local run that this machine lacks. Cluster nodes are checked later."""
+    if config.cluster.address != "local":
+        return []
+    without = needless(config, draws=mode != "train_only", learns=mode != "rollout_only")
+    found = what_stops(device_here() if plan is None else plan.device, without)
+    return [ResourceError(f"This machine cannot run this configuration: {check}") for check in found]
+
+
+def _check_run_dir(config: RunConfig) -> None:
+    if "://" in config.run.dir:
+        raise ConfigError(
+            f"run.dir={config.run.dir} is a URL, but a run needs file locks and renames, which object stores lack. "
+            "Use a file system path. On a cluster, it must be mounted on all nodes."
+        )
+    path = config.run_path.absolute()
+    if path.exists():
+        raise is_taken(path)
+    if path.parent.is_dir() and not os.access(path.parent, os.W_OK | os.X_OK):
+        raise cannot_be_made(path, f"{path.parent} is not writable")
+
+
+def _plan(config: RunConfig, mode: str, num_teachers: int) -> tuple[ResourcePlan, list[Gpu]]:
+    nodes = nodes_at(config.cluster.address)
+    plan = make_plan(
+        config,
+        with_learner=mode != "rollout_only",
+        with_samplers=mode != "train_only",
+        cluster=in_all(nodes),
+        num_teachers=num_teachers,
+    )
+    if nodes is not None and not config.cluster.can_grow:
+        plan.check_nodes(nodes)
+    if nodes is None or plan.device == "cpu":
+        return plan, list(cuda_devices()[: plan.local_gpus])
+    return plan, cluster_gpus(config.cluster.address, nodes)
+
+
+def _teacher(config: RunConfig) -> Teacher | None:
+    """Return the run's teacher model, if any. Raise `ConfigError` if the vote needs a stage that `run.mode` omits."""
+    check_pairs(config)
+    teacher, mode, labels = teacher_of(config), config.run.mode, config.voting.labels.name
+    if mode == "train_only" and (teacher is not None or needs_pairs(config)):
+        raise ConfigError(
+            f"voting.labels={labels} needs extra generated answers, but run.mode=train_only has no samplers. Use "
+            "voting.labels=vote, table or ground_truth."
+        )
+    if mode == "rollout_only" and teacher is not None and teacher.is_average:
+        raise ConfigError(
+            f"voting.labels={labels} needs a moving average of the policy, but run.mode=rollout_only has no learner to "
+            "maintain it. Use voting.labels=teacher or vote."
+        )
+    if mode == "rollout_only" and needs_scores(config):
+        raise ConfigError(
+            f"voting.rule={config.voting.rule.name} or voting.train.entropy_iqr needs scores from the learner, but "
+            "run.mode=rollout_only has no learner. Remove these settings, or use them in a run that trains."
+        )
+    may_switch = "switch_vote" in config.guard.actions or GuardRecord(config.run_path).is_vote_switched
+    return _safe_teacher(config, teacher) if may_switch else teacher
+
+
+def _safe_teacher(config: RunConfig, teacher: Teacher | None) -> Teacher:
+    """Return the teacher that the guard's `switch_vote` action uses, after checking that the switched vote is valid."""
+    labels, safe = config.voting.labels.name, config.guard.safe_labels.name
+    if teacher is not None or needs_pairs(config):
+        raise ConfigError(
+            f"voting.labels={labels} already uses external votes. Remove switch_vote from the guard's actions."
+        )
+    after, rollout = switched(config), config.rollout
+    found = teacher_of(after)
+    if found is None:
+        raise ConfigError(f"guard.safe_labels={safe} has no teacher. Use anchored, teacher, ema_teacher or momentum.")
+    k, seconds = rollout.completions_per_prompt, config.deadlines.vote_seconds
+    problems = [*after.voting.problems(k, vote_seconds=seconds, stop_decided=rollout.stop_decided)]
+    if problems := problems + check_voting(after.voting):
+        raise ConfigError([f"After the guard's switch_vote action: {problem}" for problem in problems])
+    return found
+
+
+def _training_prompts(config: RunConfig, tokenizer: Any) -> tuple[PromptSet, GroupSource | None]:
+    """Load the training prompts. In `train_only` mode, they come from the stored groups, which are also returned."""
+    if config.run.mode == "train_only":
+        source = find_groups(config, tokenizer)
+        return source.prompts, source
+    train = _load(config, config.data.train, tokenizer)
+    if needs_pairs(config):
+        train.order(config.run.seed, config.data.shuffle, in_pairs=True)
+    return train, None
+
+
+def _load(config: RunConfig, sources: Sequence[DataSource], tokenizer: Any) -> PromptSet:
+    return load_prompts(
+        sources,
+        config.data,
+        tokenizer,
+        max_prompt_tokens=config.data.max_prompt_tokens,
+        stop=config.rollout.stop,
+        folder=config.run_path.absolute().parent / FOLDER,
+        extractor=suffix_reader(config),
+    )
+
+
+def _with_teacher_prompts(config: RunConfig, teacher: Teacher | None) -> Teacher | None:
+    """Return the teacher with the training prompts in its own tokenization, if it is not the policy's model."""
+    if teacher is None or teacher.model == config.model.path:
+        return teacher
+    section = ModelSection(path=teacher.model, trust_remote_code=config.model.trust_remote_code)
+    check_fit(config.model_copy(update={"model": section}), check_model_dir(section))
+    prompts = _load(config, config.data.train, load_tokenizer(section))
+    return replace(teacher, prompts={prompt.prompt_id: prompt for prompt in prompts.prompts})
+
+
+def _check_engine(config: RunConfig, plan: ResourcePlan | None) -> None:
+    """Validate the user's vLLM options. The check imports vLLM, so it is skipped if there are none."""
+    if config.rollout.engine.name != "vllm" or not config.rollout.engine.options:
+        return
+    from quorum.rollout.engines.vllm_options import validate_engine_options
+
+    devices: list[str | None] = [None]  # The device is unknown if planning failed.
+    if plan is not None:
+        devices = [sampler.device for sampler in plan.samplers] or [plan.device]
+    options, length = config.rollout.engine.options, config.max_model_len
+    problems: list[str] = []
+    for device in dict.fromkeys(devices):
+        problems += validate_engine_options(options, device=device, max_model_len=length)
+    if problems:
+        raise ConfigError(list(dict.fromkeys(problems)))
+
+
+def _check_sinks(config: RunConfig) -> None:
+    needed = [getattr(SINKS[sink.name].target, "package", None) for sink in config.report.sinks]
+    missing = [package for package in needed if package and not find_spec(package)]
+    problems = [
+        f"report.sinks: {name} is not installed. Run `pip install {name}` or remove the sink." for name in missing
+    ]
+    if problems := problems + lost_stores(config.report.sinks, Path.cwd()):
+        raise ConfigError(problems)
+
+
+def _check_voting(config: RunConfig) -> None:
+    problems = check_voting(config.voting)
+    if config.rollout.stop_decided:
+        problems += stop_problems(config.voting)
+    if problems:
+        raise ConfigError(problems)
+
+
+def _check_port(config: RunConfig) -> None:
+    if not config.sync.port or config.cluster.address != "local":
+        return
+    for port in range(config.sync.port, config.sync.port + (4 if config.rollout.fleet else 2)):  # see `WeightSync`
+        with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Like the learner, accept a just-closed port.
+            try:
+                probe.bind(("127.0.0.1", port))
+            except (OSError, OverflowError) as exc:
+                what = "" if port == config.sync.port else f" also needs port {port} for additional transfers, which"
+                raise ResourceError(
+                    f"sync.port {config.sync.port}{what} cannot be used on 127.0.0.1 "
+                    f"({getattr(exc, 'strerror', None) or exc}). Choose another port, or 0 for any free port."
+                ) from exc
+
+
+def prompt_notes(train: PromptSet, evaluation: PromptSet | None) -> list[str]:
+    """Return notes on prompts that are too long, malformed, duplicated or used for both training and evaluation."""
+    notes = [
+        f"{prompts.num_dropped_too_long:,} {kind} prompts are longer than data.max_prompt_tokens and are skipped."
+        for kind, prompts in {"training": train, "evaluation": evaluation}.items()
+        if prompts is not None and prompts.num_dropped_too_long
+    ]
+    notes += _remarks(train) + _duplicate_notes(train, "training")
+    notes += _duplicate_notes(evaluation, "evaluation") if evaluation is not None else []
+    measured = [prompt.text for prompt in evaluation.prompts] if evaluation is not None else []
+    trained = train.texts_among(measured)
+    if num_shared := sum(text in trained for text in measured):
+        notes.append(
+            f"{num_shared:,} of {len(measured):,} evaluation prompts are also training prompts, so their accuracy is "
+            "not a held-out result."
+        )
+    return notes
+
+
+def _remarks(train: PromptSet) -> list[str]:
+    """Return notes on unusual training prompts that were found while the chat template was applied."""
+    facts, count = train.facts, len(train.prompts)
+    if facts is None:
+        return []
+    notes = [
+        f"{facts.remarks[remark]:,} of {count:,} {text}"
+        for remark, text in _REMARK_NOTES.items()
+        if remark in facts.remarks
+    ]
+    return notes + list(facts.template_notes)
+
+
+def _duplicate_notes(prompts: PromptSet, kind: str) -> list[str]:
+    """Return a note if many of the prompts have identical text."""
+    facts, count = prompts.facts, len(prompts.prompts)
+    if facts is None or not count or facts.num_distinct > MAX_DISTINCT_FRACTION * count:
+        return []
+    return [f"The {count:,} {kind} prompts contain only {facts.num_distinct:,} distinct texts. Duplicates are kept."]
+
+
+def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
+    """Return notes on settings that are probably mistakes, such as a huge learning rate or a step larger than the data.
+
+    There are no notes if `num_prompts` is 0, as in a standalone evaluation.
+    """
+    if not num_prompts:
+        return []
+    rate, wanted = config.learner.learning_rate, config.rollout.prompts_per_step
+    notes = []
+    if rate >= HIGH_RATE:
+        notes.append(f"learner.learning_rate {rate:g} will destroy the model in one step. Use 1e-6 to 1e-3.")
+    if (warning := rounding_warning(config)) is not None:
+        notes.append(warning)
+    for name, text in (
+        ("data.prompt_suffix", config.data.prompt_suffix),
+        *(("rollout.stop", s) for s in config.rollout.stop),
+    ):
+        if _LITERAL_BREAK.search(text):
+            notes.append(
+                f"{name}: {text!r} contains a backslash followed by n, not a line break. For a line break, put the "
+                "value in double quotes in YAML."
+            )
+    if config.data.prompt_suffix[:1].isalnum():
+        notes.append(
+            "data.prompt_suffix does not begin with a space, so it is joined to the question's last word. To add "
+            "a space, write data.prompt_suffix='\" ...\"'"
+        )
+    if num_prompts < wanted:
+        notes.append(
+            f"Each step takes {wanted:,} prompts, but the data has only {num_prompts:,}. Some repeat within a step."
+        )
+    updates = config.learner.updates_per_step // config.learner.epochs_per_step
+    if updates > wanted:
+        notes.append(
+            f"learner.updates_per_step asks for {updates:,} updates per epoch, but {wanted:,} prompts allow at most "
+            f"{wanted:,}, because a prompt's completions stay in one update."
+        )
+    return notes
+
+
+def answer_notes(trained: Iterable[DataSource], evaluated: Iterable[DataSource] = ()) -> list[str]:
+    """Return a note for each source whose first row has no ground-truth column, so that accuracy cannot be measured.
+
+    Training data needs no ground truth, so it gets a note only if `columns.answer` is set.
+    """
+    notes = []
+    for given, is_evaluated in [*((one, False) for one in trained), *((one, True) for one in evaluated)]:
+        source = resolved(given)
+        name = source.columns.answer
+        if source.references is not None or (name is None and not is_evaluated):
+            continue
+        first = next(iter(read_rows(source, frozenset())), None)
+        if first is None or top_level([name] if name else ANSWER_COLUMNS) & {*first.columns, *map(fold, first.columns)}:
+            continue
+        if name is not None:
+            notes.append(f"{first.where}: no column {name!r} (setting columns.answer); {describe(first.columns, name)}")
+        else:
+            notes.append(
+                f"{first.where}: no ground-truth answers were found, so accuracy cannot be measured on this data. "
+                f"Set columns.answer to the column that holds them ({describe(first.columns, 'answer')})"
+            )
+    return notes
+
+
+def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
+    """Yield the lines of the `--dry-run` plan: actors, memory, disk, prompts, step size and notes."""
+    yield from checked.plan.describe()
+    for index, line in enumerate(checked.memory):
+        yield f"{'' if index else 'memory':<16} {line}"
+    for line in disk_lines(config, checked.model):
+        yield f"disk             {line}"
+    yield f"prompts          {len(checked.train.prompts):,} to train on"
+    if checked.sample is not None:
+        yield from sample_lines(checked.sample, config.rollout.max_completion_tokens)
+    prompts, k = config.rollout.prompts_per_step, config.rollout.completions_per_prompt
+    most = prompts * k * config.rollout.max_completion_tokens
+    yield f"per step         {prompts} prompts x {k} = {prompts * k:,} completions, at most {most:,} tokens"
+    steps, num_prompts = config.run.num_steps, len(checked.train.prompts)
+    times = steps * prompts / max(1, num_prompts)
+    often = f"{times:,.0f}" if times >= 10 else f"{times:.3g}"
+    seen = f"each prompt is seen {often} times" if times >= 1 else f"{times:.0%} of the prompts are seen once"
+    yield f"total            {steps:,} steps; {seen}"
+    for note in checked.notes:
+        yield f"note             {note}"
+
+
+def sample_lines(sample: PromptSample, most_tokens: int) -> Iterator[str]:
+    """Yield the plan's lines about the prompt sources, the first prompt and the stop conditions."""
+    if len(sample.sources) > 1:
+        yield "by source        " + ", ".join(f"{count:,} from {inert(path)}" for path, count in sample.sources)
+    yield f"first prompt     {sample.num_tokens:,} tokens, exactly as the model receives them:"
+    yield from (f"  | {line}" for line in inert(sample.text).split("\n"))
+    yield f"answer format    {asked_shown(sample)}"
+    yield f"last tokens      {tokens_shown(sample.last_tokens)}"
+    yield f"generation stops with {ends_shown(sample)}, or after {most_tokens:,} tokens"

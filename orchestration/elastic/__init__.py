@@ -1,1 +1,0 @@
-"""Scaling the number of samplers during a run."""

@@ -1,0 +1,1 @@
+"""The collapse guard, which detects a collapsing policy from metrics that need no ground truth."""

@@ -1,0 +1,233 @@
+"""Label-free evaluation metrics, which compare the policy's answers with those of a baseline evaluation.
+
+The baseline, called the anchor in the code, is the run's first evaluation. If a resume changes the evaluation prompts,
+it is the first evaluation on the new prompts. A base model may be truncated before it gives an answer. In that case,
+the first evaluation with enough answers becomes the baseline.
+
+Each evaluation appends its answers to `probe.jsonl`, so a resume or a rollback uses the same baseline without
+generating it again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import islice
+from pathlib import Path
+
+import numpy as np
+
+from quorum.orchestration.monitoring.metrics import fraction_standard_error, modal_answers
+from quorum.orchestration.records.jsonl import append_rows, current_rows, place_of, stream_rows
+from quorum.orchestration.records.run_dir import on_other_prompts
+from quorum.types import Outcome, Tally
+from quorum.voting.resolve import largest_cluster
+
+FILE_NAME = "probe.jsonl"
+MIN_ANSWER_VOTES, SMALL_GROUP_SIZE = 2, 4
+"""A baseline answer counts if at least MIN_ANSWER_VOTES completions gave it, because a single one may be an accident.
+
+One completion is enough if at most SMALL_GROUP_SIZE of the prompt's completions have an answer.
+"""
+MIN_ANSWERED_FRACTION = 0.5
+"""The fraction of completions that must have an answer for an evaluation to be a permanent baseline."""
+NUM_BOOTSTRAP_SAMPLES = 100
+"""The number of bootstrap samples for eval/health_noise. The estimate has a relative error of about 7%."""
+Answers = Mapping[str, frozenset[str]]
+"""Maps a prompt ID to a set of answer texts."""
+
+
+@dataclass(frozen=True, slots=True)
+class Answered:
+    """The answers of one evaluation, stored for comparison with later evaluations."""
+
+    majorities: Answers = field(default_factory=dict)
+    """All spellings of each prompt's majority answer. Prompts without a majority are omitted."""
+    given: Answers = field(default_factory=dict)
+    """All spellings of the answers with enough votes (see MIN_ANSWER_VOTES). Unanswered prompts are omitted."""
+    share: float = 1.0
+    """The fraction of all completions that have an answer."""
+
+
+def answered(tallies: Sequence[Tally], prompt_ids: Sequence[str]) -> Answered:
+    """Collect the answers of an evaluation from each group's clustered answers and prompt ID."""
+    given = {}
+    for name, tally in zip(prompt_ids, tallies, strict=True):
+        if any(tally.sizes):
+            least = MIN_ANSWER_VOTES if sum(tally.sizes) > SMALL_GROUP_SIZE else 1
+            given[name] = _texts(tally, [number for number, size in enumerate(tally.sizes) if size >= least])
+    num_answers = sum(sum(tally.sizes) for tally in tallies)
+    share = num_answers / max(1, sum(len(tally.answers) for tally in tallies))
+    return Answered(majorities(tallies, prompt_ids), given, share)
+
+
+def majorities(tallies: Sequence[Tally], prompt_ids: Sequence[str]) -> dict[str, frozenset[str]]:
+    """Map each prompt that has a majority answer to all spellings of that answer."""
+    found = {name: majority_texts(tally) for name, tally in zip(prompt_ids, tallies, strict=True)}
+    return {name: texts for name, texts in found.items() if texts}
+
+
+def majority_texts(tally: Tally) -> frozenset[str]:
+    """Return all spellings of a group's majority answer, or an empty set if there is a tie or no answer."""
+    winner = largest_cluster(tally.sizes)
+    return frozenset() if winner is None else _texts(tally, [winner])
+
+
+def _texts(tally: Tally, clusters: Sequence[int]) -> frozenset[str]:
+    pairs = zip(tally.answers, tally.cluster, strict=True)
+    return frozenset(answer for answer, number in pairs if number in clusters and answer is not None)
+
+
+def matching_fraction(answers: Answers, others: Answers) -> float | None:
+    """Return the fraction of prompts in `others` that have the same majority answer in `answers`.
+
+    A prompt that is missing from `answers` counts as different, so a policy that stops answering scores 0. The result
+    is None if `others` is empty.
+
+    Example:
+        >>> matching_fraction({"a": frozenset({"7"})}, {"a": frozenset({"7", "7.0"}), "b": frozenset({"8"})})
+        0.5
+    """
+    if not others:
+        return None
+    return sum(bool(texts & answers.get(name, frozenset())) for name, texts in others.items()) / len(others)
+
+
+def consistency(tallies: Sequence[Tally], others: Sequence[Tally]) -> float | None:
+    """Return the fraction of majority answers in `others` that `tallies` repeats, or None if `others` has none.
+
+    Both sequences hold the same prompts in the same order, for example sampled at two temperatures.
+    """
+    names = [str(index) for index in range(len(tallies))]
+    return matching_fraction(majorities(tallies, names), majorities(others, names))
+
+
+def probe_metrics(
+    tallies: Sequence[Tally], prompt_ids: Sequence[str], anchor: Answered, before: Answers
+) -> dict[str, float]:
+    """Compute the label-free eval/* metrics of one evaluation. Metrics that cannot be computed are omitted.
+
+    Args:
+        tallies: [P] the clustered answers of each group.
+        prompt_ids: [P] the prompt of each group.
+        anchor: the answers of the baseline evaluation. Empty if there is none yet.
+        before: the majority answers of the previous evaluation. Empty for the first evaluation.
+    """
+    if not tallies:
+        return {}
+    outcomes = [outcome for tally in tallies for outcome in tally.outcomes]
+    modal = modal_answers(tallies, prompt_ids)
+    leads = []
+    for tally in tallies:
+        first, second = sorted((*tally.sizes, 0, 0), reverse=True)[:2]
+        leads.append((first / len(tally.answers), (first - second) / len(tally.answers)))
+    values = {
+        "eval/agreement_mean": sum(agreement for agreement, _ in leads) / len(tallies),
+        "eval/margin_mean": sum(margin for _, margin in leads) / len(tallies),
+        "eval/abstain_share": sum(outcome is not Outcome.ANSWERED for outcome in outcomes) / len(outcomes),
+        "eval/distinct_answers": float(len(modal)),
+    }
+    if modal:
+        values["eval/modal_answer_share"] = max(modal.values()) / sum(modal.values())
+    now = majorities(tallies, prompt_ids)
+    agreement, unchanged = matching_fraction(now, anchor.majorities), matching_fraction(now, before)
+    if agreement is not None:
+        values |= {"eval/anchor_agreement": agreement} | _support_metrics(tallies, prompt_ids, anchor.given)
+    if unchanged is not None:
+        values["eval/label_flip_share"] = 1.0 - unchanged
+    return values
+
+
+def _support_metrics(tallies: Sequence[Tally], prompt_ids: Sequence[str], given: Answers) -> dict[str, float]:
+    """Compute eval/health, eval/supported_share and their noise, given the baseline's answers in `given`."""
+    known = [(tally, given[name]) for name, tally in zip(prompt_ids, tallies, strict=True) if name in given]
+    if not known:
+        return {}
+    decided = [(tally, bool(texts & answers)) for tally, answers in known if (texts := majority_texts(tally))]
+    health = sum(is_supported * max(tally.sizes) / len(tally.answers) for tally, is_supported in decided)
+    values = {"eval/health": health / len(known), "eval/health_noise": _health_noise(known)}
+    if decided:
+        count = sum(is_supported for _, is_supported in decided)
+        values["eval/supported_share"] = count / len(decided)
+        values["eval/supported_noise"] = fraction_standard_error(count, len(decided))
+    return values
+
+
+def _health_noise(known: Sequence[tuple[Tally, frozenset[str]]]) -> float:
+    """Estimate the standard deviation of eval/health by resampling each prompt's completions with replacement."""
+    generator, health = np.random.default_rng(0), np.zeros(NUM_BOOTSTRAP_SAMPLES)
+    for tally, answers in known:
+        if not tally.sizes:
+            continue
+        number, is_given = len(tally.answers), [bool(_texts(tally, [i]) & answers) for i in range(len(tally.sizes))]
+        # The last entry stands for the completions without an answer.
+        shares = np.array([*tally.sizes, number - sum(tally.sizes)]) / number
+        sizes = generator.multinomial(number, shares, NUM_BOOTSTRAP_SAMPLES)[:, :-1]
+        largest = sizes.max(axis=1)
+        is_majority = (sizes == largest[:, None]).sum(axis=1) == 1
+        health += is_majority * np.array(is_given)[sizes.argmax(axis=1)] * largest / number
+    return float(health.std() / len(known))
+
+
+class ProbeBook:
+    """Stores each evaluation's answers in `probe.jsonl`, and caches the baseline and the latest evaluation.
+
+    Evaluations on an earlier set of prompts are ignored.
+    """
+
+    def __init__(self, run_path: Path) -> None:
+        self._path, self._outdated_attempts = run_path / FILE_NAME, on_other_prompts(run_path)
+        self._anchor: Answered | None = None
+        self._last: tuple[int, Answers] | None = None
+        """The step and the majority answers of the latest evaluation."""
+
+    def anchor(self) -> Answered:
+        """Return the answers of the baseline evaluation, which are empty before the first evaluation.
+
+        The baseline is the first evaluation that reaches MIN_ANSWERED_FRACTION. Until one does, it is the first
+        evaluation.
+        """
+        if self._anchor is None:
+            self._read(0)
+        return self._anchor or Answered()
+
+    def before(self, step: int) -> Answers:
+        """Return the majority answers of the last evaluation before `step`, or an empty mapping if there is none."""
+        if self._last is None or self._last[0] >= step:
+            self._read(step)
+        return self._last[1] if self._last is not None else {}
+
+    def write(self, step: int, branch: int, incarnation: int, found: Answered) -> None:
+        """Write an evaluation's answers durably to disk. Raises StorageError if the write fails."""
+        row = {"step": step, "branch": branch, "incarnation": incarnation, "answers": _as_lists(found.majorities)}
+        anchor = self.anchor()
+        if anchor == Answered() or anchor.share < MIN_ANSWERED_FRACTION <= found.share:
+            self._anchor = found
+            row |= {"given": _as_lists(found.given), "share": found.share}  # Only the baseline needs these fields.
+        append_rows(self._path, [row])
+        self._last = step, found.majorities
+
+    def _read(self, step: int) -> None:
+        """Load the baseline and the last evaluation before `step`. The file is streamed, because it can be large."""
+        places, anchor = [], None
+        for number, row in enumerate(stream_rows(self._path)):
+            if row["incarnation"] not in self._outdated_attempts:
+                if anchor is None or "given" in row:
+                    anchor = row
+                places.append(place_of(row) | {"number": number})
+        if anchor is not None:
+            given = _as_sets(anchor.get("given", anchor["answers"]))
+            self._anchor = Answered(_as_sets(anchor["answers"]), given, anchor.get("share", 1.0))
+        earlier = [rows[-1] for at, rows in current_rows(places).items() if at < step]
+        self._last = None
+        if earlier:
+            row = next(islice(stream_rows(self._path), earlier[-1]["number"], None))
+            self._last = row["step"], _as_sets(row["answers"])
+
+
+def _as_lists(answers: Answers) -> dict[str, list[str]]:
+    return {name: sorted(texts) for name, texts in answers.items()}
+
+
+def _as_sets(answers: Mapping[str, Sequence[str]]) -> dict[str, frozenset[str]]:
+    return {name: frozenset(texts) for name, texts in answers.items()}

@@ -1,0 +1,280 @@
+"""Replays the collapse guard on a saved run or on metric curves from another trainer.
+
+If the true accuracy is available, it is used to judge how early the guard reacted. The guard itself never sees it.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from bisect import bisect_left
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from quorum.configs.schema import GuardSection, Plugin
+from quorum.data.rows import csv_rows, text_of
+from quorum.errors import ConfigError, DataError, listed
+from quorum.orchestration.guard.guard import DETECTORS, Guard, Rows, in_order, rows_of_run
+from quorum.orchestration.monitoring.metrics import METRICS, check_names, fraction_standard_error
+from quorum.orchestration.records.jsonl import current_rows, read_rows
+from quorum.orchestration.records.run_dir import incomparable, read_config
+from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, METRICS_FILE
+from quorum.text_files import read_text
+
+ACCURACY = "eval/average_accuracy"
+FILES = (".csv", ".tsv", ".json", ".jsonl")
+"""The supported file extensions for metric curves."""
+LOST = 0.1
+"""Accuracy counts as lost when it has fallen by this fraction of its best value so far."""
+
+
+@dataclass(frozen=True, slots=True)
+class Replay:
+    """The result of replaying the collapse guard on saved metrics."""
+
+    num_steps: int
+    alarm_step: int | None
+    """The number of steps completed when the first alarm was raised, or None if there was no alarm."""
+    reason: str
+    first_trips: Mapping[str, int]
+    """The number of steps completed when each detector first tripped. Detectors that never tripped are omitted."""
+    lost_step: float | None
+    """The step at which accuracy had fallen 10% below its best value so far. None if it never did or is unknown."""
+    peak_step: int | None
+    """The step with the highest accuracy, or None if accuracy is unknown."""
+    abstained: tuple[str, ...] = ()
+    """The detectors that produced no reading, because their metric was missing or had too few values."""
+
+    @property
+    def is_false_alarm(self) -> bool | None:
+        """Whether an alarm was raised although accuracy never fell 10% below its peak. None if accuracy is unknown."""
+        if self.peak_step is None:
+            return None
+        return self.alarm_step is not None and self.lost_step is None
+
+    def lead(self, step: int | None) -> float | None:
+        """Return the number of steps from `step` to `lost_step`, or None if either is None.
+
+        A negative result means that `step` came after the accuracy had already fallen.
+        """
+        return None if step is None or self.lost_step is None else self.lost_step - step
+
+    def figures(self) -> dict[str, object]:
+        """Return the fields of the command's RESULT line."""
+        return {
+            "num_steps": self.num_steps,
+            "alarm_step": self.alarm_step,
+            "lost_step": self.lost_step,
+            "peak_step": self.peak_step,
+            "lead_steps": self.lead(self.alarm_step),
+            "is_false_alarm": self.is_false_alarm,
+            "first_trips": dict(self.first_trips),
+            "detector_lead_steps": {name: self.lead(step) for name, step in self.first_trips.items()},
+        }
+
+    def table(self) -> str:
+        """Format the result as text, with one line per tripped detector and the guard's alarm last."""
+        width = max(map(len, DETECTORS))
+        lines = [f"{'detector':{width}}  first trip  lead in steps"]
+        for name, step in sorted(self.first_trips.items(), key=lambda item: (item[1], item[0])):
+            lead = self.lead(step)
+            lines.append(f"{name:{width}}  {step:10,}  " + ("" if lead is None else f"{lead:+,.0f}"))
+        if not self.first_trips:
+            lines.append("No detector tripped.")
+        if self.abstained:
+            lines.append(f"Detectors with too little data: {', '.join(self.abstained)}")
+        if self.peak_step is not None:
+            lost = (
+                f"fell 10% below its best by step {self.lost_step:.0f}" if self.lost_step else "had no lasting 10% drop"
+            )
+            lines.append(f"Accuracy peaked at step {self.peak_step} and {lost}.")
+        alarm = "No alarm." if self.alarm_step is None else f"Alarm at step {self.alarm_step}: {self.reason}"
+        return "\n".join([*lines, alarm])
+
+
+def replay(
+    rows: Rows, detectors: Sequence[Plugin] = (), alarm_at: float = 1.0, *, counts_from_0: bool = False
+) -> Replay:
+    """Feed the rows to a new guard, and report when its detectors tripped.
+
+    Args:
+        rows: (step, metrics) pairs in order. Accuracy values are hidden from the guard.
+        detectors: the entries of `guard.detectors`. If empty, all detectors are used with their defaults.
+        alarm_at: the score that raises the alarm.
+        counts_from_0: whether training steps are numbered from 0, as in a Quorum run, instead of from 1.
+    """
+    guard = Guard(detectors, alarm_at)
+    alarm_step, reason = None, ""
+    first: dict[str, int] = {}
+    for step, row in rows:
+        if row.keys() <= {ACCURACY}:
+            continue
+        verdict = guard.update(row, step)
+        done = step + (counts_from_0 and _has_training_metric(row))
+        for name in verdict.tripped:
+            first.setdefault(name, done)
+        if verdict.is_new and alarm_step is None:
+            alarm_step, reason = done, verdict.reason
+    accuracy = sorted((step, row[ACCURACY]) for step, row in rows if ACCURACY in row)
+    peak_step = max(accuracy, key=lambda point: (point[1], -point[0]), default=(None,))[0]
+    num_steps = max((step + _has_training_metric(row) for step, row in rows), default=0)
+    return Replay(num_steps, alarm_step, reason, first, lost_at(accuracy), peak_step, guard.abstained())
+
+
+def _has_training_metric(row: Mapping[str, Any]) -> bool:
+    """Return whether a row has any training metric. Rows from external curves can mix these with eval/* metrics."""
+    return not all(name.startswith(("eval/", "guard/")) for name in row)
+
+
+def lost_at(accuracy: Sequence[tuple[int, float]]) -> float | None:
+    """Return the first step at which accuracy is 10% below its best value so far and is still that low at the next
+    point.
+
+    The step is interpolated linearly between points. A single low point between higher ones is treated as noise. A
+    later recovery does not change the result. The result is None if there is no such step.
+
+    Example:
+        >>> lost_at([(0, 0.5), (10, 1.0), (20, 0.8)])
+        15.0
+    """
+    bound = 0.0
+    for index, ((before, high), (after, low)) in enumerate(pairwise(accuracy)):
+        bound = max(bound, high * (1.0 - LOST))
+        if bound > 0 and all(value <= bound for _, value in accuracy[index + 1 : index + 3]):
+            return after if high <= bound else before + (after - before) * (high - bound) / (high - low)
+    return None
+
+
+def read_source(source: Path, columns: Mapping[str, str]) -> Rows:
+    """Read metric rows from a run directory, a metrics.jsonl file, or a CSV, TSV, JSON or JSONL file of curves.
+
+    A file of curves needs a `step` column, in any letter case. Missing steps are interpolated linearly, except for
+    eval/* metrics. An interpolated row gets the step of the next logged point, because it could not be known earlier.
+
+    Args:
+        source: the directory or file to read.
+        columns: maps a column name in the file to a metric name. Columns that already have a metric's name need no
+            entry.
+
+    Raises:
+        DataError: the source has no readable metrics.
+        ConfigError: `columns` names an unregistered metric or a missing column.
+    """
+    try:
+        check_names(columns.values())
+    except ValueError as error:
+        raise ConfigError(f"--column: {error}") from error
+    if source.is_dir():
+        return _read_run_rows(source)
+    if not source.is_file():
+        raise DataError(f"No metrics found at {source}. Pass a run directory or a file ending in {', '.join(FILES)}.")
+    points: Sequence[Mapping[str, Any]]
+    if source.suffix.lower() in (".csv", ".tsv"):
+        with text_of(source) as text:
+            points = [row for _, row in csv_rows(text, source, frozenset(("step", *columns)))]
+    else:
+        points = _read_json_rows(source)
+    if any("incarnation" in row for row in points):
+        return in_order(points)
+    curves = _parse_curves(source, points, columns)
+    logged = sorted({step for curve in curves.values() for step in curve})
+    filled: dict[int, dict[str, float]] = {}
+    for name, curve in curves.items():
+        known = sorted(curve)
+        steps = known if name.startswith("eval/") else range(known[0], known[-1] + 1)
+        for step, value in zip(steps, np.interp(steps, known, [curve[at] for at in known]).tolist(), strict=True):
+            filled.setdefault(step, {})[name] = value
+    return [(logged[bisect_left(logged, step)], filled[step]) for step in sorted(filled)]
+
+
+def _parse_curves(
+    source: Path, points: Sequence[Mapping[str, Any]], columns: Mapping[str, str]
+) -> dict[str, dict[int, float]]:
+    """Convert table rows to a mapping from metric to step to value, skipping empty cells."""
+    column_names = list(dict.fromkeys(name for row in points for name in row if name))
+    if unknown := [name for name in columns if name not in column_names]:
+        raise ConfigError(f"--column: {source} has no column {unknown[0]!r} (columns: {', '.join(column_names)}).")
+    steps = next((name for name in column_names if name.lower() == "step"), None)
+    if steps is None:
+        raise DataError(
+            f"{source} has no column `step` (columns: {', '.join(column_names)}). Add one with the step numbers."
+        )
+    curves: dict[str, dict[int, float]] = {}
+    for number, row in enumerate(points, 1):
+        for name, value in row.items():
+            metric = columns.get(name, name)
+            if metric not in METRICS or value is None:
+                continue
+            try:
+                step, found = int(float(row[steps])), float(value)
+            except (TypeError, ValueError) as error:
+                raise DataError(
+                    f"{source}, row {number}, {name}: {error}. Use a number, or leave the cell empty."
+                ) from error
+            if math.isfinite(found):
+                curves.setdefault(metric, {})[step] = found
+    if not curves:
+        raise DataError(
+            f"{source} has no column named after a Quorum metric (columns: {listed(column_names)}). Map a column with "
+            "--column METRIC=COLUMN, for example --column vote/reward_mean=reward."
+        )
+    return curves
+
+
+def replay_run(path: Path) -> Replay:
+    """Replay a run with the guard settings from its configuration. Raises DataError if `path` is not a run."""
+    section = read_config(path).guard
+    return replay(_read_run_rows(path), section.detectors, section.alarm_at, counts_from_0=True)
+
+
+def replay_series(series: Mapping[str, Mapping[int, float]], section: GuardSection) -> Replay:
+    """Replay a run's metrics, given as a mapping from metric name to step to value.
+
+    As in a live run, the evaluation at step N is processed before training step N.
+    """
+    rows: dict[tuple[int, bool], dict[str, float]] = {}
+    for name, values in series.items():
+        for step, value in values.items() if not name.startswith("guard/") else ():
+            rows.setdefault((step, not name.startswith("eval/")), {})[name] = value
+    ordered = [(step, _add_supported_noise(rows[step, is_step])) for step, is_step in sorted(rows)]
+    return replay(ordered, section.detectors, section.alarm_at, counts_from_0=True)
+
+
+def _read_run_rows(path: Path) -> Rows:
+    """Return the rows that a run's guard received, plus the accuracies that the audit computed."""
+    rows = rows_of_run(path)
+    if not rows:
+        raise DataError(f"{path} has no rows in {METRICS_FILE}. Pass a run that has completed at least one step.")
+    left_out = incomparable(path)
+    scored = current_rows(row for row in read_rows(path / EVALUATIONS_FILE) if row["incarnation"] not in left_out)
+    known = {step for step, row in rows if ACCURACY in row}
+    late = {step: found[-1] for step, found in scored.items() if step not in known}
+    rows = [(step, _add_supported_noise(row)) for step, row in rows]
+    return rows + [(step, {ACCURACY: row[ACCURACY]}) for step, row in late.items() if ACCURACY in row]
+
+
+def _add_supported_noise(row: dict[str, float]) -> dict[str, float]:
+    """Add eval/supported_noise, which earlier releases did not log, if the row gives the number of prompts."""
+    share, of = row.get("eval/supported_share"), int(row.get("eval/num_prompts", 0))
+    return (
+        row
+        if share is None or not of
+        else {"eval/supported_noise": fraction_standard_error(round(share * of), of)} | row
+    )
+
+
+def _read_json_rows(path: Path) -> list[dict[str, Any]]:
+    """Read the rows of a JSONL file, or the `log_history` of a Transformers `trainer_state.json`."""
+    if path.suffix.lower() == ".json":
+        try:
+            held = json.loads(read_text(path))
+        except ValueError:
+            held = None
+        if isinstance(held, dict) and isinstance(rows := held.get("log_history"), list):
+            return [row for row in rows if isinstance(row, dict)]
+    return read_rows(path)

@@ -1,0 +1,1 @@
+"""Monitoring of a live run: metrics, alarms, the progress display, the audit and experiment trackers."""

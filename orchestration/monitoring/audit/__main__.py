@@ -1,0 +1,7 @@
+"""Command-line entry point: `python -m quorum.orchestration.monitoring.audit RUN_DIR [--follow]`."""
+
+import sys
+
+from quorum.orchestration.monitoring.audit.audit import main
+
+sys.exit(main(sys.argv[1:]))

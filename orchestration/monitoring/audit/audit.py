@@ -1,0 +1,164 @@
+"""Entry point of the audit process, and the handle through which the driver controls it.
+
+The audit scores groups against ground truth. It runs in a separate process so that the driver never sees the answers.
+
+    python -m quorum.orchestration.monitoring.audit.audit RUN_DIR            # score all finished steps, then exit
+    python -m quorum.orchestration.monitoring.audit.audit RUN_DIR --follow   # keep scoring until stdin closes
+
+A failed audit never stops a run. Its results are missing, and `AuditProcess.failure` gives the reason.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import quorum
+from quorum.orchestration.monitoring.metrics import METRICS
+from quorum.orchestration.records.jsonl import RowTail, supersession
+from quorum.storage import storage_errors
+from quorum.types import Role
+
+SCORE = "python -m quorum.orchestration.monitoring.audit.audit"
+"""The command that scores a run's unscored steps. Append the run directory to it."""
+FILES = {Role.TRAIN: "labels.jsonl", Role.EVAL: "eval.jsonl"}
+"""Maps each group role to its result file under `audit/`. The file has one row per scored step or evaluation."""
+PROMPTS_FILE = "prompts.jsonl"
+THRESHOLDS_FILE = "thresholds.jsonl"
+FINISH = b"finish\n"
+POLL_SECONDS = 0.2
+
+
+class AuditProcess:
+    """The driver's handle on the audit subprocess. The subprocess exits when the driver closes its stdin or dies."""
+
+    def __init__(self, run_dir: Path, process: subprocess.Popen[bytes]) -> None:
+        self._run_dir, self._process = run_dir, process
+        self._tails = {role: RowTail(run_dir / "audit" / name) for role, name in FILES.items()}
+        self._rows: dict[Role, dict[tuple[int, ...], dict[str, Any]]] = {role: {} for role in FILES}
+        """Result rows that callers may still request, keyed by role and then by (step, branch, incarnation)."""
+        self._was_killed = False
+
+    @classmethod
+    def start(cls, run_dir: Path) -> AuditProcess:
+        """Start the audit of a run without waiting for it. Raises StorageError if its log cannot be written."""
+        paths = [str(Path(quorum.__file__).parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])]
+        log = run_dir / "audit" / "audit.log"
+        with storage_errors(log):
+            log.parent.mkdir(exist_ok=True)
+            with open(log, "ab") as output:
+                process = subprocess.Popen(
+                    [
+                        sys.executable,
+                        "-P",
+                        "-m",
+                        "quorum.orchestration.monitoring.audit.audit",
+                        str(run_dir),
+                        "--follow",
+                    ],
+                    stdin=subprocess.PIPE,
+                    stdout=output,
+                    stderr=output,
+                    env={"OMP_NUM_THREADS": "1", **os.environ, "PYTHONPATH": os.pathsep.join(paths)},
+                    start_new_session=True,
+                )
+        return cls(run_dir, process)
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
+    @property
+    def command(self) -> str:
+        """The shell command, in backticks, with which a user can score this run's remaining steps."""
+        return f"`{SCORE} {self._run_dir}`"
+
+    @property
+    def failure(self) -> str | None:
+        """A one-line reason why the audit failed. None if it is running, exited normally or was killed by `stop`."""
+        code = self._process.poll()
+        if not code or self._was_killed:
+            return None
+        log = self._run_dir / "audit" / "audit.log"
+        lines = log.read_text(encoding="utf-8", errors="replace").strip().splitlines() if log.is_file() else []
+        return f"The audit process exited with code {code}: {lines[-1] if lines else 'no message'} (see {log})"
+
+    def wait_for(
+        self, step: int, role: Role, timeout: float, place: tuple[int, int] = (0, 0)
+    ) -> dict[str, float] | None:
+        """Wait until the audit has scored a step, and return its metrics. Request steps in increasing order.
+
+        Args:
+            step: a step whose group file is complete.
+            role: Role.TRAIN for the audit/* metrics, or Role.EVAL for the eval/* metrics.
+            timeout: the maximum wait in seconds.
+            place: the branch (rollback number) and incarnation (attempt number) that wrote the group file.
+
+        Returns:
+            The measured metrics by name, which is empty if no prompt has ground truth. None if the audit exited or the
+            wait timed out.
+        """
+        row = self.wait_for_row(step, role, timeout, place)
+        return None if row is None else {name: float(row[name]) for name in METRICS if row.get(name) is not None}
+
+    def wait_for_row(
+        self, step: int, role: Role, timeout: float, place: tuple[int, int] = (0, 0)
+    ) -> dict[str, Any] | None:
+        """Wait like `wait_for`, but return the audit's complete result row (see docs/reference/formats.md)."""
+        deadline, rows = time.monotonic() + timeout, self._rows[role]
+        for passed in [other for other in rows if other[0] < step]:
+            del rows[passed]
+        while True:
+            has_ended = self._process.poll() is not None
+            rows.update({(row["step"], *supersession(row)): row for row in self._tails[role].new()})
+            if (step, *place) in rows:
+                return rows[step, *place]
+            if has_ended or time.monotonic() > deadline:
+                return None
+            time.sleep(POLL_SECONDS)
+
+    def stop(self, timeout: float) -> bool:
+        """Let the audit score the remaining steps and exit. Kill it if that takes longer than `timeout` seconds.
+
+        Returns:
+            True if the audit exited by itself without an error.
+        """
+        assert self._process.stdin is not None
+        try:
+            self._process.stdin.write(FINISH)
+            self._process.stdin.close()
+        except (BrokenPipeError, ValueError):
+            pass  # The process has already exited, or `stop` was called before.
+        try:
+            return self._process.wait(timeout=timeout) == 0
+        except subprocess.TimeoutExpired:
+            return False
+        finally:  # Also runs if the wait is interrupted, which would otherwise leave an orphan process.
+            if self._process.poll() is None:
+                self._was_killed = True
+                os.killpg(self._process.pid, signal.SIGKILL)
+                self._process.wait(timeout=10)
+
+
+def main(arguments: list[str]) -> int:
+    """Run the audit with the given command-line arguments and return the exit code."""
+    flags, paths = [a for a in arguments if a.startswith("-")], [a for a in arguments if not a.startswith("-")]
+    if len(paths) != 1 or set(flags) - {"--follow"}:
+        sys.stderr.write("usage: python -m quorum.orchestration.monitoring.audit.audit RUN_DIR [--follow]\n")
+        return 2
+    from quorum.orchestration.monitoring.audit.auditor import run
+
+    if flags:
+        # Stopping a job may send SIGTERM to all of its processes. The driver still needs the audit while it shuts down,
+        # and stops it afterwards.
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    return run(Path(paths[0]), should_follow=bool(flags))
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,465 @@
+"""Scores prompts, training steps and evaluations against ground truth.
+
+Evaluations get avg@n, maj@n and pass@k with bootstrap intervals. docs/reference/metrics.md defines each value.
+"""
+
+from __future__ import annotations
+
+import math
+from array import array
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import compress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from quorum.configs.schema import VotingSection
+from quorum.configs.sections import Plugin
+from quorum.data.references import References
+from quorum.orchestration.monitoring.metrics import majority_of
+from quorum.orchestration.records.group_table import read_file
+from quorum.types import Outcome, Role
+from quorum.voting.api import Voting
+
+_MAX_CACHED_PAIRS = 1 << 20
+"""The grader's cache of (ground truth, answer) comparisons is cleared when it exceeds this size."""
+_COLUMNS = [
+    *("group_id", "prompt_id", "data_source", "answers", "cluster", "sizes", "representatives", "pseudo_label"),
+    *("outcomes", "rewards", "completions.token_ids"),
+]
+
+
+@dataclass(frozen=True, slots=True)
+class PromptScore:
+    """The scores of one prompt's completions against its ground-truth answer."""
+
+    group_id: int
+    prompt_id: str
+    data_source: str
+    reference: str
+    correct: tuple[bool, ...]
+    """[n] whether each completion is correct. An abstention counts as wrong.
+
+    Completions that were stopped early because the vote was decided are excluded, here and in `rewards`.
+    """
+    majority_answer: str | None
+    """The most common answer, or None if there is a tie or no answer."""
+    majority_correct: bool
+    majority_ratio: float
+    """The fraction of all completions that gave the most common answer."""
+    label: str | None
+    """The pseudo-label of a training group, or None if the vote selected none."""
+    label_correct: bool
+    rewards: tuple[float, ...] | None
+    """[n] the reward of each completion, or None if the group was not rewarded."""
+    num_abstained: int
+    num_tokens: int
+
+    @property
+    def accuracy(self) -> float:
+        """The fraction of correct completions (avg@n)."""
+        return sum(self.correct) / len(self.correct)
+
+
+class Grader:
+    """Compares answers with ground truth. Close the grader to stop the worker processes that it uses for this.
+
+    Example:
+        with Grader(config.voting) as grader:
+            grader.grade("1/2", ["0.5", None, "3"])
+    """
+
+    def __init__(self, section: VotingSection, plugins: Sequence[str] = ()) -> None:
+        """Create a grader that uses the answer equivalence and the resource limits of the voting settings.
+
+        Raises:
+            ConfigError: the equivalence is unknown.
+        """
+        used = Plugin(name="math_verify") if section.equivalence.name == "raw" else section.equivalence
+        self._voting = Voting(VotingSection(equivalence=used, service=section.service), plugins=plugins)
+        self._cache: dict[tuple[str, str], bool] = {}
+
+    def grade(self, reference: str, answers: Sequence[str | None]) -> list[bool]:
+        """Return whether each extracted answer is equivalent to the ground truth `reference`.
+
+        An answer is wrong if it is None, if its comparison times out, or if the ground truth is empty.
+
+        Raises:
+            VotingError: no worker process can be started.
+        """
+        self.compare_batch([(reference, answers)])
+        return [answer is not None and self._cache[reference, answer] for answer in answers]
+
+    def compare_batch(self, rows: Iterable[tuple[str, Sequence[str | None]]]) -> None:
+        """Compare many (ground truth, answers) rows in parallel and cache the results for later `grade` calls."""
+        if len(self._cache) > _MAX_CACHED_PAIRS:
+            self._cache.clear()
+        pairs = {
+            (reference, answer): None
+            for reference, answers in rows
+            for answer in answers
+            if answer is not None and (reference, answer) not in self._cache
+        }
+        comparable = [pair for pair in pairs if all(self._voting.key(text) for text in pair)]
+        verdicts = zip(comparable, self._voting.same(comparable), strict=True)
+        self._cache |= dict.fromkeys(pairs, False) | dict(verdicts)
+
+    @property
+    def pids(self) -> list[int]:
+        """The process IDs of the running workers."""
+        return self._voting.pids
+
+    def close(self) -> None:
+        """Stop the worker processes."""
+        self._voting.close()
+
+    def __enter__(self) -> Grader:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def score_rows(rows: pa.Table, references: References, grader: Grader) -> list[PromptScore]:
+    """Score the groups in `rows`, in order. Groups without extracted answers or ground truth are skipped."""
+    token_ids = rows.column("completions").combine_chunks()
+    entries = rows.drop_columns("completions").to_pylist()
+    known = [() if row["answers"] is None else references.accepted(row["prompt_id"]) for row in entries]
+    grader.compare_batch(
+        (reference, row["answers"]) for row, accepted in zip(entries, known, strict=True) for reference in accepted
+    )
+    scores = []
+    for index, (row, accepted) in enumerate(zip(entries, known, strict=True)):
+        if not accepted:
+            continue
+        majority, label = majority_of(row["sizes"], row["representatives"]), row["pseudo_label"]
+        asked = [*row["answers"], majority, label]
+        verdicts = [any(one) for one in zip(*(grader.grade(reference, asked) for reference in accepted), strict=True)]
+        is_finished = [outcome != Outcome.STOPPED for outcome in row["outcomes"]]
+        scores.append(
+            PromptScore(
+                group_id=row["group_id"],
+                prompt_id=row["prompt_id"],
+                data_source=row["data_source"],
+                reference=accepted[0],
+                correct=tuple(compress(verdicts, is_finished)),
+                majority_answer=majority,
+                majority_correct=verdicts[-2],
+                majority_ratio=max(row["sizes"], default=0) / len(row["answers"]),
+                label=label,
+                label_correct=verdicts[-1],
+                rewards=None if row["rewards"] is None else tuple(compress(row["rewards"], is_finished)),
+                num_abstained=sum(cluster < 0 for cluster in compress(row["cluster"], is_finished)),
+                num_tokens=sum(len(completion["token_ids"]) for completion in token_ids[index]),
+            )
+        )
+    return scores
+
+
+def read_scored(path: Path, references: References, grader: Grader) -> list[PromptScore]:
+    """Read a finished group file and score its groups. Raises DataError if the file cannot be read."""
+    return score_rows(read_file(path, _COLUMNS), references, grader) if len(references) else []
+
+
+# ---- Evaluations. Every statistic is a mean over prompts, so the bootstrap resamples prompts. The macro average gives
+# each data source the same weight, whatever its size.
+
+NUM_RESAMPLES = 2000
+_RESAMPLE_BATCH = 100
+"""The number of bootstrap resamples computed per batch. It must divide NUM_RESAMPLES."""
+
+
+class Interval(NamedTuple):
+    """A mean with its 95% bootstrap interval."""
+
+    value: float
+    low: float
+    high: float
+
+
+def pass_at_k(num_completions: int, num_correct: int, k: int) -> float:
+    """Return the unbiased estimate of the probability that at least one of k completions is correct.
+
+    The formula is 1 - C(n - c, k) / C(n, k), from Chen et al., arXiv 2107.03374.
+
+    Example:
+        >>> pass_at_k(4, 1, 2)
+        0.5
+    """
+    return 1.0 - math.comb(num_completions - num_correct, k) / math.comb(num_completions, k)
+
+
+def bootstrap(scores: Sequence[np.ndarray], seed: int) -> list[Interval]:
+    """Compute means with 95% percentile bootstrap intervals, resampling prompts within each data source.
+
+    Args:
+        scores: one [P, S] array per data source, with S scores for each of its P prompts.
+        seed: the resampling seed. The same seed gives the same intervals.
+
+    Returns:
+        [S] the macro average of each score over the data sources.
+    """
+    generator = np.random.default_rng(seed)
+    value = np.mean([source.mean(axis=0) for source in scores], axis=0)
+    resampled = np.zeros((NUM_RESAMPLES, len(value)))
+    for source in scores:
+        num_prompts = len(source)
+        for start in range(0, NUM_RESAMPLES, _RESAMPLE_BATCH):
+            counts = generator.multinomial(num_prompts, np.full(num_prompts, 1 / num_prompts), size=_RESAMPLE_BATCH)
+            resampled[start : start + _RESAMPLE_BATCH] += counts @ source / num_prompts
+    low, high = np.percentile(resampled / len(scores), [2.5, 97.5], axis=0)
+    return [Interval(*(float(x) for x in triple)) for triple in zip(value, low, high, strict=True)]
+
+
+def _statistics(sources: Sequence[Sequence[PromptScore]], seed: int) -> dict[str, Any]:
+    n = min(len(score.correct) for source in sources for score in source)
+    ks = [*(1 << bit for bit in range(n.bit_length()) if 1 << bit < n), n]
+
+    def row(score: PromptScore) -> list[float]:
+        passes = [pass_at_k(len(score.correct), sum(score.correct), k) for k in ks]
+        return [score.accuracy, score.majority_correct, score.majority_correct - score.accuracy, *passes]
+
+    table = [np.array([row(score) for score in source], dtype=np.float64) for source in sources]
+    average, majority, gap, *passes = bootstrap(table, seed)
+    return {
+        "num_prompts": sum(map(len, sources)),
+        "num_completions": n,
+        "average_accuracy": average,
+        "majority_accuracy": majority,
+        "generation_verification_gap": gap,
+        "pass_accuracy": {str(k): interval for k, interval in zip(ks, passes, strict=True)},
+    }
+
+
+def by_source(scores: Sequence[PromptScore]) -> dict[str, list[PromptScore]]:
+    """Group the scores by data source, with the sources sorted by name."""
+    found: dict[str, list[PromptScore]] = {name: [] for name in sorted({score.data_source for score in scores})}
+    for score in scores:
+        found[score.data_source].append(score)
+    return found
+
+
+def summarize(scores: Sequence[PromptScore], seed: int = 0) -> dict[str, Any]:
+    """Aggregate the per-prompt scores of an evaluation.
+
+    Args:
+        scores: the scores of all prompts that have ground truth.
+        seed: the bootstrap seed.
+
+    Returns:
+        The eval/* metrics, plus statistics for the macro average (`macro`) and for each data source (`sources`). The
+        statistics are num_prompts, num_completions, average_accuracy, majority_accuracy, generation_verification_gap
+        and pass_accuracy by k. Accuracies and the gap are (value, low, high) intervals. The result is empty if `scores`
+        is empty.
+    """
+    if not scores:
+        return {}
+    sources = by_source(scores)
+    macro = _statistics([*sources.values()], seed)
+    num_completions = sum(len(score.correct) for score in scores)
+    return {
+        "eval/average_accuracy": macro["average_accuracy"].value,
+        "eval/majority_accuracy": macro["majority_accuracy"].value,
+        "eval/pass_accuracy": macro["pass_accuracy"][str(macro["num_completions"])].value,
+        "eval/generation_verification_gap": macro["generation_verification_gap"].value,
+        "eval/abstain_share": sum(score.num_abstained for score in scores) / num_completions,
+        "eval/completion_tokens_mean": sum(score.num_tokens for score in scores) / num_completions,
+        "eval/num_prompts": len(scores),
+        "macro": macro,
+        "sources": {name: _statistics([source], seed) for name, source in sources.items()},
+    }
+
+
+def figures_by_source(row: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the statistics per data source of a `summarize` result, plus the macro average if there are several."""
+    return {**row["sources"], **({"macro average": row["macro"]} if len(row["sources"]) > 1 else {})}
+
+
+def score_table(row: Mapping[str, Any]) -> str:
+    """Format an evaluation result as a text table with one line per data source, in percent with 95% intervals.
+
+    Args:
+        row: a row of `audit/eval.jsonl`, or the result of `summarize`.
+    """
+    if "sources" not in row:
+        return "Accuracy is unknown because no prompt has a ground-truth answer."
+    named = figures_by_source(row)
+    width = max(len(name) for name in [*named, "data source"])
+    lines: list[str] = []
+    for name, figures in named.items():
+        n = figures["num_completions"]
+        shown = {f"avg@{n}": figures["average_accuracy"], f"maj@{n}": figures["majority_accuracy"]}
+        shown |= {f"pass@{k}": interval for k, interval in figures["pass_accuracy"].items() if k != "1"}
+        if not lines:
+            lines.append(f"{'data source':{width}}  prompts  " + "  ".join(f"{title:^18}" for title in shown))
+        cells = (f"{100 * v:5.1f} [{100 * low:4.1f}, {100 * high:4.1f}]" for v, low, high in shown.values())
+        lines.append(f"{name:{width}}  {figures['num_prompts']:7,}  " + "  ".join(f"{cell:18}" for cell in cells))
+    return "\n".join(line.rstrip() for line in lines)
+
+
+# ---- Training steps, and accuracy as a function of agreement
+
+THRESHOLDS = tuple(index / 20 for index in range(21))
+"""The agreement thresholds 0, 0.05, ..., 1. They are computed by division so that 3 / 20 reaches 0.15 exactly."""
+REWARD_TOLERANCE = 1e-6
+"""Rewards are float32, so differences below this tolerance are ignored."""
+PASS_RATE_BINS = {
+    "audit/pass_rate_share_zero": "none correct",
+    "audit/pass_rate_share_first_quarter": "up to 25%",
+    "audit/pass_rate_share_second_quarter": "up to 50%",
+    "audit/pass_rate_share_third_quarter": "up to 75%",
+    "audit/pass_rate_share_last_quarter": "under 100%",
+    "audit/pass_rate_share_one": "all correct",
+}
+"""Maps the metric of each pass-rate bin to its label in the report. Each bin starts where the previous one ends."""
+
+
+def favored_by_reward(rewards: Sequence[float]) -> list[bool]:
+    """Return whether the reward favors each completion of a group, which means that it is above the group mean.
+
+    If all rewards in the group are equal, a completion is favored when its reward is above 0.5. For rewards of 0 and 1,
+    the result therefore always equals the reward.
+
+    Example:
+        >>> favored_by_reward([1, 0, 0]), favored_by_reward([0.5, 0.5, 0.25, 0.25]), favored_by_reward([1, 1])
+        ([True, False, False], [True, True, False, False], [True, True])
+    """
+    if not rewards:
+        return []
+    all_equal = max(rewards) - min(rewards) <= REWARD_TOLERANCE
+    level = 0.5 if all_equal else math.fsum(rewards) / len(rewards) + REWARD_TOLERANCE
+    return [reward > level for reward in rewards]
+
+
+def right_payments(score: PromptScore) -> list[bool]:
+    """Return whether each completion's reward matches its correctness. Empty if the group was not rewarded."""
+    favored = favored_by_reward(score.rewards or ())
+    return [is_favored == ok for is_favored, ok in zip(favored, score.correct, strict=True)] if favored else []
+
+
+def label_metrics(scores: Sequence[PromptScore]) -> dict[str, float | None]:
+    """Compute the audit/* metrics of one training step.
+
+    Args:
+        scores: the scores of the step's groups that have ground truth, including dropped groups.
+
+    Returns:
+        The metrics by name, or an empty dict if `scores` is empty. A value is None if no group qualifies for it, for
+        example label accuracy in a step without pseudo-labels.
+    """
+    if not scores:
+        return {}
+    labelled = [score for score in scores if score.label is not None]
+    average = sum(score.accuracy for score in scores) / len(scores)
+    majority = sum(score.majority_correct for score in scores) / len(scores)
+    bins = Counter(5 if all(score.correct) else math.ceil(4 * score.accuracy) for score in scores)
+    return {
+        "audit/label_accuracy": _mean([score.label_correct for score in labelled]),
+        "audit/reward_accuracy": _mean([is_right for score in scores for is_right in right_payments(score)]),
+        "audit/lucky_hit_share": _mean(
+            [is_right for score in labelled if not score.label_correct for is_right in right_payments(score)]
+        ),
+        "audit/average_accuracy": average,
+        "audit/majority_accuracy": majority,
+        "audit/generation_verification_gap": majority - average,
+        **{name: bins[number] / len(scores) for number, name in enumerate(PASS_RATE_BINS)},
+        "audit/num_references": float(len(scores)),
+    }
+
+
+def _mean(flags: Sequence[float]) -> float | None:
+    return sum(flags) / len(flags) if flags else None
+
+
+class PromptHistory:
+    """Tracks whether each prompt's majority answer was correct over time, to detect when that changes."""
+
+    def __init__(self, rows: Iterable[Mapping[str, Any]] = ()) -> None:
+        """Restore the history from the `audit/prompts.jsonl` rows that an earlier audit of the run wrote."""
+        self._occurrences: dict[tuple[str, str], array[int]] = {}
+        """The occurrences of each (role, prompt ID) in step order, each encoded as `2 * step + is_correct`."""
+        for row in rows:
+            self._record_occurrence(row["role"], row["prompt_id"], row["step"], row["is_correct"])
+
+    def _record_occurrence(self, role: str, prompt_id: str, step: int, is_correct: bool) -> str | None:
+        """Record an occurrence. Return "gained" or "lost" if correctness changed since the last one, else None."""
+        occurrences = self._occurrences.setdefault((role, prompt_id), array("q"))
+        while occurrences and occurrences[-1] >> 1 >= step:  # The step is repeated after a resume or a rollback.
+            occurrences.pop()
+        has_changed = bool(occurrences) and (occurrences[-1] & 1) != is_correct
+        occurrences.append(2 * step + is_correct)
+        return ("gained" if is_correct else "lost") if has_changed else None
+
+    def add(self, place: Mapping[str, int], role: Role, scores: Sequence[PromptScore]) -> list[dict[str, Any]]:
+        """Record the scores of one group file and return one `audit/prompts.jsonl` row per group.
+
+        Args:
+            place: the step, branch and incarnation of the file.
+            role: whether the file holds training or evaluation groups.
+            scores: the scores of the file's groups.
+        """
+        return [
+            {
+                **place,
+                "role": role.value,
+                "group_id": score.group_id,
+                "prompt_id": score.prompt_id,
+                "data_source": score.data_source,
+                "reference": score.reference,
+                "answer": score.majority_answer,
+                "is_correct": score.majority_correct,
+                "average_accuracy": score.accuracy,
+                "majority_ratio": score.majority_ratio,
+                "change": self._record_occurrence(role.value, score.prompt_id, place["step"], score.majority_correct),
+            }
+            for score in scores
+        ]
+
+
+def threshold_row(scores: Sequence[PromptScore]) -> dict[str, Any]:
+    """Build the `audit/thresholds.jsonl` fields for one group file, or an empty dict if there are no scores.
+
+    The result is the `threshold_curve` of all scores, plus one curve per data source under `sources`.
+    """
+    if not scores:
+        return {}
+    return threshold_curve(scores) | {
+        "sources": {name: threshold_curve(own) for name, own in by_source(scores).items()}
+    }
+
+
+def threshold_curve(scores: Sequence[PromptScore]) -> dict[str, Any]:
+    """Compute accuracy as a function of the minimum agreement (arXiv 2505.21444v1, figure 9).
+
+    Returns:
+        `num_prompts` and four lists with one entry per threshold. `threshold` is the minimum agreement, and
+        `kept_share` is the fraction of prompts that reach it. `majority_accuracy` and `average_accuracy` are measured
+        on those prompts, and are None if there are none.
+    """
+    kept = [[score for score in scores if score.majority_ratio >= threshold] for threshold in THRESHOLDS]
+    return {
+        "num_prompts": len(scores),
+        "threshold": list(THRESHOLDS),
+        "kept_share": [len(held) / len(scores) for held in kept],
+        "majority_accuracy": [_mean([score.majority_correct for score in held]) for held in kept],
+        "average_accuracy": [_mean([score.accuracy for score in held]) for held in kept],
+    }
+
+
+def pooled(curves: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Merge one or more threshold curves into one, giving every prompt the same weight."""
+    sizes = np.array([curve["num_prompts"] for curve in curves])
+    kept = sizes[:, None] * np.array([curve["kept_share"] for curve in curves])
+    result = {
+        "num_prompts": int(sizes.sum()),
+        "threshold": list(THRESHOLDS),
+        "kept_share": (kept.sum(axis=0) / sizes.sum()).tolist(),
+    }
+    for name in ("majority_accuracy", "average_accuracy"):
+        sums = np.nansum(kept * np.array([curve[name] for curve in curves], np.float64), axis=0)  # None becomes NaN
+        result[name] = [total / count if count else None for total, count in zip(sums, kept.sum(axis=0), strict=True)]
+    return result

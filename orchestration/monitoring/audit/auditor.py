@@ -1,0 +1,207 @@
+"""The audit's main loop: scores finished group files against ground truth and writes the results under `audit/`.
+
+It runs in a separate process (see `audit.py`), which keeps the ground truth away from training. The process polls
+`groups/` for finished Parquet files, and ends when the driver closes its stdin. It appends to these files:
+
+- labels.jsonl: one row per training step.
+- eval.jsonl: one row per evaluation.
+- prompts.jsonl: one row per group.
+- thresholds.jsonl: one row per training step and per evaluation.
+"""
+
+from __future__ import annotations
+
+import heapq
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from quorum.configs.load import import_plugins
+from quorum.configs.schema import RunConfig
+from quorum.data.references import References, load_references
+from quorum.errors import QuorumError
+from quorum.orchestration.monitoring.audit.audit import FILES, FINISH, POLL_SECONDS, PROMPTS_FILE, THRESHOLDS_FILE
+from quorum.orchestration.monitoring.audit.audit_scores import (
+    Grader,
+    PromptHistory,
+    label_metrics,
+    read_scored,
+    summarize,
+    threshold_row,
+)
+from quorum.orchestration.records.group_table import ClosedFiles, GroupFile, closed_files
+from quorum.orchestration.records.jsonl import append_rows, read_rows, stream_rows
+from quorum.orchestration.records.run_dir import read_config
+from quorum.storage import replacing, storage_errors
+from quorum.types import Role
+
+FILE_NAME = "pass_rates.parquet"
+"""The file under `audit/` that stores the pass rate of each prompt."""
+_CLOCK_TICK_NS = 1_000_000_000
+"""An upper bound on the resolution of file modification times."""
+
+
+class Auditor:
+    """Scores each finished group file once. After a restart, it skips the files that already have results."""
+
+    def __init__(self, run_dir: Path, config: RunConfig) -> None:
+        """Prepare the audit of a run and load the results that already exist.
+
+        Raises:
+            ConfigError: the equivalence or a plug-in is unknown.
+            StorageError: `audit/` cannot be created.
+        """
+        self._run_dir, self._config = run_dir, config
+        self._folder = run_dir / "audit"
+        with storage_errors(self._folder):
+            self._folder.mkdir(exist_ok=True)
+        import_plugins(config.run.plugins)
+        self._grader = Grader(config.voting)
+        self._references: dict[Role, References] = {}
+        self._done = {
+            (role, row["step"], row["branch"], row["incarnation"])
+            for role, name in FILES.items()
+            for row in read_rows(self._folder / name)
+        }
+        self._history = PromptHistory(stream_rows(self._folder / PROMPTS_FILE))
+        self._files = ClosedFiles(run_dir)
+        self._waiting: list[tuple[bool, GroupFile]] = []
+        """A heap of (is not an evaluation, file) pairs that await scoring, so that evaluations come first."""
+        self._scanned_mtime_ns = 0
+        """The modification time of `groups/` at the last scan, in nanoseconds."""
+
+    def poll(self, should_stop: Callable[[], bool] = lambda: False) -> None:
+        """Score all finished, unscored files in step order, or until `should_stop` returns True.
+
+        Evaluations are scored before training steps, because the driver waits for their results.
+        """
+        while not should_stop():
+            self._scan_for_new_files()
+            if not self._waiting:
+                return
+            file = heapq.heappop(self._waiting)[-1]
+            if self._files.counts(file) and (file.role, file.step, file.branch, file.incarnation) not in self._done:
+                self._score(file)
+
+    def _scan_for_new_files(self) -> None:
+        """Queue newly finished group files if `groups/` has changed since the last scan."""
+        folder = self._run_dir / "groups"
+        changed = folder.stat().st_mtime_ns if folder.is_dir() else 0
+        if changed == self._scanned_mtime_ns:
+            return
+        # Otherwise another file could still appear with the same timestamp.
+        if time.time_ns() - changed > _CLOCK_TICK_NS:
+            self._scanned_mtime_ns = changed
+        for file in self._files.look():
+            if file.role in FILES:
+                heapq.heappush(self._waiting, (file.role is not Role.EVAL, file))
+
+    def _score(self, file: GroupFile) -> None:
+        place: dict[str, Any] = {"step": file.step, "branch": file.branch, "incarnation": file.incarnation}
+        if file.role not in self._references:
+            sources = self._config.evaluation.data if file.role is Role.EVAL else self._config.data.train
+            self._references[file.role] = load_references(sources)
+        scores = read_scored(file.path, self._references[file.role], self._grader)
+        prompts = self._history.add(place, file.role, scores)
+        result = summarize(scores, self._config.run.seed) if file.role is Role.EVAL else label_metrics(scores)
+        if prompts:
+            append_rows(self._folder / PROMPTS_FILE, prompts)
+            row = place | {"role": file.role.value} | threshold_row(scores)
+            append_rows(self._folder / THRESHOLDS_FILE, [row])
+        append_rows(self._folder / FILES[file.role], [place | result])
+        self._done.add((file.role, *place.values()))
+
+    def close(self) -> None:
+        """Stop the grader's worker processes."""
+        self._grader.close()
+
+
+def follow(auditor: Auditor, driver: int) -> None:
+    """Score group files as they are finished, until the driver closes the pipe whose file descriptor is `driver`.
+
+    If the driver wrote FINISH before closing the pipe, the remaining files are scored. Otherwise the driver has died,
+    and the audit stops after the current file.
+    """
+    received: list[bytes] = []
+    listener = threading.Thread(
+        target=lambda: received.append(b"".join(iter(lambda: os.read(driver, 64), b""))), daemon=True
+    )
+    listener.start()
+    while not received:
+        auditor.poll(lambda: received == [b""])
+        listener.join(POLL_SECONDS)
+    if received == [FINISH]:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # The driver may no longer be there to stop this process.
+        auditor.poll()
+
+
+def run(run_dir: Path, *, should_follow: bool) -> int:
+    """Audit a run and return the exit code. Quorum errors are printed to stderr without a traceback."""
+    try:
+        config = read_config(run_dir)
+        auditor = Auditor(run_dir, config)
+        try:
+            if should_follow:
+                os.nice(5)
+                follow(auditor, sys.stdin.fileno())
+            else:
+                auditor.poll()
+                if closed_files(run_dir, Role.LABEL):
+                    write_pass_rates(run_dir, config)
+        finally:
+            auditor.close()
+    except QuorumError as error:
+        sys.stderr.write(f"audit: {error}\n")
+        return error.exit_code
+    return 0
+
+
+def write_pass_rates(run_dir: Path, config: RunConfig) -> tuple[Path, int] | None:
+    """Score the groups that `quorum label` generated, and write the pass rate of each prompt.
+
+    The output, `audit/pass_rates.parquet`, has the columns prompt_id, data_source, pass_rate, num_completions,
+    num_correct and is_label_correct.
+
+    Args:
+        run_dir: a directory with `groups/label-step-*.parquet` files.
+        config: the directory's configuration. `evaluation.data` supplies the ground truth.
+
+    Returns:
+        The path of the output and its number of rows. None if no prompt has ground truth; nothing is written then.
+
+    Raises:
+        DataError: the ground truth or the groups cannot be read.
+        StorageError: the file cannot be written.
+    """
+    references = load_references(config.evaluation.data)
+    if not len(references):
+        return None
+    import_plugins(config.run.plugins)
+    with Grader(config.voting) as grader:
+        rows = [
+            {
+                "prompt_id": score.prompt_id,
+                "data_source": score.data_source,
+                "pass_rate": score.accuracy,
+                "num_completions": len(score.correct),
+                "num_correct": sum(score.correct),
+                "is_label_correct": None if score.label is None else score.label_correct,
+            }
+            for file in closed_files(run_dir, Role.LABEL).values()
+            for score in read_scored(file.path, references, grader)
+        ]
+    if not rows:
+        return None
+    path = run_dir / "audit" / FILE_NAME
+    with replacing(path) as temporary:
+        path.parent.mkdir(exist_ok=True)
+        pq.write_table(pa.Table.from_pylist(rows), temporary, compression="zstd")
+    return path, len(rows)

@@ -1,0 +1,253 @@
+"""Progress output of a run: a live panel in a terminal, and plain lines otherwise."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import time
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import zip_longest
+from pathlib import Path
+from types import TracebackType
+from typing import IO, TYPE_CHECKING, Any
+
+from quorum.configs.schema import RunConfig
+from quorum.errors import Interrupted, StoppedByGuard, first_line
+from quorum.orchestration.monitoring.metrics import TIME_PARTS, format_value
+from quorum.terminal import inert
+
+if TYPE_CHECKING:
+    from rich.console import RenderableType
+
+LOG_FILE = "run.log"
+"""The name of the log file in the run directory."""
+SHOWN = {
+    "vote/reward_mean": "reward",
+    "vote/agreement_mean": "agreement",
+    "vote/no_label_share": "no label",
+    "vote/unanimous_share": "unanimous",
+    "vote/modal_answer_share": "same top answer",
+    "vote/label_flip_share": "label flips",
+    "audit/label_accuracy": "last audited label accuracy",
+    "learn/entropy_mean": "entropy",
+    "learn/kl_mean": "KL to reference",
+    "learn/grad_norm": "grad norm",
+    "sync/logprob_gap_mean": "logprob gap",
+    "rollout/completion_tokens_mean": "length",
+    "rollout/truncated_share": "truncated",
+    "rollout/tokens_per_second": "tokens/s",
+    "time/step_seconds": "step seconds",
+}
+"""Maps each metric in the live table to its label."""
+PLAIN = (
+    *("vote/reward_mean", "vote/agreement_mean", "audit/label_accuracy", "learn/entropy_mean", "learn/kl_mean"),
+    *("rollout/completion_tokens_mean", "rollout/tokens_per_second", "time/step_seconds"),
+)
+"""The metrics that a plain progress line shows."""
+EVENTS_SHOWN = 6
+REFRESHES_PER_SECOND = 4
+
+
+class Display:
+    """Shows a run's phases, step metrics and events, and copies log messages to `run.log`.
+
+    The output is a live panel if standard error is a terminal and `report.live` allows it, and plain lines otherwise.
+
+    Example:
+        with Display(config, run_path) as display:
+            display.phase("rollout", "step 3: 5/16 groups")
+            display.step(3, {"vote/agreement_mean": 0.7})
+            display.event("checkpoint step-4")
+    """
+
+    def __init__(
+        self, config: RunConfig, run_path: Path, *, live: bool | None = None, stream: IO[str] | None = None
+    ) -> None:
+        """Create the display. Enter it as a context manager to start showing output.
+
+        Args:
+            config: the run's configuration, which supplies the number of steps and `report.live`.
+            run_path: the run directory, which is shown in the title.
+            live: True forces the live panel and False forces plain lines. None chooses automatically.
+            stream: the output stream. The default is standard error, which leaves standard output for the result.
+        """
+        self._num_steps, self._run_path = config.run.num_steps, run_path
+        self._stream = stream or sys.stderr
+        wanted = config.report.live == "auto" and self._stream.isatty() and os.environ.get("TERM") != "dumb"
+        self._is_live = wanted if live is None else live
+        self._began = time.monotonic()
+        self._phase = ("", "")
+        self._phase_began = self._began
+        self.steps_done = 0
+        """The number of completed steps. The training loop sets it when a run resumes or restarts."""
+        self._values: tuple[Mapping[str, float], Mapping[str, float]] = {}, {}
+        """The metrics of the previous step and of the latest step."""
+        self._events: deque[str] = deque(maxlen=EVENTS_SHOWN)
+        self._live: Any = None
+        self._log = _open_log_handler(run_path)
+        self._handlers = [_DisplayHandler(self), self._log]
+
+    def __enter__(self) -> Display:
+        logger = logging.getLogger("quorum")
+        if logger.getEffectiveLevel() > logging.INFO:
+            logger.setLevel(logging.INFO)
+        for handler in self._handlers:
+            logger.addHandler(handler)
+        if self._is_live:
+            from rich.console import Console
+            from rich.live import Live
+
+            console = Console(file=self._stream)
+            self._live = Live(
+                console=console,
+                get_renderable=self._render,
+                refresh_per_second=REFRESHES_PER_SECOND,
+                redirect_stdout=False,
+                redirect_stderr=False,
+            )
+            self._live.start()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        # Write the error to the log file only. The command prints it, with a traceback only on request.
+        if error is not None:
+            is_requested_stop = isinstance(error, (Interrupted, KeyboardInterrupt, StoppedByGuard))
+            text = f"The run was ended by {type(error).__name__}: {first_line(error)}"
+            where = None if is_requested_stop else (type(error), error, trace)
+            level = logging.INFO if is_requested_stop else logging.ERROR
+            self._log.handle(logging.LogRecord("quorum", level, "", 0, text, None, where))
+        for handler in self._handlers:
+            logging.getLogger("quorum").removeHandler(handler)
+            handler.close()
+        if self._live is not None:  # The final state of the panel stays on the screen.
+            with self._ignore_output_errors():
+                self._live.stop()
+            self._live = None
+
+    def phase(self, name: str, detail: str = "") -> None:
+        """Set the current phase and its progress text.
+
+        Plain output prints a line when the phase changes, except for the phases that every step repeats.
+        """
+        if name != self._phase[0]:
+            self._phase_began = time.monotonic()
+            if not self._is_live and name not in TIME_PARTS:
+                self._write_line(inert(f"{name}: {detail}" if detail else name))
+        self._phase = (name, inert(detail))
+
+    def describe_phase(self) -> str:
+        """Return the name of the current phase, followed by its progress text."""
+        return " ".join(filter(None, self._phase))
+
+    def step(self, step: int, values: Mapping[str, float | None]) -> None:
+        """Show a completed step. `step` counts from 0, and `values` holds its metrics by name."""
+        self.steps_done = step + 1
+        measured = {name: value for name, value in values.items() if value is not None}
+        self._values = self._values[1], measured
+        if not self._is_live:
+            shown = (f"{SHOWN[name]} {format_value(name, measured[name])}" for name in PLAIN if name in measured)
+            self._write_line(f"step {step + 1}/{self._num_steps}: " + ", ".join(shown))
+
+    def event(self, text: str) -> None:
+        """Show a one-time message, such as an alarm or a saved checkpoint."""
+        text = inert(text)
+        self._events.append(f"{_format_elapsed(time.monotonic() - self._began)}  {text}")
+        if not self._is_live:
+            self._write_line(text)
+
+    def _write_line(self, text: str) -> None:
+        with self._ignore_output_errors():
+            self._stream.write(f"[{_format_elapsed(time.monotonic() - self._began)}] {text}\n")
+            self._stream.flush()
+
+    @contextmanager
+    def _ignore_output_errors(self) -> Iterator[None]:
+        """Redirect the output to /dev/null if writing fails, so that the run can still save its checkpoint and result.
+
+        Writing fails when the terminal is closed, when Ctrl-C also ends a `tee`, or when the output's disk is full.
+        """
+        try:
+            yield
+        except OSError:
+            devnull_fd = os.open(os.devnull, os.O_WRONLY)
+            os.dup2(devnull_fd, self._stream.fileno())
+            os.close(devnull_fd)
+
+    def _render(self) -> RenderableType:
+        from rich.console import Group
+        from rich.panel import Panel
+        from rich.progress_bar import ProgressBar
+        from rich.table import Table
+        from rich.text import Text
+
+        now = time.monotonic()
+        name, detail = self._phase
+        head = Table.grid(padding=(0, 2))
+        bar = ProgressBar(total=self._num_steps, completed=min(self.steps_done, self._num_steps), width=40)
+        head.add_row(bar, f"step {self.steps_done}/{self._num_steps}", f"{_format_elapsed(now - self._began)} elapsed")
+        phase = Text.assemble((name, "bold"), f"  {detail}  ", (f"{now - self._phase_began:.0f} s", "dim"))
+        parts: list[RenderableType] = [head, phase]
+        if self._values[1]:
+            parts.append(self._table())
+        if self._events:
+            parts.append(Text("\n".join(self._events), style="dim"))
+        return Panel(
+            Group(*parts), title=Text(inert(f"quorum  {self._run_path}")), title_align="left", border_style="dim"
+        )
+
+    def _table(self) -> RenderableType:
+        before, newest = self._values
+        cells = [
+            (f"[dim]{title}[/dim]", f"{format_value(name, newest[name])} {_trend(newest[name], before.get(name))}")
+            for name, title in SHOWN.items()
+            if name in newest
+        ]
+        return two_columns(cells)
+
+
+def two_columns(cells: Sequence[tuple[str, str]]) -> RenderableType:
+    """Lay out (label, value) pairs in two columns, filling the left column first."""
+    from rich.table import Table
+
+    table, half = Table.grid(padding=(0, 3)), (len(cells) + 1) // 2
+    for left, right in zip_longest(cells[:half], cells[half:], fillvalue=()):
+        table.add_row(*left, *right)
+    return table
+
+
+class _DisplayHandler(logging.Handler):
+    """A logging handler that shows the driver's log messages as display events."""
+
+    def __init__(self, display: Display) -> None:
+        super().__init__(logging.INFO)
+        self._display = display
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._display.event(record.getMessage())
+
+
+def _open_log_handler(run_path: Path) -> logging.Handler:
+    """Return a handler that writes to the run's log file, or a null handler if the run directory does not exist."""
+    if not run_path.is_dir():
+        return logging.NullHandler()
+    handler = logging.FileHandler(run_path / LOG_FILE, encoding="utf-8", errors="backslashreplace", delay=True)
+    handler.setLevel(logging.INFO)
+    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+    return handler
+
+
+def _trend(now: float, before: float | None) -> str:
+    if before is None:
+        return " "
+    return f"[dim]{'=' if now == before else '+' if now > before else '-'}[/dim]"
+
+
+def _format_elapsed(seconds: float) -> str:
+    minutes, rest = divmod(int(seconds), 60)
+    hours, minutes = divmod(minutes, 60)
+    return f"{hours}:{minutes:02d}:{rest:02d}" if hours else f"{minutes:02d}:{rest:02d}"

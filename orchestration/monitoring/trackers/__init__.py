@@ -1,0 +1,1 @@
+"""Experiment trackers, which receive a run's metrics after every step."""

@@ -1,0 +1,308 @@
+"""Writes a run's metrics to `metrics.jsonl` and forwards them to its experiment trackers (sinks).
+
+Each tracker has a dedicated thread that reads from that file. A slow or failing tracker therefore cannot delay or stop
+training, and it can catch up on the rows that it missed.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from quorum.configs.schema import RunConfig
+from quorum.errors import StorageError, first_line
+from quorum.orchestration.monitoring.metrics import check_names
+from quorum.orchestration.monitoring.trackers.registry import SINKS
+from quorum.orchestration.monitoring.trackers.sink import Kept, MetricSink, SinkRun, StepFacts
+from quorum.orchestration.monitoring.trackers.tensorboard import TensorBoardOptions, TensorBoardSink
+from quorum.orchestration.records.jsonl import append_rows, rows_from
+from quorum.orchestration.records.run_reader import METRICS_FILE
+from quorum.registry import Registry
+from quorum.storage import write_atomic
+
+_LOG = logging.getLogger(__name__)
+
+PROGRESS_FILE = "sinks.json"
+"""The file in the run directory that stores each tracker's progress (`Place`) for a resume."""
+FIRST_PAUSE, LONGEST_PAUSE = 5.0, 300.0
+"""The retry delay in seconds. It doubles after each failure, up to the maximum, and resets after a success."""
+TRIES_BEFORE_SKIP = 3
+"""After a row has failed this many times, the next row is tried. If that succeeds, the failing row is skipped."""
+MAX_QUEUED_FACTS = 1000
+"""The maximum number of `StepFacts` queued in memory for a tracker. They are not stored in `metrics.jsonl`."""
+WAKE_SECONDS = 60.0
+"""The interval at which a tracker's thread checks for new rows if it is not notified."""
+CLOSE_SECONDS = 20.0
+"""The total time that all trackers get to send their remaining rows at the end of a run."""
+OPEN_SECONDS = 180.0
+"""Replaces CLOSE_SECONDS for a tracker that is still opening for the first time.
+
+If MLflow is interrupted while it creates the tables of a new store, the store cannot be opened again.
+"""
+
+
+class Place(NamedTuple):
+    """A tracker's progress, which is saved so that a resumed run can continue sending from there."""
+
+    kept: Kept
+    """The state that the tracker's `open` returned. If it is empty, the tracker has no remote run to catch up."""
+    sent: int
+    """The byte offset in `metrics.jsonl` up to which the tracker has received all rows."""
+
+
+class SinkThread:
+    """A background thread that sends metric rows and `StepFacts` to one tracker, in order, and retries failures.
+
+    The thread blocks on calls to the tracker, on the retry delay, and while there are no new rows. `wake` signals a new
+    row, and `end` signals the end of the run. The driver's thread reads status messages from `messages` and progress
+    from `place`.
+    """
+
+    def __init__(self, name: str, sink: MetricSink, table: Path, place: Place) -> None:
+        self.name, self.messages, self.place = name, deque[str](), place
+        self._sink, self._table = sink, table
+        self._facts = deque[tuple[int, StepFacts]]()
+        """Queued step facts, each with the size that `metrics.jsonl` had when it was queued."""
+        self._failures = Counter[int]()
+        """The number of failures of each row, keyed by the row's end offset."""
+        self._pause = FIRST_PAUSE
+        self._is_failing = self._is_abandoned = self._is_run_failed = self._has_open_returned = False
+        self._new, self._ended = threading.Event(), threading.Event()
+        self._thread = threading.Thread(target=self._run, name=f"sink-{name}", daemon=True)
+        self._thread.start()
+
+    def wake(self, facts: StepFacts | None = None) -> None:
+        """Notify the thread of a new row, and optionally queue the facts of the step that was logged last."""
+        if facts is not None and len(self._facts) < MAX_QUEUED_FACTS:
+            self._facts.append((_size(self._table), facts))
+        self._new.set()
+
+    def end(self, is_failed: bool) -> None:
+        """Signal the end of the run. The thread then sends the remaining rows without delay and closes the tracker."""
+        self._is_run_failed = is_failed
+        self._ended.set()
+        self._new.set()
+
+    def join(self, began: float) -> None:
+        """Wait for the thread to finish, and abandon it on timeout.
+
+        The timeout counts from the monotonic time `began`.
+        """
+        seconds = CLOSE_SECONDS if self._has_open_returned else max(CLOSE_SECONDS, OPEN_SECONDS)
+        self._thread.join(max(0.0, began + seconds - time.monotonic()))
+        if self._thread.is_alive():
+            self._is_abandoned = True
+            self.messages.append(f"did not finish within {seconds:g} s.{self._unsent_hint()}")
+
+    def _run(self) -> None:
+        while not self._is_abandoned:
+            is_last = self._ended.is_set()
+            try:
+                self._open()
+                self._feed()
+                return
+            except Exception as error:  # noqa: BLE001 - a tracker error is logged and must not stop the run
+                self._report_failure(error, is_last)
+            if is_last:
+                return
+            self._ended.wait(self._pause)
+            self._pause = min(2 * self._pause, LONGEST_PAUSE)
+
+    def _open(self) -> None:
+        try:
+            kept = self._sink.open()
+        finally:
+            self._has_open_returned = True
+        if kept != self.place.kept:
+            if self.place.kept:
+                self.messages.append("no longer has this run. All metrics so far are sent to a new run.")
+            self.place = Place(kept, 0)
+
+    def _feed(self) -> None:
+        """Send existing and new rows until the run ends, then close the tracker."""
+        is_end = False
+        while not is_end:
+            is_end = self._ended.is_set()  # No more rows are written after the run has ended.
+            self._send()
+            if not is_end:
+                self._new.wait(WAKE_SECONDS)
+                self._new.clear()
+        if not self._is_abandoned:
+            self._sink.close(self._is_run_failed)
+            self._mark_healthy()
+
+    def _send(self) -> None:
+        """Send all unsent rows and their facts in order. Skip a row that keeps failing if the next one succeeds."""
+        self._send_facts()
+        pending_error: Exception | None = None
+        for end, row in rows_from(self._table, self.place.sent):
+            if self._is_abandoned:
+                return
+            values = {name: value for name, value in row.items() if "/" in name and value is not None}
+            try:
+                if values:
+                    self._sink.write(row["step"], values)
+            except Exception as error:
+                self._failures[end] += 1
+                if pending_error is not None or self._failures[end] < TRIES_BEFORE_SKIP:
+                    raise
+                pending_error = error
+                continue
+            if pending_error is not None:
+                self.messages.append(
+                    f"keeps rejecting a row of metrics.jsonl, so it is skipped: {_describe_error(pending_error)}"
+                )
+                pending_error = None
+            self.place = self.place._replace(sent=end)
+            self._mark_healthy()
+            self._send_facts()
+        if pending_error is not None:
+            raise pending_error
+
+    def _send_facts(self) -> None:
+        """Send the queued facts of the steps whose rows have been sent. Facts are supplementary and are not retried."""
+        while self._facts and self._facts[0][0] <= self.place.sent and not self._is_abandoned:
+            self._sink.observe(self._facts.popleft()[1])
+
+    def _mark_healthy(self) -> None:
+        self._pause = FIRST_PAUSE
+        if self._is_failing:
+            self._is_failing = False
+            self.messages.append("works again and is receiving the metrics that it missed.")
+
+    def _report_failure(self, error: Exception, is_last: bool) -> None:
+        if is_last:
+            self.messages.append(f"failed at the end of the run ({_describe_error(error)}).{self._unsent_hint()}")
+        elif not self._is_failing:
+            self.messages.append(f"failed ({_describe_error(error)}). Training continues, and sending will be retried.")
+        self._is_failing = True
+
+    def _unsent_hint(self) -> str:
+        """Return a sentence that says where to find the unsent metrics, or "" if all were sent."""
+        if self.place.sent >= _size(self._table):
+            return ""
+        return " The unsent metrics are in metrics.jsonl." + (
+            " Resuming the run sends them." if self.place.kept else ""
+        )
+
+
+def _size(table: Path) -> int:
+    return table.stat().st_size if table.is_file() else 0
+
+
+def _describe_error(error: Exception) -> str:
+    return f"{type(error).__name__}: {first_line(error)}"
+
+
+def _parse_progress(known: Any, size: int) -> Place:
+    """Parse a tracker's entry in PROGRESS_FILE. `size` is the current size of `metrics.jsonl`.
+
+    Older files have no offset. The tracker then receives only new rows.
+    """
+    if not isinstance(known, dict):
+        return Place({}, size)
+    kept, sent = (known["kept"], known.get("sent")) if isinstance(known.get("kept"), dict) else (known, None)
+    return Place(kept, size if sent is None or not kept else min(sent, size))
+
+
+class MetricsWriter:
+    """Appends metric rows to a run's `metrics.jsonl` and forwards them to the run's experiment trackers.
+
+    Tracker errors never reach the caller. Only `close` waits for the trackers, and it has a timeout.
+    """
+
+    def __init__(
+        self, run_dir: str | Path, config: RunConfig | None = None, run_id: str = "", registry: Registry = SINKS
+    ) -> None:
+        """Create the writer and start one thread per tracker.
+
+        Args:
+            run_dir: the run directory.
+            config: the run's configuration, whose `report` section lists the trackers. None disables all trackers.
+            run_id: the ID under which the trackers record the run.
+            registry: the registry in which tracker names are looked up.
+        """
+        self._run_dir = Path(run_dir)
+        self._path = self._run_dir / METRICS_FILE
+        try:
+            found = json.loads((self._run_dir / PROGRESS_FILE).read_text(encoding="utf-8"))
+        except (OSError, ValueError):
+            found = None
+        self._places: dict[str, Any] = found if isinstance(found, dict) else {}
+        self._sink_threads: list[SinkThread] = []
+        if config is not None:
+            self._connect(config, run_id, registry)
+
+    def _connect(self, config: RunConfig, run_id: str, registry: Registry) -> None:
+        # Remove a partially written last row, so that the trackers start at a row boundary.
+        append_rows(self._path, ())
+        size = _size(self._path)
+        if config.report.tensorboard:
+            own = SinkRun(self._run_dir / "tensorboard", run_id)  # The events go to RUN_DIR/tensorboard.
+            sink = TensorBoardSink(own, TensorBoardOptions(log_dir=str(self._run_dir)))
+            self._sink_threads.append(SinkThread("tensorboard", sink, self._path, Place({}, size)))
+        run = SinkRun(self._run_dir, run_id, config.model_dump(mode="json") if config.report.sinks else {})
+        seen = Counter[str]()
+        for plugin in config.report.sinks:
+            seen[plugin.name] += 1
+            name = plugin.name if seen[plugin.name] == 1 else f"{plugin.name} {seen[plugin.name]}"
+            entry, place = registry[plugin.name], _parse_progress(self._places.get(name), size)
+            sink = entry.target(replace(run, kept=place.kept), entry.options.model_validate(plugin.options))
+            self._sink_threads.append(SinkThread(name, sink, self._path, place))
+
+    def log(self, step: int, branch: int, incarnation: int, values: Mapping[str, float | None]) -> None:
+        """Append one row durably. Readers merge rows that have the same step, branch and incarnation.
+
+        Args:
+            step: the step that the values belong to.
+            branch: the run's rollback number.
+            incarnation: the run's attempt number.
+            values: metric values by name. None or a non-finite value means that the metric was not measured.
+
+        Raises:
+            ValueError: a metric is not registered.
+            StorageError: the write failed. Earlier rows are intact.
+        """
+        check_names(values)
+        numbers = {name: None if value is None else float(value) for name, value in values.items()}
+        append_rows(self._path, [{"step": step, "branch": branch, "incarnation": incarnation, **numbers}])
+        for sink_thread in self._sink_threads:
+            sink_thread.wake()
+        self._report_and_save_progress()
+
+    def observe(self, facts: StepFacts) -> None:
+        """Send a step's per-sampler and per-group values to the trackers. They are not written to `metrics.jsonl`."""
+        for sink_thread in self._sink_threads:
+            sink_thread.wake(facts)
+
+    def close(self, is_failed: bool = False) -> None:
+        """Send the remaining rows and close the trackers. `is_failed` says whether the run ended with an error."""
+        began = time.monotonic()
+        for sink_thread in self._sink_threads:
+            sink_thread.end(is_failed)
+        for sink_thread in self._sink_threads:
+            sink_thread.join(began)
+        self._report_and_save_progress()
+
+    def _report_and_save_progress(self) -> None:
+        """Log the trackers' status messages and save their progress."""
+        for sink_thread in self._sink_threads:
+            while sink_thread.messages:
+                _LOG.info(f"Tracker {sink_thread.name} {sink_thread.messages.popleft()}")
+        places = self._places | {
+            sink_thread.name: sink_thread.place._asdict()
+            for sink_thread in self._sink_threads
+            if sink_thread.place.kept
+        }
+        if places != self._places:
+            self._places = places
+            with suppress(StorageError):  # At worst, a tracker receives some rows again after a resume.
+                write_atomic(self._run_dir / PROGRESS_FILE, json.dumps(places, indent=2) + "\n")

@@ -1,0 +1,126 @@
+"""Sends metrics to MLflow.
+
+The server address and credentials come from MLflow's environment variables, such as MLFLOW_TRACKING_URI and
+MLFLOW_TRACKING_TOKEN. They are never read from the run's configuration.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from quorum.orchestration.monitoring.trackers.sink import Kept, SinkRun, StepFacts
+from quorum.registry import Options
+
+MAX_PARAM_LENGTH = 500
+"""The maximum length of a parameter value in characters. Servers reject longer values."""
+MAX_PARAMS_PER_CALL = 100
+"""The maximum number of parameters per request."""
+URI = "MLFLOW_TRACKING_URI"
+_MISSING = "RESOURCE_DOES_NOT_EXIST"
+"""MLflow's error code for a run that is not in the store."""
+
+_LAST_SENT: dict[str, tuple[int, Mapping[str, float], int]] = {}
+"""Maps an MLflow run ID to the step, values and timestamp (in milliseconds) of the last row sent to it.
+
+MLflow ignores duplicates with the same timestamp. Reusing the timestamp makes it safe to send a row twice, either in a
+retry or after an abandoned call by an earlier sink in this process.
+"""
+
+
+class MlflowOptions(Options):
+    """Options of the `mlflow` sink."""
+
+    experiment: str = "quorum"
+    """Name of the MLflow experiment. It is created if it does not exist."""
+
+
+class MlflowSink:
+    """Logs a Quorum run to one MLflow run. A resumed run continues the same MLflow run."""
+
+    package = "mlflow"
+
+    def __init__(self, run: SinkRun, options: MlflowOptions) -> None:
+        self._run, self._options = run, options
+        self._client: Any = None
+        self._id = run.kept.get("run_id", "")
+        self._has_params = bool(self._id)
+
+    def open(self) -> Kept:
+        from mlflow.entities import Param
+        from mlflow.tracking import MlflowClient
+
+        self._client = MlflowClient()
+        if self._id and self._run_exists():
+            self._client.update_run(self._id, status="RUNNING")
+        else:
+            self._id, self._has_params = self._new_run(), False
+        if not self._has_params:
+            params = [Param(name, value[:MAX_PARAM_LENGTH]) for name, value in flat(self._run.config)]
+            for first in range(0, len(params), MAX_PARAMS_PER_CALL):
+                self._client.log_batch(self._id, params=params[first : first + MAX_PARAMS_PER_CALL])
+            self._has_params = True
+        return {"run_id": self._id}
+
+    def _run_exists(self) -> bool:
+        """Return whether the MLflow run still exists. It may have been deleted, or the store may have changed."""
+        from mlflow.exceptions import MlflowException
+
+        try:
+            return str(self._client.get_run(self._id).info.lifecycle_stage) != "deleted"
+        except MlflowException as error:
+            if error.error_code != _MISSING:
+                raise
+            return False
+
+    def _new_run(self) -> str:
+        found = self._client.get_experiment_by_name(self._options.experiment)
+        experiment = found.experiment_id if found else self._client.create_experiment(self._options.experiment)
+        tags = {"quorum.run_id": self._run.run_id}
+        return str(self._client.create_run(experiment, tags=tags, run_name=self._run.name).info.run_id)
+
+    def write(self, step: int, values: Mapping[str, float]) -> None:
+        from mlflow.entities import Metric
+
+        if _LAST_SENT.get(self._id, ())[:2] != (step, values):
+            _LAST_SENT[self._id] = step, values, int(time.time() * 1000)
+        now = _LAST_SENT[self._id][2]
+        self._client.log_batch(self._id, metrics=[Metric(name, value, now, step) for name, value in values.items()])
+
+    def observe(self, facts: StepFacts) -> None:
+        if facts.rates:
+            self.write(facts.step, facts.rates)
+
+    def close(self, is_failed: bool) -> None:
+        if self._client is not None and self._id:
+            self._client.set_terminated(self._id, status="FAILED" if is_failed else "FINISHED")
+
+
+def relative_store_problem() -> str | None:
+    """Describe the problem if MLflow's store depends on the working directory. Return None if it does not."""
+    uri = os.environ.get(URI, "")
+    scheme, colon, rest = uri.partition(":")
+    if colon:
+        is_persistent = rest.startswith({"file": "/", "sqlite": "////"}.get(scheme.partition("+")[0], ""))
+    else:
+        is_persistent = Path(uri).is_absolute() or uri in ("databricks", "uc", "databricks-uc")
+    if is_persistent:
+        return None
+    return f"{URI} is {uri}, a relative path" if uri else f"{URI} is not set"
+
+
+def flat(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+    """Flatten a nested mapping into (dotted name, value as a string) pairs.
+
+    Example:
+        >>> list(flat({"run": {"seed": 0}, "data": [1]}))
+        [('run.seed', '0'), ('data', '[1]')]
+    """
+    for name, value in values.items():
+        if isinstance(value, Mapping):
+            yield from flat(value, f"{prefix}{name}.")
+        else:
+            yield f"{prefix}{name}", str(value)

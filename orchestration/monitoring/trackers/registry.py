@@ -1,0 +1,49 @@
+"""The registry of metric sinks (experiment trackers)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+
+from quorum.configs.schema import Plugin
+from quorum.orchestration.monitoring.trackers.mlflow import URI, MlflowOptions, MlflowSink, relative_store_problem
+from quorum.orchestration.monitoring.trackers.prometheus import PrometheusOptions, PrometheusSink
+from quorum.orchestration.monitoring.trackers.tensorboard import TensorBoardOptions, TensorBoardSink
+from quorum.orchestration.monitoring.trackers.wandb import WandbOptions, WandbSink
+from quorum.registry import Entry, Registry
+
+SINKS: Registry = {
+    "wandb": Entry(WandbSink, WandbOptions),
+    "mlflow": Entry(MlflowSink, MlflowOptions),
+    "prometheus": Entry(PrometheusSink, PrometheusOptions),
+    "tensorboard": Entry(TensorBoardSink, TensorBoardOptions),
+}
+"""Maps a sink name to its entry. The entry's target takes a `SinkRun` and options, and returns a `MetricSink`.
+
+A sink must not connect before `open`. If it has a `package` attribute, that package must be installed when a run
+starts.
+"""
+_UPLOADS = "working_dir_files"
+"""The directory into which Ray unpacks a job's uploaded files. Ray deletes them when the job ends."""
+
+
+def lost_stores(sinks: Iterable[Plugin], folder: Path) -> list[str]:
+    """Return an error message for each sink that would write into Ray's temporary copy of an uploaded folder.
+
+    Args:
+        sinks: the entries of `report.sinks`.
+        folder: the driver's working directory.
+    """
+    if _UPLOADS not in folder.parts:
+        return []
+    problems = []
+    for sink in sinks:
+        lost = "so the metrics would be written to Ray's temporary job folder and deleted with it"
+        if sink.name == "mlflow" and (reason := relative_store_problem()):
+            problems.append(
+                f"report.sinks: mlflow: {reason}, {lost}. Set {URI} on the cluster's nodes to a server address or an "
+                "absolute location, such as sqlite:////shared/mlflow.db."
+            )
+        if sink.name == "tensorboard" and not Path(str(sink.options.get("log_dir", "/"))).is_absolute():
+            problems.append(f"report.sinks: tensorboard: log_dir is a relative path, {lost}. Use an absolute path.")
+    return problems

@@ -1,0 +1,71 @@
+"""Writes metrics as TensorBoard events, either in the run directory or in a directory shared by several runs."""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from quorum.orchestration.monitoring.trackers.sink import Kept, SinkRun, StepFacts
+from quorum.registry import Options
+
+
+class TensorBoardOptions(Options):
+    """Options of the `tensorboard` sink."""
+
+    log_dir: str
+    """Directory in which each run gets a subdirectory for its events."""
+
+
+class TensorBoardSink:
+    """Writes TensorBoard events to LOG_DIR/RUN_NAME.
+
+    The first write starts a new session at its step. TensorBoard then discards an earlier attempt's points from that
+    step on.
+    """
+
+    package = "tensorboard"
+
+    def __init__(self, run: SinkRun, options: TensorBoardOptions) -> None:
+        self._log_dir = Path(options.log_dir) / run.name
+        self._file: BinaryIO | None = None
+        self._records: Any = None
+        self._has_session = False
+
+    def open(self) -> Kept:
+        from tensorboard.compat.proto.event_pb2 import Event
+        from tensorboard.summary.writer.record_writer import RecordWriter
+
+        self.close(is_failed=True)
+        now = time.time_ns()
+        name = f"events.out.tfevents.{now // 10**9:010d}.{socket.gethostname()}.{os.getpid()}.{now}"
+        self._log_dir.mkdir(parents=True, exist_ok=True)
+        self._file = open(self._log_dir / name, "wb")
+        self._records = RecordWriter(self._file)
+        self._write(Event(wall_time=time.time(), file_version="brain.Event:2"))
+        return {}
+
+    def write(self, step: int, values: Mapping[str, float]) -> None:
+        from tensorboard.compat.proto.event_pb2 import Event, SessionLog
+        from tensorboard.compat.proto.summary_pb2 import Summary
+
+        if not self._has_session:
+            self._write(Event(wall_time=time.time(), step=step, session_log=SessionLog(status=SessionLog.START)))
+            self._has_session = True
+        points = [Summary.Value(tag=name, simple_value=value) for name, value in values.items()]
+        self._write(Event(wall_time=time.time(), step=step, summary=Summary(value=points)))
+
+    def _write(self, event: Any) -> None:
+        assert self._file is not None
+        self._records.write(event.SerializeToString())
+        self._file.flush()
+
+    def observe(self, facts: StepFacts) -> None:
+        """Ignore the per-sampler values, because TensorBoard events have no labels."""
+
+    def close(self, is_failed: bool) -> None:
+        if self._file is not None:
+            self._file.close()

@@ -1,0 +1,108 @@
+"""Sends metrics to Weights & Biases.
+
+The API key comes from WANDB_API_KEY or `wandb login`. It is never read from the run's configuration.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+from collections.abc import Mapping
+from typing import Any, Literal
+
+from quorum.orchestration.monitoring.trackers.sink import Kept, SinkRun, StepFacts
+from quorum.registry import Options
+
+_LOG = logging.getLogger(__name__)
+
+STEP = "step"
+"""The metric used as the x axis. wandb's built-in step cannot decrease, but audit metrics arrive out of order."""
+
+_FLUSH = "WANDB__TRANSACTION_LOG_FLUSH_INTERVAL", "0.5"
+"""The environment variable for wandb's flush interval, and its value in seconds.
+
+Unflushed metrics are lost if the driver is killed, and the default interval is 15 seconds. wandb versions without this
+setting ignore it.
+"""
+_DELETED = "previously created and deleted"
+"""Part of the server's error message for the ID of a deleted run. Such an ID can never be reused."""
+
+
+class WandbOptions(Options):
+    """Options of the `wandb` sink."""
+
+    project: str = "quorum"
+    """Name of the Weights & Biases project."""
+    entity: str | None = None
+    """User or team that owns the project. None uses the account's default."""
+    mode: Literal["online", "offline"] | None = None
+    """`offline` writes to the run directory for a later `wandb sync`.
+
+    None uses WANDB_MODE, or `online` if that is unset.
+    """
+    tags: tuple[str, ...] = ()
+    """Tags to attach to the run."""
+
+
+class WandbSink:
+    """Logs a Quorum run to one wandb run. A resumed run continues the same wandb run."""
+
+    package = "wandb"
+
+    def __init__(self, run: SinkRun, options: WandbOptions) -> None:
+        self._run, self._options = run, options
+        self._id = run.kept.get("id", run.run_id)
+        self._wandb: Any = None
+
+    def open(self) -> Kept:
+        os.environ.setdefault(*_FLUSH)
+        if self._wandb is not None:
+            self._teardown()
+        try:
+            self._wandb = self._init(self._id)
+        except Exception as error:
+            if _DELETED not in str(error):
+                raise
+            self._id = f"{self._run.run_id}-{secrets.token_hex(3)}"
+            self._wandb = self._init(self._id)
+        self._wandb.define_metric(STEP)
+        self._wandb.define_metric("*", step_metric=STEP)
+        return {"id": self._id}
+
+    def _init(self, run_id: str) -> Any:
+        import wandb
+
+        return wandb.init(
+            entity=self._options.entity,
+            project=self._options.project,
+            dir=str(self._run.path),
+            id=run_id,
+            name=self._run.name,
+            tags=list(self._options.tags) or None,
+            config=dict(self._run.config),
+            mode=self._options.mode,
+            resume="allow",
+            allow_val_change=True,
+        )
+
+    def _teardown(self) -> None:
+        """Shut down wandb's background process. If that process has died, `init` would return the same unusable run."""
+        import wandb
+
+        self._wandb = None
+        try:
+            wandb.teardown(exit_code=1)
+        except Exception as error:  # noqa: BLE001 - teardown fails if the process has already exited
+            _LOG.debug(f"wandb's background process did not shut down cleanly: {error!r}")
+
+    def write(self, step: int, values: Mapping[str, float]) -> None:
+        self._wandb.log({STEP: step, **values})
+
+    def observe(self, facts: StepFacts) -> None:
+        if facts.rates:
+            self.write(facts.step, facts.rates)
+
+    def close(self, is_failed: bool) -> None:
+        if self._wandb is not None:
+            self._wandb.finish(exit_code=int(is_failed))

@@ -1,0 +1,200 @@
+"""Choose hardware-dependent defaults for the settings that a configuration leaves unset.
+
+The values are chosen once, when a run starts, and are then stored with its configuration. They depend on the
+configuration, the CPUs and the number of GPUs, but never on timing, so the same hardware always gives the same values.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import Any
+
+from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
+from quorum.errors import ConfigError, ResourceError
+from quorum.orchestration.cluster.diagnostics import has_bfloat16_units, usable_cores
+from quorum.orchestration.cluster.resources import resolve_device, started_teacher
+from quorum.orchestration.cluster.running_cluster import in_all, nodes_at, processors_of
+from quorum.ray_job import is_ray_job, refuse_run_dir_in_upload
+
+_TYPES = ("rollout.dtype", "learner.precision")
+_CORES = ("cluster.cpus_per_sampler", "cluster.cpus_per_rank")
+_NUMBERS = ("rollout.num_samplers", "rollout.fleet", "learner.num_ranks")
+_LAYOUT = (*_NUMBERS, "rollout.tensor_parallel_size", "cluster.colocate")
+MOST_GPUS = 8
+"""The most GPUs that a run takes by default, so that it leaves the rest of a shared cluster to others."""
+SAMPLERS_SHARE = 1 / 4
+"""The samplers' fraction of the GPUs when they are not colocated. An update takes about three times as long as
+generating its batch.
+"""
+_CPU_DEFAULTS = {
+    "rollout.prompts_per_step": 8,
+    "rollout.completions_per_prompt": 8,
+    "rollout.max_completion_tokens": 256,
+    "learner.learning_rate": 5e-6,
+}
+"""Defaults on CPUs, chosen so that a step takes about a minute and still makes progress with a small model."""
+_NAMES = (*_TYPES, *_CORES, *_CPU_DEFAULTS)
+
+
+def settled(config: RunConfig, *, with_learner: bool = True) -> RunConfig:
+    """Return the configuration of a new run with its unset, hardware-dependent settings filled in.
+
+    Inside a Ray job, `cluster.address` defaults to the job's cluster. On GPUs, `laid_out` chooses the numbers of
+    samplers and ranks. On CPUs, the dtypes become float32 if any node lacks native bfloat16. Steps become small unless
+    that contradicts other settings. In a local synchronous run, the samplers and the learner each use all cores.
+
+    Args:
+        config: The configuration as loaded.
+        with_learner: False to plan for samplers only, regardless of `run.mode`.
+
+    Raises:
+        ConfigError: The chosen values contradict other settings, or run.dir is in a Ray job's temporary upload.
+    """
+    refuse_run_dir_in_upload(config.run_path)
+    config = _on_job_cluster(config)
+    return settled_as(config, _choose_defaults(config, with_learner=with_learner))
+
+
+def settled_as(config: RunConfig, run: RunConfig) -> RunConfig:
+    """Fill the unset, hardware-dependent settings of `config` with the values from the configuration `run`.
+
+    Inside a Ray job, an unset `cluster.address` becomes the job's cluster.
+
+    Raises:
+        ConfigError: The numbers of samplers and ranks contradict other settings.
+    """
+    config = _on_job_cluster(config)
+    found = changed(config, {name: _get(run, name) for name in _unset_settings(config, (*_NAMES, *_LAYOUT))})
+    if problems := found.problems():
+        raise ConfigError(problems)
+    return found
+
+
+def _on_job_cluster(config: RunConfig) -> RunConfig:
+    """Inside a Ray job, point an unset `cluster.address` at the job's cluster."""
+    if is_ray_job() and _unset_settings(config, ("cluster.address",)):
+        return changed(config, {"cluster.address": "auto"})
+    return config
+
+
+def laid_out(config: RunConfig, num_gpus: int) -> RunConfig:
+    """Return the configuration with samplers and ranks for `num_gpus` GPUs, unless it already sets either number."""
+    if _is_laid_out(config):
+        return config
+    return changed(config, layout_for(config, num_gpus, may_share=bool(_unset_settings(config, ("cluster.colocate",)))))
+
+
+def layout_for(config: RunConfig, num_gpus: int, *, may_share: bool = True) -> dict[str, Any]:
+    """Return the settings with which a run uses `num_gpus` GPUs, up to `MOST_GPUS`.
+
+    Samplers and ranks are colocated on all GPUs if the schedule and the weight transfer allow it. Otherwise the
+    samplers get a quarter of the GPUs. With `may_share=False`, `cluster.colocate` keeps its configured value.
+    """
+    rollout, width, part = config.rollout, config.rollout.tensor_parallel_size, config.learner.sequence_parallel_size
+    generates, learns = config.run.mode != "train_only", config.run.mode != "rollout_only"
+    num_gpus = max(1, min(num_gpus, MOST_GPUS) - teacher_gpus(config))
+    shares = config.cluster.colocate
+    if may_share and generates and learns:
+        shares = not (rollout.max_off_policy_steps or rollout.autoscale or config.sync.backend == "nccl")
+    samplers, ranks = num_gpus // width, num_gpus - num_gpus % part
+    if generates and learns and shares:
+        both = math.lcm(part, width)
+        ranks = max(both, num_gpus - num_gpus % both)
+        samplers = ranks // width
+    elif generates and learns:
+        fewest = max(rollout.min_samplers, rollout.autoscale.min_samplers if rollout.autoscale else 1)
+        samplers = max(fewest, int(SAMPLERS_SHARE * num_gpus / width))
+        ranks = num_gpus - samplers * width
+        ranks -= ranks % part
+    numbers = {"rollout.num_samplers": max(1, samplers), "learner.num_ranks": max(part, ranks)}
+    return {"cluster.colocate": shares} | numbers
+
+
+def teacher_gpus(config: RunConfig) -> int:
+    """Return the number of GPUs for teacher samplers, which only produce labels and are needed in every layout."""
+    teacher = started_teacher(config)
+    return 0 if teacher is None else teacher.num_samplers * config.rollout.tensor_parallel_size
+
+
+def num_gpus(config: RunConfig) -> int:
+    """Return the total number of GPUs that a GPU run with this configuration uses."""
+    rollout = config.rollout
+    samplers = sum(kind.num_samplers * kind.tensor_parallel_size for kind in rollout.fleet if kind.device != "cpu")
+    if not rollout.fleet:
+        samplers = rollout.num_samplers * rollout.tensor_parallel_size
+    sides = samplers * (config.run.mode != "train_only"), config.learner.num_ranks * (config.run.mode != "rollout_only")
+    return (max(sides) if config.cluster.colocate else sum(sides)) + teacher_gpus(config)
+
+
+def _choose_defaults(config: RunConfig, *, with_learner: bool) -> RunConfig:
+    if _is_laid_out(config) and (config.cluster.device == "cuda" or not _unset_settings(config, _NAMES)):
+        return config
+    try:
+        num_gpus = _num_gpus(config)
+    except ResourceError:
+        return config  # The preflight checks report the problem.
+    if not num_gpus:
+        return _with_cpu_defaults(config)
+    return laid_out(config if with_learner else changed(config, {"run.mode": "rollout_only"}), num_gpus)
+
+
+def _is_laid_out(config: RunConfig) -> bool:
+    return len(_unset_settings(config, _NUMBERS)) < len(_NUMBERS)
+
+
+def _num_gpus(config: RunConfig) -> int:
+    """Return the number of available GPUs, or 0 for a CPU run. Raise ResourceError if it cannot be determined."""
+    cluster = config.cluster
+    if cluster.device == "cpu":
+        return 0
+    if cluster.can_grow:
+        return MOST_GPUS
+    there = in_all(nodes_at(cluster.address))
+    device, num_here = resolve_device(config, there)
+    if device == "cpu":
+        return 0
+    return num_here if there is None else int(there["GPU"])
+
+
+def _with_cpu_defaults(config: RunConfig) -> RunConfig:
+    values: dict[str, Any] = {}
+    if (types := _unset_settings(config, _TYPES)) and _emulates_bfloat16(config):
+        values |= dict.fromkeys(types, "float32")
+    values |= {name: _cores_per_actor(config)[name] for name in _unset_settings(config, _CORES)}
+    small = {name: _CPU_DEFAULTS[name] for name in _unset_settings(config, _CPU_DEFAULTS)}
+    is_on_cpus = config.cluster.address == "local" or config.cluster.device == "cpu"
+    return changed(config, values | (small if is_on_cpus and not changed(config, small).problems() else {}))
+
+
+def _emulates_bfloat16(config: RunConfig) -> bool:
+    """Return whether any node that could run the actors lacks native bfloat16 instructions."""
+    address, device = config.cluster.address, config.cluster.device
+    if address == "local":
+        return not has_bfloat16_units()
+    try:
+        return not all(has_bfloat16_units(text) for text in processors_of(address, beside_gpus=device == "cpu"))
+    except ResourceError:
+        return False  # The preflight checks report the problem.
+
+
+def _cores_per_actor(config: RunConfig) -> dict[str, int]:
+    """Return the CPU cores per sampler worker and per learner rank, by setting name."""
+    rollout, teacher = config.rollout, started_teacher(config)
+    is_local_synchronous = config.cluster.address == "local" and not rollout.max_off_policy_steps
+    if not is_local_synchronous or rollout.engine.name != "vllm":
+        return {name: _get(config, name) for name in _CORES}
+    num_samplers = rollout.num_started + (teacher.num_samplers if teacher is not None else 0)
+    counts = num_samplers * rollout.tensor_parallel_size, config.learner.num_ranks
+    return {name: max(1, usable_cores() // count) for name, count in zip(_CORES, counts, strict=True)}
+
+
+def _unset_settings(config: RunConfig, names: Iterable[str]) -> list[str]:
+    parts = {name: name.split(".") for name in names}
+    return [name for name, (section, field) in parts.items() if field not in getattr(config, section).model_fields_set]
+
+
+def _get(config: RunConfig, name: str) -> Any:
+    section, _, field = name.partition(".")
+    return getattr(getattr(config, section), field)

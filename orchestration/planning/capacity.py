@@ -1,0 +1,275 @@
+"""Checks disk space and memory before a run starts. A full disk would lose every update since the last checkpoint."""
+
+from __future__ import annotations
+
+import math
+import shutil
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
+from quorum.data.model_files import ModelFacts
+from quorum.errors import DataError, ResourceError
+from quorum.machine import memory_bytes
+from quorum.orchestration.cluster.diagnostics import BFLOAT16_CAPABILITY, Gpu
+from quorum.orchestration.cluster.resources import ResourcePlan, SamplerPlan, started_teacher
+from quorum.orchestration.planning.auto_defaults import MOST_GPUS
+from quorum.orchestration.planning.estimate import Planner, faster_layout, fp8_note
+from quorum.orchestration.planning.fit_suggestions import GB, HOST_HEADROOM, Hardware, refusal
+from quorum.orchestration.planning.gpu_budget import learner_gpu_bytes, offloaded_bytes, sampler_memory
+from quorum.orchestration.planning.memory import (
+    FLOAT,
+    GIB,
+    HALF,
+    Load,
+    checkpoint_bytes,
+    full_load,
+    learner_memory,
+    most_checkpoints,
+)
+from quorum.orchestration.planning.shape import ModelShape, count_parameters, known_device, read_shape
+from quorum.storage import nearest_folder
+
+# ---- Checkpoints on disk
+
+
+def check_room(config: RunConfig, model: ModelFacts | None) -> list[str]:
+    """Check that the run directory's disk has space for the checkpoints of `model`.
+
+    Returns:
+        A warning if there is not enough space for all checkpoints. The check is skipped if no model is trained, if its
+            size is unknown, or if only LoRA adapters are saved.
+
+    Raises:
+        ResourceError: a new run has no space for even one checkpoint.
+    """
+    num_parameters = None if model is None else model.num_parameters or count_parameters(config.model)
+    if num_parameters is None or config.learner.lora.rank:
+        return []
+    path = config.run_path.absolute()
+    there = nearest_folder(path)
+    # Unfinished checkpoints count as free space, because they are deleted before the next one is written.
+    left = [file for file in path.glob("checkpoints/.step-*.tmp/**/*") if file.is_file()]
+    free = shutil.disk_usage(there).free + sum(file.stat().st_size for file in left)
+    one, most = checkpoint_bytes(config, num_parameters), most_checkpoints(config)
+    lie_there = len(list(path.glob("checkpoints/step-*")))
+    if free < one and not path.exists():  # A resumed run may not need to write another checkpoint.
+        raise ResourceError(
+            f"run.dir: {there} has {free / GB:.1f} GB free, but one checkpoint of this model takes about "
+            f"{one / GB:.1f} GB. Free some space, or choose a directory on a larger disk."
+        )
+    if free < (most - lie_there) * one:
+        return [
+            f"The run keeps up to {most} checkpoints of about {one / GB:.1f} GB each, but {there} has only "
+            f"{free / GB:.1f} GB free. Lower checkpoint.keep or checkpoint.keep_best, or free some space."
+        ]
+    return []
+
+
+def disk_lines(config: RunConfig, model: ModelFacts) -> list[str]:
+    """Describe the checkpoints' disk space. Return no lines if nothing is trained or the size is unknown."""
+    num_parameters = model.num_parameters or count_parameters(config.model)
+    if num_parameters is None or config.run.mode == "rollout_only":
+        return []
+    there = nearest_folder(config.run_path.absolute())
+    one, free = checkpoint_bytes(config, num_parameters) / GB, shutil.disk_usage(there).free / GB
+    return [f"checkpoints of {one:.2g} GB, up to {most_checkpoints(config)} at once; {free:.1f} GB free in {there}"]
+
+
+# ---- Memory
+
+SMALL_MODEL = 50e6
+"""The parameter count up to which a model's memory is negligible, so that its shape need not be read."""
+
+
+def check_memory(
+    config: RunConfig, plan: ResourcePlan, model: ModelFacts, longest_prompt: int, gpus: Sequence[Gpu] = ()
+) -> tuple[list[str], list[str]]:
+    """Check that a vLLM run fits in the memory of its GPUs or, for a local CPU run, of this machine.
+
+    Returns:
+        Lines that describe each process's memory, and notes on settings that would be much faster.
+
+    Raises:
+        ResourceError: the run does not fit. The message gives the sizes and the settings that would make it fit.
+    """
+    is_small = (model.num_parameters or SMALL_MODEL + 1) <= SMALL_MODEL
+    if config.rollout.engine.name == "vllm" and plan.device == "cuda" and not is_small:
+        return _check_gpus(config, plan, gpus)
+    if config.rollout.engine.name != "vllm" or plan.device == "cuda" or config.cluster.address != "local":
+        return [], []
+    shape = None if is_small else read_shape(config.model)
+    found, there = holders(config, plan, shape, longest_prompt), memory_bytes()[0]
+    needed = total_bytes(found)
+    lines = [*(one.describe() for one in found), f"total {needed / GB:.1f} GB of {there / GB:.1f} GB"]
+    if needed <= HOST_HEADROOM * there:
+        return lines, []
+    raise ResourceError(
+        f"The run needs about {needed / GB:.1f} GB of memory: {'; '.join(lines[:-1])}. This machine has "
+        f"{there / GB:.1f} GB, and Ray kills processes above {HOST_HEADROOM:.0%} of that. {LESS_MEMORY}."
+    )
+
+
+def _check_gpus(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> tuple[list[str], list[str]]:
+    """Apply the checks of `quorum plan` to the largest GPUs. Return nothing if the GPU or model size is unknown."""
+    known = None if config.cluster.can_grow else _largest(config, plan, gpus)
+    if known is None:
+        return [], []
+    config, (shape, room) = _with_mode_of(config, plan), known
+    if too_large := refusal(config, shape, room):
+        raise ResourceError(f"The run does not fit on GPUs of {room.gpu_bytes / GB:.1f} GB. {too_large}")
+    lines = [f"GPUs of {room.gpu_bytes / GB:.1f} GB"]
+    if plan.num_ranks:
+        lines.append(f"learner rank: {learner_gpu_bytes(config, shape) / GB:.1f} GB at its peak")
+        if offloaded := offloaded_bytes(config, shape, room.gpu_bytes):
+            lines.append(f"each rank offloads {offloaded / GB:.1f} GB to the host while the samplers generate")
+    if room.device is None or config.run.mode != "train":
+        return lines, []
+    notes = faster_layout(config, shape, room), fp8_note(config, Planner(shape, room))
+    return lines, [note for note in notes if note]
+
+
+def _with_mode_of(config: RunConfig, plan: ResourcePlan) -> RunConfig:
+    """Return the configuration with the mode that the plan has. An evaluation has no learner, whatever the mode is."""
+    mode = "train" if plan.num_ranks and plan.num_samplers else "rollout_only" if plan.num_samplers else "train_only"
+    return changed(config, {"run.mode": mode})
+
+
+def _largest(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> tuple[ModelShape, Hardware] | None:
+    """Return the model's shape and the largest GPUs that could hold the run, or None if either is unknown."""
+    by_size = sorted(gpus, key=_size, reverse=True)
+    if not 0 < plan.total_gpus <= len(gpus) or (smallest := _size(by_size[plan.total_gpus - 1])) == math.inf:
+        return None
+    try:
+        shape = read_shape(config.model)
+    except DataError:
+        return None
+    usable = [gpu for gpu in by_size if _size(gpu) >= smallest]
+    return shape, Hardware(
+        gpus=len(usable),
+        gpu_bytes=smallest,
+        gpus_per_node=max(gpu.gpus_on_host or MOST_GPUS for gpu in usable),
+        device=known_device(by_size[plan.total_gpus - 1].name),
+        host_bytes=max(gpu.host_bytes or math.inf for gpu in usable),
+    )
+
+
+def _size(gpu: Gpu) -> float:
+    """Return the bytes of a GPU as it reports them, else from its data sheet, else infinity."""
+    device = known_device(gpu.name)
+    return gpu.num_bytes or (math.inf if device is None else device.memory_gb * GB)
+
+
+def with_gpu_budget(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> ResourcePlan:
+    """Return the plan with each engine's memory limits and with the decision whether to offload the learner.
+
+    The plan is returned unchanged if the GPU or model size is unknown. If an engine could land on a smaller GPU than
+    planned, it gets only a fraction of its GPU and no cache size in bytes.
+    """
+    known = _largest(config, plan, gpus) if plan.device == "cuda" and plan.samplers else None
+    if known is None:
+        return plan
+    config, (shape, room) = _with_mode_of(config, plan), known
+    is_size_certain = not config.cluster.can_grow and room.gpus == len(gpus)
+
+    def limited(sampler: SamplerPlan, *, colocate: bool) -> SamplerPlan:
+        if sampler.device != "cuda":
+            return sampler
+        alike = changed(
+            config, {"rollout.tensor_parallel_size": sampler.tensor_parallel_size, "cluster.colocate": colocate}
+        )
+        budget = sampler_memory(alike, shape, device_bytes=room.gpu_bytes)
+        cache = budget.kv_cache_bytes if is_size_certain else None
+        return replace(sampler, gpu_share=budget.gpu_share, kv_cache_bytes=cache)
+
+    teacher = started_teacher(config)
+    receives_weights = teacher is not None and teacher.is_average  # Other teachers keep vLLM's default limits.
+    return replace(
+        plan,
+        samplers=tuple(limited(one, colocate=plan.colocate) for one in plan.samplers),
+        teachers=tuple(limited(one, colocate=False) if receives_weights else one for one in plan.teachers),
+        offloads_learner=sampler_memory(config, shape, device_bytes=room.gpu_bytes).offloads_learner,
+    )
+
+
+def check_gpu_dtypes(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> None:
+    """Raise ResourceError if the run computes in bfloat16 and no GPU supports it."""
+    on_gpus = {
+        "rollout.dtype": config.rollout.dtype if any(one.device == "cuda" for one in plan.samplers) else None,
+        "learner.precision": config.learner.precision if plan.num_ranks and plan.device == "cuda" else None,
+    }
+    names = [name for name, dtype in on_gpus.items() if dtype == "bfloat16"]
+    if names and gpus and all(gpu.lacks_bfloat16 for gpu in gpus):
+        raise ResourceError(
+            f"The GPU {gpus[0].name} has compute capability {gpus[0].capability}, but bfloat16 needs "
+            f"{BFLOAT16_CAPABILITY} or newer. Set {' '.join(f'{name}=float32' for name in names)}"
+        )
+
+
+# ---- Memory of a CPU run on one machine
+
+RANK_BYTES, ENGINE_BYTES, REST_BYTES = 0.8 * GB, 1.8 * GB, 1.2 * GB
+"""Memory without a model: of a rank, of an engine, and of Ray, the driver, the voting workers and the log together."""
+LESS_MEMORY = (
+    "Lower rollout.num_samplers, learner.num_ranks or cluster.kv_cache_gib, set learner.gradient_checkpointing=true or "
+    "learner.lora.rank=16, or use a smaller model"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Holder:
+    """The estimated memory of all processes of one kind, such as the samplers."""
+
+    name: str
+    count: int
+    num_bytes: float
+    """The memory of each process."""
+    parts: tuple[tuple[str, float], ...] = ()
+    """The largest allocations of each process, as (name, bytes)."""
+
+    def describe(self) -> str:
+        parts = [f"{name} {size / GB:.1f}" for name, size in self.parts if size >= 0.05 * GB]
+        return f"{self.count} x {self.name} {self.num_bytes / GB:.1f} GB" + (f" ({', '.join(parts)})" if parts else "")
+
+
+def holders(config: RunConfig, plan: ResourcePlan, shape: ModelShape | None, longest_prompt: int) -> list[Holder]:
+    """Estimate the peak memory of each kind of process. Pass `shape=None` for a model of negligible size."""
+    found = []
+    if num_samplers := len(plan.samplers) + len(plan.teachers):
+        parts = (("weights", _engine_weights(config, shape)), ("KV cache", config.cluster.kv_cache_gib * GIB))
+        found.append(Holder("sampler", num_samplers, ENGINE_BYTES + sum(size for _, size in parts), parts))
+    if plan.num_ranks and shape is None:
+        found.append(Holder("learner rank", plan.num_ranks, RANK_BYTES))
+    elif plan.num_ranks and shape is not None:
+        memory = learner_memory(config, shape, on_gpu=False, load=step_load(config, longest_prompt))
+        largest = sorted(((part.name, part.num_bytes) for part in memory.parts), key=lambda part: -part[1])
+        found.append(
+            Holder("learner rank", plan.num_ranks, RANK_BYTES + memory.peak("device", "host"), tuple(largest[:3]))
+        )
+    return [*found, Holder("Ray, driver, voters", 1, REST_BYTES)]
+
+
+def total_bytes(found: list[Holder]) -> float:
+    """Return the memory of all processes together."""
+    return sum(one.count * one.num_bytes for one in found)
+
+
+def step_load(config: RunConfig, longest_prompt: int) -> Load:
+    """Return the largest CPU micro-batch for prompts of this length, limited to one rank's part of a step."""
+    prompt, rollout = max(1, min(longest_prompt, config.data.max_prompt_tokens)), config.rollout
+    load = full_load(changed(config, {"data.max_prompt_tokens": prompt}), "cpu")
+    rows = -(-rollout.prompts_per_step * rollout.completions_per_prompt // config.learner.num_ranks)
+    whole = rows * (rollout.max_completion_tokens + prompt / rollout.completions_per_prompt)
+    share = min(1.0, whole / load.num_tokens)
+    counts = load.num_tokens, load.num_completion_tokens, load.num_repeated_tokens
+    return Load(*(math.ceil(share * count) for count in counts))
+
+
+def _engine_weights(config: RunConfig, shape: ModelShape | None) -> float:
+    """Return the weight bytes of one CPU engine worker, which keeps the embedding and output matrices twice."""
+    if shape is None:
+        return 0.0
+    width = FLOAT if config.rollout.dtype == "float32" else HALF
+    twice = sum(math.prod(size) for _, size in shape.parameters if shape.vocabulary in size)
+    return width * (shape.num_parameters + twice) / config.rollout.tensor_parallel_size

@@ -1,0 +1,202 @@
+"""Finds the phases of a run that do not fit in memory, and suggests the settings that fix this at least cost."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
+from quorum.orchestration.planning.auto_defaults import layout_for, num_gpus
+from quorum.orchestration.planning.gpu_budget import (
+    HEADROOM,
+    bytes_beside_engine,
+    host_bytes_per_node,
+    is_colocated,
+    learner_gpu_bytes,
+    offloaded_bytes,
+    sampler_memory,
+    share_left,
+)
+from quorum.orchestration.planning.memory import learner_memory
+from quorum.orchestration.planning.shape import Device, ModelShape
+
+GB = 1e9
+HOST_HEADROOM = 0.95
+"""The fraction of a machine's memory that a run may fill. Ray kills processes above it."""
+ENGINE_OPTIONS = "rollout.engine.options"
+_ENGINE_LIMITS = ("gpu_memory_utilization", "kv_cache_memory_bytes")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Hardware:
+    """The GPUs and host memory that are available to a run."""
+
+    gpus: int
+    gpu_bytes: float
+    """The memory of each GPU."""
+    gpus_per_node: int = 8
+    device: Device | None = None
+    """The GPUs' data sheet. Only time estimates need it."""
+    price: float | None = None
+    """The price of one GPU-hour."""
+    host_bytes: float = math.inf
+    """The host memory of each node, in bytes. Infinite if it is unknown."""
+
+    @property
+    def usable(self) -> float:
+        """The bytes of each GPU that a plan may fill."""
+        return HEADROOM * self.gpu_bytes
+
+
+def what_is_too_large(config: RunConfig, shape: ModelShape, room: Hardware) -> list[str]:
+    """Return one sentence for each phase of the run that does not fit in GPU or host memory."""
+    problems = list(_learner_problems(config, shape, room)) if config.run.mode != "rollout_only" else []
+    if config.run.mode != "train_only":
+        sizes = {one.tensor_parallel_size for one in config.rollout.fleet if one.device != "cpu"}
+        for size in sorted(sizes) if config.rollout.fleet else [config.rollout.tensor_parallel_size]:
+            problems += _sampler_problems(changed(config, {"rollout.tensor_parallel_size": size}), shape, room)
+    return problems
+
+
+def _learner_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> Iterator[str]:
+    if (needed := learner_gpu_bytes(config, shape)) > room.usable:
+        phase, parts = learner_memory(config, shape, on_gpu=True).at_peak("device")
+        largest = max(parts, key=lambda part: part.num_bytes)
+        who = "A learner rank and its sleeping engine need" if is_colocated(config) else "A learner rank needs"
+        yield (
+            f"{who} {needed / GB:.1f} GB in the {phase} phase, but only {room.usable / GB:.1f} GB of the GPU are "
+            f"usable (largest part: {largest.name}, {largest.num_bytes / GB:.1f} GB)."
+        )
+    if (needed := _host_bytes(config, shape, room)) > room.host_bytes:
+        offloaded = offloaded_bytes(config, shape, room.gpu_bytes)
+        reason = f" Each rank offloads {offloaded / GB:.1f} GB while the samplers generate." if offloaded else ""
+        yield (
+            f"The learner ranks of one node need {needed / GB:.1f} GB of host memory, but the node has "
+            f"{room.host_bytes / GB:.1f} GB.{reason}"
+        )
+
+
+def _host_bytes(config: RunConfig, shape: ModelShape, room: Hardware) -> float:
+    """Return the host memory that each learner node must have."""
+    return host_bytes_per_node(config, shape, room.gpu_bytes, room.gpus_per_node) / HOST_HEADROOM
+
+
+def _sampler_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> Iterator[str]:
+    sampler = sampler_memory(config, shape, device_bytes=room.gpu_bytes)
+    beside = bytes_beside_engine(config, shape, offloads=sampler.offloads_learner)
+    requested = max(sampler.limit_bytes, sampler.gpu_share * room.gpu_bytes)
+    if not sampler.fits:
+        yield (
+            f"A sampler has {sampler.memory.named('KV cache') / GB:.1f} GB per GPU for its KV cache beside "
+            f"{sampler.memory.named('weights') / GB:.1f} GB of weights, but one sequence of {config.max_model_len:,} "
+            f"tokens needs {config.max_model_len * sampler.kv_bytes_per_token / GB:.2f} GB."
+        )
+    # A dedicated GPU has one CUDA context and no learner, so a user's limit may reach into the headroom.
+    elif beside + requested > (room.usable if is_colocated(config) else room.gpu_bytes):
+        other = "the colocated learner rank" if is_colocated(config) else "the weight transfer"
+        yield (
+            f"The engine takes {requested / GB:.1f} GB and {other} needs {beside / GB:.1f} GB more, but only "
+            f"{room.usable / GB:.1f} GB of the GPU are usable."
+        )
+
+
+# ---- Suggested settings
+
+
+def refusal(config: RunConfig, shape: ModelShape, room: Hardware) -> str | None:
+    """Return a message that explains what does not fit and ends with the settings to change. None if the run fits."""
+    problems = " ".join(what_is_too_large(config, shape, room))
+    if not problems:
+        return None
+    if (found := _find_overrides(config, shape, room)) is not None:
+        return f"{problems} To make it fit, set {named(config, found)}"
+    if (found := _find_overrides(config, shape, replace(room, host_bytes=math.inf))) is None:
+        return f"{problems} No setting makes it fit. Use LoRA (learner.lora.rank), a smaller model or more GPUs."
+    needed = math.ceil(_host_bytes(changed(config, found), shape, room) / GB)
+    settings = f", and set {words}" if (words := named(config, found)) else "."
+    return f"{problems} To make it fit, use nodes with at least {needed} GB of host memory{settings}"
+
+
+def _find_overrides(config: RunConfig, shape: ModelShape, room: Hardware) -> dict[str, Any] | None:
+    """Return a minimal set of overrides that makes the run fit, or None if there is none.
+
+    The result uses no more GPUs than are available or already configured. The run's own layout is tried first. CPU
+    offload is the last resort.
+    """
+    most = max(room.gpus, num_gpus(config))
+    others = [] if config.rollout.fleet else layouts(config, shape, room.gpus)
+    places = [{}, *_engine_overrides(config, shape, room.gpu_bytes), *others]
+
+    def fits(values: dict[str, Any]) -> bool:
+        after = changed(config, values)
+        return num_gpus(after) <= most and not what_is_too_large(after, shape, room)
+
+    stage = max(1, config.learner.zero_stage)
+    on_host = ({"learner.zero_stage": at, "learner.offload": what} for what, at in (("optimizer", stage), ("all", 3)))
+    for offload in ({}, *on_host):
+        for layout in places:
+            given = layout | offload
+            values = given
+            for one in ({}, *_rank_overrides(changed(config, given))):
+                values = values | one
+                if fits(values):
+                    for name in [name for name in values if name not in given]:
+                        without = {other: value for other, value in values.items() if other != name}
+                        values = without if fits(without) else values
+                    return values
+    return None
+
+
+def layouts(config: RunConfig, shape: ModelShape, most_gpus: int) -> Iterator[dict[str, Any]]:
+    """Yield overrides for each GPU layout: default layouts before dedicated GPUs, small tensor parallel sizes first."""
+    widths = [{"rollout.tensor_parallel_size": width, "rollout.fleet": ()} for width in _tensor_parallel_sizes(shape)]
+    yield from (usual | layout_for(changed(config, usual), most_gpus) for usual in widths)
+    for apart in [one | {"cluster.colocate": False} for one in widths]:
+        yield apart | layout_for(changed(config, apart), most_gpus, may_share=False)
+
+
+def _tensor_parallel_sizes(shape: ModelShape) -> list[int]:
+    return [width for width in (1, 2, 4, 8) if shape.heads % width == 0]
+
+
+def _engine_overrides(config: RunConfig, shape: ModelShape, gpu_bytes: float) -> Iterator[dict[str, Any]]:
+    """Yield engine settings that may fit: smaller memory limits, or more GPUs per sampler."""
+    options = config.rollout.engine.options
+    cleared = {**options, **dict.fromkeys(options.keys() & _ENGINE_LIMITS)}
+
+    def limited_to(share: float) -> dict[str, Any]:
+        return {ENGINE_OPTIONS: cleared | {"gpu_memory_utilization": share}}
+
+    if cleared != options:
+        planned = sampler_memory(changed(config, {ENGINE_OPTIONS: cleared}), shape, device_bytes=gpu_bytes)
+        yield limited_to(planned.gpu_share)
+    if is_colocated(config):  # A smaller engine needs no offload, and therefore less host memory.
+        yield limited_to(share_left(config, shape, gpu_bytes, offloads=False))
+    elif not config.rollout.fleet:
+        size = config.rollout.tensor_parallel_size
+        yield from ({"rollout.tensor_parallel_size": width} for width in _tensor_parallel_sizes(shape) if width > size)
+
+
+def _rank_overrides(config: RunConfig) -> Iterator[dict[str, Any]]:
+    """Yield cumulative overrides that reduce a rank's memory, starting with those that slow training least."""
+    tokens = config.learner.max_tokens_per_micro_batch
+    while tokens > config.max_model_len:  # Halve the micro-batch, down to one sequence of maximum length.
+        yield {"learner.max_tokens_per_micro_batch": (tokens := max(config.max_model_len, tokens // 2))}
+    yield {"learner.gradient_checkpointing": True}
+    yield from ({"learner.zero_stage": stage} for stage in range(config.learner.zero_stage + 1, 4))
+    if not config.cluster.colocate:
+        yield from ({"learner.num_ranks": config.learner.num_ranks * factor} for factor in (2, 4, 8, 16, 32))
+
+
+def named(config: RunConfig, values: Mapping[str, Any]) -> str:
+    """Format `values` as command-line overrides, leaving out those that would not change `config`."""
+    settings = {}
+    for name, value in values.items():
+        if name == ENGINE_OPTIONS:
+            settings |= {f"{name}.{limit}": value[limit] for limit in _ENGINE_LIMITS if limit in value}
+        elif name != "rollout.fleet" and changed(config, {name: value}) != config:
+            settings[name] = value
+    return " ".join(f"{name}={'null' if value is None else str(value).lower()}" for name, value in settings.items())

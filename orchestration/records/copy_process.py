@@ -1,0 +1,274 @@
+"""The background process that copies a run to a remote store (`run.copy_to`), and the driver's handle on it.
+
+    python -m quorum.orchestration.records.copy_process RUN_DIR URL            copy the current files and exit
+    python -m quorum.orchestration.records.copy_process RUN_DIR URL --follow   copy until stdin says "finish" or closes
+
+A store outage does not interrupt training. It is logged once, and copying is retried until it works. Only an incomplete
+final upload fails the run.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import quorum
+from quorum.configs.schema import RunConfig
+from quorum.errors import StorageError, first_line
+from quorum.orchestration.records.remote_copy import Mirror, Store
+from quorum.signals import deaf_children
+from quorum.storage import storage_errors
+from quorum.terminal import as_word
+
+_LOG = logging.getLogger(__name__)
+
+COMMAND = "python -m quorum.orchestration.records.copy_process"
+FINISH = b"finish\n"
+ROUND_SECONDS = 20.0
+"""Time between two scans for new files."""
+RETRY_SECONDS = 2.0
+"""Delay after a failure. It doubles with each further failure, up to `ROUND_SECONDS`."""
+PROGRESS = "progress "
+"""Prefix of the lines by which the process tells the driver how many more bytes it has sent."""
+PROGRESS_SECONDS = 0.1
+"""Minimum time between two such lines."""
+REPORT_SECONDS, REPORT_BYTES = 60.0, 100_000_000
+"""During the final upload, the driver logs a line when this much time has passed and this many more bytes were sent."""
+MAX_FINAL_RESTARTS = 3
+"""Number of times that the process is restarted if it dies during the final upload."""
+_LOCK_SECONDS = 60.0
+PENDING_FILE = ".upload-pending"
+"""This file exists in the run directory from the start of copying until the final upload is complete."""
+LOG_FILE = "copying.log"
+"""The file in the run directory that receives the process's standard error. It is normally empty."""
+
+
+class CopyProcess:
+    """Handle on the copying process. The process is restarted if it dies, and it exits when the driver does."""
+
+    def __init__(self, run: Path, url: str) -> None:
+        """Start the process without waiting for it. Raise StorageError if its log file cannot be written."""
+        self._run, self._words = run, [str(run), url]
+        self._is_finishing, self._is_over = threading.Event(), threading.Event()
+        self._is_complete = False
+        self._bytes_sent, self._progressed_at = 0, time.monotonic()
+        self._lock = threading.Lock()
+        """Keeps a restart from overlapping with the requests to finish and to end the process."""
+        self._process = self._start()
+        self._listener = threading.Thread(target=self._listen, name="copying", daemon=True)
+        self._listener.start()
+
+    def _start(self) -> subprocess.Popen[bytes]:
+        root = str(Path(quorum.__file__).parents[1])
+        paths = os.pathsep.join([root, *filter(None, [os.environ.get("PYTHONPATH")])])
+        file = self._run / LOG_FILE
+        with deaf_children(), storage_errors(file), open(file, "ab") as log:
+            return subprocess.Popen(
+                [sys.executable, "-P", *COMMAND.split()[1:], *self._words, "--follow"],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                env={**os.environ, "PYTHONPATH": paths},
+                start_new_session=True,
+            )
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        if not self._lock.acquire(timeout=_LOCK_SECONDS):
+            raise StorageError(f"Restarting the copying process took over {_LOCK_SECONDS:g} s. Check {self._run}.")
+        try:
+            yield
+        finally:
+            self._lock.release()
+
+    def _listen(self) -> None:
+        """Relay the process's output, and restart the process if it ends before the upload is complete."""
+        restarts_left = MAX_FINAL_RESTARTS
+        while True:
+            self._relay_output()
+            with suppress(subprocess.TimeoutExpired):
+                self._is_complete = self._process.wait(timeout=10) == 0
+            restarts_left -= self._is_finishing.is_set()
+            if self._is_complete or restarts_left < 0 or self._is_over.wait(timeout=RETRY_SECONDS):
+                return
+            _LOG.info(f"The process that copies the run to {self._words[1]} ended and is restarted. See {LOG_FILE}.")
+            with self._locked():
+                if self._is_over.is_set():
+                    return
+                self._kill()
+                try:
+                    self._process = self._start()
+                except (OSError, StorageError) as error:
+                    _LOG.warning(f"The run is no longer copied to {self._words[1]}: {first_line(error)}")
+                    return
+                if self._is_finishing.is_set():
+                    self._request_finish()
+
+    def _relay_output(self) -> None:
+        """Record the process's progress and log its other lines, until its output closes."""
+        assert self._process.stdout is not None
+        for raw in self._process.stdout:
+            line = raw.decode(errors="replace").rstrip()
+            if line.startswith(PROGRESS) and (count := line.removeprefix(PROGRESS)).isdigit():
+                self._bytes_sent += int(count)
+                self._progressed_at = time.monotonic()
+            else:
+                _LOG.info(line)
+
+    def _request_finish(self) -> None:
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError, ValueError):  # The process has ended, or its pipe was closed.
+            self._process.stdin.write(FINISH)
+            self._process.stdin.flush()
+
+    def _kill(self) -> None:
+        if self._process.poll() is None:
+            with suppress(ProcessLookupError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+            self._process.wait(timeout=10)
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError):
+            self._process.stdin.close()
+
+    def stop(self, stall_seconds: float) -> bool:
+        """Upload whatever is left, end the process, and return whether the copy is complete.
+
+        The wait has no overall limit. It ends when the upload has made no progress for `stall_seconds`.
+        """
+        try:
+            with self._locked():
+                self._is_finishing.set()
+                self._request_finish()
+            self._wait_while_progressing(stall_seconds)
+        finally:  # A signal may interrupt the wait.
+            with self._locked():
+                self._is_over.set()
+                self._kill()
+        self._listener.join(timeout=10)
+        return self._is_complete
+
+    def _wait_while_progressing(self, stall_seconds: float) -> None:
+        self._progressed_at = reported_at = time.monotonic()
+        initial = reported = self._bytes_sent
+        while self._listener.is_alive() and time.monotonic() - self._progressed_at < stall_seconds:
+            self._listener.join(timeout=PROGRESS_SECONDS)
+            if time.monotonic() - reported_at > REPORT_SECONDS and self._bytes_sent - reported > REPORT_BYTES:
+                reported_at, reported = time.monotonic(), self._bytes_sent
+                _LOG.info(f"The final upload has sent {(reported - initial) / 1e9:.1f} GB to {self._words[1]} so far.")
+
+
+@contextmanager
+def copying(config: RunConfig, run: Path, phase: Callable[[str, str], None]) -> Iterator[None]:
+    """Copy a run to `run.copy_to` in the background while the body runs, and upload the rest afterwards.
+
+    The final upload is abandoned after `deadlines.save_seconds` without progress. `phase` is called with a name and a
+    description when it starts.
+
+    Raises:
+        StorageError: The body succeeded, but the final upload is incomplete. If the body failed, its own error is
+            raised and the incomplete upload is logged.
+    """
+    url, seconds = config.run.copy_to, config.deadlines.save_seconds
+    if not url:
+        yield
+        return
+    with storage_errors(run / PENDING_FILE):
+        (run / PENDING_FILE).touch()
+    process = CopyProcess(run, url)
+
+    def finish() -> bool:
+        phase("copy", f"uploading the remaining files to {url}")
+        if is_complete := process.stop(seconds):
+            (run / PENDING_FILE).unlink(missing_ok=True)
+        return is_complete
+
+    problem = (
+        f"The copy at {url} is incomplete: the upload kept failing or made no progress for {seconds:g} s "
+        f"(deadlines.save_seconds). Keep {run}, check the store, and upload the rest with"
+    )
+    try:
+        yield
+    except BaseException:
+        if not finish():
+            _LOG.warning(f"{problem} `{COMMAND} {as_word(run)} {url}`.")
+        raise
+    if not finish():
+        raise StorageError(f"{problem} `quorum train --resume {as_word(run)}`.")
+
+
+def follow(mirror: Mirror, url: str, finish: threading.Event) -> None:
+    """Copy repeatedly, until a round that started after `finish` was set succeeds. Report each outage and recovery."""
+    wait, is_failing = RETRY_SECONDS, False
+    while True:
+        is_last = finish.is_set()
+        try:
+            mirror.copy()
+        except Exception as error:  # noqa: BLE001 - Storage libraries raise arbitrary exception types.
+            if not is_failing:
+                _send_to_driver(f"Copying to {url} failed and will be retried: {first_line(error)}")
+            is_failing = True
+            time.sleep(RETRY_SECONDS if is_last else wait)
+            wait = min(2 * wait, ROUND_SECONDS)
+            continue
+        if is_failing:
+            _send_to_driver(f"Copying to {url} works again.")
+        wait, is_failing = RETRY_SECONDS, False
+        if is_last:
+            return
+        finish.wait(timeout=ROUND_SECONDS)
+
+
+def _send_to_driver(text: str) -> None:
+    """Send a line to the driver."""
+    sys.stdout.write(text + "\n")
+    sys.stdout.flush()
+
+
+class _ProgressReporter:
+    """Sends byte counts to the driver, at most once every `PROGRESS_SECONDS`."""
+
+    def __init__(self) -> None:
+        self._unreported, self._due = 0, 0.0
+
+    def add(self, num_bytes: int) -> None:
+        self._unreported += num_bytes
+        if time.monotonic() >= self._due:
+            _send_to_driver(f"{PROGRESS}{self._unreported}")
+            self._unreported, self._due = 0, time.monotonic() + PROGRESS_SECONDS
+
+
+def _watch_stdin(finish: threading.Event, mirror: Mirror) -> None:
+    """Set `finish` when the driver requests it. Exit if the driver dies, because its successor will copy too."""
+    while os.read(sys.stdin.fileno(), len(FINISH)):  # Unbuffered, because a buffer's lock would be held at exit.
+        mirror.forget_failures()
+        finish.set()
+    os._exit(1)
+
+
+def main(arguments: list[str]) -> int:
+    """Run the copying process and return its exit code."""
+    flags, words = [a for a in arguments if a.startswith("-")], [a for a in arguments if not a.startswith("-")]
+    if len(words) != 2 or set(flags) - {"--follow"}:
+        sys.stderr.write(f"usage: {COMMAND} RUN_DIR URL [--follow]\n")
+        return 2
+    run, store = Path(words[0]).absolute(), Store(words[1])
+    if not flags:
+        Mirror(run, store).copy()
+        (run / PENDING_FILE).unlink(missing_ok=True)
+        return 0
+    mirror, finish = Mirror(run, store, _ProgressReporter().add), threading.Event()
+    threading.Thread(target=_watch_stdin, args=[finish, mirror], name="orders", daemon=True).start()
+    follow(mirror, words[1], finish)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,298 @@
+"""Renders one group as HTML or JSON: its answers with their votes, and each distinct completion once."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from html import escape, unescape
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlencode
+
+from quorum.analysis.inspect.index import RoleIndex
+from quorum.analysis.report.report_page import cut
+from quorum.errors import DataError
+from quorum.orchestration.monitoring.metrics import by_cluster
+from quorum.orchestration.records.group_table import groups_of, read_file
+from quorum.types import Role, VersionSpan
+
+if TYPE_CHECKING:
+    from xml.etree.ElementTree import Element
+
+# ---- Rendering text as HTML. Formulas are converted to MathML on the server, because the pages run no scripts.
+#
+# A formula that cannot be converted is shown as written. Model output is untrusted, so only MathML elements are kept
+# from the converter's output, and only attributes that cannot load or execute anything.
+
+_FORMULA = re.compile(
+    r"\$\$(.{1,1000}?)\$\$|\\\[(.{1,1000}?)\\\]|\\\((.{1,1000}?)\\\)|(?<![\\$])\$(?=\S)([^$\n]{0,300}[^$\n\s\\])\$(?![0-9$])",
+    re.DOTALL,
+)
+_ELEMENTS = frozenset(
+    "math mrow mi mo mn mtext mspace msup msub msubsup mfrac msqrt mroot mover munder munderover mtable mtr mtd mstyle "
+    "mpadded mphantom menclose mmultiscripts mprescripts none semantics".split()
+)
+_ATTRIBUTES = frozenset(
+    "display stretchy fence separator form largeop movablelimits accent accentunder linethickness columnalign width "
+    "notation mathvariant".split()
+)
+_MAX_FORMULAS = 300
+"""The maximum number of formulas rendered per text."""
+_MAX_DEPTH = 60
+
+
+@lru_cache(maxsize=4096)
+def formula(latex: str) -> str | None:
+    r"""Convert a LaTeX formula to MathML, or return None if it cannot be converted.
+
+    Example:
+        >>> formula("x")
+        '<math display="inline"><mrow><mi>x</mi></mrow></math>'
+        >>> "<script" in formula(r"\text{<script>}")
+        False
+    """
+    from latex2mathml.converter import convert_to_element
+
+    if latex.count("{") != latex.count("}"):
+        return None
+    try:
+        made = convert_to_element(latex)
+        return _markup(made, 0)
+    except Exception:  # noqa: BLE001 - after any converter error, the formula is shown as written
+        return None
+
+
+def _markup(element: Element, depth: int) -> str:
+    if element.tag not in _ELEMENTS or depth > _MAX_DEPTH:
+        raise ValueError(f"The element {element.tag} is not allowed in a formula, or is nested too deeply.")
+    attributes = "".join(f' {name}="{escape(value)}"' for name, value in element.attrib.items() if name in _ATTRIBUTES)
+    inside = escape(unescape(element.text or "")) + "".join(_markup(child, depth + 1) for child in element)
+    return f"<{element.tag}{attributes}>{inside}</{element.tag}>" + escape(unescape(element.tail or ""))
+
+
+def with_formulas(text: str, answer: str | None = None) -> str:
+    r"""Escape a text as HTML, render its formulas, and highlight the last occurrence of `answer`.
+
+    Example:
+        >>> with_formulas("It is 7 < 8, so 7.", "7")
+        'It is 7 &lt; 8, so <mark>7</mark>.'
+    """
+    start = text.rfind(answer) if answer else -1
+    end = start + len(answer or "")
+    parts, position = [], 0
+    for number, found in enumerate(_FORMULA.finditer(text)):
+        if number == _MAX_FORMULAS:
+            break
+        parts.append(_marked(text, position, found.start(), start, end))
+        made = formula(next(part for part in found.groups() if part is not None)) or escape(found[0])
+        holds_answer = start >= 0 and found.start() < end and start < found.end()
+        parts.append(f"<mark>{made}</mark>" if holds_answer else made)
+        position = found.end()
+    return "".join([*parts, _marked(text, position, len(text), start, end)])
+
+
+def _marked(text: str, begin: int, stop: int, start: int, end: int) -> str:
+    if start < begin or end > stop or start < 0:
+        return escape(text[begin:stop])
+    return f"{escape(text[begin:start])}<mark>{escape(text[start:end])}</mark>{escape(text[end:stop])}"
+
+
+# ---- Rendering a group
+
+SHOWN_CHARACTERS = 20_000
+SHOWN_COMPLETIONS = 40
+"""The number of distinct completions per page."""
+SHOWN_ANSWERS = 60
+END_CHARACTERS = 60
+"""The number of final characters shown for each duplicate of a completion."""
+_FACT_LABELS = {
+    "label from": "label source",
+    "end state": "final state",
+    "jury": "external votes",
+    "reference": "ground truth",
+    "majority": "majority answer",
+    "completions right": "correct completions",
+    "change": "change in correctness",
+}
+"""Row labels on the group page, where they differ from the names that the JSON keys are derived from."""
+
+
+def share(value: float | None) -> str:
+    """Format a fraction as a percentage, or return "" for None."""
+    return "" if value is None else f"{100 * value:.1f}%"
+
+
+def group_url(role: Role, row: Mapping[str, Any], **more: int) -> str:
+    """Return the URL of a group's page. `more` adds query parameters."""
+    return "/group?" + urlencode({"role": role.value, "step": row["step"], "group": row["group_id"], **more})
+
+
+def group_part(index: RoleIndex, step: int, group_id: int, first: int = 0) -> tuple[str, str]:
+    """Return a group's HTML and its prompt ID. The HTML lists the distinct completions starting at index `first`.
+
+    Raises:
+        DataError: the step has no such group.
+    """
+    view = _Group(index, step, group_id)
+    lines = "".join(
+        f"<tr><th>{_FACT_LABELS.get(name, name)}</th><td>{escape(str(value))}</td></tr>"
+        for name, value in view.facts.items()
+        if value is not None
+    )
+    prompt = with_formulas(cut(view.columns["prompt_text"] or "", SHOWN_CHARACTERS))
+    shown, left = view.render_completions(first)
+    links = []
+    if first:
+        links.append((max(0, first - SHOWN_COMPLETIONS), "previous completions"))
+    if left:
+        links.append((first + SHOWN_COMPLETIONS, f"{left:,} more distinct completions"))
+    pages = " ".join(f'<a href="{escape(group_url(index.role, view.row, first=at))}">{text}</a>' for at, text in links)
+    body = f"<pre>{prompt}</pre><table>{lines}</table>{view.votes()}{shown}<p>{pages}</p>"
+    return body, view.row["prompt_id"]
+
+
+def group_json(index: RoleIndex, step: int, group_id: int) -> str:
+    """Return a group as JSON, with its vote result, its answers, and each distinct completion with its indices.
+
+    Raises:
+        DataError: the step has no such group.
+    """
+    view = _Group(index, step, group_id)
+    answers = [
+        {
+            "answer": None if number < 0 else view.columns["representatives"][number],
+            "votes": len(places),
+            "is_elected": view.is_elected(number),
+            "completions": [
+                {"text": text, "completions": identical} for text, identical in view.by_text(places).items()
+            ],
+        }
+        for number, places in view.clusters.items()
+    ]
+    found = {
+        "role": index.role.value,
+        "step": step,
+        "group": group_id,
+        "prompt_id": view.row["prompt_id"],
+        "prompt": view.columns["prompt_text"],
+        **{name.replace(" ", "_").replace("-", "_"): value for name, value in view.facts.items()},
+        "agreement": view.row["agreement"],
+        "margin": view.row["margin"],
+        "answers": answers,
+    }
+    return json.dumps(found, ensure_ascii=False, indent=1)
+
+
+class _Group:
+    """One group, fully loaded from its file, with methods that render its parts."""
+
+    def __init__(self, index: RoleIndex, step: int, group_id: int) -> None:
+        place = index.find(step, group_id)
+        if place is None:
+            raise DataError(f"Step {step} has no group {group_id}. Choose a group from the list.")
+        self.row: dict[str, Any] = index.table.slice(place, 1).to_pylist()[0]
+        """The group's row in the index table."""
+        stored = read_file(index.files[step].path, row=self.row["row"])
+        self.columns: dict[str, Any] = stored.drop_columns(["completions"]).to_pylist()[0]
+        self._completions = groups_of(stored)[0].completions
+        self.clusters = by_cluster(self.columns["cluster"] or [-1] * len(self._completions))
+        audit = index.audited(self.row)
+        self.facts = {
+            "pseudo-label": self.columns["pseudo_label"],
+            "agreement": share(self.row["agreement"]),
+            "margin": share(self.row["margin"]),
+            "label from": self.columns["provenance"],
+            "end state": self.columns["end_state"],
+            "jury": self.columns["jury_provenance"] or None,
+            "reference": audit.get("reference"),
+            "majority": {True: "right", False: "wrong", None: "not audited"}[audit.get("is_correct")],
+            "completions right": share(audit.get("average_accuracy")),
+            "change": audit.get("change"),
+        }
+
+    def is_elected(self, number: int) -> bool:
+        """Return whether the answer cluster `number` was selected as the label."""
+        return number >= 0 and number == self.columns["label_cluster"]
+
+    def by_text(self, places: list[int]) -> dict[str, list[int]]:
+        """Group the given completion indices by identical text, most frequent text first."""
+        identical: dict[str, list[int]] = {}
+        for place in places:
+            identical.setdefault(self._completions[place].text, []).append(place)
+        return dict(sorted(identical.items(), key=lambda item: (-len(item[1]), item[1][0])))
+
+    def votes(self) -> str:
+        """Render a table with one vote bar per answer."""
+        total, counts = len(self._completions), {number: len(places) for number, places in self.clusters.items()}
+        lines = "".join(
+            f'<tr><td>{self._render_answer(number)}</td><td><meter min="0" max="{total}" value="{count}"></meter></td>'
+            f"<td>{count} of {total}</td></tr>"
+            for number, count in [*counts.items()][:SHOWN_ANSWERS]
+        )
+        if rest := [*counts.values()][SHOWN_ANSWERS:]:
+            lines += f"<tr><td>{len(rest):,} other answers</td><td></td><td>{sum(rest)} of {total}</td></tr>"
+        return f'<table class="answers">{lines}</table>'
+
+    def _render_answer(self, number: int) -> str:
+        """Render a cluster's answer as source text, followed by the typeset formula if it looks like LaTeX."""
+        if number < 0:
+            return "no answer"
+        answer = self.columns["representatives"][number]
+        typeset = formula(answer) if len(answer) < 300 and any(sign in answer for sign in "\\^_") else None
+        return f"<code>{escape(cut(answer, 200))}</code>" + (f" {typeset}" if typeset else "")
+
+    def render_completions(self, first: int) -> tuple[str, int]:
+        """Render one page of distinct completions, grouped by answer. Also return how many remain after this page."""
+        made, position, end = "", 0, first + SHOWN_COMPLETIONS
+        for number, places in self.clusters.items():
+            identical = [*self.by_text(places).values()]
+            inside = "".join(map(self._completion, identical[max(0, first - position) : max(0, end - position)]))
+            position += len(identical)
+            if inside:
+                elected = ' <span class="tag won">pseudo-label</span>' if self.is_elected(number) else ""
+                title = f"{self._render_answer(number)} x{len(places)}{elected}"
+                made += f'<section class="cluster"><h3>{title}</h3>{inside}</section>'
+        return made, max(0, position - end)
+
+    def _completion(self, identical: list[int]) -> str:
+        """Render the first of several identical completions in full, and list the duplicates in a collapsed section."""
+        place, *others = identical
+        text = with_formulas(cut(self._completions[place].text, SHOWN_CHARACTERS), self._column_value("answers", place))
+        count = f" and {len(others):,} identical" if others else ""
+        made = f'<p class="note">{self._facts(place, count)}</p><pre>{text}</pre>'
+        if not others:
+            return made
+        lines = "".join(
+            f"<li>{self._facts(other)} <code>{escape(self._completions[other].text[-END_CHARACTERS:])}</code></li>"
+            for other in others[:SHOWN_COMPLETIONS]
+        )
+        rest = f"<li>{len(others) - SHOWN_COMPLETIONS:,} more</li>" if len(others) > SHOWN_COMPLETIONS else ""
+        return f"{made}<details><summary>identical completions</summary><ul>{lines}{rest}</ul></details>"
+
+    def _column_value(self, name: str, place: int) -> Any:
+        """Return the value of column `name` for the completion at index `place`, or None if the column is empty."""
+        return self.columns[name][place] if self.columns[name] else None
+
+    def _facts(self, place: int, count: str = "") -> str:
+        made = self._completions[place]
+        reward, weight, entropy = (self._column_value(name, place) for name in ("rewards", "weights", "entropies"))
+        facts = [
+            f"#{made.index}{count}",
+            "no reward" if reward is None else f"reward {reward:g}",
+            "not trained on" if self._column_value("train_mask", place) is False else "",
+            self._column_value("outcomes", place),
+            "" if weight is None else f"vote weight {weight:.3g}",
+            made.finish_reason,
+            f"{len(made.token_ids)} tokens",
+            f"mean logprob {made.rollout_logprobs.mean():.3f}" if len(made.rollout_logprobs) else "",
+            "" if entropy is None else f"entropy {entropy:.3f}",
+            versions(made.spans),
+        ]
+        return escape(" | ".join(filter(None, facts)))
+
+
+def versions(spans: Sequence[VersionSpan]) -> str:
+    """Describe the policy versions that sampled a completion, as in "version 3" or "version 3, 4 from token 120"."""
+    later = [f"{span.version} from token {span.start}" for span in spans[1:]]
+    return ", ".join([f"version {spans[0].version}", *later]) if spans else ""

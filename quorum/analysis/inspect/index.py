@@ -1,0 +1,301 @@
+"""An in-memory index of a run's groups, and the filters of the group list.
+
+The index holds a few small columns per group and no completions, so its size does not depend on their length.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from pathlib import Path
+from typing import Annotated, Any, Literal, get_args
+from urllib.parse import urlencode
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
+
+from quorum.configs.validation import describe
+from quorum.errors import DataError
+from quorum.orchestration.records.group_state import LabelHistory
+from quorum.orchestration.records.group_table import GroupFile, closed_files, list_group_files, read_file, row_groups
+from quorum.orchestration.records.jsonl import Row, RowTail, stream_rows, supersession
+from quorum.orchestration.records.run_dir import parse_steps
+from quorum.types import Role
+from quorum.voting.resolve import winning_answers
+
+MAX_LABEL_CHARACTERS = 200
+"""The index truncates labels to this length. The group's page shows the full label."""
+PROMPT_CHARACTERS = 90
+_SEARCH_CACHE_SIZE = 1 << 14
+"""The number of cached search results. Each covers one search text in one file, and takes one byte per group."""
+_SOURCE_COLUMNS = (
+    *("group_id", "prompt_id", "data_source", "answers", "cluster", "sizes", "representatives"),
+    *("label_cluster", "pseudo_label", "agreement", "margin", "end_state"),
+)
+SCHEMA = pa.schema(
+    [
+        ("step", pa.int32()),
+        ("row", pa.int32()),
+        ("group_id", pa.int64()),
+        ("prompt_id", pa.string()),
+        ("data_source", pa.string()),
+        ("distinct", pa.int32()),
+        ("agreement", pa.float32()),
+        ("margin", pa.float32()),
+        ("label", pa.string()),
+        ("end_state", pa.string()),
+        ("flipped", pa.bool_()),
+    ]
+)
+"""The columns of the index, which has one row per group.
+
+Evaluation groups have no vote result, so their agreement, margin and label come from the largest answer cluster.
+`flipped` says whether the label differs from the prompt's previous label, and is null if either is missing.
+"""
+
+
+class RunIndex:
+    """Holds one index per group role (training, evaluation and so on) of a run. It is not thread-safe."""
+
+    def __init__(self, run: Path) -> None:
+        self.run = run
+        self._roles: dict[Role, RoleIndex] = {}
+
+    @property
+    def roles(self) -> list[Role]:
+        """The roles that currently have finished group files, with training first."""
+        present = {file.role for file in list_group_files(self.run) if file.is_closed}
+        return [role for role in Role if role in present]
+
+    def of(self, role: Role) -> RoleIndex:
+        """Refresh and return the index of one role."""
+        index = self._roles.setdefault(role, RoleIndex(self.run, role))
+        index.refresh()
+        return index
+
+
+class RoleIndex:
+    """An index of the finished groups of one role, in step order. Call `refresh` before reading it."""
+
+    def __init__(self, run: Path, role: Role) -> None:
+        self.run, self.role = run, role
+        self._audit = run / "audit" / "prompts.jsonl"
+        self._tail = RowTail(self._audit)
+        self._verdicts: dict[tuple[int, ...], dict[int, bool]] = {}
+        """Whether each majority answer was correct, keyed by (step, branch, incarnation) and then by group ID.
+
+        The key is the group because a prompt can occur twice in a step. A later audit row replaces an earlier one.
+        """
+        self._reset()
+
+    def _reset(self) -> None:
+        self.files: dict[int, GroupFile] = {}
+        """The current group file of each step, in step order. Superseded files are excluded."""
+        self.problems: dict[Path, str] = {}
+        """Maps each unreadable file to its error message. These files are not indexed."""
+        self.table = SCHEMA.empty_table()
+        """One row per group (see SCHEMA), ordered by step and then by position in the step's file."""
+        self._history = LabelHistory()
+        self._tokens: dict[int, np.ndarray] = {}
+
+    def refresh(self) -> None:
+        """Add new group files and audit results. Rebuild the index if a step was repeated or arrived out of order."""
+        for row in self._tail.new():
+            if row["role"] == self.role.value:
+                self._verdicts.setdefault((row["step"], *supersession(row)), {})[row["group_id"]] = row["is_correct"]
+        files = closed_files(self.run, self.role)
+        new = [file for step, file in files.items() if self.files.get(step) != file and file.path not in self.problems]
+        if any(files.get(step) != file for step, file in self.files.items()) or (
+            new and self.files and new[0].step < max(self.files)
+        ):
+            self._reset()
+            new = [*files.values()]
+        parts = [self.table]
+        for file in new:
+            try:
+                read = read_file(file.path, _SOURCE_COLUMNS).to_pylist()
+            except DataError as error:
+                self.problems[file.path] = str(error)
+                continue
+            rows = [self._row(values) | {"step": file.step, "row": number} for number, values in enumerate(read)]
+            parts.append(pa.Table.from_pylist(rows, schema=SCHEMA))
+            self.files[file.step] = file
+        if len(parts) > 1:
+            self.table = pa.concat_tables(parts).combine_chunks()
+
+    def _row(self, values: dict[str, Any]) -> dict[str, Any]:
+        sizes, answers = values["sizes"] or [], values["answers"] or []
+        cluster, label = values["label_cluster"], values["pseudo_label"]
+        agreement, margin = values["agreement"], values["margin"]
+        if agreement is None and sizes and answers:
+            first, second = (*sorted(sizes, reverse=True), 0)[:2]
+            agreement, margin = first / len(answers), (first - second) / len(answers)
+            if first > second:
+                cluster = sizes.index(first)
+                label = values["representatives"][cluster]
+        winners = winning_answers(answers, values["cluster"] or [], -1 if cluster is None else cluster)
+        return {
+            **{name: values[name] for name in ("group_id", "prompt_id", "data_source", "end_state")},
+            "distinct": sum(size > 0 for size in sizes),  # Clusters that hold only external votes have size 0.
+            "agreement": agreement,
+            "margin": margin,
+            "label": None if label is None else label[:MAX_LABEL_CHARACTERS],
+            "flipped": self._history.visit(values["prompt_id"], winners, label),
+        }
+
+    def verdict(self, row: Row) -> int:
+        """Return 1 if the majority answer of an index row is correct, 0 if it is wrong, and -1 if it was not scored."""
+        file = self.files[row["step"]]
+        return int(self._verdicts.get((file.step, file.branch, file.incarnation), {}).get(row["group_id"], -1))
+
+    def audited(self, row: Row) -> Row:
+        """Return the `audit/prompts.jsonl` row for an index row, or an empty dict if the group was not scored."""
+        file = self.files[row["step"]]
+        place = {"role": file.role.value, "step": file.step, "branch": file.branch, "incarnation": file.incarnation}
+        wanted = place | {"group_id": row["group_id"]}
+        rows = [one for one in stream_rows(self._audit, row["prompt_id"]) if wanted.items() <= one.items()]
+        return rows[-1] if rows else {}
+
+    def tokens(self, row: Row) -> float:
+        """Return a group's mean completion length in tokens, or NaN if it has no completions. Results are cached."""
+        step = row["step"]
+        if step not in self._tokens:
+            parts = row_groups(self.files[step].path, ("completions.token_ids",))
+            self._tokens[step] = np.concatenate([_mean_tokens(rows) for rows in parts])
+        return float(self._tokens[step][row["row"]])
+
+    def prompts(self, step: int, rows: Sequence[int]) -> list[str]:
+        """Return the beginning of the prompt in each given row of a step's file.
+
+        Raises DataError if it is unreadable.
+        """
+        column = read_file(self.files[step].path, ("prompt_text",))["prompt_text"]
+        return [(column[row].as_py() or "")[:PROMPT_CHARACTERS] for row in rows]
+
+    def find(self, step: int, group_id: int) -> int | None:
+        """Return the row number of a group in `table`, or None if it is not there."""
+        is_it = (self.table["step"].to_numpy() == step) & (self.table["group_id"].to_numpy() == group_id)
+        places = np.flatnonzero(is_it)
+        return int(places[-1]) if len(places) else None
+
+    @property
+    def open_steps(self) -> list[int]:
+        """The steps that have only an unfinished log, because they are in progress or their driver was killed."""
+        running = {file.step for file in list_group_files(self.run, self.role) if not file.is_closed}
+        return sorted(running - self.files.keys())
+
+
+def _mean_tokens(rows: pa.Table) -> np.ndarray:
+    """Return the mean completion length of each row, or NaN for a row without completions."""
+    groups = rows["completions"].combine_chunks()
+    lengths = pc.list_value_length(groups.flatten().field("token_ids")).to_numpy()
+    counts = pc.list_value_length(groups).fill_null(0).to_numpy()
+    sums = np.bincount(np.repeat(np.arange(len(groups)), counts), lengths, len(groups))
+    return np.divide(sums, counts, out=np.full(len(groups), np.nan), where=counts > 0)
+
+
+@lru_cache(maxsize=_SEARCH_CACHE_SIZE)
+def prompts_with(path: Path, text: str) -> np.ndarray:
+    """Return a mask of the rows in a group file whose prompt contains `text`, ignoring case.
+
+    Raises:
+        DataError: the file cannot be read.
+    """
+    found = pc.match_substring(read_file(path, ("prompt_text",))["prompt_text"], text, ignore_case=True)
+    return np.asarray(pc.fill_null(found, False).to_numpy(), dtype=bool)
+
+
+# ---- The filters and the sort order of the group list, as given in the query string
+
+PAGE_SIZE = 50
+Order = Literal["step", "agreement", "margin", "distinct", "tokens", "group_id"]
+ORDERS: tuple[str, ...] = get_args(Order)
+VERDICTS = {"right": 1, "wrong": 0, "none": -1}
+
+
+def _validate_steps(text: str) -> str:
+    parse_steps(text)
+    return text
+
+
+Percent = Annotated[float | None, Field(ge=0, le=100)]
+
+
+class Selection(BaseModel):
+    """The filters, sort order and page number of the group list. An empty filter matches every group."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    role: Role = Role.TRAIN
+    steps: Annotated[str, AfterValidator(_validate_steps)] = ""
+    """A step or a range of steps, such as `7` or `10..20`."""
+    low: Percent = None
+    """The minimum agreement in percent. `high` is the maximum."""
+    high: Percent = None
+    verdict: Literal["", "right", "wrong", "none"] = ""
+    """Whether the majority answer must be right, wrong or not scored (`none`)."""
+    flipped: Literal["", "yes", "no"] = ""
+    state: str = ""
+    source: str = ""
+    text: str = ""
+    """Text that the prompt must contain, ignoring case."""
+    sort: Order = "step"
+    order: Literal["up", "down"] = "down"
+    page: Annotated[int, Field(ge=1, lt=10**9)] = 1
+
+    @classmethod
+    def parse(cls, query: Mapping[str, str]) -> Selection:
+        """Build a selection from query-string parameters. Empty values are ignored.
+
+        Raises:
+            ConfigError, DataError: a parameter is unknown or its value is invalid.
+        """
+        if unknown := sorted(query.keys() - cls.model_fields.keys()):
+            raise DataError(f"Unknown filter: {unknown[0]}. The filters are: {', '.join(cls.model_fields)}.")
+        try:
+            return cls.model_validate({name: value.strip() for name, value in query.items() if value.strip()})
+        except ValidationError as error:
+            raise DataError("; ".join(describe(error, root=None))) from error
+
+    def url(self, **changes: Any) -> str:
+        """Return the URL of the list with the given fields changed. Fields with default values are omitted."""
+        query = urlencode(self.model_copy(update=changes).model_dump(mode="json", exclude_defaults=True))
+        return f"/?{query}" if query else "/"
+
+    def places(self, index: RoleIndex) -> np.ndarray:
+        """Return the row numbers in `index.table` of the groups that match the filters, in the selected order.
+
+        Groups without a value for the sort key come last, and ties keep their step order.
+
+        Raises:
+            DataError: a group file cannot be read.
+        """
+        table = index.table
+        steps, agreement = table["step"].to_numpy(), table["agreement"].to_numpy()
+        mask = np.ones(len(table), dtype=bool)
+        if self.steps:
+            wanted = parse_steps(self.steps)
+            mask &= (steps >= wanted.start) & (steps < wanted.stop)
+        if self.low is not None:
+            mask &= agreement >= self.low / 100 - 1e-6
+        if self.high is not None:
+            mask &= agreement <= self.high / 100 + 1e-6
+        if self.verdict:
+            verdicts = [index.verdict(row) for row in table.select(["step", "group_id"]).to_pylist()]
+            mask &= np.array(verdicts, dtype=np.int8) == VERDICTS[self.verdict]
+        for name, value in {"end_state": self.state, "data_source": self.source, "flipped": self.flipped}.items():
+            if value:
+                same = pc.equal(table[name], value == "yes" if name == "flipped" else value)
+                mask &= pc.fill_null(same, False).to_numpy().astype(bool)
+        for step in np.unique(steps[mask]) if self.text else ():
+            mask[steps == step] &= prompts_with(index.files[int(step)].path, self.text)
+        places = np.flatnonzero(mask)
+        if self.sort == "tokens":
+            rows = table.select(["step", "row"]).take(places).to_pylist()
+            values = np.array([index.tokens(row) for row in rows], np.float64)
+        else:
+            values = table[self.sort].to_numpy()[places].astype(np.float64)
+        keys = -values if self.order == "down" else values
+        return places[np.argsort(np.where(np.isnan(keys), np.inf, keys), kind="stable")]

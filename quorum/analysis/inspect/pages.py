@@ -1,0 +1,303 @@
+"""The pages of `quorum inspect`: the group list, one group, two groups side by side, and run or step comparisons.
+
+The pages contain no scripts, and all text from a run is escaped. `group_view.py` renders the content of a group.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from html import escape
+from typing import Any
+from urllib.parse import urlencode
+
+import numpy as np
+
+from quorum.analysis.inspect.group_view import group_part, group_url, share
+from quorum.analysis.inspect.index import ORDERS, PAGE_SIZE, VERDICTS, RoleIndex, RunIndex, Selection
+from quorum.analysis.report.report_page import html_table, page
+from quorum.errors import DataError
+from quorum.orchestration.records.jsonl import Row
+from quorum.orchestration.records.run_dir import parse_steps
+from quorum.types import EndState, Role
+
+STYLE_URL = "/style.css"
+_VERDICT_HTML = {1: '<b class="right">right</b>', 0: '<b class="wrong">wrong</b>', -1: ""}
+"""Maps each result of `RoleIndex.verdict` to its HTML."""
+_LIST_COLUMNS = (
+    *("step", "group", "prompt", "source", "agreement", "margin", "label", "final state", "majority", "label flip"),
+    *("answers", "tokens"),
+)
+_COMPARE_COLUMNS = ("prompt", "label", "agreement", "mean tokens", "majority", "")
+_ALL_GROUPS_LINK = '<a href="/">All groups</a>'
+_FIELD_LABELS = {
+    "low": "min. agreement (%)",
+    "high": "max. agreement (%)",
+    "verdict": "majority answer",
+    "flipped": "label flipped",
+    "state": "final state",
+    "source": "data source",
+    "text": "prompt contains",
+    "sort": "sort by",
+    "a": "compare",
+    "b": "with",
+}
+"""Labels of the form fields whose query parameter is not self-explanatory."""
+
+
+def document(title: str, body: str) -> str:
+    """Wrap `body` in an HTML document that links to the server's style sheet."""
+    return page(title, body, STYLE_URL)
+
+
+def _link(url: str, text: object) -> str:
+    return f'<a href="{escape(url)}">{text}</a>'
+
+
+def _pagination_links(number: int, num_rows: int, url: Callable[[int], str]) -> str:
+    """Render links to the previous and the next page of a list, if those pages exist."""
+    links = [_link(url(number - 1), "previous")] if number > 1 else []
+    links += [_link(url(number + 1), "next")] if number * PAGE_SIZE < num_rows else []
+    return f"<p>{' '.join(links)}</p>"
+
+
+def _select(name: str, values: Iterable[str], chosen: str) -> str:
+    def option(value: str) -> str:
+        attributes = ("" if value else ' value=""') + (" selected" if value == chosen else "")
+        return f"<option{attributes}>{escape(value or 'any')}</option>"
+
+    label = _FIELD_LABELS.get(name, name)
+    return f'<label>{label} <select name="{name}">{"".join(map(option, values))}</select></label> '
+
+
+def _field(name: str, size: int, value: object) -> str:
+    shown = "" if value is None else escape(str(value))
+    return f'<label>{_FIELD_LABELS.get(name, name)} <input name="{name}" size="{size}" value="{shown}"></label> '
+
+
+def _group_identifier(number: int, role: Role, row: Row) -> str:
+    """Return a group's identifier, RUN:ROLE:STEP:GROUP. RUN is 0 for the main run and 1 for the comparison run."""
+    return f"{number}:{role.value}:{row['step']}:{row['group_id']}"
+
+
+def _side_by_side_link(a: str, b: str) -> str:
+    return _link("/pair?" + urlencode({"a": a, "b": b}), "side by side")
+
+
+def _tokens(index: RoleIndex, row: Row) -> str:
+    mean = index.tokens(row)
+    return "" if np.isnan(mean) else f"{mean:.0f}"
+
+
+# ---- The group list
+
+
+def list_page(run: RunIndex, selection: Selection) -> str:
+    """Render one page of the groups that match the filters."""
+    index = run.of(selection.role)
+    places = selection.places(index)
+    start = (selection.page - 1) * PAGE_SIZE
+    notes = "".join(f'<p class="warning">{escape(text)}</p>' for text in index.problems.values())
+    if index.open_steps:
+        notes += f'<p class="note">Step {index.open_steps[-1]} has not finished. Reload later to see its groups.</p>'
+    body = (
+        f'<h1>{escape(run.run.name)}</h1><p class="sub" id="count">{len(places):,} of {len(index.table):,} groups '
+        f"in {len(index.files):,} steps</p>{notes}"
+        f'<p><a href="/compare?role={selection.role.value}">Compare two steps or runs</a></p>'
+        f"{_filters(run, selection, index)}"
+        f"{html_table(_LIST_COLUMNS, _group_rows(index, places[start : start + PAGE_SIZE]))}"
+        f"{_pagination_links(selection.page, len(places), lambda number: selection.url(page=number))}"
+    )
+    return document(f"{run.run.name}: groups", body)
+
+
+def _group_rows(index: RoleIndex, places: np.ndarray) -> Iterable[tuple[str, ...]]:
+    rows = index.table.take(places).to_pylist()
+    prompts: dict[tuple[int, int], str] = {}
+    for step in {row["step"] for row in rows}:
+        numbers = [row["row"] for row in rows if row["step"] == step]
+        prompts |= {(step, number): text for number, text in zip(numbers, index.prompts(step, numbers), strict=True)}
+    for row in rows:
+        yield (
+            str(row["step"]),
+            _link(group_url(index.role, row), row["group_id"]),
+            escape(prompts[row["step"], row["row"]]),
+            escape(row["data_source"] or ""),
+            share(row["agreement"]),
+            share(row["margin"]),
+            f"<code>{escape(row['label'] or '')}</code>",
+            escape(row["end_state"] or ""),
+            _VERDICT_HTML[index.verdict(row)],
+            "flipped" if row["flipped"] else "",
+            str(row["distinct"]),
+            _tokens(index, row),
+        )
+
+
+def _filters(run: RunIndex, chosen: Selection, index: RoleIndex) -> str:
+    sources = sorted(set(index.table["data_source"].unique().to_pylist()) - {None})
+    return (
+        '<form method="get" action="/">'
+        + _select("role", [role.value for role in run.roles] or ["train"], chosen.role.value)
+        + _field("steps", 7, chosen.steps)
+        + _field("low", 4, chosen.low)
+        + _field("high", 4, chosen.high)
+        + _select("verdict", ["", *VERDICTS], chosen.verdict)
+        + _select("flipped", ["", "yes", "no"], chosen.flipped)
+        + _select("state", ["", *(state.value for state in EndState)], chosen.state)
+        + _select("source", ["", *sources], chosen.source)
+        + _field("text", 16, chosen.text)
+        + _select("sort", ORDERS, chosen.sort)
+        + _select("order", ["down", "up"], chosen.order)
+        + "<button>Show</button></form>"
+    )
+
+
+# ---- One group, and two groups side by side
+
+
+def group_page(runs: Sequence[RunIndex], role: Role, step: int, group_id: int, first: int = 0) -> str:
+    """Render one group, with links to the adjacent groups and to the prompt's other occurrences in both runs."""
+    index, here = runs[0].of(role), {"step": step, "group_id": group_id}
+    part, prompt_id = group_part(index, step, group_id, first)
+    links, place = [_ALL_GROUPS_LINK], index.find(step, group_id) or 0
+    for name, beside in (("previous prompt", place - 1), ("next prompt", place + 1)):
+        if 0 <= beside < len(index.table):
+            links.append(_link(group_url(role, index.table.slice(beside, 1).to_pylist()[0]), name))
+    links.append(_link(group_url(role, here).replace("/group?", "/group.json?"), "JSON"))
+    visits = "".join(
+        _render_occurrences(run.of(role), number, prompt_id, _group_identifier(0, role, here))
+        for number, run in enumerate(runs)
+    )
+    title = f"Step {step}, group {group_id}"
+    body = f"<p>{' &middot; '.join(links)}</p><h1>{title}</h1>{part}<h2>Other occurrences</h2><ul>{visits}</ul>"
+    return document(title, body)
+
+
+def _render_occurrences(index: RoleIndex, number: int, prompt_id: str, here: str) -> str:
+    ids = index.table["prompt_id"].to_numpy()
+    made = ""
+    for row in index.table.take(np.flatnonzero(ids == prompt_id)).to_pylist():
+        if (other := _group_identifier(number, index.role, row)) != here:
+            label = escape(row["label"] or "no label")
+            made += f"<li>{escape(index.run.name)}, step {row['step']}: {label}, agreement {share(row['agreement'])} "
+            made += f"{_side_by_side_link(here, other)}</li>"
+    return made or f"<li>{escape(index.run.name)}: none</li>"
+
+
+def pair_page(runs: Sequence[RunIndex], a: str, b: str) -> str:
+    """Render two groups side by side. `a` and `b` have the form RUN:ROLE:STEP:GROUP, where RUN is 0 or 1."""
+    sides = ""
+    for name in (a, b):
+        try:
+            number, role, step, group = name.split(":")
+            run = runs[int(number)]
+            part, _ = group_part(run.of(Role(role)), int(step), int(group))
+        except (ValueError, IndexError) as error:
+            raise DataError(f"Expected a group as RUN:ROLE:STEP:GROUP, such as 0:train:3:17, got {name!r}.") from error
+        sides += f"<div><h2>{escape(run.run.name)}, step {int(step)}</h2>{part}</div>"
+    return document("Side by side", f'<p>{_ALL_GROUPS_LINK}</p><div class="sides">{sides}</div>')
+
+
+# ---- Comparing the label, agreement and correctness of each prompt between two steps or two runs
+
+
+@dataclass(frozen=True, slots=True)
+class _Side:
+    """One side of a comparison: the last occurrence of each prompt within a range of steps of one run."""
+
+    number: int
+    """The run's number: 0 for the main run and 1 for the comparison run."""
+    name: str
+    index: RoleIndex
+    rows: dict[str, dict[str, Any]]
+    """Maps each prompt ID to its row in the index."""
+
+
+def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
+    """Render a comparison of the prompts that occur on both sides.
+
+    Prompts whose label changed come first. Within each part, a larger change in agreement comes first.
+
+    Args:
+        runs: the main run and, optionally, the comparison run.
+        query: the query parameters `a`, `b`, `role` and `page`. `a` and `b` have the form RUN:STEPS, where RUN is 0 or
+            1 and STEPS is a step, a range such as 10..20, or empty for all steps.
+
+    Raises:
+        ConfigError, DataError: a parameter is invalid.
+    """
+    chosen = Selection.parse({name: query[name] for name in ("role", "page") if name in query})
+    named = {"a": query.get("a", "0:"), "b": query.get("b", f"{len(runs) - 1}:")}
+    left, right = (_side(runs, chosen.role, name) for name in named.values())
+
+    def change(prompt_id: str) -> tuple[bool, float]:
+        before, after = left.rows[prompt_id], right.rows[prompt_id]
+        return before["label"] == after["label"], -abs((after["agreement"] or 0) - (before["agreement"] or 0))
+
+    def url(number: int) -> str:
+        return "/compare?" + urlencode({"role": chosen.role.value, **named, "page": number})
+
+    both = sorted((prompt_id for prompt_id in left.rows if prompt_id in right.rows), key=change)
+    start = (chosen.page - 1) * PAGE_SIZE
+    roles = [role.value for role in Role if role is chosen.role or any(role in run.roles for run in runs)]
+    runs_named = "; ".join(f"{number} is {escape(run.run.name)}" for number, run in enumerate(runs))
+    body = (
+        f"<p>{_ALL_GROUPS_LINK}</p><h1>{escape(left.name)} &rarr; {escape(right.name)}</h1>"
+        f"{_summary(left, right, both)}"
+        f'<form method="get" action="/compare">{"".join(_field(name, 10, value) for name, value in named.items())}'
+        f"{_select('role', roles, chosen.role.value)}<button>Compare</button></form>"
+        '<p class="note">Enter each side as RUN:STEPS, such as 0:7 or 0:10..20 (steps 10 to 19). '
+        f"Run numbers: {runs_named}.</p>"
+        f"{html_table(_COMPARE_COLUMNS, (_compare_row(left, right, one) for one in both[start : start + PAGE_SIZE]))}"
+        f"{_pagination_links(chosen.page, len(both), url)}"
+    )
+    return document("Comparison", body)
+
+
+def _side(runs: Sequence[RunIndex], role: Role, name: str) -> _Side:
+    number, _, steps = name.partition(":")
+    if number not in map(str, range(len(runs))):
+        raise DataError(f"Expected RUN:STEPS with RUN from 0 to {len(runs) - 1}, such as 0:10..20, got {name!r}.")
+    index, wanted = runs[int(number)].of(role), parse_steps(steps or "0..")
+    numbers = index.table["step"].to_numpy()
+    visits = np.flatnonzero((numbers >= wanted.start) & (numbers < wanted.stop))
+    last = dict(zip(index.table["prompt_id"].take(visits).to_pylist(), visits.tolist(), strict=True))
+    rows = index.table.take(np.array([*last.values()], dtype=np.int64)).to_pylist()
+    shown = f"{'step' if steps.isdigit() else 'steps'} {steps}" if steps else "all steps"
+    return _Side(int(number), f"{index.run.name}, {shown}", index, dict(zip(last, rows, strict=True)))
+
+
+def _summary(left: _Side, right: _Side, both: list[str]) -> str:
+    if not both:
+        return '<p class="warning">The two sides have no prompt in common.</p>'
+    rows = []
+    for side in (left, right):
+        visits = [side.rows[prompt_id] for prompt_id in both]
+        agreements = [row["agreement"] for row in visits if row["agreement"] is not None]
+        audited = [verdict for row in visits if (verdict := side.index.verdict(row)) >= 0]
+        mean = sum(agreements) / len(agreements) if agreements else None
+        majorities = share(sum(audited) / len(audited)) if audited else "not audited"
+        rows.append((escape(side.name), share(mean), majorities))
+    count = f'<p class="sub" id="count">{len(both):,} prompts in both, compared at their last occurrence</p>'
+    return count + html_table(("", "mean agreement", "majority accuracy"), rows)
+
+
+def _compare_row(left: _Side, right: _Side, prompt_id: str) -> Iterable[str]:
+    before, after = left.rows[prompt_id], right.rows[prompt_id]
+    prompt = left.index.prompts(before["step"], [before["row"]])[0]
+    columns = [
+        (
+            "none" if row["label"] is None else f"<code>{escape(row['label'])}</code>",
+            share(row["agreement"]),
+            _tokens(index, row),
+            _VERDICT_HTML[index.verdict(row)],
+        )
+        for index, row in ((left.index, before), (right.index, after))
+    ]
+    changes = (old if old == new else f"{old} &rarr; {new}" for old, new in zip(*columns, strict=True))
+    pair = _side_by_side_link(
+        _group_identifier(left.number, left.index.role, before),
+        _group_identifier(right.number, right.index.role, after),
+    )
+    return escape(prompt), *changes, pair

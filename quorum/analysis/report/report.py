@@ -1,0 +1,425 @@
+"""Builds report.html, a self-contained report on a run. `story` returns the plain-text summary."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from html import escape
+from itertools import groupby
+from operator import itemgetter
+from pathlib import Path
+
+from quorum.analysis.report.report_page import (
+    Series,
+    Shown,
+    card,
+    cut,
+    line_chart,
+    number,
+    page,
+    section,
+    share,
+    stacked_chart,
+    table,
+    tile,
+)
+from quorum.analysis.report.run_view import Between, RunView, SampleGroup, SamplePrompt
+from quorum.analysis.report.summary import clock, ending, list_outputs, sentences, story
+from quorum.configs.load import dump_config
+from quorum.configs.schema import Plugin
+from quorum.data.identity import extractors_by_prompt
+from quorum.data.prompts import asked_shown, ends_shown, tokens_shown
+from quorum.errors import ConfigError, DataError
+from quorum.orchestration.monitoring.audit.audit_scores import PASS_RATE_BINS, figures_by_source, pooled
+from quorum.orchestration.monitoring.metrics import METRICS, TIME_PARTS, format_value
+from quorum.storage import write_atomic
+from quorum.types import Role
+from quorum.voting.extract import ChainOptions, first_answer, make_extractor
+
+__all__ = ["story", "write_report"]
+
+COMPLETIONS_SHOWN = 3
+CHARACTERS_SHOWN = 1500
+CURVES = (
+    ("Reward and agreement", "reward", "vote/reward_mean"),
+    ("Reward and agreement", "agreement", "vote/agreement_mean"),
+    ("Reward and agreement", "majority ratio", "vote/majority_ratio_mean"),
+    ("Training accuracy", "pseudo-labels", "audit/label_accuracy"),
+    ("Training accuracy", "majority", "audit/majority_accuracy"),
+    ("Training accuracy", "average", "audit/average_accuracy"),
+    ("Training accuracy", "gap", "audit/generation_verification_gap"),
+    ("Training accuracy", "rewards", "audit/reward_accuracy"),
+    ("Answer collapse", "prompts that share the most frequent top answer", "vote/modal_answer_share"),
+    ("Uninformative votes", "unanimous groups", "vote/unanimous_share"),
+    ("Uninformative votes", "groups without a label", "vote/no_label_share"),
+    ("Uninformative votes", "completions without an answer", "vote/abstain_share"),
+    ("Distinct answers", "per prompt", "vote/distinct_answers_per_prompt"),
+    ("Distinct answers", "across prompts", "vote/distinct_answers"),
+    ("Entropy of answers", "within a group", "vote/answer_entropy_mean"),
+    ("Entropy of answers", "across prompts", "vote/modal_answer_entropy"),
+    ("Label flips", "repeated prompts whose label changed", "vote/label_flip_share"),
+    ("Completions that did not vote", "no answer found", "vote/unparsed_share"),
+    ("Completions that did not vote", "truncated", "vote/truncated_share"),
+    ("Completions that did not vote", "timed out", "vote/timed_out_share"),
+    ("Completions that did not vote", "error", "vote/error_share"),
+    ("Entropy", "nats per token", "learn/entropy_mean"),
+    ("KL to the reference model", "nats per token", "learn/kl_mean"),
+    ("Completion length", "tokens", "rollout/completion_tokens_mean"),
+    ("Truncated completions", "reached the length limit", "rollout/truncated_share"),
+    ("Sampler-learner mismatch", "mean |log-probability gap|", "sync/logprob_gap_mean"),
+    ("Gradient norm", "before clipping", "learn/grad_norm"),
+    ("Rollout throughput", "completion tokens per second", "rollout/tokens_per_second"),
+)
+"""(plot title, curve label, metric) for every curve. The curves of one plot must be adjacent."""
+NOTES = {
+    "Reward and agreement": "The majority ratio is the fraction of completions that give the most common answer, "
+    "whether or not it became the label.",
+    "Training accuracy": "Scored against ground truth by the audit, separately from training. The gap is majority "
+    "accuracy minus average accuracy.",
+    "Answer collapse": "A rise towards 100% means that the policy gives the same answer to every prompt.",
+    "Entropy of answers": "In nats. The entropy across prompts falls towards 0 when one answer wins on every prompt.",
+    "Sampler-learner mismatch": "Measured on trained tokens before the update. A jump can mean that the samplers do "
+    "not have the learner's weights.",
+}
+
+
+def write_report(run_dir: str | Path, between: Between = None) -> Path:
+    """Write report.html into a run's directory. The run may be finished, killed or still running.
+
+    Args:
+        run_dir: the run directory.
+        between: the steps of the two evaluations to compare. None selects the first and the last.
+
+    Returns:
+        The path of the report.
+
+    Raises:
+        DataError: `run_dir` is not a run, one of its files is unreadable, or a step in `between` has no scored
+            evaluation.
+        StorageError: the report cannot be written.
+    """
+    view = RunView(run_dir)
+    path = view.path / "report.html"
+    write_atomic(path, render(view, between))
+    return path
+
+
+def render(view: RunView, between: Between = None) -> str:
+    """Return the complete report as an HTML document."""
+    sources = ", ".join(source.path for source in view.config.data.train)
+    config = f"<pre>{escape(dump_config(view.config))}</pre>"
+    body = [
+        f"<h1>{escape(view.path.name)}</h1>",
+        f'<p class="sub">{escape(view.config.model.path)} on {escape(sources)} &middot; {escape(ending(view))}</p>',
+        _render_summary(view),
+        _tiles(view),
+        section("Curves", _plots(view)),
+        section(
+            "Evaluation", _evaluation_table(view), "Accuracy in percent, with 95% bootstrap intervals over prompts."
+        ),
+        section(
+            "The same prompts, before and after",
+            "".join(map(_render_sample, view.samples())),
+            "Ordered from the largest gain to the largest loss.",
+        ),
+        *_changed_sections(view, between),
+        _threshold_section(view),
+        _extraction_section(view),
+        section("Model input", _first_prompt(view)),
+        section("Metrics", _metric_table(view)),
+        section("Output files", f"<ul>{''.join(f'<li>{escape(line)}</li>' for line in list_outputs(view))}</ul>"),
+        section("Configuration", f"<details><summary>config.yaml, including all defaults</summary>{config}</details>"),
+    ]
+    return page(f"Quorum: {view.path.name}", "\n".join(part for part in body if part))
+
+
+def _render_summary(view: RunView) -> str:
+    parts = []
+    for sentence in sentences(view):
+        kind = ' class="warning"' if sentence.startswith("Warning") else ""
+        parts.append(f"<span{kind}>{escape(sentence)}</span>")
+    return f'<p class="lead">{" ".join(parts)}</p>'
+
+
+def _tiles(view: RunView) -> str:
+    tiles = []
+    if view.evaluations:
+        first, last = view.evaluations[0], view.evaluations[-1]
+        n = last["macro"]["num_completions"]
+        for name, title in (("eval/average_accuracy", f"avg@{n}"), ("eval/majority_accuracy", f"maj@{n}")):
+            tiles.append(tile(f"Held-out {title}", share(last[name]), f"from {share(first[name])}"))
+    elif health := [*view.health.values()]:
+        tiles.append(tile("Label-free estimate (eval/health)", share(health[-1]), f"from {share(health[0])}"))
+    for name, title in (("vote/agreement_mean", "Agreement"), ("audit/label_accuracy", "Pseudo-label accuracy")):
+        if ends := view.ends(name):
+            tiles.append(tile(title, share(ends[1]), f"from {share(ends[0])}"))
+    tiles.append(tile("Steps", f"{view.steps_done:,}", f"of {view.config.run.num_steps:,}"))
+    if seconds := view.series("time/step_seconds").values():
+        total = sum(seconds)
+        tiles.append(tile("Training time", clock(total), f"{number(total / len(seconds))} s per step"))
+    return f'<div class="tiles">{"".join(tiles)}</div>'
+
+
+# ---- Curves
+
+
+def _plots(view: RunView) -> str:
+    cards = [_evaluation_plot(view)]
+    for title, curves in groupby(CURVES, key=itemgetter(0)):
+        names = {metric: label for _, label, metric in curves}
+        shown = share if any(METRICS[name].unit == "share" for name in names) else number
+        cards.append(card(title, line_chart(_lines(view, names), shown=shown), NOTES.get(title, "")))
+    parts = {f"time/{part}_seconds": part for part in TIME_PARTS}
+    cards += [
+        _stacked("Step time by phase", _lines(view, parts), "In seconds. The phases add up to the step time."),
+        _stacked(
+            "Pass rates in training",
+            _lines(view, PASS_RATE_BINS),
+            "Each step's prompts, grouped by the fraction of their completions that are correct.",
+            shown=share,
+        ),
+    ]
+    return f'<div class="plots">{"".join(cards)}</div>' if any(cards) else ""
+
+
+def _lines(view: RunView, names: Mapping[str, str]) -> list[Series]:
+    """Build one chart series over steps for each metric. `names` maps a metric name to its label."""
+    measured = {label: view.series(name) for name, label in names.items()}
+    return [Series(label, [*series], [*series.values()]) for label, series in measured.items()]
+
+
+def _stacked(title: str, lines: list[Series], note: str, shown: Shown = number) -> str:
+    """Render a stacked chart in a card, or return "" if the series do not all cover the same steps."""
+    return card(title, stacked_chart(lines, shown=shown), note) if len({tuple(one.xs) for one in lines}) == 1 else ""
+
+
+def _evaluation_plot(view: RunView) -> str:
+    lines = []
+    if view.evaluations:
+        steps = [row["step"] for row in view.evaluations]
+        n = view.evaluations[-1]["macro"]["num_completions"]
+        for name, title in (("average_accuracy", f"avg@{n}"), ("majority_accuracy", f"maj@{n}")):
+            values, lows, highs = zip(*(row["macro"][name] for row in view.evaluations), strict=True)
+            lines.append(Series(title, steps, values, lows, highs))
+    lines.append(Series("eval/health", [*view.health], [*view.health.values()]))
+    note = (
+        "Bands are 95% bootstrap intervals. eval/health estimates avg@n without labels. It is too high if the base "
+        "model is systematically wrong."
+    )
+    return card("Held-out accuracy", line_chart(lines, shown=share), note)
+
+
+STEPS_POOLED = 50
+"""The number of final training steps that are pooled into one curve. A single step has too few prompts."""
+
+
+def _threshold_section(view: RunView) -> str:
+    """Plot accuracy by agreement threshold for the first and the last evaluation, and for the last training steps."""
+    evaluated, trained = view.threshold_curves(Role.EVAL), view.threshold_curves(Role.TRAIN)[-STEPS_POOLED:]
+    curves = {f"Evaluation after {row['step']} steps": row for row in (*evaluated[:1], *evaluated[-1:])}
+    if trained:
+        first, last = trained[0]["step"], trained[-1]["step"]
+        curves[f"Training, steps {first}" + (f" to {last}" if last > first else "")] = pooled(trained)
+    names = {"majority_accuracy": "majority", "average_accuracy": "average", "kept_share": "prompts kept"}
+    cards = []
+    for title, curve in curves.items():
+        # Accuracy is None at thresholds that no prompt reaches.
+        kept = len([value for value in curve["majority_accuracy"] if value is not None])
+        lines = [Series(label, curve["threshold"][:kept], curve[name][:kept]) for name, label in names.items()]
+        chart = line_chart(lines, shown=share, x_name="minimum agreement", x_shown=share)
+        cards.append(card(title, chart, f"{curve['num_prompts']:,} prompts with ground truth."))
+    return section(
+        "Accuracy by agreement threshold",
+        f'<div class="plots">{"".join(cards)}</div>' if cards else "",
+        "Each point covers the prompts whose most common answer has at least the given share of the completions. The "
+        "curves show the accuracy of their majority answers, their average accuracy, and the fraction of prompts kept.",
+    )
+
+
+# ---- Tables
+
+
+def _evaluation_table(view: RunView) -> str:
+    rows = []
+    for evaluation in view.evaluations:
+        for name, figures in figures_by_source(evaluation).items():
+            k = str(figures["num_completions"])
+            cells = [figures["average_accuracy"], figures["majority_accuracy"], figures["pass_accuracy"][k]]
+            shown = [f"{100 * value:.1f}  [{100 * low:.1f}, {100 * high:.1f}]" for value, low, high in cells]
+            rows.append([str(evaluation["step"]), name, f"{figures['num_prompts']:,}", k, *shown])
+    return table(["after step", "data source", "prompts", "n", "avg@n", "maj@n", "pass@n"], rows, {0, 2, 3, 4, 5, 6})
+
+
+def _metric_table(view: RunView) -> str:
+    rows = []
+    for name, spec in METRICS.items():
+        if values := [*view.series(name).values()]:
+            rows.append([name, *(format_value(name, values[at]) for at in (0, -1)), spec.unit, spec.help])
+    return table(["metric", "first", "last", "unit", "meaning"], rows, {1, 2})
+
+
+def _first_prompt(view: RunView) -> str:
+    sample = view.first_prompt
+    if sample is None:
+        return ""
+    rows = [["prompts from " + path, f"{count:,}"] for path, count in sample.sources]
+    rows.append(["requested answer format", asked_shown(sample)])
+    rows.append(["last tokens of this prompt", tokens_shown(sample.last_tokens)])
+    rows.append(["a completion ends with", ends_shown(sample)])
+    return f"<pre>{escape(cut(sample.text, CHARACTERS_SHOWN))}</pre>" + table(["", ""], rows, set())
+
+
+# ---- Prompts before and after
+
+
+def _render_sample(sample: SamplePrompt) -> str:
+    groups = {"Before": sample.before, "After": sample.after}
+    sides = "".join(_render_group(title, group) for title, group in groups.items() if group is not None)
+    above = f"<pre>{escape(cut(sample.prompt_text, CHARACTERS_SHOWN))}</pre>"
+    if sample.reference is not None:
+        reference = f"Ground truth (used for scoring only): <code>{escape(sample.reference)}</code>"
+        above += f'<p class="note">{reference}</p>'
+    return f'<div class="card sample">{above}<div class="sides">{sides}</div></div>'
+
+
+def _render_group(title: str, group: SampleGroup) -> str:
+    total = len(group.answers)
+    bars = "".join(
+        f'<div class="vote{" won" if answer == group.majority else ""}"><code>{escape(answer)}</code>'
+        f'<i style="width:{100 * size / total:.0f}%"></i><span>{size}/{total}</span></div>'
+        for answer, size in group.vote()
+    )
+    texts = []
+    for index in group.representative_indices(COMPLETIONS_SHOWN):
+        answer = group.answers[index]
+        stated = "no answer" if answer is None else f"answer {answer}"
+        mark = " (majority)" if index in group.votes.get(group.majority, ()) else ""
+        texts.append(
+            f'<span class="tag{" won" if mark else ""}">completion {index}: {escape(stated)}{mark}</span>'
+            f"<pre>{escape(cut(group.texts[index], CHARACTERS_SHOWN))}</pre>"
+        )
+    return f'<div><h3>{title}, step {group.step}</h3><div class="votes">{bars}</div>{"".join(texts)}</div>'
+
+
+CHANGED_SHOWN = 25
+"""The number of prompts that a list shows initially. The rest are in a collapsed section."""
+CHANGED_MAX = 500
+
+
+def _changed_sections(view: RunView, between: Between) -> list[str]:
+    """Render the right/wrong matrix of two evaluations, and the lists of prompts whose correctness changed.
+
+    Raises:
+        DataError: a step in `between` has no scored evaluation.
+    """
+    found = view.transitions(between)
+    if found is None:
+        return []
+    old, new = found.points
+    rows = [
+        [f"{title} {old}", *(f"{len(part):,}" for part in parts), f"{sum(map(len, parts)):,}"]
+        for title, parts in zip(("right", "wrong"), found.matrix, strict=True)
+    ]
+    sums = [sum(map(len, parts)) for parts in zip(*found.matrix, strict=True)]
+    rows.append(["prompts", *(f"{count:,}" for count in sums), f"{found.num_prompts:,}"])
+    matrix = table(["", f"right {new}", f"wrong {new}", "prompts"], rows, {1, 2, 3}, css="matrix")
+    lost, gained = ([row.prompt_id for row in part] for part in (found.right_to_wrong, found.wrong_to_right))
+    other_regressions = {
+        name: "recovered" if is_right else "wrong at the end"
+        for name, is_right in view.other_regressions(found).items()
+    }
+    return [
+        section("Right and wrong, before and after", matrix, f"Majority answers, evaluated {old} and {new}."),
+        _prompt_list_section(
+            view,
+            "Prompts that went from right to wrong",
+            dict.fromkeys(lost, "turned wrong"),
+            f"Right {old}, wrong {new}.",
+        ),
+        _prompt_list_section(view, "Other prompts that turned wrong at some point", other_regressions),
+        _prompt_list_section(
+            view,
+            "Prompts that went from wrong to right",
+            dict.fromkeys(gained, "turned right"),
+            f"Wrong {old}, right {new}.",
+        ),
+    ]
+
+
+def _prompt_list_section(view: RunView, title: str, statuses: Mapping[str, str], note: str = "") -> str:
+    head = ["prompt", "ground truth", "majority answer after each evaluated step", ""]
+    rows = [_prompt_row(view, prompt_id, status) for prompt_id, status in [*statuses.items()][:CHANGED_MAX]]
+    listed, folded = table(head, rows[:CHANGED_SHOWN], set()), table(head, rows[CHANGED_SHOWN:], set())
+    if folded:
+        beyond = f", of which {CHANGED_MAX - CHANGED_SHOWN:,} are listed" if len(statuses) > CHANGED_MAX else ""
+        summary = f"<summary>and {len(statuses) - CHANGED_SHOWN:,} more{beyond}</summary>"
+        listed += f"<details>{summary}{folded}</details>"
+    return section(f"{title} ({len(statuses):,})", listed, note)
+
+
+def _prompt_row(view: RunView, prompt_id: str, status: str) -> Iterable[str]:
+    history = ", ".join(
+        f"{step}: {'no majority' if answer is None else answer} ({'right' if is_correct else 'wrong'})"
+        for step, is_correct, answer in view.histories[prompt_id]
+    )
+    text = cut(" ".join(view.prompt_texts.get(prompt_id, prompt_id).split()), 200)
+    return text, view.reference(prompt_id) or "", history, status
+
+
+# ---- Answer extraction: the number of answers that each extractor found, with examples
+
+_EXAMPLES = 2
+_CHARACTERS = 120
+"""The number of characters shown from the end of a completion, where the answer usually is."""
+
+
+def _extraction_section(view: RunView) -> str:
+    """Render the answer counts and examples per extractor, for the first and the last finished step."""
+    steps = [*view.files()]
+    rows = [row for step in dict.fromkeys((*steps[:1], *steps[-1:])) for row in _extractor_rows(view, step)]
+    note = (
+        "For a chain of extractors, each row names the member that found the answer. Many completions without an "
+        "answer suggest that the extractor does not match the model's answer format."
+    )
+    return section("Answer extraction", table(["step", "extractor", "completions", "examples"], rows, {0, 2}), note)
+
+
+def _extractor_rows(view: RunView, step: int) -> Iterator[list[str]]:
+    default = view.config.voting.extractor
+    own: Mapping[str, str] = {}
+    with suppress(DataError):  # The data files may no longer exist.
+        own = extractors_by_prompt(view.config)
+    chains = {name: _rerunnable_chain(Plugin(name=name)) for name in set(own.values())} | {
+        default.name: _rerunnable_chain(default)
+    }
+    counts: Counter[str] = Counter()
+    examples: dict[str, list[str]] = {}
+    parts = view.groups(("prompt_id", "answers", "completions.text"), steps=range(step, step + 1))
+    for row in (row for part in parts for row in part.to_pylist()):
+        name = own.get(row["prompt_id"], default.name)
+        for completion, answer in zip(row["completions"], row["answers"] or (), strict=False):
+            text, chain = completion["text"], chains[name]
+            if answer is None:
+                extractor_name = "no answer"
+            else:
+                found = None if chain is None else first_answer(text, chain)
+                extractor_name = found[0] if found else name
+            counts[extractor_name] += 1
+            if len(shown := examples.setdefault(extractor_name, [])) < _EXAMPLES:
+                end = " ".join(text[-_CHARACTERS:].split())
+                shown.append(end if answer is None else f"{cut(answer, 40)} from: {end}")
+    for extractor_name, count in counts.most_common():
+        yield [str(step), extractor_name, f"{count:,}", "; ".join(examples[extractor_name])]
+
+
+def _rerunnable_chain(plugin: Plugin) -> ChainOptions | None:
+    """Return the options of an extractor chain that is safe to rerun without a worker process, or else None.
+
+    Extractors from a run's plug-ins also give None, because a report never imports plug-ins.
+    """
+    with suppress(ConfigError):
+        extractor = make_extractor(plugin)
+        if extractor.is_linear and isinstance(extractor.options, ChainOptions):
+            return extractor.options
+    return None

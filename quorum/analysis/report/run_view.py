@@ -1,0 +1,195 @@
+"""Prepares a run's metrics, audit results and groups for the report and the text summary."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import pairwise
+
+from pydantic import TypeAdapter
+
+from quorum.data.prompts import PromptSample
+from quorum.orchestration.guard.guard import health_of_run
+from quorum.orchestration.monitoring.audit.audit import THRESHOLDS_FILE
+from quorum.orchestration.monitoring.audit.transitions import Rows, Transitions, prompt_rows, transitions
+from quorum.orchestration.monitoring.metrics import by_cluster, majority_of
+from quorum.orchestration.records.group_table import GroupFile, read_file
+from quorum.orchestration.records.jsonl import Row
+from quorum.orchestration.records.run_dir import SAMPLE_FILE, on_other_prompts
+from quorum.orchestration.records.run_reader import RunReader
+from quorum.types import Role
+
+Between = tuple[int, int] | None
+"""The steps of the two evaluations to compare. None selects the first and the last."""
+_COLUMNS = ("prompt_id", "prompt_text", "answers", "cluster", "sizes", "representatives", "completions.text")
+ANSWERS_SHOWN = 6
+
+
+class SampleGroup:
+    """One prompt's completions and votes at one step."""
+
+    def __init__(self, step: int, row: Row) -> None:
+        """Build the sample from a row of a group file that has the columns in _COLUMNS."""
+        self.step, self.prompt_text = step, row["prompt_text"]
+        self.texts = [completion["text"] for completion in row["completions"]]
+        self.answers = row["answers"]
+        """[k] the answer extracted from each completion, or None if it has none."""
+        clusters = by_cluster(row["cluster"])
+        self.votes = {row["representatives"][number]: places for number, places in clusters.items() if number >= 0}
+        """Maps each distinct answer to the indices of the completions that gave it, most common answer first."""
+        self.majority = majority_of(row["sizes"], row["representatives"])
+        """The most common answer, or None if there is a tie or no answer."""
+        self._first = [places[0] for places in clusters.values()]
+
+    @property
+    def agreement(self) -> float:
+        """The fraction of all completions that gave the most common answer."""
+        return max(map(len, self.votes.values()), default=0) / len(self.answers)
+
+    def vote(self) -> list[tuple[str, int]]:
+        """Return (answer, votes) for the top answers, followed by totals for other answers and for no answer."""
+        shown = [(answer, len(places)) for answer, places in self.votes.items()]
+        rest, given = sum(size for _, size in shown[ANSWERS_SHOWN:]), sum(size for _, size in shown)
+        others = [("other answers", rest), ("no answer", len(self.answers) - given)]
+        return [*shown[:ANSWERS_SHOWN], *(one for one in others if one[1])]
+
+    def representative_indices(self, count: int) -> list[int]:
+        """Return the indices of up to `count` representative completions.
+
+        One completion per distinct answer comes first, starting with the most common answer. The rest follow in order.
+        """
+        return [*self._first, *(place for place in range(len(self.answers)) if place not in self._first)][:count]
+
+
+@dataclass(frozen=True, slots=True)
+class SamplePrompt:
+    """The same prompt before and after training."""
+
+    prompt_text: str
+    reference: str | None
+    """The ground-truth answer from the audit, or None if there is none."""
+    before: SampleGroup | None
+    after: SampleGroup | None
+
+
+class RunView(RunReader):
+    """A `RunReader` with the derived data that reports need. Data that the run lacks is empty or None."""
+
+    @cached_property
+    def first_prompt(self) -> PromptSample | None:
+        """The run's first prompt as the model received it, or None if the run did not record it."""
+        try:
+            return TypeAdapter(PromptSample).validate_json((self.path / SAMPLE_FILE).read_bytes())
+        except (OSError, ValueError):
+            return None
+
+    @cached_property
+    def health(self) -> dict[int, float]:
+        """The eval/health values by step, for the evaluations that are comparable with the latest one."""
+        return health_of_run(self.path)
+
+    def ends(self, name: str) -> tuple[float, float] | None:
+        """Return the means of a metric's first and last values, or None if it was never measured.
+
+        Each mean covers five values, or half of the values if there are fewer than ten.
+        """
+        measured = [*self.series(name).values()]
+        if not measured:
+            return None
+        width = max(1, min(5, len(measured) // 2))
+        return sum(measured[:width]) / width, sum(measured[-width:]) / width
+
+    @cached_property
+    def audited_prompts(self) -> Rows:
+        """The audit's result for each evaluation prompt, keyed by step and then by prompt ID."""
+        return prompt_rows(self.path, Role.EVAL)
+
+    def transitions(self, between: Between = None) -> Transitions | None:
+        """Classify prompts by their correctness in two evaluations. Return None if the run has fewer than two.
+
+        Raises:
+            DataError: a step in `between` has no scored evaluation.
+        """
+        return transitions(self.path, *(between or ())) if between or len(self.evaluations) > 1 else None
+
+    @cached_property
+    def histories(self) -> Mapping[str, Sequence[tuple[int, bool, str | None]]]:
+        """Maps each evaluation prompt to its (step, is correct, majority answer) tuples in step order."""
+        found: dict[str, list[tuple[int, bool, str | None]]] = {}
+        for step, rows in self.audited_prompts.items():
+            for prompt_id, row in rows.items():
+                found.setdefault(prompt_id, []).append((step, row["is_correct"], row["answer"]))
+        return found
+
+    def other_regressions(self, found: Transitions) -> dict[str, bool]:
+        """Find the prompts that turned from right to wrong at some evaluation but are not in `found.right_to_wrong`.
+
+        The result maps each prompt ID to whether the prompt was right in its last evaluation.
+        """
+        others = (*found.right_to_right, *found.wrong_to_right, *found.wrong_to_wrong)
+        histories = {change.prompt_id: self.histories[change.prompt_id] for change in others}
+        return {
+            prompt_id: history[-1][1]
+            for prompt_id, history in histories.items()
+            if any(was and not now for (_, was, _), (_, now, _) in pairwise(history))
+        }
+
+    def threshold_curves(self, role: Role) -> list[Row]:
+        """Return the curves in `audit/thresholds.jsonl` for a role in step order, except those on outdated prompts."""
+        rows = [held[-1] for held in self.rows(f"audit/{THRESHOLDS_FILE}", role).values() if "threshold" in held[-1]]
+        others = on_other_prompts(self.path) if role is Role.EVAL else ()
+        return [row for row in rows if row["incarnation"] not in others]
+
+    @cached_property
+    def prompt_texts(self) -> dict[str, str]:
+        """Maps the ID of each prompt in the latest evaluation to its text."""
+        files = self.files(Role.EVAL)
+        if not files:
+            return {}
+        table = read_file(files[max(files)].path, ("prompt_id", "prompt_text"))
+        return dict(zip(*table.to_pydict().values(), strict=True))
+
+    def samples(self) -> list[SamplePrompt]:
+        """Pick `report.num_sample_prompts` prompts to show before and after training, from largest gain to largest
+        loss.
+
+        The first and the last evaluation are compared. With fewer than two evaluations, the first and the last training
+        step are used. The gain is measured in accuracy if there is ground truth, and in agreement otherwise.
+        """
+        count, others = self.config.report.num_sample_prompts, on_other_prompts(self.path)
+        files = {step: file for step, file in self.files(Role.EVAL).items() if file.incarnation not in others}
+        files = files if len(files) > 1 else self.files(Role.TRAIN) or files
+        if not files or count == 0:
+            return []
+        first, last = files[min(files)], files[max(files)]
+        before, after = _read_samples(first), _read_samples(last) if last != first else {}
+        audited = [self.audited_prompts.get(file.step, {}) if file.role is Role.EVAL else {} for file in (first, last)]
+
+        def gain(prompt_id: str) -> float:
+            old, new = (rows.get(prompt_id) for rows in audited)
+            if old and new:
+                return float(new["average_accuracy"] - old["average_accuracy"])
+            return after[prompt_id].agreement - before[prompt_id].agreement
+
+        common = sorted(before.keys() & after.keys(), key=lambda prompt_id: (-gain(prompt_id), prompt_id))
+        count_common = min(count, len(common))
+        chosen = [common[round(i * (len(common) - 1) / max(count_common - 1, 1))] for i in range(count_common)]
+        return [
+            SamplePrompt(
+                prompt_text=(after if prompt_id in after else before)[prompt_id].prompt_text,
+                reference=self.reference(prompt_id),
+                before=before.get(prompt_id),
+                after=after.get(prompt_id),
+            )
+            for prompt_id in chosen or [*list(before)[:count], *list(after)[:count]]
+        ]
+
+    def reference(self, prompt_id: str) -> str | None:
+        """Return the ground truth of an evaluation prompt, or None if the audit did not score it."""
+        return next((rows[prompt_id]["reference"] for rows in self.audited_prompts.values() if prompt_id in rows), None)
+
+
+def _read_samples(file: GroupFile) -> dict[str, SampleGroup]:
+    rows = read_file(file.path, _COLUMNS).to_pylist()
+    return {row["prompt_id"]: SampleGroup(file.step, row) for row in rows if row["answers"] is not None}

@@ -1,0 +1,255 @@
+"""The plain-text summary of a run: what it did, its results, warnings and output files."""
+
+from __future__ import annotations
+
+import re
+import textwrap
+from pathlib import Path
+
+from quorum.analysis.report.report_page import number, share
+from quorum.analysis.report.run_view import Between, RunView, SamplePrompt
+from quorum.orchestration.records.guard_record import GuardRecord
+from quorum.orchestration.records.run_dir import is_driven
+from quorum.terminal import as_word
+
+COLLAPSE_SHARE = 0.5
+"""The summary can warn of a collapse if more than this fraction of prompts share the same top answer."""
+LOGPROB_GAP = 0.02
+"""The summary warns if the mean difference between sampler and learner log-probabilities exceeds this, in nats."""
+_TURN = re.compile(
+    r"<\|im_(?:start|end)\|>(?:user)?|<\|start_header_id\|>(?:user<\|end_header_id\|>)?|<\|eot_id\|>"
+    r"|<(?:start|end)_of_turn>(?:user)?"
+)
+"""Matches the tokens that start or end a turn in common chat templates."""
+_HEADER = re.compile(r"(?:assistant|model)(?:<\|end_header_id\|>)?(?: ?<\w+>)?")
+"""Matches the header that a chat template puts before the model's answer."""
+
+
+def sentences(view: RunView) -> list[str]:
+    """Return the statements of a run's summary. The run does not need to have evaluations or audit results."""
+    parts = [_describe_training(view), *_describe_evaluations(view)]
+    if agreement := view.ends("vote/agreement_mean"):
+        parts.append(f"Agreement with the majority answer {_describe_change(*agreement)} during training.")
+    if labels := view.ends("audit/label_accuracy"):
+        parts.append(
+            f"Pseudo-label accuracy, measured against ground truth, was {share(labels[0])} in the first steps and "
+            f"{share(labels[1])} in the last steps."
+        )
+    return [*parts, *_describe_transitions(view), *_describe_warnings(view)]
+
+
+def ending(view: RunView) -> str:
+    """Describe the run's status in a short phrase, such as "finished" or "failed after 3 of 8 steps"."""
+    state, message = view.info.get("state", "running"), view.info.get("message", "")
+    where = f"after {view.steps_done} of {view.config.run.num_steps} steps"
+    if state == "done":
+        return "finished"
+    if state == "running":
+        return f"still running {where}" if is_driven(view.path) else f"still running or killed {where}"
+    return f"{state} {where}" + (f" ({message})" if message else "")
+
+
+def clock(seconds: float) -> str:
+    """Format a duration in seconds, minutes and seconds, or hours and minutes.
+
+    Example:
+        >>> clock(42.4), clock(252), clock(9000)
+        ('42 s', '4 min 12 s', '2 h 30 min')
+    """
+    whole = round(seconds)
+    if whole < 60:
+        return f"{whole} s"
+    if whole < 3600:
+        return f"{whole // 60} min {whole % 60:02d} s"
+    return f"{whole // 3600} h {whole % 3600 // 60:02d} min"
+
+
+def _describe_training(view: RunView) -> str:
+    config, steps = view.config, view.steps_done
+    if not steps:
+        return f"No training step was completed. Run status: {ending(view)}."
+    groups = sum(view.series("rollout/num_groups").values())  # A step may sample more prompts than it keeps.
+    completions = f"It generated {round(groups) * config.rollout.completions_per_prompt:,} completions"
+    if seconds := view.series("time/step_seconds").values():
+        completions += f", and the steps took {clock(sum(seconds))} in total"
+    status = "" if ending(view) == "finished" else f" Run status: {ending(view)}."
+    if config.run.mode == "rollout_only":
+        return (
+            f"{config.model.path} ran generation and voting for {steps} of {config.run.num_steps} steps. "
+            f"{completions}. Nothing was learned, because run.mode is rollout_only.{status}"
+        )
+    labels = config.voting.labels.name
+    on = "without labels" if labels == "vote" else f"with voting.labels={labels}"
+    return (
+        f"{config.model.path} was trained for {steps} of {config.run.num_steps} steps {on}, using "
+        f"{config.rollout.prompts_per_step} prompts x {config.rollout.completions_per_prompt} completions per step. "
+        f"{completions}.{status}"
+    )
+
+
+def _describe_change(before: float, after: float, interval: tuple[float, float] | None = None) -> str:
+    """Describe how a fraction changed, as in "rose from 50% to 60% (+10.0 points)".
+
+    `interval` is the confidence interval of `after`. If it contains `before`, the change is described as noise.
+    """
+    points = 100 * (after - before)
+    if abs(points) < 0.05:
+        return f"stayed at {share(after)}"
+    if interval is not None and interval[0] <= before <= interval[1]:
+        return f"went from {share(before)} to {share(after)}, which is within the sampling noise"
+    verb = "rose" if points > 0 else "fell"
+    return f"{verb} from {share(before)} to {share(after)} ({points:+.1f} points)"
+
+
+def _describe_evaluations(view: RunView) -> list[str]:
+    if not view.evaluations:
+        health = [*view.health.values()]
+        estimated = (
+            [
+                f"The label-free estimate (eval/health) {_describe_change(health[0], health[-1])}. "
+                "It cannot detect errors that the base model already makes, so it can rise while the true accuracy "
+                "falls."
+            ]
+            if health
+            else []
+        )
+        return [
+            "Accuracy is unknown because no evaluation was scored against ground truth. Higher agreement alone does "
+            "not show that the model improved.",
+            *estimated,
+        ]
+    first, last = view.evaluations[0], view.evaluations[-1]
+    n, prompts = last["macro"]["num_completions"], last["eval/num_prompts"]
+    if first is last:
+        average, majority = share(first["eval/average_accuracy"]), share(first["eval/majority_accuracy"])
+        scores = f"avg@{n} {average}, maj@{n} {majority}"
+        return [
+            f"The model was evaluated once, after {first['step']} steps, on {prompts:,} held-out prompts: {scores}."
+        ]
+    low, high = last["macro"]["average_accuracy"][1:]
+    average, majority = (
+        _describe_change(first[f"eval/{name}"], last[f"eval/{name}"], last["macro"][name][1:])
+        for name in ("average_accuracy", "majority_accuracy")
+    )
+    return [
+        f"On {prompts:,} held-out prompts, the accuracy of one sampled answer (avg@{n}) {average}. "
+        f"The 95% interval of the final value is {share(low)} to {share(high)}.",
+        f"Majority-vote accuracy (maj@{n}) {majority}.",
+    ]
+
+
+def _describe_transitions(view: RunView) -> list[str]:
+    found = view.transitions()
+    if found is None:
+        return []
+    gained, lost, back = (
+        len(found.wrong_to_right),
+        len(found.right_to_wrong),
+        sum(view.other_regressions(found).values()),
+    )
+    if not gained and not lost and not back:
+        return []
+    return [
+        f"The majority answer went from wrong to right on {gained:,} {'prompt' if gained == 1 else 'prompts'} and "
+        f"from right to wrong on {lost:,}."
+        + (f" On {back:,} {'prompt' if back == 1 else 'prompts'} it turned wrong and then recovered." if back else "")
+    ]
+
+
+def _describe_warnings(view: RunView) -> list[str]:
+    signs = []
+    alarms = [row for row in GuardRecord(view.path).standing if row.kind == "alarm"]
+    if alarms:
+        signs.append(
+            f"Warning: the collapse guard raised {len(alarms)} alarm{'s' * (len(alarms) > 1)}, most recently after "
+            f"{alarms[-1].step} steps: {alarms[-1].reason}. Run `quorum guard --pick {as_word(view.path)}` to find "
+            "the checkpoint with the best estimated accuracy."
+        )
+    modal = view.ends("vote/modal_answer_share")
+    if modal is not None and modal[1] > COLLAPSE_SHARE and modal[1] > 1.5 * modal[0]:
+        signs.append(f"Warning: the same answer wins on {share(modal[1])} of the prompts, which is a sign of collapse.")
+    elif modal is not None and not alarms:
+        signs.append(
+            "No collapse to a single answer was detected: the most frequent answer wins on "
+            f"{share(modal[1])} of the prompts."
+        )
+    gap = view.ends("sync/logprob_gap_mean")
+    if gap is not None and gap[1] > LOGPROB_GAP:
+        signs.append(
+            f"Warning: the sampler's and the learner's log-probabilities differ by {number(gap[1])} nats per token, "
+            f"which is more than {LOGPROB_GAP}."
+        )
+    no_label = view.ends("vote/no_label_share")
+    if no_label is not None and no_label[1] > 0.5:
+        signs.append(f"Warning: {share(no_label[1])} of the groups in the last steps got no pseudo-label.")
+    return signs
+
+
+def list_outputs(view: RunView) -> list[str]:
+    """Return one line per output of the run, plus the commands to view its plots and to resume it if they apply."""
+    places = {
+        "report": "report.html",
+        "model": "model",
+        "groups, one Parquet file per step": "groups",
+        "metrics of every step": "metrics.jsonl",
+        "scores against ground truth": "audit",
+        "configuration": "config.yaml",
+    }
+    lines = [f"{what}: {view.path / name}" for what, name in places.items() if (view.path / name).exists()]
+    if (view.path / "tensorboard").is_dir():
+        lines.append(f"plots: tensorboard --logdir {as_word(view.path)}")
+    state = view.info.get("state", "running")
+    if state != "done" and not (state == "running" and is_driven(view.path)):
+        name = view.info.get("submitted_as")
+        lines.append(f"to resume: quorum {f'resume {name}' if name else f'train --resume {as_word(view.path)}'}")
+    return lines
+
+
+def story(run_dir: str | Path, between: Between = None) -> str:
+    """Return a run's plain-text summary: its results, a few prompts before and after training, and its output files.
+
+    Args:
+        run_dir: the run directory.
+        between: the steps of the two evaluations to compare. None selects the first and the last.
+
+    Raises:
+        DataError: `run_dir` is not a run, one of its files is unreadable, or a step in `between` has no scored
+            evaluation.
+    """
+    view = RunView(run_dir)
+    lines = ["", "Summary", ""]
+    lines += textwrap.wrap(" ".join(sentences(view)), 100, initial_indent="  ", subsequent_indent="  ")
+    found = view.transitions(between)
+    if found is not None:
+        lines += ["", "Right and wrong, before and after", "", *(f"  {line}" for line in found.lines())]
+    if samples := view.samples():
+        is_paired = all(sample.before is not None and sample.after is not None for sample in samples)
+        same = "The same prompts before and after, from the largest gain to the largest loss"
+        lines += ["", same if is_paired else "Sample prompts from the first and the last step"]
+    for sample in samples:
+        lines += ["", *_sample_lines(sample)]
+    lines += ["", "Output files", "", *(f"  {line}" for line in list_outputs(view))]
+    return "\n".join(lines)
+
+
+def _sample_lines(sample: SamplePrompt) -> list[str]:
+    reference = "" if sample.reference is None else f"   [ground truth, used for scoring only: {sample.reference}]"
+    lines = [f"  prompt: {extract_question(sample.prompt_text, 160)}{reference}"]
+    for title, group in (("before", sample.before), ("after ", sample.after)):
+        if group is not None:
+            vote = ", ".join(f"{_truncate(answer, 24)} x{size}" for answer, size in group.vote())
+            lines.append(f"    {title} vote: {vote}")
+            lines += [f"           {_truncate(group.texts[index], 90)}" for index in group.representative_indices(2)]
+    return lines
+
+
+def _truncate(text: str, width: int) -> str:
+    flat = " ".join(text.split())
+    return flat if len(flat) <= width else flat[: width - 3] + "..."
+
+
+def extract_question(text: str, width: int) -> str:
+    """Extract the user's last message from a prompt in a chat template, keeping at most its last `width` characters."""
+    *turns, last = [" ".join(turn.split()) for turn in _TURN.split(text)]
+    flat = next((turn for turn in reversed(turns) if turn and not _HEADER.fullmatch(turn)), last)
+    return flat if len(flat) <= width else "..." + flat[3 - width :]

@@ -1,0 +1,1 @@
+"""The `quorum` command and its subcommands."""

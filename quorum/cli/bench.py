@@ -1,0 +1,337 @@
+"""`quorum bench`: measure a user's configuration, or one part of Quorum with a fixed workload."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from importlib import import_module
+from pathlib import Path
+from textwrap import wrap
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from quorum.cli.common import say
+from quorum.cli.submit import Env, RuntimeEnvOption
+from quorum.errors import ConfigError
+from quorum.terminal import tell
+
+if TYPE_CHECKING:
+    from quorum.benchmarks.results import BenchResult
+
+RUN = "run"
+BENCHES = {
+    RUN: ("run", "training steps of your CONFIG by number of samplers, here or on a cluster"),
+    "elastic": ("elastic", "samplers joining and leaving a live run; tokens saved by stopping decided votes"),
+    "learn": ("learn", "one optimizer step at four model sizes, compared with TRL's trainer"),
+    "pipeline": ("pipeline", "a whole step, compared with plain vLLM and a plain training loop"),
+    "pipeline --schedule": ("schedule", "synchronous and asynchronous steps with simulated durations"),
+    "pipeline --against trl": ("pipeline_trl", "a whole step, compared with TRL's GRPOTrainer"),
+    "rollout": ("rollout", "tokens per second of 1, 2 and 4 samplers with random weights"),
+    "rollout --speculate": ("rollout_speculate", "repeated prompts with and without speculative decoding"),
+    "scale": ("scale", "groups per second and driver CPU time with 1 to 1,024 simulated samplers"),
+    "startup": ("startup", "the phases of a cold start of quorum train, up to the first update"),
+    "sync": ("sync", "weight sync, compared with a plain Gloo broadcast and a memory copy"),
+    "vote": ("vote", "answers voted on per second, compared with a plain loop over math-verify"),
+}
+"""The module in `quorum.benchmarks` and the help text of each mode, keyed by the words that select the mode.
+
+Except for `run`, each module has a function `run(root, repeats, seed, **options)`. It writes its files below `root` and
+returns figures by name, the most important first."""
+OPTIONS: Mapping[str, Mapping[str, object]] = {
+    "pipeline --against trl": {"workload": "spread"},
+    "rollout": {"samplers": [1, 2, 4], "model": "3m-spread"},
+    RUN: {"config": None, "overrides": [], "samplers": [], "steps": None, "warm_up": 1},
+}
+"""The options that define each mode's workload, with their defaults. Results compare only if these are equal."""
+WORSE_EXIT = 5
+"""The exit code when a figure is worse than its baseline by more than the tolerance."""
+DEFAULT_CHART, NO_CHART = "runs/bench-run.html", "none"
+
+Samplers = Annotated[
+    str | None,
+    typer.Option(
+        metavar="N,N...",
+        help="Numbers of samplers to measure. run: defaults to the configuration's. rollout: defaults to 1,2,4.",
+    ),
+]
+Steps = Annotated[
+    int | None, typer.Option(min=1, help="run: measured steps per number of samplers. Defaults to --repeats.")
+]
+WarmUp = Annotated[int | None, typer.Option(min=0, help="run: steps discarded before each measurement. Defaults to 1.")]
+Chart = Annotated[
+    str | None, typer.Option(metavar="FILE|none", help=f"run: HTML page with the chart. Defaults to {DEFAULT_CHART}.")
+]
+JobAddress = Annotated[
+    str | None, typer.Option(metavar="URL", help="run: submit the benchmark as a Ray job to http://HEAD:8265.")
+]
+WorkingDir = Annotated[
+    str | None, typer.Option(metavar="DIR|none", help="--address: directory to upload. Defaults to the current one.")
+]
+
+
+@dataclass(frozen=True, slots=True)
+class JobOptions:
+    """The command-line options that say where and how `quorum bench run` is submitted as a Ray job."""
+
+    address: str | None
+    working_dir: str | None
+    env: list[str] | None
+    runtime_env: str | None
+
+
+def bench(
+    context: typer.Context,
+    name: Annotated[str, typer.Argument(help="The mode: one of those listed above.")],
+    config: Annotated[str | None, typer.Argument(help="run: preset name or YAML file.")] = None,
+    overrides: Annotated[list[str] | None, typer.Argument(help="run: settings as section.field=value.")] = None,
+    samplers: Samplers = None,
+    steps: Steps = None,
+    warm_up: WarmUp = None,
+    chart: Chart = None,
+    address: JobAddress = None,
+    working_dir: WorkingDir = None,
+    env: Env = None,
+    runtime_env: RuntimeEnvOption = None,
+    repeats: Annotated[int, typer.Option(min=1, help="Number of measurements after the warm-up.")] = 5,
+    seed: Annotated[
+        int, typer.Option(min=0, help="Random seed for prompts and sampling. run: replaces run.seed only if given.")
+    ] = 0,
+    schedule: Annotated[
+        bool, typer.Option("--schedule", help="pipeline: compare synchronous with asynchronous training.")
+    ] = False,
+    speculate: Annotated[bool, typer.Option("--speculate", help="rollout: measure speculative decoding.")] = False,
+    against: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="FILE|trl",
+            help="Compare with a result stored by --json, and exit with code 5 if a figure is worse by more than "
+            "--tolerance. For pipeline, trl compares with TRL's GRPOTrainer. Can be repeated.",
+        ),
+    ] = None,
+    tolerance: Annotated[float, typer.Option(min=0, help="Percentage by which a figure may be worse.")] = 10.0,
+    json: Annotated[
+        Path | None, typer.Option("--json", metavar="FILE", help="Store the result and the machine's description.")
+    ] = None,
+    workload: Annotated[
+        str | None, typer.Option(help="pipeline --against trl: spread (default), short, or real (0.5B parameters).")
+    ] = None,
+    model: Annotated[
+        str | None,
+        typer.Option(
+            metavar="SHAPE",
+            help="rollout: a model shape to fill with random weights: qwen2.5-0.5b to 72b, llama-3.1-8b, qwen3-14b or "
+            "tiny. Defaults to a model of 3.2M parameters.",
+        ),
+    ] = None,
+    keep: Annotated[Path | None, typer.Option(help="Keep generated models, prompts and runs in this folder.")] = None,
+) -> None:
+    """Measure throughput, and print a table and a RESULT line with the machine and library versions.
+
+    To find the bottleneck of your model, prompts and layout:
+
+    \b
+      quorum bench run my.yaml --samplers 1,2,4 --steps 5
+
+    The other modes use fixed workloads on this machine. Those that compare two implementations alternate between them
+    and report the median ratio, which other load on the machine affects less than it affects seconds.
+    """
+    from quorum.benchmarks.results import read_baseline
+
+    files = [file for file in against or [] if file != "trl"]
+    flags = {"--schedule": schedule, "--speculate": speculate, "--against trl": "trl" in (against or [])}
+    mode, job = _select_mode(name, flags), JobOptions(address, working_dir, env, runtime_env)
+    given = {"config": config, "overrides": overrides or None, "samplers": _parse_counts(samplers)}
+    options = _resolve_options(mode, given | {"steps": steps, "warm_up": warm_up, "workload": workload, "model": model})
+    _check_run_options(mode, job, chart)
+    if mode == RUN:
+        source = context.get_parameter_source("seed")
+        options, seed = _resolve_run(options, repeats, seed if source and source.name != "DEFAULT" else None)
+    stored_name = mode.replace(" --against", "").replace(" --", "-").replace(" ", "-")
+    described = options | ({"against": "trl"} if flags["--against trl"] else {})
+    baselines = {file: read_baseline(Path(file), stored_name, {"seed": seed, **described}) for file in files}
+    if json is not None:
+        _check_writable("--json", json)
+    if mode == RUN:
+        result = _measure_run(options, seed, keep, job, chart or DEFAULT_CHART)
+    else:
+        result = _measure_fixed(mode, stored_name, options, described, seed, repeats, keep)
+    _store_and_compare(result, json, baselines, tolerance)
+
+
+def _measure_fixed(
+    mode: str,
+    stored_name: str,
+    options: Mapping[str, Any],
+    described: Mapping[str, Any],
+    seed: int,
+    repeats: int,
+    keep: Path | None,
+) -> BenchResult:
+    """Run a mode with a fixed workload, and print its table and RESULT line."""
+    from quorum.benchmarks.harness import folder, report_progress, showing_activity
+    from quorum.benchmarks.results import BenchResult
+
+    with showing_activity(), folder(keep) as root:
+        report_progress(f"preparing the benchmark `{mode}`")
+        run = import_module(f"quorum.benchmarks.{BENCHES[mode][0]}").run
+        result = BenchResult(stored_name, run(root, repeats, seed, **options), seed, repeats, described)
+    tell(result.table())
+    tell(result, flush=True)
+    return result
+
+
+def _resolve_run(options: Mapping[str, Any], repeats: int, seed: int | None) -> tuple[dict[str, Any], int]:
+    """Validate the configuration of `quorum bench run`, and return the complete options and the run's seed."""
+    from quorum.orchestration.config_loader import load_run_config
+
+    if options["config"] is None:
+        raise ConfigError(
+            "`quorum bench run` needs a preset name or a YAML file, as in `quorum bench run my.yaml --samplers 1,2`."
+        )
+    overrides = [*options["overrides"], *([] if seed is None else [f"run.seed={seed}"])]
+    complete = {**options, "overrides": overrides, "steps": options["steps"] or repeats}
+    return complete, load_run_config(options["config"], overrides).run.seed
+
+
+def _measure_run(options: Mapping[str, Any], seed: int, keep: Path | None, job: JobOptions, chart: str) -> BenchResult:
+    """Benchmark a configuration here or as a job, print its table and RESULT line, and write the chart."""
+    from quorum.benchmarks.results import BenchResult
+    from quorum.benchmarks.run_summary import format_chart_page, format_summary
+
+    if chart != NO_CHART:
+        _check_writable("--chart", Path(chart))
+    if job.address is not None:
+        result = BenchResult.from_output(_run_as_job(options, keep, job), RUN, options)
+    else:
+        from quorum.benchmarks.harness import showing_activity
+        from quorum.benchmarks.run import measure
+
+        with showing_activity():
+            figures = measure(**options, keep=keep)
+        result = BenchResult(RUN, figures, seed, options["steps"], options)
+        tell(format_summary(figures))
+        tell(result, flush=True)
+    if chart != NO_CHART:
+        page = format_chart_page(result.figures, f"Benchmark of {options['config']}", result.machine)
+        Path(chart).write_text(page, encoding="utf-8")
+        say(f"wrote the chart to {chart}")
+    return result
+
+
+def _run_as_job(options: Mapping[str, Any], keep: Path | None, job: JobOptions) -> str:
+    """Run the benchmark as a Ray job, print its log as it grows, and return the log. Exit if the job fails."""
+    from quorum.cli.submit import show, uploaded
+    from quorum.configs.secrets import refuse_secrets
+    from quorum.orchestration.config_loader import load_run_config
+    from quorum.orchestration.jobs.client import Jobs, check_run_dir, config_on_cluster, run_command_as_job
+    from quorum.orchestration.jobs.runtime_env import user_runtime_env
+
+    config, overrides, working_dir = options["config"], options["overrides"], uploaded(job.working_dir or ".")
+    check_run_dir(load_run_config(config, overrides).run.dir)
+    refuse_secrets({"command line": overrides})
+    if keep is not None and not keep.is_absolute():
+        raise ConfigError(f"With --address, --keep names a folder on the cluster. Give an absolute path, not {keep}.")
+    words = ["bench", RUN, config_on_cluster(config, overrides, working_dir), *overrides, "--chart", NO_CHART]
+    words += ["--steps", str(options["steps"]), "--warm-up", str(options["warm_up"])]
+    words += ["--samplers", ",".join(map(str, options["samplers"]))] if options["samplers"] else []
+    words += [] if keep is None else ["--keep", str(keep)]
+    log: list[str] = []
+
+    def write(text: str) -> None:
+        log.append(text)
+        show(text)
+
+    runtime_env = user_runtime_env(job.runtime_env, job.env or [])
+    ended = run_command_as_job(
+        Jobs(job.address), words, write, label="bench", working_dir=working_dir, runtime_env=runtime_env
+    )
+    if ended.exit_code:
+        say(f"the benchmark's job {ended.id} {ended.end} with exit code {ended.exit_code}")
+        raise typer.Exit(ended.exit_code)
+    return "".join(log)
+
+
+def _store_and_compare(
+    result: BenchResult, path: Path | None, baselines: Mapping[str, Mapping[str, Any]], percent: float
+) -> None:
+    """Store the result and print each comparison. Exit with `WORSE_EXIT` if a figure is worse by over `percent`."""
+    from quorum.benchmarks.results import compare, write_result
+
+    if path is not None:
+        write_result(path, result)
+    is_worse = False
+    for file, baseline in baselines.items():
+        text, worse = compare(baseline, result.document(), percent / 100)
+        tell(f"against {file}, tolerance {percent:g}%:\n{text}")
+        if worse:
+            is_worse = True
+            say(f"worse than {file} by more than {percent:g}%: {', '.join(worse)}")
+    if is_worse:
+        raise typer.Exit(WORSE_EXIT)
+
+
+def _list_modes() -> str:
+    """Return the list of modes for `--help`, indented like the docstring that it is appended to."""
+    lines = ["\b", "Modes:"]
+    for mode, (_, description) in BENCHES.items():
+        lines += wrap(f"{mode:<22}  {description}", 78, initial_indent="  ", subsequent_indent=" " * 26)
+    return "\n".join(f"    {line}" for line in lines)
+
+
+bench.__doc__ = f"{bench.__doc__}\n{_list_modes()}\n"
+
+
+def _select_mode(name: str, flags: Mapping[str, bool]) -> str:
+    """Return the key of `BENCHES` that a name and the given flags select. Raise ConfigError if there is none."""
+    mode = " ".join([name, *(flag for flag, is_given in flags.items() if is_given)])
+    if mode not in BENCHES:
+        known = ", ".join(sorted(BENCHES, key=lambda one: "--" in one))
+        raise ConfigError(f"There is no `quorum bench {mode}`. Choose one of: {known}.")
+    return mode
+
+
+def _parse_counts(text: str | None) -> list[int] | None:
+    try:
+        counts = None if text is None else sorted({int(word) for word in text.split(",")})
+    except ValueError:
+        counts = [0]
+    if counts and counts[0] < 1:
+        raise ConfigError(f"--samplers must be positive integers separated by commas, as in 1,2,4. Got {text}.")
+    return counts
+
+
+def _resolve_options(mode: str, given: Mapping[str, object]) -> dict[str, Any]:
+    """Return a mode's options with defaults filled in. Raise ConfigError if another mode's option was given."""
+    known = OPTIONS.get(mode, {})
+    for option in [option for option, value in given.items() if value is not None and option not in known]:
+        owners = " and ".join(f"`quorum bench {one}`" for one, options in OPTIONS.items() if option in options)
+        shown = f"a configuration ({given[option]})" if option == "config" else f"--{option.replace('_', '-')}"
+        raise ConfigError(f"`quorum bench {mode}` does not take {shown}. It belongs to {owners}.")
+    return {option: default if given[option] is None else given[option] for option, default in known.items()}
+
+
+def _check_run_options(mode: str, job: JobOptions, chart: str | None) -> None:
+    """Raise ConfigError if an option for the chart or for a job would have no effect."""
+    for option, value in {"--address": job.address, "--chart": chart}.items():
+        if value is not None and mode != RUN:
+            raise ConfigError(f"`quorum bench {mode}` does not take {option}. It belongs to `quorum bench run`.")
+    for option, setting in {
+        "--working-dir": job.working_dir,
+        "--env": job.env,
+        "--runtime-env": job.runtime_env,
+    }.items():
+        if setting and job.address is None:
+            raise ConfigError(f"{option} applies only to a Ray job. Use it with `quorum bench run --address URL`.")
+
+
+def _check_writable(option: str, path: Path) -> None:
+    """Raise ConfigError if an output file cannot be written, so that no measurement is wasted."""
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        is_new = not path.exists()
+        path.open("a").close()
+        if is_new:
+            path.unlink()
+    except OSError as error:
+        raise ConfigError(f"{option} {path} cannot be written ({error.strerror}). Choose another path.") from error

@@ -1,0 +1,305 @@
+"""The `quorum experiment` command, which trains and compares several configurations (arms) over several seeds."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from itertools import pairwise
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from quorum.cli.common import say, tell_result
+from quorum.errors import ConfigError, QuorumError
+from quorum.terminal import tell
+
+if TYPE_CHECKING:
+    from quorum.configs.experiment import ExperimentConfig
+    from quorum.experiments.report import Results
+    from quorum.experiments.runner import ArmRun, Cell, Outcome
+
+_Name = Annotated[str | None, typer.Argument(help="Name of a built-in experiment (see --list) or path to a YAML file.")]
+_Overrides = Annotated[
+    list[str] | None, typer.Argument(help="Setting overrides for every arm, as section.field=value.")
+]
+_Seeds = Annotated[
+    int | None,
+    typer.Option("--seeds", min=1, help="Number of seeds to run for each arm.  [default: set by the experiment file]"),
+]
+_Out = Annotated[
+    Path | None, typer.Option("--out", help="Directory for the runs and results.  [default: runs/experiments/NAME]")
+]
+_Arm = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--arm",
+        help="Run only this arm and skip the report. Repeat the option for several arms. Use it to run arms "
+        "in parallel processes.",
+    ),
+]
+_Cold = Annotated[
+    bool, typer.Option("--cold", hidden=True, help="Has no effect, because every run starts with new processes.")
+]
+_Publish = Annotated[
+    bool,
+    typer.Option(
+        "--publish",
+        help="Write the results to docs/results after every run, and skip runs that are already published there.",
+    ),
+]
+_DryRun = Annotated[
+    bool, typer.Option("--dry-run", help="Validate the experiment and list its runs without starting them.")
+]
+_Address = Annotated[
+    str | None,
+    typer.Option("--address", help="Submit the runs as jobs to the Ray cluster at this address (http://HEAD:8265)."),
+]
+_AtOnce = Annotated[
+    int, typer.Option("--at-once", min=1, help="With --address: the maximum number of concurrent jobs.")
+]
+_WorkingDir = Annotated[
+    str, typer.Option("--working-dir", help="With --address: the directory to upload to all nodes, or `none`.")
+]
+_Check = Annotated[
+    str | None,
+    typer.Option("--check", metavar="RUN", help="Compare this run with the published results for --preset."),
+]
+_Preset = Annotated[
+    str | None, typer.Option("--preset", help="With --check: the preset whose published results to compare with.")
+]
+_Variant = Annotated[
+    str | None,
+    typer.Option("--variant", help="With --check: the model variant to compare, if the preset has several."),
+]
+
+
+def experiment(
+    name: _Name = None,
+    overrides: _Overrides = None,
+    seeds: _Seeds = None,
+    out: _Out = None,
+    arm: _Arm = None,
+    cold: _Cold = False,
+    publish: _Publish = False,
+    dry_run: _DryRun = False,
+    list_all: Annotated[bool, typer.Option("--list", help="List the built-in experiments.")] = False,
+    address: _Address = None,
+    at_once: _AtOnce = 1,
+    working_dir: _WorkingDir = ".",
+    check: _Check = None,
+    preset: _Preset = None,
+    variant: _Variant = None,
+) -> None:
+    """Train and compare several configurations (arms) over several seeds, then write plots and a results table.
+
+    All arms are evaluated with the same settings. Finished runs are skipped and interrupted runs resume, so you can
+    repeat the command after Ctrl-C. If a run fails, the others continue, and the command exits with that run's exit
+    code. The last line of output is RESULT followed by the experiment's summary metrics as JSON.
+    """
+    if list_all:
+        _list()
+        return
+    if check is not None:
+        _check(check, preset, variant)
+        return
+    if name is None:
+        raise ConfigError("No experiment was given. Name a built-in experiment (see --list) or a YAML file.")
+    from quorum.configs.experiment import load_experiment
+    from quorum.experiments.figures import FIGURES
+    from quorum.experiments.runner import arm_runs, directory_of, run_all
+
+    found, loaded = load_experiment(name, FIGURES, overrides=overrides or (), seeds=seeds)
+    runs = arm_runs(found, loaded, out)
+    root = directory_of(found, out)
+    if publish:
+        _check_publish(loaded, is_whole=not arm, is_here=address is None)
+    incremental = publish and not loaded.needs_models
+    left = _of_arms(runs, arm) if arm else runs
+    left = _unpublished(found, left) if incremental else left
+    if dry_run:
+        _print_runs(loaded, left)
+    _check_needs(loaded, left, root, is_here=address is None)
+    if dry_run:
+        return
+    if address is not None:
+        outcomes = _on_cluster(found, loaded, left, address, at_once, working_dir)
+    else:
+        outcomes = run_all(left, say, lambda: incremental and _results(found, loaded, runs, root, [], publish=True))
+    if arm and not publish:
+        say("When all arms have finished, run the command again without --arm to write the plots and the table.")
+    else:
+        may_publish = incremental or all(outcome.error is None for outcome in outcomes)
+        _finish_and_report(found, loaded, runs, root, is_here=address is None, publish=publish and may_publish)
+    _exit_on_failure(outcomes)
+
+
+def _unpublished(name: str, runs: list[ArmRun]) -> list[ArmRun]:
+    from quorum.experiments.report import RESULTS
+    from quorum.experiments.stored_runs import stored_runs
+
+    path = RESULTS / f"{name}.parquet"
+    if earlier := stored_runs(path, runs):
+        say(f"Skipping {len(earlier)} of {len(runs)} runs, which are already published in {path}.")
+    return [run for run in runs if (run.arm, run.seed) not in earlier]
+
+
+def _check_needs(loaded: ExperimentConfig, runs: list[ArmRun], root: Path, *, is_here: bool) -> None:
+    from quorum.experiments.runner import check_needs, check_offline
+
+    check_offline(loaded, runs)
+    if is_here:
+        check_needs(runs)
+    elif not root.is_absolute():
+        raise ConfigError(
+            "With --address, the runs must be in a directory that is mounted on all nodes. Give its absolute path, "
+            "for example --out /shared/NAME."
+        )
+
+
+def _check_publish(loaded: ExperimentConfig, *, is_whole: bool, is_here: bool) -> None:
+    if not is_whole and loaded.needs_models:
+        raise ConfigError(
+            "--publish needs all arms, because this experiment trains offline or evaluates at several temperatures. "
+            "Remove --arm."
+        )
+    if not is_here and loaded.needs_models:
+        raise ConfigError(
+            "--publish cannot be combined with --address here, because offline training and evaluation at further "
+            "temperatures run on one machine. When all runs have finished, run the command again without --address."
+        )
+
+
+def _finish_and_report(
+    name: str, loaded: ExperimentConfig, runs: list[ArmRun], root: Path, *, is_here: bool, publish: bool
+) -> None:
+    """Run the offline training and the evaluations at further temperatures, then write the report.
+
+    If either stage fails, the results so far are written, but not published, before the error is raised.
+    """
+    from quorum.experiments.runner import finish_offline, measure_others
+
+    done = [run for run in runs if run.standing() == "done"] if is_here else []
+    try:
+        finish_offline(loaded, done, say)
+        others = measure_others(loaded, done, root, say)
+    except QuorumError:
+        _write(name, loaded, runs, root, [], publish=False)
+        raise
+    _write(name, loaded, runs, root, others, publish=publish)
+
+
+def _list() -> None:
+    from quorum.configs.experiment import experiment_names, load_experiment
+    from quorum.experiments.figures import FIGURES
+
+    for name in experiment_names():
+        _, loaded = load_experiment(name, FIGURES)
+        tell(f"{name:20} {loaded.title} ({', '.join(loaded.arms)}; metrics: {', '.join(loaded.figures) or 'none'})")
+
+
+def _of_arms(runs: list[ArmRun], arms: list[str]) -> list[ArmRun]:
+    known = dict.fromkeys(run.arm for run in runs)
+    if unknown := [name for name in arms if name not in known]:
+        raise ConfigError(f"Unknown --arm {unknown[0]}. The experiment has these arms: {', '.join(known)}.")
+    return [run for run in runs if run.arm in arms]
+
+
+def _print_runs(loaded: ExperimentConfig, runs: list[ArmRun]) -> None:
+    from quorum.orchestration.records.run_reader import RunReader
+
+    tell(loaded.title)
+    total = 0
+    seconds: list[float] = []
+    for run in runs:
+        standing, steps = run.standing(), run.config.run.num_steps
+        made = 0
+        if standing != "new":
+            view = RunReader(run.path)
+            made = steps if standing == "done" else view.steps_done
+            seconds += view.series("time/step_seconds").values()
+        left = max(0, steps - made)
+        total += left
+        tell(f"  {run.arm:16} seed {run.seed}  {steps:6,} steps, {left:6,} left  {standing:7} {run.path}")
+    if seconds:
+        left_seconds = total * sum(seconds) / len(seconds)
+        tell(f"Estimated time left: {left_seconds:,.0f} s for sequential runs, based on the step times so far.")
+    else:
+        tell("Estimated time left: unknown, because no run has completed a step yet.")
+
+
+def _on_cluster(
+    name: str, loaded: ExperimentConfig, runs: list[ArmRun], address: str, at_once: int, working_dir: str
+) -> list[Outcome]:
+    from quorum.cli.submit import uploaded
+    from quorum.experiments.runner import run_on_cluster
+    from quorum.orchestration.jobs.client import Jobs
+
+    where = uploaded(working_dir)
+    return run_on_cluster(name, loaded, runs, Jobs(address), say, at_once=at_once, working_dir=where)
+
+
+def _results(
+    name: str, loaded: ExperimentConfig, runs: list[ArmRun], root: Path, others: list[Cell], *, publish: bool
+) -> tuple[Results, list[Path]]:
+    """Collect the results of the finished runs and write the report. Return the results and the written paths."""
+    from quorum.cli.common import machine
+    from quorum.experiments import report
+    from quorum.experiments.stored_runs import stored_runs
+
+    words = [word for word in sys.argv[1:] if word not in ("--publish", "--traceback")]
+    words = [word for before, word in pairwise(["", *words]) if "--arm" not in (before, word.partition("=")[0])]
+    command = shlex.join(["quorum", *words])
+    earlier = stored_runs(report.RESULTS / f"{name}.parquet", runs) if publish and not loaded.needs_models else None
+    results = report.gather(name, loaded, runs, command=command, machine=machine(), others=others, earlier=earlier)
+    written = report.write(results, root)
+    if publish and results.num_runs:
+        written += report.publish(results, len(runs) if loaded.needs_models else 1)
+    return results, written
+
+
+def _write(
+    name: str, loaded: ExperimentConfig, runs: list[ArmRun], root: Path, others: list[Cell], *, publish: bool
+) -> None:
+    from quorum.experiments.report import markdown
+
+    results, written = _results(name, loaded, runs, root, others, publish=publish)
+    tell(markdown(results))
+    tell("\n".join(f"wrote {path}" for path in written))
+    origin = {"experiment": name, "config_hash": results.origin.config_hash, "commit": results.origin.commit}
+    values = {**origin, **results.figures}
+    tell_result("experiment", values, seed=loaded.first_seed, repeats=loaded.seeds)
+
+
+def _exit_on_failure(outcomes: list[Outcome]) -> None:
+    # A run that was locked by another process may have finished since then.
+    failed = [outcome for outcome in outcomes if outcome.error is not None and outcome.run.standing() != "done"]
+    for outcome in failed:
+        say(f"failed: {outcome.run.name}: {outcome.error}")
+    if failed and failed[0].error is not None:
+        raise typer.Exit(failed[0].error.exit_code)
+
+
+def _check(run: str, preset: str | None, variant: str | None) -> None:
+    if preset is None:
+        raise ConfigError("--check needs a preset to compare with. Name one with --preset.")
+    from quorum.experiments.targets import check_targets, load_targets, read_run_rows
+    from quorum.orchestration.records.run_dir import resolve_run
+
+    known = load_targets()
+    if preset not in known:
+        raise ConfigError(f"There are no published results for --preset {preset}. Choose one of: {', '.join(known)}.")
+    targets = known[preset]
+    if isinstance(targets, str):
+        raise ConfigError(f"--preset {preset} has no published results to compare with: {targets}")
+    variants = dict.fromkeys(target.variant for target in targets)
+    if variant not in variants:
+        wanted = ", ".join(name or "the run itself (without --variant)" for name in variants)
+        raise ConfigError(
+            f"--variant {variant or 'is missing'}: choose a model of {preset} that has published results: {wanted}."
+        )
+    checks = check_targets(read_run_rows(resolve_run(run)), targets, variant=variant)
+    for one in checks:
+        tell(one.sentence)
+    if any(one.status != "met" for one in checks):
+        raise typer.Exit(1)

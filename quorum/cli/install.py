@@ -1,0 +1,77 @@
+"""`quorum install`: install the pinned training dependencies into the current Python environment."""
+
+from __future__ import annotations
+
+import platform
+import shutil
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from quorum import stack_install
+from quorum.errors import ConfigError, ResourceError
+from quorum.orchestration.cluster.diagnostics import check_host, missing
+from quorum.stack_install import GIGABYTES, LOCKS, Change, InstallError, changes, pins
+from quorum.terminal import tell
+
+
+def install(
+    stack: Annotated[
+        str | None,
+        typer.Argument(
+            help="cpu or cuda. The default is cuda if the machine has an NVIDIA driver.", show_default=False
+        ),
+    ] = None,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Install without asking for confirmation.")] = False,
+) -> None:
+    """Install vLLM, DeepSpeed, Ray and their dependencies, in the versions that Quorum is tested with.
+
+    The command lists the installed packages that would change and any problems with this machine, then asks for
+    confirmation. It modifies the current Python environment, so use a dedicated one (python3 -m venv).
+    """
+    device = stack or ("cuda" if Path("/proc/driver/nvidia").is_dir() else "cpu")
+    if device not in LOCKS:
+        raise ConfigError(f"Unknown stack {device!r}. Choose one of: {', '.join(LOCKS)}.")
+    if platform.machine() != "x86_64" or sys.platform != "linux" or not (3, 11) <= sys.version_info[:2] <= (3, 12):
+        raise ResourceError(
+            f"Training needs x86-64 Linux with Python 3.11 or 3.12, but this is {platform.machine()} {sys.platform} "
+            f"with Python {platform.python_version()}. To submit jobs to a cluster from here, run "
+            "`pip install '.[client]'` in Quorum's source tree instead."
+        )
+    found = changes(device)
+    tell("\n".join([*described(device, found), *stopping(device)]))
+    if not found:
+        return
+    if not yes:
+        if not sys.stdin.isatty():
+            raise ConfigError("Nothing was installed, because there is no terminal to confirm on. Add --yes.")
+        typer.confirm("Continue?", abort=True)
+    try:
+        for step in stack_install.install(device):
+            tell(step, flush=True)
+    except InstallError as error:
+        raise ResourceError(
+            f"{error}. Check that the package index is reachable, then run the command again."
+        ) from error
+    tell("Done. Run `quorum doctor` to check this machine.")
+
+
+def described(device: str, found: list[Change]) -> list[str]:
+    """Return lines that describe the disk space and the package changes that the installation needs."""
+    if not found:
+        return [f"The {device} stack is already installed in the pinned versions."]
+    changed = [f"  {one.name} {one.before} -> {one.after or 'none'}" for one in found if one.before is not None]
+    free = shutil.disk_usage(sys.prefix).free / 1e9
+    told = [
+        f"The {device} stack takes about {GIGABYTES[device]} GB, and {free:.0f} GB are free in {sys.prefix}.",
+        f"{len(found) - len(changed)} packages are new.",
+    ]
+    return [*told, f"{len(changed)} installed packages would change:", *changed] if changed else told
+
+
+def stopping(device: str) -> list[str]:
+    """Return lines that describe the problems that would prevent training even after the installation, with fixes."""
+    found = missing(check_host("cuda" if device == "cuda" else "cpu", pins(device)["torch"]))
+    return ["These problems would still prevent training:", *(f"  {check}" for check in found)] if found else []

@@ -1,0 +1,169 @@
+"""The commands `quorum eval`, `quorum label` and `quorum probe`, which assess a model on a set of prompts."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from quorum.cli.common import Overrides, Prompts, tell_result
+from quorum.errors import ConfigError
+from quorum.terminal import tell
+
+MANY_UNANSWERED = 0.1
+"""`quorum eval` warns that its scores are unreliable if at least this fraction of completions has no answer."""
+
+
+def evaluate(
+    model: Annotated[str, typer.Argument(help="Hugging Face model directory or Hub name, such as runs/my-run/model.")],
+    data: Annotated[
+        str,
+        typer.Argument(
+            help="Prompts with ground-truth answers, as a JSONL file, Parquet file, datasets directory or Hugging Face "
+            "Hub name."
+        ),
+    ],
+    overrides: Overrides = None,
+    n: Annotated[
+        int | None,
+        typer.Option(
+            "--n",
+            "--completions",
+            min=1,
+            help="Number of completions per prompt, which is the n in avg@n and maj@n.  [default: set by the preset]",
+        ),
+    ] = None,
+    temperature: Annotated[
+        list[float] | None,
+        typer.Option(
+            help="Sampling temperature, where 0 means greedy. Repeat the option for several temperatures.  [default: "
+            "set by the preset]"
+        ),
+    ] = None,
+    preset: Annotated[
+        str,
+        typer.Option(
+            help="Preset or YAML file that supplies the prompt suffix, length limits, voting and sampler "
+            "settings, such as runs/my-run/config.yaml."
+        ),
+    ] = "eval",
+    out: Annotated[
+        Path | None, typer.Option(help="Directory for the completions and scores.  [default: runs/eval-TIME]")
+    ] = None,
+) -> None:
+    """Evaluate a model's accuracy on prompts with ground-truth answers.
+
+    Reports mean accuracy (avg@n), majority-vote accuracy (maj@n) and unbiased pass@k with 95% bootstrap intervals, for
+    each data source and on average. Completions come from the same samplers as in training, with fixed seeds, and are
+    saved as Parquet files next to the scores. The last line of output is RESULT followed by the scores as JSON.
+    """
+    temperatures = temperature or []
+    if wrong := [value for value in temperatures if not 0 <= value <= 2]:
+        raise ConfigError(f"--temperature must be between 0 (greedy) and 2, got {wrong[0]:g}.")
+    from quorum.data.model_files import asks_as_trained
+    from quorum.offline.evaluate_model import evaluate as run_evaluation
+    from quorum.orchestration.monitoring.audit.audit_scores import score_table
+
+    if asks_as_trained(model):
+        tell("The model is prompted as in training: its chat template contains the prompt suffix and system prompt.")
+    result = run_evaluation(
+        model, data, temperatures=temperatures, num_completions=n, out=out, preset=preset, overrides=overrides or ()
+    )
+    for value, row in result.scores.items():
+        tell(f"temperature {value:g}" if value else "greedy")
+        tell(score_table(row))
+        if (unanswered := row.get("eval/abstain_share", 0.0)) >= MANY_UNANSWERED:
+            tell(
+                f"{unanswered:.0%} of the completions have no extractable answer and count as wrong. If they were "
+                "truncated, raise rollout.max_completion_tokens. To use a training run's prompt suffix and length "
+                "limits, pass its config.yaml to --preset."
+            )
+    tell(f"Saved the completions and scores to {result.path}")
+    figures = {f"temperature_{value:g}": row for value, row in result.scores.items()}
+    tell_result("eval", figures, seed=result.seed)
+
+
+def label(
+    model: Annotated[
+        str, typer.Argument(help="Hugging Face model directory or Hub name of the model that labels the prompts.")
+    ],
+    data: Prompts,
+    overrides: Overrides = None,
+    n: Annotated[
+        int, typer.Option("--n", "--completions", min=2, help="Number of completions that vote on each prompt.")
+    ] = 32,
+    temperature: Annotated[float, typer.Option(help="Sampling temperature, which must be greater than 0.")] = 1.0,
+    preset: Annotated[
+        str,
+        typer.Option(
+            help="Preset or YAML file that supplies the prompt suffix, length limits, voting and sampler settings."
+        ),
+    ] = "eval",
+    out: Annotated[
+        Path | None, typer.Option(help="Directory for the completions and the label table.  [default: runs/label-TIME]")
+    ] = None,
+) -> None:
+    """Label each prompt by a majority vote over n completions, and write the labels to OUT/labels.parquet.
+
+    The table's columns include prompt_id, label and agreement. If the data has ground-truth answers,
+    OUT/audit/pass_rates.parquet records how many completions of each prompt were correct. That file is written after
+    voting and does not affect the labels. `quorum data subset` can use either file to select easier or harder prompts.
+
+    To train on the labels, use the same data with voting.labels.name=table
+    voting.labels.options.path=OUT/labels.parquet. The last line of output is RESULT followed by a JSON summary.
+    """
+    if not 0 < temperature <= 2:
+        raise ConfigError(
+            f"--temperature must be greater than 0 and at most 2, got {temperature:g}. Voting needs sampling, because "
+            "greedy completions would all be identical."
+        )
+    from quorum.offline.label_model import label as run_labelling
+
+    where = out or Path("runs") / time.strftime("label-%Y%m%d-%H%M%S")
+    result = run_labelling(
+        model, data, num_completions=n, temperature=temperature, out=where, preset=preset, overrides=overrides or ()
+    )
+    tell(f"Labeled {result.num_labels:,} of {result.num_prompts:,} prompts: {result.path}")
+    if result.pass_rates is not None:
+        tell(f"Pass rates against the ground truth (not used for the labels): {result.pass_rates}")
+    figures = {
+        "num_prompts": result.num_prompts,
+        "num_labels": result.num_labels,
+        "agreement_mean": result.agreement_mean,
+    }
+    tell_result("label", figures, seed=result.seed)
+
+
+def probe(
+    model: Annotated[str, typer.Argument(help="Hugging Face model directory or Hub name of the model to train.")],
+    data: Prompts,
+    overrides: Annotated[
+        list[str] | None,
+        typer.Argument(help="Setting overrides as section.field=value, for example learner.learning_rate=1e-6."),
+    ] = None,
+    preset: Annotated[str, typer.Option(help="Preset or YAML file that you plan to use for the full run.")] = "srt",
+    steps: Annotated[
+        int,
+        typer.Option("--steps", min=1, help="Number of training steps. The trial stops early if the policy collapses."),
+    ] = 40,
+    prompts: Annotated[int, typer.Option("--prompts", min=1, help="Number of prompts to evaluate on.")] = 100,
+    out: Annotated[Path | None, typer.Option(help="Directory for the trial run.  [default: runs/probe-TIME]")] = None,
+) -> None:
+    """Run a short training trial to check whether self-training is likely to work for a model and its prompts.
+
+    Reports how strongly the model's answers agree, the estimated gain in accuracy, and whether the policy collapsed.
+    The verdict is "go", or "no go" with reasons and suggested fixes. No labels are needed. If the data has ground-truth
+    answers, the report also shows single-sample and majority-vote accuracy by level of agreement. The last line of
+    output is RESULT followed by a JSON summary.
+    """
+    from quorum.offline.probe import try_out
+
+    where = out or Path("runs") / time.strftime("probe-%Y%m%d-%H%M%S")
+    found = try_out(
+        model, data, num_steps=steps, num_prompts=prompts, out=where, preset=preset, overrides=overrides or ()
+    )
+    tell(found.text())
+    tell(f"Saved the trial run to {where}")
+    tell_result("probe", found.figures())

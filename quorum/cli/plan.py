@@ -1,0 +1,175 @@
+"""`quorum plan`: estimate the memory, GPU split and cost of a run before it starts."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping, Sequence, Set
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from quorum.errors import ConfigError
+from quorum.terminal import tell
+
+if TYPE_CHECKING:
+    from quorum.configs.schema import RunConfig
+    from quorum.orchestration.planning.estimate import Estimate, Rates
+    from quorum.orchestration.planning.fit_suggestions import Hardware
+
+RatesSource = Annotated[
+    str | None,
+    typer.Option(
+        "--rates",
+        metavar="FILE|RUN",
+        help="Use measured rates from a result of `quorum bench run --json`, a JSON file of rates, or a run.",
+    ),
+]
+HostMemory = Annotated[
+    float | None,
+    typer.Option("--host-memory", min=1, help="Host memory per node in GB (10^9 bytes). Not checked by default."),
+]
+
+
+def plan(
+    config: Annotated[str | None, typer.Argument(help="Preset name or YAML file. Not needed with --check.")] = None,
+    overrides: Annotated[list[str] | None, typer.Argument(help="Settings as section.field=value.")] = None,
+    gpus: Annotated[int | None, typer.Option("--gpus", min=1, help="Total number of GPUs. Defaults to 8.")] = None,
+    gpu_memory: Annotated[
+        float | None,
+        typer.Option(
+            "--gpu-memory", min=1, help="Memory per GPU in GB (10^9 bytes). Defaults to that of --device-name."
+        ),
+    ] = None,
+    gpus_per_node: Annotated[
+        int | None, typer.Option("--gpus-per-node", min=1, help="Number of GPUs on each node. Defaults to 8.")
+    ] = None,
+    host_memory: HostMemory = None,
+    device_name: Annotated[
+        str | None, typer.Option("--device-name", help="GPU type for the estimates: h100 (default), h200 or a100.")
+    ] = None,
+    rates: RatesSource = None,
+    mean_tokens: Annotated[
+        float | None, typer.Option("--mean-tokens", min=1, help="Expected mean completion length in tokens.")
+    ] = None,
+    price: Annotated[
+        float | None, typer.Option("--price", min=0, help="Price of one GPU-hour, in any currency.")
+    ] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object instead of the table.")] = False,
+    check: Annotated[
+        bool, typer.Option("--check", help="Compare the predicted memory of small learners with measurements here.")
+    ] = False,
+    scale_study: Annotated[
+        bool, typer.Option("--scale-study", help="Project runs of 1.5B to 72B parameters on up to 1,000 GPUs.")
+    ] = False,
+    fit: Annotated[
+        Path | None,
+        typer.Option("--fit", help="--scale-study: fit the driver's cost to this output of `quorum bench scale`."),
+    ] = None,
+    seed: Annotated[int | None, typer.Option(min=0, help="--check: random seed for the tokens. Defaults to 0.")] = None,
+) -> None:
+    """Estimate a run's memory and step time from its configuration and the model's config.json.
+
+    No weights are loaded and nothing is started, except with --check. Without --rates, speeds are estimated from the
+    GPU's data sheet.
+    """
+    given = _given_options(locals())
+    _check_mode_options(given)
+    if check:
+        from quorum.benchmarks.memory import run_check
+
+        tell(run_check(seed or 0))
+        return
+    if scale_study:
+        from quorum.orchestration.planning.scale_study import MEASURED, fit_of_file, study
+
+        tell(study(fit_of_file(fit) if fit else MEASURED))
+        return
+    if config is None:
+        raise ConfigError("There is nothing to plan. Name a preset or a YAML file, or pass --check or --scale-study.")
+    from quorum.orchestration.config_loader import load_run_config
+    from quorum.orchestration.planning.estimate import as_json as json_of
+    from quorum.orchestration.planning.estimate import render
+    from quorum.orchestration.planning.fit_suggestions import Hardware
+    from quorum.orchestration.planning.shape import find_device
+
+    loaded = load_run_config(config, overrides or [])
+    if loaded.cluster.device == "cpu":
+        _refuse_gpu_options(given)
+        _print_machine(config, overrides or [])
+        return
+    device = find_device(device_name or "h100")
+    hardware = Hardware(
+        gpus=gpus or 8,
+        gpu_bytes=1e9 * (gpu_memory or device.memory_gb),
+        gpus_per_node=gpus_per_node or 8,
+        device=device,
+        price=price,
+        host_bytes=1e9 * (host_memory or math.inf),
+    )
+    made = _estimate(loaded, hardware, rates, mean_tokens)
+    tell(json.dumps(json_of(made), indent=2) if as_json else render(made))
+
+
+def _estimate(config: RunConfig, hardware: Hardware, rates: str | None, mean_tokens: float | None) -> Estimate:
+    from quorum.orchestration.planning.auto_defaults import laid_out
+    from quorum.orchestration.planning.estimate import Planner, make_estimate
+    from quorum.orchestration.planning.shape import read_shape
+
+    if config.rollout.fleet:
+        raise ConfigError(
+            "`quorum plan` supports one kind of sampler, but rollout.fleet is set. Plan each kind with "
+            "rollout.fleet=[] and its rollout.tensor_parallel_size, or list the fleet with `quorum train --dry-run`."
+        )
+    planner = Planner(read_shape(config.model), hardware, _load_rates(rates) if rates else None, mean_tokens)
+    return make_estimate(laid_out(config, hardware.gpus), planner)
+
+
+def _load_rates(source: str) -> Rates:
+    """Read measured rates from a result of `quorum bench run`, a JSON file of rates, or a run's metrics."""
+    from pydantic import ValidationError
+
+    from quorum.benchmarks.run_summary import read_stored_rates
+    from quorum.orchestration.planning.estimate import Rates, read_rates
+
+    if (stored := read_stored_rates(Path(source))) is None:
+        return read_rates(source)
+    try:
+        return Rates.model_validate({**stored, "source": f"measured by `quorum bench run` ({source})"})
+    except ValidationError as error:
+        raise ConfigError(f"--rates {source} has invalid rates: {stored}. Run the benchmark again.") from error
+
+
+def _print_machine(config: str, overrides: Sequence[str]) -> None:
+    """Print the memory and disk that a CPU run would need on this machine."""
+    from quorum.orchestration.driver.preflight import plan_lines, preflight
+    from quorum.orchestration.driver.resume import config_of_run
+
+    resolved, _ = config_of_run(config, overrides, None)
+    for line in plan_lines(resolved, preflight(resolved, new_run=False)):
+        tell(line)
+
+
+def _given_options(values: Mapping[str, object]) -> Set[str]:
+    """Return the command-line names of the parameters of `plan` that have a value."""
+    spelled = {"config": "CONFIG", "overrides": "overrides", "as_json": "--json"}
+    given = (name for name, value in values.items() if value is not None and value is not False and value != [])
+    return {spelled.get(name, f"--{name.replace('_', '-')}") for name in given}
+
+
+def _check_mode_options(given: Set[str]) -> None:
+    """Raise ConfigError if an option does not apply to the chosen mode."""
+    for mode, own in (("--check", "--seed"), ("--scale-study", "--fit")):
+        if mode in given and (wrong := given - {mode, own}):
+            raise ConfigError(f"`quorum plan {mode}` does not take {', '.join(sorted(wrong))}. It takes only {own}.")
+        if own in given and mode not in given:
+            raise ConfigError(f"{own} can only be used with `quorum plan {mode}`.")
+
+
+def _refuse_gpu_options(given: Set[str]) -> None:
+    if wrong := sorted(given - {"CONFIG", "overrides"}):
+        raise ConfigError(
+            f"cluster.device is cpu, so these GPU options do not apply: {', '.join(wrong)}. Remove them, or set "
+            "cluster.device=cuda."
+        )

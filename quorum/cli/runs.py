@@ -1,0 +1,120 @@
+"""Commands that work on an existing run: `quorum report`, `inspect`, `export` and `trust`."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from quorum.cli.common import AnyRun, Run
+from quorum.errors import ConfigError, ResourceError, StorageError
+from quorum.terminal import tell
+
+
+def report(
+    run: AnyRun,
+    between: Annotated[
+        tuple[int, int] | None,
+        typer.Option(
+            metavar="STEP STEP",
+            help="Compare the evaluations that ran after these two numbers of steps.  "
+            "[default: the first and the last]",
+        ),
+    ] = None,
+) -> None:
+    """Write a run's report.html and print its summary. The run may be finished, killed or still running.
+
+    The report is one self-contained file with plots, the configuration, sample completions before and after training,
+    and the prompts whose majority answer turned right or wrong. This command does not need Ray, torch or vLLM.
+    """
+    from quorum.analysis.report.report import story, write_report
+    from quorum.orchestration.jobs.client import run_directory
+
+    path = run_directory(run)
+    tell(story(path, between))  # Print the summary first, in case the page cannot be written.
+    tell(f"report: {write_report(path, between)}")
+
+
+def inspect(
+    run: AnyRun,
+    against: Annotated[str | None, typer.Option(metavar="RUN", help="Another run to compare with.")] = None,
+    port: Annotated[int, typer.Option(min=0, max=65535, help="Port on 127.0.0.1. Use 0 for any free port.")] = 0,
+    browser: Annotated[bool, typer.Option("--browser/--no-browser", help="Open the page in a browser.")] = True,
+) -> None:
+    """Browse a run's prompts, completions and votes in a local web page.
+
+    The server listens only on 127.0.0.1 and runs until you press Ctrl-C. If the run is still training, reload the page
+    to see new steps. This command does not need Ray, torch or vLLM.
+    """
+    import webbrowser
+
+    from quorum.analysis.inspect.server import InspectServer
+    from quorum.orchestration.jobs.client import run_directory
+
+    paths = run_directory(run), run_directory(against) if against else None
+    try:
+        server = InspectServer(*paths, port=port)
+    except OSError as error:
+        raise ResourceError(f"Cannot listen on 127.0.0.1:{port} ({error}). Choose another port with --port.") from error
+    tell(f"{server.url} (press Ctrl-C to stop)", flush=True)
+    if browser:
+        webbrowser.open(server.url)
+    try:
+        server.serve_forever()
+    except KeyboardInterrupt:
+        tell("Server stopped.")
+    finally:
+        server.server_close()
+
+
+def export(
+    run: Run,
+    out: Annotated[
+        str | None,
+        typer.Argument(metavar="OUT", help="Directory to create for the weights, configuration and tokenizer."),
+    ] = None,
+    overrides: Annotated[
+        list[str] | None, typer.Argument(help="Overrides for where the learner runs, such as cluster.device=cpu.")
+    ] = None,
+    out_option: Annotated[str | None, typer.Option("--out", help="Alternative to the OUT argument.")] = None,
+    step: Annotated[
+        int | None,
+        typer.Option("--step", min=1, help="Export the checkpoint saved after this many steps.  [default: the newest]"),
+    ] = None,
+) -> None:
+    """Export one of a run's checkpoints as a Hugging Face model directory.
+
+    This starts the run's learner ranks, which load the checkpoint and verify its checksums. It starts no samplers.
+    """
+    words = [*([out] if out_option is not None and out is not None else []), *(overrides or [])]
+    target = out_option or out
+    if not target:
+        raise ConfigError("The output directory is missing. Use: quorum export RUN OUT")
+    from quorum.orchestration.driver.export_model import export as run_export
+
+    state = run_export(run, target, step=step, overrides=words)
+    tell(f"Exported the policy after {state.step} step{'s' * (state.step != 1)}: {target}")
+
+
+def trust(run: Run) -> None:
+    """Allow a run from another source to execute code, download from the Hub or write through symbolic links.
+
+    Without this approval, no command performs those actions for the run. Each approved action is printed. If the run
+    changes later, it needs a new approval. Runs that you started on this machine need none.
+    """
+    from quorum.configs import trust
+    from quorum.orchestration.records.run_dir import read_config, resolve_run
+
+    path = resolve_run(run)
+    wanted = trust.missing(trust.needs(read_config(path), path))
+    if not wanted:
+        tell(f"{path}: this run needs no approval.")
+        return
+    for need in wanted:
+        tell(f"Approved: the run {need.text}")
+    if not trust.agree(wanted):
+        raise StorageError(
+            f"Cannot save the approval because {trust.consent_file()} is not writable. Instead, set "
+            f'{trust.TRUSTED}="{trust.consents()}" in the environment.'
+        )
+    tell(f"Saved the approval in {trust.consent_file()}")

@@ -1,0 +1,127 @@
+"""The `quorum scale` command, which changes the number of samplers in a running run."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from quorum.cli.common import Address
+from quorum.errors import ConfigError, ResourceError
+from quorum.terminal import tell
+
+if TYPE_CHECKING:
+    from quorum.orchestration.cluster.scaling import RunControl
+    from quorum.orchestration.jobs.client import Job, Jobs
+
+POLL_SECONDS = 0.5
+READY = "ready"
+GONE = ("dead", "retired")
+"""The states of samplers that have left the run for good."""
+
+
+def scale(
+    run: Annotated[str, typer.Argument(help="The run's directory, its name under runs/, or its job name.")],
+    samplers: Annotated[int, typer.Option("--samplers", "-n", min=1, help="Target number of samplers.")],
+    wait: Annotated[
+        float | None,
+        typer.Option(
+            "--wait",
+            min=0,
+            metavar="SECONDS",
+            help="How long to wait for the samplers. The default is the run's deadlines.start_seconds.",
+        ),
+    ] = None,
+    no_wait: Annotated[bool, typer.Option("--no-wait", help="Return as soon as the request is sent.")] = False,
+    address: Address = None,
+) -> None:
+    """Change the number of samplers in a running run, without pausing it or losing groups.
+
+    New samplers receive the current weights while the others keep working. Removed samplers finish or requeue their
+    groups, and whole nodes are emptied first. The exit code is 4 if the run cannot be reached or the samplers are not
+    ready in time. In the second case the request stays in effect. A submitted run is scaled by a short job on its
+    cluster, so the command works from any machine that reaches the job server.
+    """
+    from quorum.orchestration.cluster.scaling import connected
+    from quorum.orchestration.jobs.client import submitted_run
+    from quorum.orchestration.records.run_dir import read_config, resolve_run
+
+    if (found := submitted_run(run, address)) is not None:
+        raise typer.Exit(_scale_through_job(*found, samplers, wait, no_wait))
+    path = resolve_run(run)
+    with connected(path) as control:
+        if wait is None and not no_wait:
+            wait = read_config(path).deadlines.start_seconds
+        seen: list[str] = control.status().get("events", [])
+        tell(f"run {path.name}: {control.scale(samplers)}", flush=True)
+        if wait is not None and not no_wait:
+            _wait_until_scaled(control, path, samplers, wait, seen)
+
+
+def _scale_through_job(jobs: Jobs, job: Job, num_samplers: int, wait: float | None, no_wait: bool) -> int:
+    """Scale a submitted run through a job on its cluster, and return that job's exit code."""
+    if not job.is_live:
+        raise ConfigError(
+            f"Run {job.name} {job.end} (exit code {job.exit_code}), so it has no samplers. Continue it with "
+            f"`quorum resume {job.name} rollout.num_samplers={num_samplers}`."
+        )
+    from quorum.cli.submit import followed
+
+    words = ["scale", job.run, "--samplers", str(num_samplers), *([] if wait is None else ["--wait", f"{wait:g}"])]
+    command = ["python", "-m", "quorum", *words, *(["--no-wait"] if no_wait else [])]
+    order = jobs.run_command(job, shlex.join(command), "scale")
+    return followed(jobs, order, order=f"the request for {num_samplers} samplers")
+
+
+def _wait_until_scaled(control: RunControl, path: Path, num_samplers: int, seconds: float, seen: list[str]) -> None:
+    """Print status changes and events until exactly `num_samplers` samplers are ready, for at most `seconds`."""
+    from quorum.orchestration.cluster.scaling import sampler_count
+
+    began, shown = time.monotonic(), ""
+    while True:
+        status = control.status()
+        events: list[str] = status.get("events", [])
+        for event in new_events(seen, events):
+            tell(f"  {event}", flush=True)
+        seen = events
+        line = standing(status)
+        if line != shown:
+            tell(f"  {time.monotonic() - began:5.1f} s  {line}", flush=True)
+            shown = line
+        if is_reached(status, num_samplers):
+            tell(f"run {path.name}: {sampler_count(num_samplers)} READY after {time.monotonic() - began:.1f} s")
+            return
+        if time.monotonic() - began > seconds:
+            raise ResourceError(
+                f"Run {path} did not reach {num_samplers} ready samplers within {seconds:g} s ({line}). The request "
+                "stays in effect. Wait longer with --wait, or check the run's output for the cause."
+            )
+        time.sleep(POLL_SECONDS)
+
+
+def is_reached(status: dict[str, Any], num_samplers: int) -> bool:
+    """Return whether the run's target is `num_samplers` and it has exactly that many samplers, all ready."""
+    here = [state for state in status.get("samplers", {}).values() if state not in GONE]
+    wanted, ready = status.get("num_wanted"), status.get("num_ready")
+    return wanted == num_samplers and ready == num_samplers and len(here) == num_samplers
+
+
+def standing(status: dict[str, Any]) -> str:
+    """Summarize the samplers' states, for example "2 of 3 READY (sampler-2 STARTING), step 12"."""
+    if not status:
+        return "no status from the driver yet"
+    others = [f"{name} {state.upper()}" for name, state in status["samplers"].items() if state not in (READY, *GONE)]
+    named = f" ({', '.join(others)})" if others else ""
+    return f"{status['num_ready']} of {status['num_wanted']} READY{named}, step {status['step']}"
+
+
+def new_events(before: list[str], after: list[str]) -> list[str]:
+    """Return the events in `after` that are not in `before`. Both are snapshots of a log that drops old entries."""
+    for dropped in range(len(before) + 1):
+        kept = before[dropped:]
+        if after[: len(kept)] == kept:
+            return after[len(kept) :]
+    return after

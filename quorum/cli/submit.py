@@ -1,0 +1,315 @@
+"""Commands for runs that are Ray jobs: `quorum submit`, `logs`, `stop`, `status` and `resume`."""
+
+from __future__ import annotations
+
+import sys
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from quorum.cli.common import Address, table
+from quorum.errors import ConfigError, ResourceError
+from quorum.terminal import tell
+
+if TYPE_CHECKING:
+    from quorum.orchestration.jobs.client import Job, Jobs, Submission
+
+Retries = Annotated[
+    int, typer.Option("--retries", min=0, help="How many times to restart a failed driver from the same checkpoint.")
+]
+NoWait = Annotated[bool, typer.Option("--no-wait", help="Return once the job is submitted.")]
+DriverCpus = Annotated[
+    float,
+    typer.Option(
+        "--driver-cpus",
+        min=0,
+        help="CPUs to reserve for the driver. With 0 it runs on the head node; otherwise on any node.",
+    ),
+]
+Env = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--env", metavar="NAME=VALUE", help="Set an environment variable for the driver and all actors. Repeatable."
+    ),
+]
+RuntimeEnvOption = Annotated[
+    str | None,
+    typer.Option(
+        "--runtime-env",
+        metavar="FILE",
+        help="Ray runtime environment (env_vars, pip, py_modules and so on), as a YAML file or inline JSON.",
+    ),
+]
+LOOK_SECONDS = 0.5
+NO_UPLOAD = "none"
+
+
+def submit(
+    config: Annotated[str, typer.Argument(help="Preset name, or YAML file in the working directory.")],
+    overrides: Annotated[
+        list[str] | None,
+        typer.Argument(help="Overrides as section.field=value. run.dir must be an absolute path that all nodes share."),
+    ] = None,
+    address: Address = None,
+    name: Annotated[
+        str | None, typer.Option("--name", help="Name of the run. The default is the name of its directory.")
+    ] = None,
+    retries: Retries = 3,
+    no_wait: NoWait = False,
+    working_dir: Annotated[
+        str, typer.Option("--working-dir", help="Directory to upload to all nodes, or `none` to upload nothing.")
+    ] = ".",
+    driver_cpus: DriverCpus = 0.0,
+    resume: Annotated[
+        bool,
+        typer.Option(
+            "--resume",
+            help="Continue the run in run.dir or run.copy_to if it exists, using its stored configuration.",
+        ),
+    ] = False,
+    env: Env = None,
+    runtime_env: RuntimeEnvOption = None,
+) -> None:
+    """Submit a run to a Ray cluster, print its log and exit with its exit code. Ctrl-C leaves the run going.
+
+    If the driver is killed or fails with exit code 1 or 5, it resumes from the last checkpoint, at most --retries times
+    per checkpoint. If the job's node is lost while this command waits, the job is submitted again, also at most
+    --retries times. Ray's token comes from your environment. Set all other secrets on the cluster's nodes.
+    """
+    from quorum.orchestration.jobs.client import Jobs, of_config, require_ray
+    from quorum.orchestration.jobs.runtime_env import user_runtime_env
+
+    require_ray()
+    environment = user_runtime_env(runtime_env, env or [])
+    wanted = of_config(
+        config,
+        overrides or [],
+        name=name,
+        retries=retries,
+        working_dir=uploaded(_pop_working_dir(environment, None if working_dir == "." else working_dir) or "."),
+        driver_cpus=driver_cpus,
+        resume=resume,
+        runtime_env=environment,
+    )
+    _submit(Jobs(address), wanted, "run directory", no_wait=no_wait)
+
+
+def _submit(jobs: Jobs, wanted: Submission, what: str, *, no_wait: bool) -> None:
+    """Submit a run. Unless `no_wait` is set, follow its log and exit with its exit code."""
+    job = jobs.submit(wanted)
+    tell(f"Submitted job {job.id}; {what} {job.run}", flush=True)
+    if no_wait:
+        tell(next_steps(job))
+        return
+    raise typer.Exit(followed(jobs, job, wanted))
+
+
+def _pop_working_dir(runtime_env: dict[str, Any], option: str | None) -> str | None:
+    """Remove `working_dir` from a runtime environment and return it, or else the value of --working-dir."""
+    in_file = runtime_env.pop("working_dir", None)
+    if in_file is not None and option is not None and Path(in_file).resolve() != Path(option).resolve():
+        raise ConfigError(f"--working-dir is {option}, but --runtime-env sets working_dir to {in_file}. Remove one.")
+    return option or in_file
+
+
+def uploaded(working_dir: str) -> Path | None:
+    """Convert the value of --working-dir to a directory, or to None if nothing should be uploaded."""
+    if working_dir == NO_UPLOAD:
+        return None
+    if not Path(working_dir).is_dir():
+        raise ConfigError(
+            f"--working-dir {working_dir} is not a directory. Give a directory, or `{NO_UPLOAD}` to upload nothing."
+        )
+    return Path(working_dir)
+
+
+def followed(jobs: Jobs, job: Job, resubmit: Submission | None = None, *, order: str = "") -> int:
+    """Print a job's log until it ends. Return its exit code, or 130 if the user detaches with Ctrl-C.
+
+    Args:
+        jobs: The connection to the cluster.
+        job: The job to follow.
+        resubmit: The submission to send if the job is lost with its node.
+        order: A description of the request, if the job only passes a request such as scaling to a live run.
+    """
+    from quorum.orchestration.jobs.client import follow
+
+    try:
+        ended = follow(jobs, job, show, resubmit=resubmit)
+    except KeyboardInterrupt:
+        told = f" is still running.\n{next_steps(job)}"
+        if order:
+            told = f": {order} remains in effect. Check it with `quorum logs {job.name} --follow`."
+        tell(f"\nRun {job.name}{told}", file=sys.stderr)
+        return 130
+    if not order:
+        tell(f"Run {ended.name} {ended.end} (exit code {ended.exit_code}).", flush=True)
+    elif ended.exit_code:
+        tell(f"Run {job.name}: {order} ended with exit code {ended.exit_code}.", flush=True)
+    if ended.state == "failed" and ended.code is None:
+        tell(ended.message, file=sys.stderr)
+    return ended.exit_code
+
+
+def show(text: str) -> None:
+    """Print a piece of a log immediately."""
+    sys.stdout.write(text)
+    sys.stdout.flush()
+
+
+def next_steps(job: Job) -> str:
+    """Return a hint with the commands that watch and stop the run."""
+    name = job.name
+    return f"Follow it with `quorum logs {name} --follow`, or stop it with `quorum stop {name}`."
+
+
+def logs(
+    name: Annotated[str, typer.Argument(help="Name of a submitted run.")],
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Keep printing until the run ends, then exit with its exit code.")
+    ] = False,
+    address: Address = None,
+) -> None:
+    """Print the log of a run's last submission, including the driver's output and any restarts."""
+    from quorum.orchestration.jobs.client import Jobs
+
+    jobs = Jobs(address)
+    job = jobs.of_name(name)[-1]
+    if follow:
+        raise typer.Exit(followed(jobs, job))
+    sys.stdout.write(jobs.log(job.id))
+
+
+def stop(
+    name: Annotated[str, typer.Argument(help="Name of a submitted run.")],
+    wait: Annotated[
+        float, typer.Option("--wait", min=0, metavar="SECONDS", help="How long to wait for the run to stop.")
+    ] = 600.0,
+    address: Address = None,
+) -> None:
+    """Stop a submitted run. It finishes the current update, saves a checkpoint and is not retried.
+
+    Continue it later with `quorum resume`. If the run is still stopping after --wait, this command exits with code 4
+    and the stop request remains in effect.
+    """
+    from quorum.orchestration.jobs.client import Jobs
+
+    jobs = Jobs(address)
+    job = jobs.of_name(name)[-1]
+    if not job.is_live:
+        tell(f"Nothing to stop: run {name} {job.end} (exit code {job.exit_code}).")
+        return
+    jobs.stop(job.id)
+    began = time.monotonic()
+    while (job := jobs.job(job.id)).is_live:
+        if time.monotonic() - began > wait:
+            raise ResourceError(
+                f"Run {name} is still stopping after {wait:g} s. Ray will kill it when the grace period ends. See "
+                f"`quorum logs {name}`."
+            )
+        time.sleep(LOOK_SECONDS)
+    tell(f"Run {name} {job.end} after {time.monotonic() - began:.1f} s. Continue it with `quorum resume {name}`.")
+
+
+def status(
+    name: Annotated[str | None, typer.Argument(help="Name of a submitted run. Omit it to list all runs.")] = None,
+    address: Address = None,
+) -> None:
+    """Show the state, age, completed steps and directory of all submitted runs, or every submission of one run."""
+    from quorum.orchestration.jobs.client import Jobs
+
+    jobs = Jobs(address)
+    if name is None:
+        latest = sorted({job.name: job for job in jobs.all()}.values(), key=lambda job: job.name)
+        tell(submissions(latest) if latest else f"No runs have been submitted to {jobs.address}.")
+        return
+    found = jobs.of_name(name)
+    tell(submissions(found))
+    for line in details(found[-1]):
+        tell(line)
+
+
+def submissions(jobs: list[Job]) -> str:
+    """Format a table with one row per submission. Only a run's last submission shows the completed steps."""
+    last = {job.name: job.number for job in sorted(jobs, key=lambda job: job.number)}
+    rows = [("name", "state", "since", "submission", "code", "steps", "run directory")]
+    for job in jobs:
+        code = "-" if job.is_live else str(job.exit_code)
+        done = steps_done(job.run) if job.number == last[job.name] else None
+        steps = "-" if done is None else str(done)
+        rows.append((job.name, job.state, format_age(job), str(job.number), code, steps, job.run))
+    return table(rows)
+
+
+def format_age(job: Job) -> str:
+    """Format the time since the job ended, or since it was submitted if it is still live."""
+    seconds = max(0.0, time.time() - (job.ended or job.started))
+    for unit, size in (("d", 86400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * size:
+            return f"{seconds / size:.0f} {unit}"
+    return f"{seconds:.0f} s"
+
+
+def steps_done(run: str) -> int | None:
+    """Return the number of completed steps, or None if the run has no metrics that this machine can read."""
+    from quorum.cli.top import last_values
+
+    try:
+        step = last_values(Path(run))[0]
+    except (OSError, ValueError):
+        return None
+    return None if step is None else step + 1
+
+
+def details(job: Job) -> list[str]:
+    """Return the lines below the status table: the job's node, its failure message and how to resume it."""
+    lines = [
+        f"job {job.id} on node {job.node[:8]}" if job.node else f"job {job.id} has not been scheduled on a node yet"
+    ]
+    if job.state == "failed":
+        lines.append(job.message.strip().splitlines()[-1][:300] if job.message.strip() else "no message")
+    if job.state in ("failed", "stopped"):
+        lines.append(f"Continue it with `quorum resume {job.name}`.")
+    return lines
+
+
+def resume(
+    name: Annotated[str, typer.Argument(help="Name of a submitted run that was stopped, failed or lost its node.")],
+    overrides: Annotated[
+        list[str] | None,
+        typer.Argument(help="Overrides as section.field=value, limited to those that `train --resume` accepts."),
+    ] = None,
+    address: Address = None,
+    retries: Retries = 3,
+    no_wait: NoWait = False,
+    working_dir: Annotated[
+        str | None, typer.Option("--working-dir", help="Directory to upload to all nodes, or `none` to upload nothing.")
+    ] = None,
+    driver_cpus: DriverCpus = 0.0,
+    env: Env = None,
+    runtime_env: RuntimeEnvOption = None,
+) -> None:
+    """Resume a submitted run from its last checkpoint. Groups generated since then are reused from the run's log.
+
+    If the run was submitted with an upload, the current directory is uploaded again, provided that it contains the
+    run's CONFIG file. Otherwise, choose a directory with --working-dir. The earlier --env and --runtime-env still
+    apply.
+
+    A new cluster knows no run names. There, use `quorum submit CONFIG run.dir=... --resume`.
+    """
+    from quorum.orchestration.jobs.client import Jobs, directory_to_upload, of_job
+    from quorum.orchestration.jobs.runtime_env import user_runtime_env
+
+    jobs = Jobs(address)
+    environment = user_runtime_env(runtime_env, env or [])
+    working_dir = _pop_working_dir(environment, working_dir)
+    before = jobs.of_name(name)[-1]
+    jobs.require_over(before)
+    chosen = uploaded(working_dir) if working_dir is not None else directory_to_upload(before)
+    wanted = of_job(
+        before, overrides or [], retries=retries, working_dir=chosen, driver_cpus=driver_cpus, runtime_env=environment
+    )
+    tell(f"Uploading {chosen.resolve()}" if chosen is not None else "Uploading nothing.", flush=True)
+    _submit(jobs, wanted, "resuming", no_wait=no_wait)

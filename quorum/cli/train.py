@@ -1,0 +1,148 @@
+"""`quorum train`: start or resume a training run."""
+
+from __future__ import annotations
+
+import sys
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from quorum.cli.common import say, tell_result
+from quorum.ray_job import is_ray_job, refuse_run_dir_in_upload
+from quorum.signals import nothing_begun
+from quorum.terminal import tell
+
+if TYPE_CHECKING:
+    from quorum.orchestration.driver.training import RunResult
+
+
+def train(
+    config: Annotated[
+        str | None,
+        typer.Argument(
+            help="Preset name (demo, srt) or YAML file. Optional with --resume, or when overrides set every required "
+            "setting."
+        ),
+    ] = None,
+    overrides: Annotated[
+        list[str] | None,
+        typer.Argument(
+            help="Overrides as section.field=value, such as learner.learning_rate=1e-6 data.train.0.path=p.jsonl"
+        ),
+    ] = None,
+    resume: Annotated[
+        str | None,
+        typer.Option(
+            "--resume",
+            metavar="RUN",
+            help="Resume a run, given as a path, a name under runs/ or the URL of its copy (run.copy_to). Overrides "
+            "may follow.",
+        ),
+    ] = None,
+    dry_run: Annotated[
+        bool,
+        typer.Option(
+            "--dry-run", help="Run the checks and print the resolved configuration and resource plan, without training."
+        ),
+    ] = False,
+) -> None:
+    """Train a model on unlabeled prompts by rewarding the completions that agree with the majority answer.
+
+    The run directory (run.dir) receives the rollouts as Parquet, metrics, checkpoints, audit results, model/ and
+    report.html. The command ends with a summary and a RESULT line. Ctrl-C and SIGTERM save a checkpoint before exiting.
+    """
+    words = list(overrides or [])
+    if config is not None and "=" in config and not Path(config).is_file():
+        # CONFIG is optional, so the first positional argument may already be an override.
+        words, config = [config, *words], None
+    if resume is not None:
+        with nothing_begun():
+            words = [*_job_overrides(resume, has_config=config is not None), *words]
+    if dry_run:
+        with nothing_begun():
+            _print_plan(config, words, resume)
+        return
+    if sys.stderr.isatty():  # The imports and checks delay the run's first output.
+        say("checking configuration, model and data")
+    with nothing_begun():
+        from quorum.analysis.report.report import story
+        from quorum.orchestration.driver.training import train as run_training
+        from quorum.orchestration.records.start_times import StartTimes
+
+    uploaded = None if resume is None else _finish_upload(config, words, resume)
+    result = uploaded or run_training(config, words, resume=resume, times=StartTimes.of_process())
+    tell(story(result.path))
+    tell_result("train", result.figures(), seed=result.seed)
+
+
+def _finish_upload(config: str | None, overrides: list[str], resume: str) -> RunResult | None:
+    """Complete the final upload of a run that has finished training. Return None if the run is in any other state.
+
+    Raises:
+        ResourceError: The store cannot be reached.
+        StorageError: The upload is still incomplete.
+    """
+    from quorum.analysis.report.report import write_report
+    from quorum.orchestration.driver.resume import config_of_run
+    from quorum.orchestration.driver.training import RunResult
+    from quorum.orchestration.records.copy_process import PENDING_FILE, copying
+    from quorum.orchestration.records.remote_copy import check_copy_to, is_url
+    from quorum.orchestration.records.run_dir import read_config, read_info, resolve_run
+
+    began = time.monotonic()
+    if is_url(resume):
+        return None
+    path = resolve_run(resume)
+    if not (path / PENDING_FILE).exists() or read_info(path).state != "done":
+        return None
+    resolved, _ = config_of_run(config, overrides, resume)
+    if not resolved.run.copy_to or resolved.run.num_steps != read_config(path).run.num_steps:
+        return None
+    check_copy_to(resolved, new_run=False)
+    with copying(resolved, path, lambda name, detail: say(f"Training has already finished; {detail}.")):
+        report = write_report(path)
+    return RunResult(path, resolved.run.num_steps, path / "model", report, time.monotonic() - began, resolved.run.seed)
+
+
+def _job_overrides(resume: str, *, has_config: bool) -> list[str]:
+    """Return the overrides that move a resumed run onto the cluster of the Ray job that resumes it.
+
+    A stored configuration lists every setting, so its `cluster.address: local` may be just the default. The address
+    is kept if it names a cluster or if an earlier command line set it. With a CONFIG argument, that file decides.
+
+    Raises:
+        ConfigError: The run directory is inside the job's temporary upload.
+    """
+    if not is_ray_job():
+        return []
+    from quorum.orchestration.records.remote_copy import is_url
+    from quorum.orchestration.records.run_dir import read_config, read_info, resolve_run
+
+    if not is_url(resume):
+        path = resolve_run(resume)
+        refuse_run_dir_in_upload(path)
+        was_set = any(word.partition("=")[0].strip() == "cluster.address" for word in read_info(path).overrides)
+        if was_set or read_config(path).cluster.address != "local":
+            return []
+    return [] if has_config else ["cluster.address=auto"]
+
+
+def _print_plan(config: str | None, overrides: list[str], resume: str | None) -> None:
+    from quorum.configs.load import dump_config
+    from quorum.orchestration.driver.preflight import plan_lines, preflight
+    from quorum.orchestration.driver.resume import config_of_run, resume_notes
+    from quorum.orchestration.records.remote_copy import check_copy_to
+    from quorum.orchestration.records.run_dir import as_stored
+
+    resolved, path = config_of_run(config, overrides, resume)
+    checked = preflight(resolved, new_run=path is None)
+    check_copy_to(resolved, new_run=path is None)
+    notes = resume_notes(path, resolved, checked) if path is not None else []
+    tell(dump_config(resolved if path is None else as_stored(path, resolved)))
+    tell("# resource plan")
+    for line in plan_lines(resolved, checked):
+        tell(f"#   {line}")
+    for note in notes:
+        tell(f"#   note             {note}")

@@ -1,0 +1,469 @@
+"""The metric curves of an experiment's runs, and the summary metrics ("figures") computed from them.
+
+An experiment file lists its summary metrics by their names in `FIGURES`. Each is a pure function that takes ({arm:
+runs}, options) and returns a number. It returns None if the number is undefined, for example because a run is missing.
+An arm is one training configuration, which is run once per seed. Accuracies are fractions, so 0.1 is ten percentage
+points.
+
+A run counts as collapsed once its accuracy has fallen 10% below its best value so far.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Annotated, Any, NamedTuple
+
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
+
+from quorum.configs.schema import GuardSection, Plugin
+from quorum.configs.sections import PositiveInt
+from quorum.configs.validation import check_plugin
+from quorum.errors import ConfigError
+from quorum.orchestration.guard.guard import DETECTORS, HEALTH, make_detectors
+from quorum.orchestration.guard.replay import Replay, replay_run, replay_series
+from quorum.orchestration.monitoring.audit.transitions import prompt_rows
+from quorum.orchestration.monitoring.metrics import METRICS, check_names
+from quorum.orchestration.records.guard_record import GuardRecord
+from quorum.orchestration.records.jsonl import stream_rows
+from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
+from quorum.registry import Entry, Options, Registry
+from quorum.types import Role
+
+# ---- The per-step measurements of finished and unfinished runs.
+
+_T = (
+    *(12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228),
+    *(2.201, 2.179, 2.160, 2.145, 2.131, 2.120, 2.110, 2.101, 2.093, 2.086),
+    *(2.080, 2.074, 2.069, 2.064, 2.060, 2.056, 2.052, 2.048, 2.045, 2.042),
+)
+"""The 97.5% quantiles of Student's t distribution for 1 to 30 degrees of freedom."""
+_Z = 1.959964
+TIMES = ("time/step_seconds", "time/evaluation_seconds")
+
+
+class Band(NamedTuple):
+    """A mean over seeds with its 95% t-interval."""
+
+    mean: float
+    low: float | None
+    """Lower bound of the interval. Both bounds are None if there is only one seed."""
+    high: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class RunCurves:
+    """The metric curves and metadata of one run, which is one arm of an experiment with one seed."""
+
+    arm: str
+    seed: int
+    series: Mapping[str, Mapping[int, float]]
+    """The values of each metric by step. An evaluation's step is the number of training steps completed before it."""
+    evaluations: Mapping[int, Mapping[str, Any]] = field(default_factory=dict)
+    """The rows of `audit/eval.jsonl` that have scores, by step."""
+    guard: Replay | None = None
+    """The result of running the collapse detectors on these curves, including the step of the actual collapse."""
+    model: str = ""
+    """Path of the base model."""
+    interventions: tuple[str, ...] = ()
+    """The actions that the guard took during the run, each described like "rollback after 20"."""
+    last_scores: Mapping[str, float] = field(default_factory=dict)
+    """Fraction of correct completions for each prompt ID in the last evaluation."""
+    best_scores: Mapping[str, float] = field(default_factory=dict)
+    """Fraction of correct completions for each prompt ID in the evaluation with the highest accuracy."""
+    seconds: float = 0.0
+    """Total time of all training steps and evaluations, including those repeated after a restart."""
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    """The settings that determine the run's results, keyed by dotted name."""
+    commit: str = ""
+    machine: str = ""
+
+    def ending(self, step: int, row: Mapping[str, Any]) -> RunCurves:
+        """Return a copy with `row`, a row of `audit/eval.jsonl`, added as the final evaluation at `step`."""
+        measured = {name: float(value) for name, value in row.items() if name in METRICS and value is not None}
+        series = {name: {**self.series.get(name, {}), step: value} for name, value in measured.items()}
+        evaluations = {**self.evaluations, step: row}
+        return replace(self, series={**self.series, **series}, evaluations=evaluations, last_scores={}, best_scores={})
+
+    def first_and_last(self, metric: str) -> tuple[float, float] | None:
+        """Return a metric's first and last values, or None if it has fewer than two."""
+        values = self.series.get(metric, {})
+        return None if len(values) < 2 else (values[min(values)], values[max(values)])
+
+
+def t_quantile(degrees: int) -> float:
+    """Return the 97.5% quantile of Student's t distribution, using Fisher's expansion above 30 degrees of freedom.
+
+    Example:
+        >>> t_quantile(2), round(t_quantile(60), 3)
+        (4.303, 2.0)
+    """
+    if degrees < 1:
+        raise ValueError(f"The degrees of freedom must be at least 1, got {degrees}.")
+    if degrees <= len(_T):
+        return _T[degrees - 1]
+    return _Z + (_Z**3 + _Z) / (4 * degrees) + (5 * _Z**5 + 16 * _Z**3 + 3 * _Z) / (96 * degrees**2)
+
+
+def band(values: Sequence[float]) -> Band:
+    """Return the mean of one value per seed with its 95% t-interval, mean +- t * s / sqrt(n).
+
+    Raises ValueError if `values` is empty.
+
+    Example:
+        >>> band([1.0])
+        Band(mean=1.0, low=None, high=None)
+    """
+    count = len(values)
+    if not count:
+        raise ValueError("A confidence interval needs at least one value, but there are no seeds.")
+    mean = math.fsum(values) / count
+    if count == 1:
+        return Band(mean, None, None)
+    deviation = math.sqrt(math.fsum((value - mean) ** 2 for value in values) / (count - 1))
+    half = t_quantile(count - 1) * deviation / math.sqrt(count)
+    return Band(mean, mean - half, mean + half)
+
+
+def arm_curve(runs: Sequence[RunCurves], metric: str) -> dict[int, Band]:
+    """Return a metric's mean and interval over the runs at each step that all of them have measured."""
+    series = [run.series.get(metric, {}) for run in runs]
+    common = set.intersection(*map(set, series)) if series else set()
+    return {step: band([one[step] for one in series]) for step in sorted(common)}
+
+
+def read_run(arm: str, seed: int, path: Path) -> RunCurves:
+    """Load the metric curves, evaluations and guard results that a run has recorded so far."""
+    run = RunReader(path)
+    series = {name: run.series(name) for name in METRICS if name in run.metrics.column_names}
+    scored = {row["step"]: row for row in run.evaluations}
+    done = [f"{action} after {row.step}" for row in GuardRecord(path).standing for action in row.actions]
+    guard, by_prompt = replay_run(path), prompt_rows(path, Role.EVAL)
+    last, best = (
+        {name: row["average_accuracy"] for name, row in by_prompt.get(step or 0, {}).items()}
+        for step in (max(by_prompt, default=0), guard.peak_step)
+    )
+    seconds = sum(row.get(name) or 0.0 for row in stream_rows(path / METRICS_FILE) for name in TIMES)
+    return RunCurves(arm, seed, series, scored, guard, run.config.model.path, tuple(done), last, best, seconds)
+
+
+Runs = Mapping[str, Sequence[RunCurves]]
+# ---- Summary metrics
+
+ACCURACY = "eval/average_accuracy"
+
+
+def _registered(name: str) -> str:
+    check_names([name])
+    return name
+
+
+_Listed = BeforeValidator(lambda names: (names,) if isinstance(names, str) else names)
+Names = Annotated[tuple[str, ...], Field(min_length=1), _Listed]
+"""One or more arm names, whose runs are pooled. A single name does not need to be in a list."""
+Metric = Annotated[str, AfterValidator(_registered)]
+"""The name of a metric that is registered in `orchestration.monitoring.metrics`."""
+
+
+class RunOptions(Options):
+    arm: Annotated[tuple[str, ...], _Listed] = ()
+    """The arms whose runs are included. If empty, all arms are included."""
+
+
+class ArmOptions(RunOptions):
+    metric: Metric = ACCURACY
+
+
+class KeptOptions(ArmOptions):
+    worst: bool = False
+    """Report the lowest ratio of any run instead of the mean over runs."""
+
+
+class ShareOptions(ArmOptions):
+    of: Names
+
+
+class PickOptions(ArmOptions):
+    by: Metric = HEALTH
+    """The label-free metric that serves as an estimate of `metric`."""
+
+
+class AlarmOptions(RunOptions):
+    detectors: tuple[Plugin, ...] = ()
+    """The detectors to evaluate, in the format of `guard.detectors`. If empty, each run's own detectors are used."""
+    health: Metric = HEALTH
+    """The metric that the detectors receive as `eval/health`. Passing the true accuracy simulates a perfect
+    estimate."""
+
+    @model_validator(mode="after")
+    def _check(self) -> AlarmOptions:
+        if self.health != HEALTH and not self.detectors:
+            raise ValueError("`health` applies only to the detectors listed in `detectors`. List at least one.")
+        for index, plugin in enumerate(self.detectors):
+            if problems := check_plugin(plugin, DETECTORS, f"detectors.{index}"):
+                raise ValueError("\n".join(problems))
+        try:
+            make_detectors(self.detectors)
+        except ConfigError as error:
+            raise ValueError(str(error).removeprefix("guard.")) from error
+        return self
+
+
+class LongerOptions(RunOptions):
+    than: Names
+    """The baseline arms to compare with."""
+
+
+class PredictsOptions(RunOptions):
+    by: Metric
+    """The metric to test as a predictor of the gain in accuracy."""
+    minus: Metric | None = None
+    """A metric to subtract from the predictor `by`."""
+    after: PositiveInt | None = None
+    """If set, the change in `by` over this many steps predicts the remaining gain. If None, its initial value is
+    used."""
+
+    @model_validator(mode="after")
+    def _check(self) -> PredictsOptions:
+        if self.minus is not None and self.after is not None:
+            raise ValueError("Set either `minus` or `after`, not both.")
+        return self
+
+
+def _first_and_last_values(runs: Sequence[RunCurves], metric: str) -> list[tuple[float, float]]:
+    """Return each run's first and last value of a metric, or an empty list if any run has fewer than two values."""
+    ends = [both for run in runs if (both := run.first_and_last(metric)) is not None]
+    return ends if len(ends) == len(runs) else []
+
+
+def gains(runs: Sequence[RunCurves], metric: str = ACCURACY) -> list[float]:
+    """Return each run's last minus first value of a metric, or an empty list if any run has fewer than two values."""
+    return [last - first for first, last in _first_and_last_values(runs, metric)]
+
+
+def gain(runs: Runs, options: ArmOptions) -> float | None:
+    """Return the change in a metric from before training to the end, averaged over the selected runs."""
+    return _mean(gains(_runs_of_arms(runs, options.arm), options.metric))
+
+
+def share_of(runs: Runs, options: ShareOptions) -> float | None:
+    """Return the mean gain of `arm` divided by the mean gain of the baseline `of`, or None if the baseline did not
+    gain."""
+    one, other = (_mean(gains(_runs_of_arms(runs, arm), options.metric)) for arm in (options.arm, options.of))
+    return None if one is None or other is None or other <= 0 else one / other
+
+
+def final(runs: Runs, options: ArmOptions) -> float | None:
+    """Return a metric's last value averaged over the selected runs, or None if any run has fewer than two values."""
+    return _mean([last for _, last in _first_and_last_values(_runs_of_arms(runs, options.arm), options.metric)])
+
+
+def ahead_of(runs: Runs, options: ShareOptions) -> float | None:
+    """Return the mean final value of `arm` minus the mean final value of the baseline `of`."""
+    one, other = (final(runs, ArmOptions(arm=arm, metric=options.metric)) for arm in (options.arm, options.of))
+    return None if one is None or other is None else one - other
+
+
+def final_over_peak(runs: Runs, options: KeptOptions) -> float | None:
+    """Return a metric's final value divided by its peak, as the mean (or with `worst`, the minimum) over runs.
+
+    A result of 1 means no decline. The result is None if any run has fewer than two values or no positive value.
+    """
+    series = [run.series.get(options.metric, {}) for run in _runs_of_arms(runs, options.arm)]
+    if not series or any(len(values) < 2 or max(values.values()) <= 0 for values in series):
+        return None
+    kept = [values[max(values)] / max(values.values()) for values in series]
+    return min(kept) if options.worst else _mean(kept)
+
+
+def lost_from_peak(runs: Runs, options: ArmOptions) -> float | None:
+    """Return a metric's peak value minus its final value, averaged over the selected runs."""
+    series = [run.series.get(options.metric, {}) for run in _runs_of_arms(runs, options.arm)]
+    return _mean([max(values.values()) - values[max(values)] for values in series]) if all(series) else None
+
+
+def pick_gap(runs: Runs, options: PickOptions) -> float | None:
+    """Return how much of `metric` is lost by selecting the checkpoint with the best `by`, averaged over runs.
+
+    A result of 0 means that `by` selects the best checkpoint. Ties go to the earliest step.
+    """
+    gaps = []
+    for run in _runs_of_arms(runs, options.arm):
+        values, chooser = run.series.get(options.metric, {}), run.series.get(options.by, {})
+        both = sorted(values.keys() & chooser.keys())
+        if not both:
+            return None
+        chosen = max(both, key=lambda step: (chooser[step], -step))
+        gaps.append(max(values[step] for step in both) - values[chosen])
+    return _mean(gaps)
+
+
+def collapsed(runs: Runs, options: RunOptions) -> float | None:
+    """Return the number of runs whose accuracy fell 10% below its peak."""
+    return float(sum(one.lost_step is not None for one in _replays(runs, options)))
+
+
+def early_alarms(runs: Runs, options: AlarmOptions) -> float | None:
+    """Return the fraction of collapsed runs in which the guard raised its alarm before the collapse.
+
+    The result is None if no run collapsed or if the guard intervened in any run.
+    """
+    found = _uninterrupted_replays(runs, options)
+    leads = [one.lead(one.alarm_step) for one in found or () if one.lost_step is not None]
+    return _mean([float(lead is not None and lead > 0) for lead in leads])
+
+
+def false_alarms(runs: Runs, options: AlarmOptions) -> float | None:
+    """Return the number of runs in which the guard raised an alarm although accuracy never collapsed.
+
+    The result is None if the guard intervened in any run, because its outcome without the intervention is unknown.
+    """
+    found = _uninterrupted_replays(runs, options)
+    return None if found is None else float(sum(one.is_false_alarm is True for one in found))
+
+
+def healthy_steps(runs: Runs, options: RunOptions) -> float | None:
+    """Return the total number of training steps in the runs that did not collapse."""
+    return float(sum(one.num_steps for one in _replays(runs, options) if one.lost_step is None))
+
+
+def false_alarm_rate(runs: Runs, options: AlarmOptions) -> float | None:
+    """Return the false alarms per 1,000 steps of the runs that did not collapse, or None if that is undefined."""
+    alarms, steps = false_alarms(runs, options), healthy_steps(runs, options)
+    return None if alarms is None or not steps else 1000 * alarms / steps
+
+
+def estimate_error(runs: Runs, options: PickOptions) -> float | None:
+    """Return the mean absolute difference between the estimate `by` and `metric`, over all evaluations of all runs."""
+    pairs = [
+        (run.series.get(options.by, {}), run.series.get(options.metric, {})) for run in _runs_of_arms(runs, options.arm)
+    ]
+    return _mean([abs(said[step] - true[step]) for said, true in pairs for step in said.keys() & true.keys()])
+
+
+def alarm_lead(runs: Runs, options: AlarmOptions) -> float | None:
+    """Return the mean number of steps from the guard's alarm to the collapse, over the runs that had both.
+
+    The result is None if the guard intervened in any run.
+    """
+    leads = [one.lead(one.alarm_step) for one in _uninterrupted_replays(runs, options) or ()]
+    return _mean([lead for lead in leads if lead is not None])
+
+
+def times_as_long(runs: Runs, options: LongerOptions) -> float | None:
+    """Return how many times longer the runs of `arm` last than those of `than`, as a ratio of mean step counts.
+
+    A run lasts until it collapses or, if it never does, until its final step.
+    """
+    one, other = (
+        _mean([_steps_until_collapse(run) for run in _runs_of_arms(runs, arms)]) for arms in (options.arm, options.than)
+    )
+    return None if one is None or not other else one / other
+
+
+def predicts(runs: Runs, options: PredictsOptions) -> float | None:
+    """Return Spearman's rank correlation, across arms, between an early predictor and the gain in accuracy.
+
+    A low initial accuracy leaves more room to gain, so any metric related to it will correlate too. Use
+    `by: eval/average_accuracy` as a control. The result is None with fewer than three arms, missing values or constant
+    values.
+    """
+    arms = [_runs_of_arms(runs, [arm]) for arm in options.arm or runs]
+    pairs = [[pair for run in arm if (pair := _early_and_late(run, options)) is not None] for arm in arms]
+    if len(arms) < 3 or any(not found or len(found) < len(arm) for found, arm in zip(pairs, arms, strict=True)):
+        return None
+    early, late = ([round(math.fsum(pair[i] for pair in found) / len(found), 9) for found in pairs] for i in (0, 1))
+    return rank_correlation(early, late)
+
+
+def rank_correlation(ones: Sequence[float], others: Sequence[float]) -> float | None:
+    """Return Spearman's rank correlation, giving ties their average rank, or None if either sequence is constant.
+
+    Example:
+        >>> rank_correlation([1, 2, 3], [10, 30, 20])
+        0.5
+    """
+    if len(set(ones)) < 2 or len(set(others)) < 2:
+        return None
+    return statistics.correlation(_ranks(ones), _ranks(others))
+
+
+FIGURES: Registry = {
+    "gain": Entry(gain, ArmOptions),
+    "share_of": Entry(share_of, ShareOptions),
+    "final": Entry(final, ArmOptions),
+    "ahead_of": Entry(ahead_of, ShareOptions),
+    "final_over_peak": Entry(final_over_peak, KeptOptions),
+    "lost_from_peak": Entry(lost_from_peak, ArmOptions),
+    "pick_gap": Entry(pick_gap, PickOptions),
+    "collapsed": Entry(collapsed, RunOptions),
+    "early_alarms": Entry(early_alarms, AlarmOptions),
+    "alarm_lead": Entry(alarm_lead, AlarmOptions),
+    "false_alarms": Entry(false_alarms, AlarmOptions),
+    "healthy_steps": Entry(healthy_steps, RunOptions),
+    "false_alarm_rate": Entry(false_alarm_rate, AlarmOptions),
+    "estimate_error": Entry(estimate_error, PickOptions),
+    "times_as_long": Entry(times_as_long, LongerOptions),
+    "predicts": Entry(predicts, PredictsOptions),
+}
+"""The functions that compute summary metrics, keyed by the name used in experiment files."""
+
+
+def decide(figures: Mapping[str, Plugin], runs: Runs, missing: Collection[str] = ()) -> dict[str, float | None]:
+    """Compute an experiment's summary metrics by name. A metric is None if it needs an arm listed in `missing`."""
+    decided = {}
+    for name, plugin in figures.items():
+        entry = FIGURES[plugin.name]
+        options: Any = entry.options(**plugin.options)
+        needed = {arm for field in ("arm", "of", "than") for arm in getattr(options, field, ())}
+        is_there = needed.isdisjoint(missing) if options.arm else not missing
+        decided[name] = entry.target(runs, options) if is_there else None
+    return decided
+
+
+def _runs_of_arms(runs: Runs, arms: Sequence[str]) -> list[RunCurves]:
+    return [run for arm in arms or runs for run in runs.get(arm, ())]
+
+
+def _steps_until_collapse(run: RunCurves) -> float:
+    if run.guard is None:
+        return 0.0
+    return run.guard.num_steps if run.guard.lost_step is None else run.guard.lost_step
+
+
+def _replays(runs: Runs, options: RunOptions) -> list[Replay]:
+    return [run.guard for run in _runs_of_arms(runs, options.arm) if run.guard is not None]
+
+
+def _uninterrupted_replays(runs: Runs, options: AlarmOptions) -> list[Replay] | None:
+    """Return the collapse detectors' results for the selected runs, or None if the guard intervened in any of them."""
+    named = _runs_of_arms(runs, options.arm)
+    if any(run.interventions for run in named):
+        return None
+    if not options.detectors:
+        return _replays(runs, options)
+    guard = GuardSection(detectors=options.detectors)
+    return [replay_series({**run.series, HEALTH: run.series.get(options.health, {})}, guard) for run in named]
+
+
+def _early_and_late(run: RunCurves, options: PredictsOptions) -> tuple[float, float] | None:
+    """Return a run's (early predictor value, subsequent gain in accuracy), or None if a measurement is missing."""
+    accuracy, values = run.series.get(ACCURACY, {}), run.series.get(options.by, {})
+    others = {0: 0.0} if options.minus is None else run.series.get(options.minus, {})
+    begin = options.after or 0
+    if 0 not in values or 0 not in others or begin not in values or begin not in accuracy or max(accuracy) == begin:
+        return None
+    early = values[begin] - values[0] if begin else values[0] - others[0]
+    return early, accuracy[max(accuracy)] - accuracy[begin]
+
+
+def _ranks(values: Sequence[float]) -> list[float]:
+    """Return 2 * rank - 1 for each value, where tied values get their average rank."""
+    return [sum(other < value for other in values) + sum(other <= value for other in values) for value in values]
+
+
+def _mean(values: Sequence[float]) -> float | None:
+    return math.fsum(values) / len(values) if values else None

@@ -1,0 +1,538 @@
+"""Renders an experiment's results as a Markdown page, an SVG plot and an HTML page, and publishes them."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import statistics
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from html import escape
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow.parquet as pq
+
+from quorum.analysis.report.report_page import (
+    HEIGHT,
+    WIDTH,
+    Series,
+    card,
+    line_chart,
+    number,
+    page,
+    section,
+    share,
+    table,
+)
+from quorum.configs.experiment import ExperimentConfig
+from quorum.configs.identity import result_fields, result_hash
+from quorum.errors import ConfigError, DataError
+from quorum.experiments.figures import (
+    ACCURACY,
+    Band,
+    RunCurves,
+    Runs,
+    arm_curve,
+    band,
+    decide,
+    gains,
+    read_run,
+)
+from quorum.experiments.runner import ArmRun, Cell, cells_of, matrix_rows, measured_row
+from quorum.experiments.stored_runs import Stored, curves_table
+from quorum.orchestration.guard.replay import Replay
+from quorum.orchestration.monitoring.audit.audit import SCORE
+from quorum.orchestration.monitoring.audit.audit_scores import bootstrap
+from quorum.orchestration.records.run_dir import read_info
+from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
+from quorum.storage import replacing, write_atomic
+from quorum.types import Role
+
+# ---- Tables that show how the collapse guard performed, by run and by detector.
+
+Table = tuple[list[str], list[list[str]]]
+"""A table as (column headings, rows of cells)."""
+
+
+def has_alarms(runs: Runs) -> bool:
+    """Return whether any run had a collapse, a guard alarm or a guard intervention."""
+    return any(
+        run.interventions or (guard.alarm_step, guard.lost_step) != (None, None)
+        for run, guard in _runs_with_guard_results(runs)
+    )
+
+
+def run_rows(runs: Runs) -> Table:
+    """Build a table with one row per run that shows when its accuracy collapsed and how early the guard warned."""
+    head = [
+        "arm",
+        "seed",
+        "best accuracy",
+        "final accuracy",
+        "collapse step",
+        "alarm step",
+        "lead in steps",
+        "guard actions",
+    ]
+    rows = []
+    for run, guard in _runs_with_guard_results(runs):
+        accuracy, lead = run.series[ACCURACY], guard.lead(guard.alarm_step)
+        ends = [share(max(accuracy.values())), share(accuracy[max(accuracy)])]
+        lost = "never" if guard.lost_step is None else f"{guard.lost_step:.1f}"
+        silent = "none after rollback" if run.interventions else "none"  # A rollback supersedes the alarm's step.
+        alarm = silent if guard.alarm_step is None else str(guard.alarm_step)
+        early, done = "" if lead is None else f"{lead:+.1f}", ", ".join(run.interventions)
+        rows.append([run.arm, str(run.seed), *ends, lost, alarm, early, done])
+    return head, rows
+
+
+def detector_rows(runs: Runs) -> Table:
+    """Build a table with one row per detector that fired, with the most early warnings first.
+
+    Runs in which the guard intervened are excluded, because their outcome without the intervention is unknown.
+    """
+    replays = [guard for run, guard in _runs_with_guard_results(runs) if not run.interventions]
+    lost = [one for one in replays if one.lost_step is not None]
+    kept = [one for one in replays if one.lost_step is None]
+    head = [
+        "detector",
+        f"fired early (of {len(lost)} collapses)",
+        "fired late",
+        "median lead in steps",
+        f"false alarms (of {len(kept)} stable runs)",
+    ]
+    rows = []
+    for name in {name for one in replays for name in one.first_trips}:
+        leads = [lead for one in lost if (lead := one.lead(one.first_trips.get(name))) is not None]
+        early = sum(lead > 0 for lead in leads)
+        median = f"{statistics.median(leads):+.1f}" if leads else ""
+        others = sum(name in one.first_trips for one in kept)
+        rows.append((-early, others, [name, str(early), str(len(leads) - early), median, str(others)]))
+    return head, [row for *_, row in sorted(rows)]
+
+
+def _runs_with_guard_results(runs: Runs) -> Iterator[tuple[RunCurves, Replay]]:
+    """Yield each run that trained and was evaluated at least twice, together with its collapse detection results."""
+    for run in chain.from_iterable(runs.values()):
+        if run.guard is not None and run.guard.num_steps and len(run.series.get(ACCURACY, {})) > 1:
+            yield run, run.guard
+
+
+# ---- The report
+
+PLOTS: tuple[tuple[str, str, Callable[[float], str]], ...] = (
+    ("Pseudo-reward", "vote/reward_mean", share),
+    ("True accuracy, held out (avg@n)", ACCURACY, share),
+    ("Majority accuracy, held out (maj@n)", "eval/majority_accuracy", share),
+    ("True accuracy of the training groups", "audit/average_accuracy", share),
+    ("Label accuracy", "audit/label_accuracy", share),
+    ("Reward accuracy", "audit/reward_accuracy", share),
+    ("KL to the reference model, nats per token", "learn/kl_mean", number),
+    ("Entropy, nats per token", "learn/entropy_mean", number),
+    ("Distinct answers per prompt", "vote/distinct_answers_per_prompt", number),
+    ("Distinct answers across prompts", "vote/distinct_answers", number),
+)
+ARM_CURVES = {"true accuracy": ACCURACY, "estimated accuracy": "eval/health", "agreement": "eval/agreement_mean"}
+"""The curves in each arm's plot, as {legend label: metric}. All are measured on the held-out prompts."""
+COLUMNS = {
+    "label accuracy": ("audit/label_accuracy", share),
+    "reward accuracy": ("audit/reward_accuracy", share),
+    "pseudo-reward": ("vote/reward_mean", share),
+    "KL": ("learn/kl_mean", number),
+    "entropy": ("learn/entropy_mean", number),
+    "distinct answers": ("vote/distinct_answers_per_prompt", number),
+}
+"""The table columns that show a metric's final value, as {heading: (metric, formatter)}."""
+BANDS = (
+    "Each row is one arm (training configuration), averaged over its seeds. Initial, peak and final accuracy are "
+    "single-sample accuracies on held-out prompts, taken from each run separately. Parentheses give the 95% "
+    "bootstrap interval over prompts. The gain is final minus initial accuracy, in percentage points. The +- values "
+    "and the bands in metric plots are 95% t-intervals over seeds, and are omitted for a single seed. The collapse "
+    "step, listed per seed, is when accuracy first fell 10% below its peak. Seconds per step is the median over all "
+    "steps. Majority-vote accuracy (maj@n) and the columns after it are final values."
+)
+ALARMS = (
+    "These results use the guard's thresholds at the time this report was written. A run collapses when its accuracy "
+    "falls 10% below its best value so far, interpolated linearly between evaluations. The lead is the number of "
+    "steps from the alarm to the collapse, so a negative lead means a late alarm. Only the first time that a "
+    "detector fires is counted."
+)
+MAX_ARMS = 6
+"""Maximum number of arms in one plot, limited by the number of colors. With more arms, the SVG has one plot per arm."""
+RANGES = "Each arm on the held-out prompts, with bands from the lowest to the highest seed"
+
+
+@dataclass(frozen=True, slots=True)
+class Provenance:
+    """The information needed to reproduce an experiment's results."""
+
+    name: str
+    command: str
+    commit: str
+    config_hash: str
+    machine: str
+    hours: float = 0.0
+    """Total time of all runs' training steps and evaluations, in hours."""
+
+    def lines(self) -> list[str]:
+        return [
+            f"Command: `{self.command}`",
+            f"Commit: `{self.commit}`",
+            f"Configuration hash: `{self.config_hash}`",
+            f"Machine: {self.machine}",
+            f"Total time of training and evaluation: {self.hours:g} hours",
+        ]
+
+
+@dataclass(frozen=True, slots=True)
+class Results:
+    """An experiment's finished runs, together with its summary metrics, evaluation scores and provenance."""
+
+    experiment: ExperimentConfig
+    runs: Runs
+    figures: Mapping[str, float | None]
+    cells: Sequence[Cell]
+    origin: Provenance
+
+    @property
+    def num_runs(self) -> int:
+        """Number of finished runs."""
+        return sum(map(len, self.runs.values()))
+
+    def lines(self) -> list[str]:
+        """Return the report's header lines, which give the provenance and the number of finished runs."""
+        wanted = len(self.experiment.arms) * self.experiment.seeds
+        return [*self.origin.lines(), f"Finished runs: {self.num_runs} of {wanted}"]
+
+
+def arm_rows(runs: Runs) -> Table:
+    """Build the main results table, with one row per arm."""
+    head = [
+        "arm",
+        "seeds",
+        "initial accuracy",
+        "peak accuracy",
+        "final accuracy",
+        "collapse step",
+        "seconds per step",
+        "gain in points",
+    ]
+    head += ["final maj@n", *COLUMNS]
+    rows = []
+    for arm, held in runs.items():
+        series = [values for run in held if (values := run.series.get(ACCURACY))]
+        of_each = ([values[min(values)], max(values.values()), values[max(values)]] for values in series)
+        ends = [share(band(found).mean) for found in zip(*of_each, strict=True)] or ["", "", ""]
+        ends[1] += _format_prompt_interval([run.best_scores for run in held])
+        ends[2] += _format_prompt_interval([run.last_scores for run in held])
+        lost = [run.guard.lost_step for run in held if run.guard is not None]
+        ends.append(", ".join("never" if step is None else f"{step:.0f}" for step in lost))
+        seconds = [value for run in held for value in run.series.get("time/step_seconds", {}).values()]
+        ends.append(number(statistics.median(seconds)) if seconds else "")
+        gained = _format_gain(gains(held))
+        majority = _format_final_value(held, "eval/majority_accuracy", share)
+        others = [_format_final_value(held, name, shown) for name, shown in COLUMNS.values()]
+        rows.append([arm, str(len(held)), *ends, gained, majority, *others])
+    return head, rows
+
+
+def markdown(results: Results) -> str:
+    """Render the experiment's report as Markdown."""
+    experiment, origin = results.experiment, results.origin
+    manifest, seeds = experiment.evaluation, ", ".join(map(str, experiment.run_seeds))
+    temperatures = ", ".join(f"{value:g}" for value in manifest.temperatures)
+    shown = "Curves of every arm" if len(results.runs) <= MAX_ARMS else RANGES
+    parts = [f"# {experiment.title}", ""]
+    parts += [f"Source: {experiment.source}", ""] if experiment.source else []
+    parts += [f"- {line}" for line in results.lines()]
+    parts += [
+        f"- Evaluation of every arm: {manifest.completions} completions per prompt at temperature {temperatures}, "
+        f"seeds {seeds}",
+        "",
+        f"![{shown}]({origin.name}.svg)",
+        "",
+        *_markdown_table(*arm_rows(results.runs)),
+        "",
+        BANDS,
+        "",
+    ]
+    if results.figures:
+        parts += ["## Summary metrics", ""]
+        parts += [*_markdown_table(["metric", "value"], _figure_rows(results.figures)), ""]
+    if has_alarms(results.runs):
+        parts += ["## Collapse detection", "", ALARMS, ""]
+        parts += [line for made in (run_rows, detector_rows) for line in [*_markdown_table(*made(results.runs)), ""]]
+    head, rows = matrix_rows(results.cells)
+    if rows:
+        parts += ["## Accuracy by evaluation set", "", *_markdown_table(head, rows), ""]
+        parts += [
+            "Each cell shows single-sample / majority-vote accuracy (avg@n / maj@n) in percent, averaged over seeds. "
+            "In the column headings, t is the sampling temperature.",
+            "",
+        ]
+    return "\n".join(parts)
+
+
+def html(results: Results) -> str:
+    """Render the experiment's report as an HTML page."""
+    experiment = results.experiment
+    head, rows = arm_rows(results.runs)
+    body = [
+        f"<h1>{escape(experiment.title)}</h1>",
+        f'<p class="sub">{escape(experiment.source)}</p>' if experiment.source else "",
+        "".join(f'<p class="note">{escape(line.replace("`", ""))}</p>' for line in results.lines()),
+        section("Arms", table(head, rows, set(range(1, len(head)))), BANDS),
+        section("Summary metrics", table(["metric", "value"], _figure_rows(results.figures), {1})),
+        section("Curves", _cards(charts(results.runs))),
+        section("Curves by arm", _cards(arm_charts(results.runs)), f"{RANGES}."),
+    ]
+    if has_alarms(results.runs):
+        body.append(section("Collapse detection by run", table(*run_rows(results.runs), set(range(1, 7))), ALARMS))
+        body.append(section("Collapse detection by detector", table(*detector_rows(results.runs), set(range(1, 5)))))
+    head, rows = matrix_rows(results.cells)
+    body.append(
+        section("Accuracy by evaluation set", table(head, rows, set()), "Each cell shows avg@n / maj@n in percent.")
+    )
+    return page(f"Quorum: {experiment.title}", "\n".join(part for part in body if part))
+
+
+def charts(runs: Runs) -> list[tuple[str, str]]:
+    """Return one plot per metric that has data, comparing the arms. Each plot is (title, HTML with legend and SVG)."""
+    plots = []
+    for title, metric, shown in PLOTS:
+        lines = [_series(arm, arm_curve(held, metric)) for arm, held in list(runs.items())[:MAX_ARMS]]
+        chart = line_chart(lines, shown=shown)
+        if chart:
+            plots.append((title, chart))
+    return plots
+
+
+def arm_charts(runs: Runs) -> list[tuple[str, str]]:
+    """Return one accuracy plot per evaluated arm, all on the same scale. Each is (arm, HTML with legend and SVG)."""
+    lines = {arm: [_range(name, held, metric) for name, metric in ARM_CURVES.items()] for arm, held in runs.items()}
+    return [(arm, chart) for arm in runs if (chart := line_chart(lines[arm], shown=share, span=(0.0, 1.0)))]
+
+
+def _cards(plots: Iterable[tuple[str, str]]) -> str:
+    return f'<div class="plots">{"".join(card(title, chart) for title, chart in plots)}</div>'
+
+
+def write(results: Results, folder: Path, *, with_page: bool = True) -> list[Path]:
+    """Write NAME.md, NAME.svg and, if `with_page` is set, NAME.html to `folder`, and return their paths.
+
+    Raises:
+        StorageError: a file could not be written.
+    """
+    name = results.origin.name
+    texts = {f"{name}.md": markdown(results)} | ({f"{name}.html": html(results)} if with_page else {})
+    runs = results.runs
+    lines, plots = (list(runs), charts(runs)) if len(runs) <= MAX_ARMS else (list(ARM_CURVES), arm_charts(runs))
+    texts[f"{name}.svg"] = sheet(results.experiment.title, lines, plots)
+    folder.mkdir(parents=True, exist_ok=True)
+    for file, text in texts.items():
+        write_atomic(folder / file, text)
+    return [folder / file for file in texts]
+
+
+def _format_prompt_interval(scores: Sequence[Mapping[str, float]]) -> str:
+    """Format the 95% bootstrap interval over prompts as " (low to high)". Return "" if the runs' prompts differ."""
+    names = sorted(scores[0])
+    if not names or any(sorted(own) != names for own in scores):
+        return ""
+    [found] = bootstrap([np.array([[statistics.fmean(own[name] for own in scores)] for name in names])], seed=0)
+    return f" ({100 * found.low:.0f} to {100 * found.high:.0f})"
+
+
+def _range(name: str, runs: Sequence[RunCurves], metric: str) -> Series:
+    """Return a metric's mean curve over seeds, with a band from the minimum to the maximum."""
+    steps = list(arm_curve(runs, metric))
+    values = [[run.series[metric][step] for run in runs] for step in steps]
+    return Series(name, steps, *([of(found) for found in values] for of in (statistics.fmean, min, max)))
+
+
+def _series(arm: str, curve: Mapping[int, Band]) -> Series:
+    points = list(curve.values())
+    lows = [point.low for point in points if point.low is not None]
+    highs = [point.high for point in points if point.high is not None]
+    return Series(arm, list(curve), [point.mean for point in points], lows, highs)
+
+
+def _format_gain(values: Sequence[float]) -> str:
+    if not values:
+        return ""
+    found = band(values)
+    half = "" if found.high is None else f" +- {100 * (found.high - found.mean):.1f}"
+    return f"{100 * found.mean:+.1f}{half}"
+
+
+def _format_final_value(runs: Sequence[RunCurves], metric: str, shown: Callable[[float], str]) -> str:
+    ends = [values[max(values)] for run in runs if (values := run.series.get(metric))]
+    return shown(band(ends).mean) if ends else ""
+
+
+def _figure_rows(figures: Mapping[str, Any]) -> list[list[str]]:
+    return [[name, "not defined" if value is None else f"{value:.4f}"] for name, value in figures.items()]
+
+
+def _markdown_table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
+    lines = [head, ["---"] * len(head), *rows]
+    return ["| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |" for line in lines]
+
+
+# ---- All plots in one self-contained SVG file, for pages that can embed only images.
+
+_TARGET = re.compile(r'<circle class="target".*?</circle>')
+"""Matches the hover targets of a chart, which a static image does not need."""
+SHEET_COLUMNS = 3
+TITLE, HEAD, GAP = 26, 64, 18
+COLORS = ("#2563c9", "#d9730d", "#16876a", "#9b4dca", "#7d8592", "#b8860b")
+_STYLE = """text { font-family: system-ui, sans-serif; } .grid { stroke: #e4e5e7; stroke-width: 1; }
+.tick { fill: #667085; font-size: 11px; } .line { fill: none; stroke-width: 1.8; stroke-linejoin: round; }
+.band { opacity: .16; } .target { fill: transparent; } """
+
+
+def sheet(title: str, arms: Sequence[str], charts: Sequence[tuple[str, str]]) -> str:
+    """Lay out `charts`, given as (title, chart) pairs, in one SVG image. `arms` are the legend labels in color
+    order."""
+    rows = -(-len(charts) // SHEET_COLUMNS)
+    cell = (WIDTH + GAP, HEIGHT + TITLE + GAP)
+    width, height = SHEET_COLUMNS * cell[0] + GAP, HEAD + rows * cell[1] + GAP
+    colors = "".join(f".s{i} {{ stroke: {c}; }} .f{i} {{ fill: {c}; }} " for i, c in enumerate(COLORS))
+    parts = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" width="{width}" height="{height}">',
+        f'<style>{_STYLE}{colors}</style><rect width="100%" height="100%" fill="#ffffff"/>',
+        f'<text x="{GAP}" y="26" font-size="17" font-weight="600">{escape(title)}</text>',
+    ]
+    at = GAP
+    for color, arm in enumerate(arms):
+        parts.append(f'<rect class="f{color}" x="{at}" y="40" width="11" height="11"/>')
+        parts.append(f'<text x="{at + 16}" y="50" font-size="13">{escape(arm)}</text>')
+        at += 34 + 8 * len(arm)
+    for index, (name, chart) in enumerate(charts):
+        x, y = GAP + index % SHEET_COLUMNS * cell[0], HEAD + index // SHEET_COLUMNS * cell[1]
+        drawing = chart[chart.index("<svg ") :]
+        placed = f'<svg x="{x}" y="{y + TITLE}" width="{WIDTH}" height="{HEIGHT + 4}" '
+        parts.append(f'<text x="{x}" y="{y + 18}" font-size="14" font-weight="600">{escape(name)}</text>')
+        parts.append(_TARGET.sub("", drawing).replace("<svg ", placed, 1))
+    return "\n".join([*parts, "</svg>", ""])
+
+
+# ---- Publishing an experiment's report, curves and entry in docs/results/summary.json.
+
+RESULTS = Path("docs") / "results"
+SUMMARY = "summary.json"
+
+
+def config_hash(experiment: ExperimentConfig, runs: Sequence[ArmRun]) -> str:
+    """Return a 32-digit hex hash of all settings that determine the runs' results, including offline training."""
+    hashes = {f"{run.arm}/{run.seed}": result_hash(run.config) for run in runs}
+    arms = {run.arm: experiment.arms[run.arm].distill for run in runs}
+    hashes |= {name: distill.model_dump_json() for name, distill in arms.items() if distill is not None}
+    return hashlib.blake2b(json.dumps(hashes, sort_keys=True).encode(), digest_size=16).hexdigest()
+
+
+def publish(results: Results, num_runs: int, folder: Path = RESULTS) -> list[Path]:
+    """Write an experiment's report, plots and curves to `folder`, and update its entry in `summary.json`.
+
+    Raises:
+        ConfigError: fewer than `num_runs` runs have finished.
+        DataError: the existing `summary.json` is not readable.
+    """
+    if (there := results.num_runs) < num_runs:
+        raise ConfigError(
+            f"Only {there} of {num_runs} runs are done. Run the command again to finish the experiment before "
+            "publishing it."
+        )
+    written = write(results, folder, with_page=False)
+    written.append(folder / f"{results.origin.name}.parquet")
+    with replacing(written[-1]) as beside:
+        pq.write_table(curves_table(results.runs), beside, compression="zstd")
+    path, origin = folder / SUMMARY, results.origin
+    known = {name: value for name, value in asdict(origin).items() if name != "name"}
+    seeds = {"seeds": results.experiment.seeds, "first_seed": results.experiment.first_seed}
+    entry = {"figures": dict(results.figures)} | known | seeds
+    others = {name: held for name, held in _read(path).items() if name != origin.name}
+    experiments = {**others, origin.name: entry}
+    figures = (pair for held in experiments.values() for pair in held.get("figures", {}).items())
+    summary = {name: value for name, value in figures if value is not None} | {"experiments": experiments}
+    write_atomic(path, json.dumps(summary, indent=2) + "\n")
+    return [*written, path]
+
+
+def _read(path: Path) -> dict[str, Any]:
+    """Read the entries of previously published experiments from the summary file, if it exists."""
+    if not path.is_file():
+        return {}
+    try:
+        found = json.loads(path.read_text(encoding="utf-8"))["experiments"]
+        return {name: dict(entry) for name, entry in found.items()}
+    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+        raise DataError(
+            f"{path} cannot be read ({type(error).__name__}: {error}). It must be a JSON object with the key "
+            "`experiments`. Repair or remove the file."
+        ) from error
+
+
+# ---- Collecting an experiment's results from the directories of its finished runs.
+
+
+def is_scored(run: Path) -> bool:
+    """Return whether the audit process has handled a run's last evaluation. It writes a row even without ground
+    truth."""
+    reader = RunReader(run)
+    return max(reader.rows(EVALUATIONS_FILE), default=-1) >= max(reader.files(Role.EVAL), default=-1)
+
+
+def gather(
+    name: str,
+    experiment: ExperimentConfig,
+    runs: Sequence[ArmRun],
+    *,
+    command: str,
+    machine: str,
+    others: Sequence[Cell] = (),
+    say: Callable[[str], None] = print,
+    earlier: Stored | None = None,
+) -> Results:
+    """Load an experiment's finished runs and compute its summary metrics.
+
+    Args:
+        others: the scores measured at additional temperatures.
+        say: receives a message for each finished run that has to be skipped.
+        earlier: previously published curves, which replace the runs that have not finished locally.
+    """
+    held: dict[str, list[RunCurves]] = {}
+    missing = set()
+    for run in runs:
+        found = _read_done(experiment, run, machine, say) or (earlier or {}).get((run.arm, run.seed))
+        if found is None:
+            missing.add(run.arm)
+        else:
+            held.setdefault(run.arm, []).append(found)
+    held = {arm: held[arm] for arm in experiment.arms if arm in held}
+    done = [*chain.from_iterable(held.values())]
+    manifest = experiment.evaluation
+    presets = {arm: own.preset for arm, own in experiment.arms.items() if own.preset and not manifest.data}
+    cells = [*cells_of(done, manifest.temperatures[0], presets), *others]
+    commits, machines = ", ".join(sorted({run.commit for run in done})), sorted({run.machine for run in done})
+    hours = round(sum(run.seconds for run in done) / 3600, 2)
+    origin = Provenance(name, command, commits, config_hash(experiment, runs), "; ".join(machines) or machine, hours)
+    return Results(experiment, held, decide(experiment.figures, held, missing), cells, origin)
+
+
+def _read_done(experiment: ExperimentConfig, run: ArmRun, machine: str, say: Callable[[str], None]) -> RunCurves | None:
+    if run.standing() != "done":
+        return None
+    if not is_scored(run.path):
+        say(f"Skipping {run.name}, because its last evaluation is not scored. Score it with `{SCORE} {run.path}`.")
+        return None
+    found, commit = read_run(run.arm, run.seed, run.path), read_info(run.path).commit or "unknown"
+    found = replace(found, settings=result_fields(run.config), commit=commit, machine=machine)
+    if experiment.arms[run.arm].distill is None:
+        return found
+    offline = measured_row(run.path)
+    return None if offline is None else found.ending(run.config.run.num_steps, offline)

@@ -1,0 +1,474 @@
+"""Executes an experiment's runs, either in this process or as cluster jobs.
+
+After training, it also trains the offline arms and evaluates every model on each evaluation set and temperature.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import product
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+
+from quorum.configs.experiment import BASE, DistillSection, ExperimentConfig, ManifestSection
+from quorum.configs.identity import result_differences, result_hash
+from quorum.configs.schema import RunConfig
+from quorum.data.model_files import check_model_dir, check_trainable
+from quorum.data.references import load_agreements
+from quorum.data.rows import check_there
+from quorum.errors import ConfigError, DataError, Interrupted, QuorumError, ResourceError, StageError, StoppedByGuard
+from quorum.experiments.figures import RunCurves
+from quorum.offline.distill import FILE_NAME as DESCRIPTION
+from quorum.offline.distill import DistillOptions, check_installed, distill
+from quorum.offline.evaluate_model import measure
+from quorum.orchestration.config_loader import registries
+from quorum.orchestration.driver.labels import check_label_table
+from quorum.orchestration.driver.training import train
+from quorum.orchestration.jobs.client import Job, Jobs, Line, of_config
+from quorum.orchestration.planning.auto_defaults import settled_as
+from quorum.orchestration.records.run_dir import is_driven, read_config, read_info
+from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
+from quorum.signals import StopSignals
+
+# ---- Listing an experiment's runs, and checking their status and prerequisites.
+
+ROOT = Path("runs") / "experiments"
+Standing = Literal["new", "begun", "running", "done"]
+
+
+@dataclass(frozen=True, slots=True)
+class ArmRun:
+    """One run of an experiment: an arm (a training configuration) with one seed."""
+
+    arm: str
+    seed: int
+    config: RunConfig
+
+    @property
+    def path(self) -> Path:
+        return self.config.run_path
+
+    @property
+    def name(self) -> str:
+        """The run's name in progress messages."""
+        return f"{self.arm} seed {self.seed}"
+
+    def standing(self) -> Standing:
+        """Return the run's status: "new", "begun" (interrupted), "running" or "done".
+
+        A run that the collapse guard stopped counts as done, because that is a valid result.
+
+        Raises:
+            ConfigError: the run's directory holds a run with a different configuration.
+        """
+        if not (self.path / "run.json").is_file():
+            return "new"
+        held = read_config(self.path)
+        if different := result_differences(held, settled_as(self.config, held)):
+            raise ConfigError(
+                f"{self.path} holds a run with a different configuration (changed: {', '.join(different)}). Move or "
+                "remove it, or choose another directory with --out."
+            )
+        if is_driven(self.path):
+            return "running"
+        return "done" if read_info(self.path).state in ("done", "stopped") else "begun"
+
+
+def arm_runs(name: str, experiment: ExperimentConfig, out: Path | None = None) -> list[ArmRun]:
+    """List an experiment's runs, ordered by seed so that every arm runs once before any arm runs twice.
+
+    Raises:
+        ConfigError: an arm's configuration is invalid.
+    """
+    root, known = directory_of(name, out), registries()
+    runs: list[ArmRun] = []
+    problems: list[str] = []
+    for seed, arm in product(experiment.run_seeds, experiment.arms):
+        try:
+            runs.append(ArmRun(arm, seed, experiment.config_of(arm, seed, root / arm / f"seed-{seed}", known)))
+        except ConfigError as error:
+            if seed == experiment.first_seed:
+                problems += error.problems
+    if problems:
+        raise ConfigError(problems)
+    return runs
+
+
+def check_needs(runs: Sequence[ArmRun]) -> None:
+    """Check that the models, datasets and label tables of all unfinished runs exist, before any run starts.
+
+    Raises:
+        ConfigError: a run's directory holds a run with a different configuration.
+        DataError: inputs are missing. The message lists each one with a fix.
+    """
+    left: list[RunConfig] = []
+    problems: list[str] = []
+    for run in runs:
+        try:
+            left += [run.config] if run.standing() in ("new", "begun") else []
+        except ConfigError as error:
+            problems += error.problems
+    if problems:
+        raise ConfigError(problems)
+    sources = [source for config in left for source in (*config.data.train, *config.evaluation.data)]
+    checks: list[tuple[Callable[[Any], object], Iterable[Any]]] = [
+        (check_model_dir, [config.model for config in left]),
+        (check_trainable, [config.model for config in left if config.run.mode != "rollout_only"]),
+        (check_there, sources),
+        (check_label_table, [config.voting.labels for config in left]),
+        (load_agreements, [path for config in left if (path := config.voting.prompts.table)]),
+    ]
+    missing: dict[str, None] = {}
+    for check, needed in checks:
+        for one in {str(need): need for need in needed}.values():
+            try:
+                check(one)
+            except DataError as error:
+                missing[str(error)] = None
+    if missing:
+        raise DataError("\n".join(missing))
+
+
+def directory_of(name: str, out: Path | None = None) -> Path:
+    """Return the directory for an experiment's runs and report: `out`, or by default `runs/experiments/NAME`."""
+    return ROOT / name if out is None else out
+
+
+# ---- Executing the unfinished runs sequentially in this process.
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The result of executing one run of an experiment. `error` is None if the run succeeded."""
+
+    run: ArmRun
+    error: QuorumError | None = None
+    seconds: float = 0.0
+    """Time spent on the run in this invocation. It is 0 if the run had already finished."""
+
+
+def run_all(
+    runs: Sequence[ArmRun], say: Callable[[str], None], on_done: Callable[[], object] = lambda: None
+) -> list[Outcome]:
+    """Start or resume each run in turn, skipping those that are finished or in use by another process.
+
+    A failed run does not stop the others. `on_done` is called after each run that this call finishes.
+
+    Raises:
+        ConfigError: a run's directory holds a run with a different configuration.
+        Interrupted: Ctrl-C or SIGTERM arrived. The current run was saved, and the next call resumes it.
+    """
+    outcomes = []
+    with StopSignals():
+        for number, run in enumerate(runs, 1):
+            standing = run.standing()
+            if standing == "done":
+                say(f"{run.name}: already done (run {number} of {len(runs)})")
+                outcomes.append(Outcome(run))
+                continue
+            if standing == "running":
+                outcomes.append(_report_in_use(run, say))
+                continue
+            say(f"{run.name}: running {run.config.run.num_steps} steps in {run.path} (run {number} of {len(runs)})")
+            outcomes.append(_run(run, standing == "begun", say))
+            if outcomes[-1].error is None:
+                on_done()
+    return outcomes
+
+
+def _run(run: ArmRun, is_begun: bool, say: Callable[[str], None]) -> Outcome:
+    began = time.monotonic()
+    try:
+        train(run.config, resume=run.path if is_begun else None)
+    except Interrupted as stopped:
+        stopped.add_note("Run the same command again to resume the experiment.")
+        raise
+    except StoppedByGuard as stopped:
+        say(f"{run.name}: {stopped}")
+    except QuorumError as error:
+        if run.standing() == "running":  # Another process started the run after its status was checked.
+            return _report_in_use(run, say)
+        say(f"{run.name}: failed: {error}")
+        return Outcome(run, error, time.monotonic() - began)
+    return Outcome(run, seconds=time.monotonic() - began)
+
+
+def _report_in_use(run: ArmRun, say: Callable[[str], None]) -> Outcome:
+    error = ConfigError(
+        f"{run.path} is in use by another process. Run the command again when that process has finished."
+    )
+    say(f"{run.name}: {error}")
+    return Outcome(run, error)
+
+
+# ---- Executing the runs as cluster jobs, with a limit on concurrent jobs.
+
+LOOK_SECONDS = 5.0
+
+
+def run_on_cluster(
+    name: str,
+    experiment: ExperimentConfig,
+    runs: Sequence[ArmRun],
+    jobs: Jobs,
+    say: Callable[[str], None],
+    *,
+    at_once: int,
+    working_dir: Path | None,
+) -> list[Outcome]:
+    """Submit the unfinished runs as cluster jobs, at most `at_once` at a time, and return their outcomes in order.
+
+    Runs that already have an active job are not submitted again. The call waits until all jobs end, relying on each
+    run's own timeouts. All nodes must share the run directories.
+
+    Raises:
+        ConfigError: a run's configuration cannot be submitted.
+        ResourceError: the cluster is unreachable or has not responded for `SILENT_SECONDS`.
+    """
+    outcomes: dict[int, Outcome] = {}
+    waiting, active = deque(range(len(runs))), dict[int, tuple[Job, float]]()
+    line = Line("submitted jobs may still be running. Run the same command again to wait for them and submit the rest.")
+    while waiting or active:
+        while waiting and len(active) < at_once:
+            run = runs[waiting[0]]
+            if run.standing() == "done":  # It finished earlier, or in a job whose submission was never acknowledged.
+                outcomes[waiting.popleft()] = Outcome(run)
+                continue
+            job = line.ask(partial(submit, name, experiment, run, jobs, working_dir, say))
+            if job is None:
+                break
+            active[waiting.popleft()] = job, time.monotonic()
+        for index, (job, began) in list(active.items()):
+            now = line.ask(partial(jobs.job, job.id))
+            if now is None or now.is_live:
+                continue
+            del active[index]
+            error = None if now.exit_code in (0, StoppedByGuard.exit_code) else _failure(now)
+            say(f"{runs[index].name}: {now.state}, exit code {now.exit_code}")
+            outcomes[index] = Outcome(runs[index], error, time.monotonic() - began)
+        if waiting or active:
+            time.sleep(LOOK_SECONDS)
+    return [outcomes[index] for index in range(len(runs))]
+
+
+def submit(
+    name: str,
+    experiment: ExperimentConfig,
+    run: ArmRun,
+    jobs: Jobs,
+    working_dir: Path | None,
+    say: Callable[[str], None],
+) -> Job:
+    """Submit a job that starts or resumes a run, and return the job.
+
+    If the run already has an active job, return that one instead. This happens when the reply to a submission was lost.
+    """
+    for job in jobs.all():
+        if job.is_live and job.run == str(run.path):
+            say(f"{run.name}: already running as job {job.id}")
+            return job
+    wanted = of_config(
+        experiment.preset_of(run.arm),
+        experiment.overrides_of(run.arm, run.seed, run.path),
+        name=f"{name}-{run.arm}-seed-{run.seed}",
+        retries=3,
+        working_dir=working_dir,
+        driver_cpus=0.0,
+        resume=True,
+    )
+    job = jobs.submit(wanted)
+    say(f"{run.name}: submitted as job {job.id}")
+    return job
+
+
+def _failure(job: Job) -> QuorumError:
+    """Return an error for a failed job, choosing the error class that has the job's exit code if there is one."""
+    kind = next(
+        (kind for kind in (ConfigError, DataError, ResourceError) if kind.exit_code == job.exit_code), StageError
+    )
+    return kind(
+        f"Job {job.id} ended as {job.state} with exit code {job.exit_code}: {job.message}. See `quorum logs "
+        f"{job.name}`."
+    )
+
+
+# ---- The accuracy table of every model on every evaluation set and temperature.
+
+
+class Cell(NamedTuple):
+    """The single-sample and majority-vote accuracy of one model on one evaluation set at one temperature."""
+
+    arm: str
+    """The arm that trained the model, or BASE for the base model. With several base models, the path is appended."""
+    seed: int
+    temperature: float
+    source: str
+    """The data source name of the evaluation set."""
+    average: float
+    majority: float
+
+
+def cells_of(curves: Sequence[RunCurves], temperature: float, presets: Mapping[str, str] | None = None) -> list[Cell]:
+    """Return accuracy table cells from each run's first evaluation (base model) and last evaluation (trained model).
+
+    `temperature` is the evaluation temperature used during training. `presets` maps arms to the presets that define
+    their evaluation sets. The preset name is appended to the set name, because sets from different presets can share a
+    name.
+    """
+    cells, bases = [], {run.model for run in curves}
+    for run in curves:
+        if len(run.evaluations) < 2:
+            continue
+        base, preset = (BASE, (presets or {}).get(run.arm)) if len(bases) == 1 else (f"{BASE}: {run.model}", None)
+        for arm, step in ((base, min(run.evaluations)), (run.arm, max(run.evaluations))):
+            found = _cells(arm, run.seed, temperature, run.evaluations[step])
+            cells += [cell._replace(source=f"{cell.source} of {preset}") for cell in found] if preset else found
+    return list(dict.fromkeys(cells))  # All arms with the same seed have identical base model scores.
+
+
+def measure_others(
+    experiment: ExperimentConfig, runs: Sequence[ArmRun], root: Path, say: Callable[[str], None]
+) -> list[Cell]:
+    """Evaluate the base and final models at the experiment's additional temperatures and return the table cells.
+
+    Results are cached on disk, so each model is evaluated only once. Raises the same errors as `measure`.
+    """
+    others = experiment.evaluation.temperatures[1:]
+    if not others or not runs:
+        return []
+    cells, shown = [], [f"{value:g}" for value in others]
+    of_base = {run.seed: run for run in reversed(runs)}
+    wanted = [(BASE, seed, run.config, Path(run.config.model.path)) for seed, run in sorted(of_base.items())]
+    # A run that the guard stopped has no final model.
+    wanted += [(run.arm, run.seed, run.config, model) for run in runs if (model := run.path / "model").is_dir()]
+    for arm, seed, config, model in wanted:
+        manifest = f"n{experiment.evaluation.completions}-t{'-'.join(shown)}"
+        section = experiment.arms[arm].distill if arm in experiment.arms else None
+        method = "" if section is None else f"-{section.method}-{section.learning_rate:g}"
+        # The run ID invalidates the cached scores if the run is trained again.
+        made_by = "" if arm == BASE else f"-{read_info(model.parent).run_id}"
+        path = root / "measured" / arm / f"seed-{seed}-{manifest}-{result_hash(config)[:8]}{method}{made_by}"
+        if not is_measured(path):
+            say(f"{arm} seed {seed}: evaluating at temperature {', '.join(shown)}")
+            measure(config_for(config, model, path), others, experiment.evaluation.completions)
+        rows = RunReader(path).rows(EVALUATIONS_FILE)
+        for index, temperature in enumerate(others):
+            for row in rows.get(index, [])[-1:]:
+                cells += _cells(arm, seed, temperature, row)
+    return cells
+
+
+def matrix_rows(cells: Sequence[Cell]) -> tuple[list[str], list[list[str]]]:
+    """Build the accuracy table, with one row per model and one column per evaluation set and temperature.
+
+    Each cell is "avg@n / maj@n" in percent, averaged over seeds. The result is (headings, rows).
+    """
+    columns = sorted({(cell.source, cell.temperature) for cell in cells})
+    arms = sorted({cell.arm for cell in cells}, key=lambda arm: (not f"{arm}:".startswith(f"{BASE}:"), arm))
+    rows = []
+    for arm in arms:
+        row = [arm]
+        for source, temperature in columns:
+            held = [c for c in cells if (c.arm, c.source, c.temperature) == (arm, source, temperature)]
+            means = [sum(values) / len(held) for values in zip(*((c.average, c.majority) for c in held), strict=True)]
+            row.append(" / ".join(f"{100 * mean:.1f}" for mean in means))
+        rows.append(row)
+    return ["model", *(f"{source}, t={temperature:g}" for source, temperature in columns)], rows
+
+
+def is_measured(path: Path) -> bool:
+    """Return whether `path` holds a finished evaluation. If it holds an interrupted one, delete the directory.
+
+    Raises:
+        ConfigError: another process is running the evaluation.
+    """
+    if not path.exists():
+        return False
+    if is_driven(path):
+        raise ConfigError(f"{path} is in use by another process. Run the command again when that process has finished.")
+    if (path / "run.json").is_file() and read_info(path).state == "done":
+        return True
+    shutil.rmtree(path)
+    return False
+
+
+def _cells(arm: str, seed: int, temperature: float, row: Any) -> list[Cell]:
+    return [
+        Cell(arm, seed, temperature, name, figures["average_accuracy"][0], figures["majority_accuracy"][0])
+        for name, figures in row.get("sources", {}).items()
+    ]
+
+
+def config_for(config: RunConfig, model: Path, path: Path) -> RunConfig:
+    """Copy a run's configuration for evaluating `model` in directory `path`, keeping its other settings."""
+    own = config.model if str(model) == config.model.path else config.model.model_copy(update={"path": str(model)})
+    return config.model_copy(
+        update={"model": own, "run": config.run.model_copy(update={"dir": str(path), "mode": "train"})}
+    )
+
+
+# ---- Offline arms: the frozen base model generates the groups, `distill` trains on them, and the result is evaluated.
+
+FOLDER = "distilled"
+"""The subdirectory of a run that holds the evaluation of its offline-trained model."""
+
+
+def check_offline(experiment: ExperimentConfig, runs: Sequence[ArmRun]) -> None:
+    """Check the prerequisites of the offline arms up front, instead of failing after hours of generation.
+
+    Raises:
+        ResourceError: TRL is not installed.
+        ConfigError: a run already has a model trained with a different method or learning rate.
+    """
+    offline = [(run, section) for run in runs if (section := experiment.arms[run.arm].distill) is not None]
+    if offline:
+        check_installed()
+    for run, section in offline:
+        made = run.path / "model" / DESCRIPTION
+        if not made.is_file():
+            continue
+        found = json.loads(made.read_text(encoding="utf-8"))["options"]
+        if (found["method"], found["learning_rate"]) != (section.method, section.learning_rate):
+            raise ConfigError(
+                f"{made.parent} was trained with different settings ({found['method']} at a learning rate of "
+                f"{found['learning_rate']:g}). Move it and {run.path / FOLDER} elsewhere to train a new model."
+            )
+
+
+def finish_offline(experiment: ExperimentConfig, runs: Sequence[ArmRun], say: Callable[[str], None]) -> None:
+    """Train and evaluate the models of the offline arms, skipping finished work.
+
+    A failure does not stop the other runs. The first error is raised at the end.
+    """
+    failures: list[QuorumError] = []
+    for run in runs:
+        section = experiment.arms[run.arm].distill
+        if section is None:
+            continue
+        try:
+            _finish(run, section, experiment.evaluation, say)
+        except QuorumError as error:
+            say(f"{run.name}: {error}")
+            failures.append(error)
+    if failures:
+        raise failures[0]
+
+
+def _finish(run: ArmRun, section: DistillSection, manifest: ManifestSection, say: Callable[[str], None]) -> None:
+    model, measured = run.path / "model", run.path / FOLDER
+    if not model.is_dir():
+        options = DistillOptions(method=section.method, learning_rate=section.learning_rate, seed=run.seed)
+        distill(run.path, model, options, say=lambda text: say(f"{run.name}: {text}"))
+    if not is_measured(measured):
+        measure(config_for(run.config, model, measured), manifest.temperatures[:1], manifest.completions)
+
+
+def measured_row(run_path: Path) -> Mapping[str, Any] | None:
+    """Return the evaluation scores of a run's offline-trained model, or None if there is no such evaluation."""
+    return next((row for row in RunReader(run_path / FOLDER).evaluations if not row["step"]), None)

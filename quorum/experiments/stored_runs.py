@@ -1,0 +1,88 @@
+"""Stores the curves of an experiment's finished runs in one small Parquet file (see docs/reference/formats.md).
+
+The file holds everything that the report needs. An experiment can therefore continue on another machine without the run
+directories, and new collapse detectors can be evaluated on the same runs.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
+
+from quorum.configs.identity import has_result_fields
+from quorum.errors import DataError, first_line
+from quorum.experiments.figures import RunCurves, Runs
+from quorum.experiments.runner import ArmRun
+from quorum.orchestration.guard.replay import replay_series
+
+KEYS = {"arm": pa.string(), "seed": pa.int32(), "step": pa.int32()}
+NOTE = b"quorum.runs"
+"""The Parquet metadata key for a JSON list that holds each run's settings and other data besides its curves."""
+_METADATA_FIELDS = ("arm", "seed", "model", "last_scores", "best_scores", "seconds", "settings", "commit", "machine")
+Stored = dict[tuple[str, int], RunCurves]
+"""Stored run curves, keyed by (arm, seed)."""
+
+
+def curves_table(runs: Runs) -> pa.Table:
+    """Build a table of the runs' metrics, with one row per arm, seed and step, and one column per metric.
+
+    Missing values are null. Values are not rounded, because fractions over few prompts can lie exactly on a detector's
+    threshold.
+    """
+    rows, notes = [], []
+    for run in chain.from_iterable(runs.values()):
+        for step in sorted({step for values in run.series.values() for step in values}):
+            there = {name: values[step] for name, values in run.series.items() if step in values}
+            rows.append({"arm": run.arm, "seed": run.seed, "step": step} | there)
+        ends = sorted(run.evaluations)
+        sources = {step: run.evaluations[step].get("sources", {}) for step in ends[:1] + ends[-1:]}
+        note = {name: getattr(run, name) for name in _METADATA_FIELDS}
+        notes.append(note | {"interventions": run.interventions, "sources": sources})
+    metrics = dict.fromkeys(sorted({name for row in rows for name in row} - KEYS.keys()), pa.float64())
+    return pa.Table.from_pylist(rows, schema=pa.schema(KEYS | metrics, {NOTE: json.dumps(notes)}))
+
+
+def stored_runs(path: Path, runs: Sequence[ArmRun]) -> Stored:
+    """Load the stored curves of those `runs` that the file contains with matching settings.
+
+    The result is empty if the file does not exist or has no run metadata.
+
+    Raises:
+        DataError: the file cannot be read.
+    """
+    if not path.is_file():
+        return {}
+    wanted = {(run.arm, run.seed): run for run in runs}
+    try:
+        table = pq.read_table(path)
+        return {
+            (run.arm, run.seed): _curves(table, note, run)
+            for note in json.loads((table.schema.metadata or {}).get(NOTE, "[]"))
+            if (run := wanted.get((note["arm"], note["seed"]))) and has_result_fields(run.config, note["settings"])
+        }
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise DataError(
+            f"{path} cannot be read: {first_line(error)}. Restore the file, or remove it to repeat its runs."
+        ) from error
+
+
+def _curves(table: pa.Table, note: dict[str, Any], run: ArmRun) -> RunCurves:
+    series: dict[str, dict[int, float]] = {}
+    for row in table.filter((pc.field("arm") == run.arm) & (pc.field("seed") == run.seed)).to_pylist():
+        for name, value in row.items():
+            if name not in KEYS and value is not None:
+                series.setdefault(name, {})[row["step"]] = value
+    return RunCurves(
+        series=series,
+        evaluations={int(step): {"sources": sources} for step, sources in note["sources"].items()},
+        guard=replay_series(series, run.config.guard),
+        interventions=tuple(note["interventions"]),
+        **{name: note[name] for name in _METADATA_FIELDS},
+    )

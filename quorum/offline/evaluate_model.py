@@ -1,0 +1,186 @@
+"""Evaluates a model against ground-truth answers, using the same samplers and voting workers as training.
+
+`open_session` starts these workers without a learner. `quorum label` uses it too.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from quorum.configs.load import ONE_VIEW, load_config, source_like
+from quorum.configs.schema import RunConfig
+from quorum.data.references import load_references
+from quorum.errors import DataError, StageError
+from quorum.orchestration.cluster.actors import StackRequest, own_stack
+from quorum.orchestration.config_loader import registries
+from quorum.orchestration.driver.evaluation import Evaluator
+from quorum.orchestration.driver.preflight import preflight
+from quorum.orchestration.driver.rollout_manager import RolloutManager
+from quorum.orchestration.monitoring.audit.audit import AuditProcess
+from quorum.orchestration.monitoring.display import Display
+from quorum.orchestration.planning.auto_defaults import settled
+from quorum.orchestration.records.log_client import DurableLog
+from quorum.orchestration.records.run_dir import RunDir
+from quorum.signals import StopSignals
+from quorum.types import Prompt, Role
+
+_LOG = logging.getLogger(__name__)
+
+
+def config_for(
+    model: str, data: str, out: str | Path, preset: str, overrides: Sequence[str], *, is_evaluated: bool = False
+) -> RunConfig:
+    """Build a run configuration from a preset, a model and a dataset, then apply `overrides`.
+
+    Raises:
+        ConfigError: the resulting configuration is invalid.
+    """
+    source = f"[{source_like(preset, data, is_evaluated=is_evaluated)}]"
+    # The values are quoted below, so that a name like 2026 is not parsed as a number.
+    places = {"run.dir": str(out), "model.path": str(model)}
+    words = [f"{name}={json.dumps(place, ensure_ascii=False)}" for name, place in places.items()]
+    words += [f"evaluation.data={source}", f"data.train={source}", ONE_VIEW]
+    return load_config(preset, [*words, *overrides], registries=registries())
+
+
+@dataclass(frozen=True, slots=True)
+class ModelSession:
+    """The running components that `quorum eval` and `quorum label` use to generate completions and vote on them."""
+
+    path: Path
+    """The output directory created for this session."""
+    prompts: Sequence[Prompt]
+    """The prompts loaded from `evaluation.data`."""
+    rollout: RolloutManager
+    log: DurableLog
+    display: Display
+
+
+@contextmanager
+def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]:
+    """Validate the configuration, create its directory and start samplers and voting workers. Stop them on exit.
+
+    `live` turns the live display on or off. With None, it is shown if the output is a terminal.
+
+    Raises:
+        ConfigError, DataError, ResourceError: a check failed before anything started.
+        StageError: generation or voting failed.
+    """
+    with StopSignals() as signals, ExitStack() as cleanup:
+        config = settled(config, with_learner=False)
+        checked = preflight(config, new_run=True, with_learner=False)
+        run_dir = RunDir.create(config)
+        cleanup.enter_context(run_dir.recording_end())
+        cleanup.enter_context(signals.told())
+        display = cleanup.enter_context(Display(config, run_dir.path, live=live))
+        for note in checked.notes:
+            _LOG.info(note)
+        display.phase("start", "samplers and voting workers")
+        request = StackRequest(config, checked.plan, run_dir.info.namespace)
+        stack = cleanup.enter_context(own_stack(request, signals))
+        log = DurableLog.start(run_dir.path, 0, config.deadlines.save_seconds)
+        rollout = RolloutManager(config, stack, log, signals.check)
+        assert checked.evaluation is not None
+        yield ModelSession(run_dir.path, checked.evaluation.prompts, rollout, log, display)
+
+
+# ---- The evaluation
+
+SLOWEST_SCORING = 100.0
+"""Slowest expected scoring rate, in answers per second. It extends the scoring timeout beyond
+`deadlines.vote_seconds`."""
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluationResult:
+    """The scores of one evaluated model."""
+
+    path: Path
+    """The output directory, which holds the completions as Parquet files and the scores in `audit/eval.jsonl`."""
+    seed: int
+    scores: dict[float, dict[str, Any]] = field(default_factory=dict)
+    """The `audit/eval.jsonl` row for each sampling temperature. docs/reference/formats.md describes its fields."""
+
+
+def evaluate(
+    model: str,
+    data: str,
+    *,
+    temperatures: Sequence[float] = (),
+    num_completions: int | None = None,
+    out: str | Path | None = None,
+    preset: str = "eval",
+    overrides: Sequence[str] = (),
+    live: bool | None = None,
+) -> EvaluationResult:
+    """Generate n completions per prompt at each temperature and score them against the ground-truth answers.
+
+    Args:
+        model: a Hugging Face model directory or Hub name.
+        data: a dataset with ground-truth answers, in any form that `data.train.N.path` accepts.
+        temperatures: the sampling temperatures, by default `evaluation.temperature`. Temperature 0 generates one greedy
+            completion per prompt.
+        num_completions: the n in avg@n and maj@n, by default `evaluation.completions_per_prompt`.
+        out: the directory to create for completions and scores, by default `runs/eval-DATE`.
+        preset: the preset or YAML file that supplies the prompt suffix, length limits, voting and sampler settings.
+            Pass a run's `config.yaml` to evaluate its model with its training settings.
+        overrides: settings to override, each as `section.field=value`.
+        live: whether to show the live display. With None, it is shown if the output is a terminal.
+
+    Raises:
+        ConfigError, DataError, ResourceError: a check failed before anything started, for example because no row has a
+            ground-truth answer.
+        StageError: generation, voting or scoring failed.
+    """
+    out = out or Path("runs") / time.strftime("eval-%Y%m%d-%H%M%S")
+    config = config_for(model, data, out, preset, overrides, is_evaluated=True)
+    section = config.evaluation
+    return measure(
+        config, temperatures or (section.temperature,), num_completions or section.completions_per_prompt, live
+    )
+
+
+def measure(
+    config: RunConfig, temperatures: Sequence[float], num_completions: int, live: bool | None = None
+) -> EvaluationResult:
+    """Evaluate the model of a complete run configuration on its `evaluation.data`, writing the output to `run.dir`."""
+    data = ", ".join(source.path for source in config.evaluation.data)
+    if not len(load_references(config.evaluation.data)):
+        raise DataError(
+            f"No row of {data} has a ground-truth answer. Set evaluation.data.0.columns.answer to the column that "
+            "holds the answers."
+        )
+    result = EvaluationResult(config.run_path.absolute(), config.run.seed)
+    with open_session(config, live) as session, ExitStack() as cleanup:
+        audit = AuditProcess.start(session.path)
+        cleanup.callback(audit.stop, config.deadlines.stop_seconds)
+        for index, temperature in enumerate(temperatures):
+            asked = {"temperature": temperature, "completions_per_prompt": num_completions}
+            at = config.model_copy(update={"evaluation": config.evaluation.model_copy(update=asked)})
+            session.display.phase("evaluate", f"temperature {temperature:g}")
+            Evaluator(at, session.rollout, session.log, session.prompts, branch=0).run(index, version=0)
+            seconds = config.deadlines.vote_seconds + len(session.prompts) * num_completions / SLOWEST_SCORING
+            result.scores[temperature] = _wait_for_scores(audit, index, seconds, data)
+    return result
+
+
+def _wait_for_scores(audit: AuditProcess, step: int, timeout: float, data: str) -> dict[str, Any]:
+    row = audit.wait_for_row(step, Role.EVAL, timeout)
+    if row is None:
+        why = audit.failure or f"scoring did not finish within {timeout:.0f} s"
+        raise StageError(
+            f"The evaluation of {data} failed: {why}. The completions are saved. Score them with {audit.command}"
+        )
+    if "sources" not in row:
+        raise DataError(
+            f"No ground-truth answer in {data} matches a prompt. Check that prompts and answers use the same IDs "
+            "(columns.id)."
+        )
+    return row

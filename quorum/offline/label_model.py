@@ -1,0 +1,156 @@
+"""Labels prompts by a model's majority vote and writes a table that `voting.labels: table` can train on."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from quorum import __version__
+from quorum.configs.schema import RunConfig
+from quorum.errors import ConfigError
+from quorum.offline.evaluate_model import ModelSession, config_for, open_session
+from quorum.orchestration.driver.labels import needs_scores
+from quorum.orchestration.driver.sampling import train_sampling
+from quorum.orchestration.monitoring.audit.auditor import write_pass_rates
+from quorum.storage import replacing
+from quorum.types import GroupKey, Prompt, Role
+from quorum.voting.resolve import resolve
+
+GROUPS_AT_ONCE = 512
+"""Number of prompts that are generated, voted on and saved as one batch."""
+FILE_NAME = "labels.parquet"
+
+
+@dataclass(frozen=True, slots=True)
+class LabelResult:
+    """Summary of a finished label table."""
+
+    path: Path
+    num_prompts: int
+    num_labels: int
+    agreement_mean: float
+    """Mean agreement with the label across the labeled prompts, or 0 if there are none."""
+    seed: int
+    pass_rates: Path | None = None
+    """Path of the per-prompt pass rates against ground truth. None without ground truth or if `report.audit` is off."""
+
+
+def label(
+    model: str,
+    data: str,
+    *,
+    num_completions: int,
+    temperature: float,
+    out: str | Path,
+    preset: str = "eval",
+    overrides: Sequence[str] = (),
+    live: bool | None = None,
+) -> LabelResult:
+    """Generate n completions per prompt, vote on their answers and write the labels to `labels.parquet` in `out`.
+
+    If the data has ground-truth answers and `report.audit` is on, `audit/pass_rates.parquet` is written afterwards. It
+    records how many completions of each prompt were correct.
+
+    Args:
+        model: a Hugging Face model directory or Hub name.
+        data: a dataset, in any form that `data.train.N.path` accepts. Labels are matched to prompts by file name and
+            row, so train on the same file.
+        out: the directory to create for the completions and the label table.
+        preset: the preset or YAML file that supplies the prompt suffix, length limits, voting and sampler settings.
+        overrides: settings to override, each as `section.field=value`.
+        live: whether to show the live display. With None, it is shown if the output is a terminal.
+
+    Raises:
+        ConfigError, DataError, ResourceError: a check failed before anything started.
+        StageError: generation or voting failed. The table keeps the labels written so far.
+        Interrupted: a stop signal arrived. The table keeps the labels written so far.
+    """
+    words = [f"rollout.completions_per_prompt={num_completions}", f"rollout.temperature={temperature}"]
+    # Labeling always uses the model's own vote over all completions, whatever the preset uses for training.
+    here = ["voting.labels=vote", "voting.train={}", "rollout.stop_decided=false"]
+    config = config_for(model, data, out, preset, [*words, *overrides, *here])
+    if needs_scores(config):
+        raise ConfigError(
+            f"voting.rule={config.voting.rule.name} needs scores from a learner, but quorum label does not start one. "
+            "Choose another rule."
+        )
+    rows: list[dict[str, Any]] = []
+    with open_session(config, live) as session:
+        path = session.path / FILE_NAME
+        for step, start in enumerate(range(0, len(session.prompts), GROUPS_AT_ONCE)):
+            session.display.phase("label", f"{start}/{len(session.prompts)} prompts")
+            rows += _label_batch(config, session, session.prompts[start : start + GROUPS_AT_ONCE], step, start)
+            # Rewrite the table after each batch, so that an interruption keeps the labels so far.
+            write_labels(path, rows, _provenance(config))
+    rated = write_pass_rates(path.parent, config) if config.report.audit else None
+    agreements = [row["agreement"] for row in rows if row["label"] is not None]
+    return LabelResult(
+        path=path,
+        num_prompts=len(rows),
+        num_labels=len(agreements),
+        agreement_mean=sum(agreements) / len(agreements) if agreements else 0.0,
+        seed=config.run.seed,
+        pass_rates=None if rated is None else rated[0],
+    )
+
+
+def _label_batch(
+    config: RunConfig, session: ModelSession, prompts: Sequence[Prompt], step: int, first_id: int
+) -> list[dict[str, Any]]:
+    """Label one batch of prompts, save its groups as one file and return its rows for the label table.
+
+    A prompt gets no row if its generation fails repeatedly or the samplers reject it.
+    """
+    rollout, sampling = session.rollout, train_sampling(config)
+    requests = [
+        rollout.request(GroupKey(0, Role.LABEL, first_id + place), prompt, sampling, version=0)
+        for place, prompt in enumerate(prompts)
+    ]
+    groups, rows = rollout.run(requests, step), []
+    for group, resolution in zip(groups, resolve([one.collected_tally for one in groups], config.voting), strict=True):
+        group.resolution = resolution
+        rows.append(
+            {
+                "prompt_id": group.prompt.prompt_id,
+                "data_source": group.prompt.data_source,
+                "label": resolution.pseudo_label,
+                "agreement": resolution.agreement,
+                "margin": resolution.margin,
+                "num_completions": len(group.collected_tally.answers),
+                "num_distinct_answers": len(group.collected_tally.sizes),
+            }
+        )
+    session.log.close_step(step, 0, Role.LABEL, groups)
+    session.log.settle()
+    return rows
+
+
+def _provenance(config: RunConfig) -> dict[str, str]:
+    return {
+        "model": config.model.path,
+        "num_completions": str(config.rollout.completions_per_prompt),
+        "temperature": str(config.rollout.temperature),
+        "rule": config.voting.rule.model_dump_json(),
+        "equivalence": config.voting.equivalence.model_dump_json(),
+        "date": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
+        "quorum": __version__,
+    }
+
+
+def write_labels(path: Path, rows: Sequence[dict[str, Any]], provenance: dict[str, str]) -> Path:
+    """Atomically write a label table (see docs/reference/formats.md), with `provenance` as its Parquet metadata.
+
+    Raises:
+        StorageError: the write failed.
+    """
+    metadata = {f"quorum.labels.{name}": value for name, value in provenance.items()}
+    table = pa.Table.from_pylist(list(rows)).replace_schema_metadata(metadata)
+    with replacing(path) as beside:
+        pq.write_table(table, beside, compression="zstd")
+    return path

@@ -1,0 +1,213 @@
+"""A short training trial that predicts whether a long self-training run on the same prompts is worthwhile."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from quorum.analysis.report.run_view import RunView
+from quorum.errors import StageError, StoppedByGuard
+from quorum.offline.evaluate_model import config_for
+from quorum.orchestration.driver.training import train
+from quorum.orchestration.guard.guard import health_of_run, rows_of_run
+from quorum.orchestration.guard.replay import replay_run
+from quorum.orchestration.records.jsonl import is_evaluation
+from quorum.orchestration.records.run_dir import resolve_run
+from quorum.types import Role
+
+# ---- The verdict on whether self-training is likely to work, based on the trial's metrics.
+#
+# No labels are needed, because `eval/health` estimates accuracy without them. If ground truth is
+# available, the verdict also checks that the majority vote is more accurate than a single completion.
+
+MIN_ANSWERED = 0.5
+"""If a smaller fraction of completions has an answer, the prompt or the extractor is probably misconfigured."""
+MIN_GAIN = 0.03
+"""Smallest rise in `eval/health` that counts as learning. It is about twice the noise at 100 prompts x 16
+completions."""
+
+NOTHING_LEFT = 0.97
+"""At or above this single-sample accuracy, there is no room for a gain of MIN_GAIN."""
+
+
+@dataclass(frozen=True, slots=True)
+class Outlook:
+    """The measurements of a short training trial, and the resulting verdict on a full run."""
+
+    answered: float
+    """Fraction of completions with an extractable answer. This, `agreement` and `margin` are measured before
+    training."""
+    agreement: float
+    margin: float
+    num_steps: int
+    """Number of steps completed, which is fewer than requested if the guard stopped the trial."""
+    health: tuple[float, float]
+    """The label-free accuracy estimate `eval/health` before and after training."""
+    collapse_step: int | None
+    """Step count at which the collapse guard raised an alarm, or None. A run can still recover after an alarm."""
+    accuracy: tuple[float, float] | None = None
+    """Single-sample (avg@n) and majority-vote (maj@n) accuracy before training, or None without ground truth."""
+    thresholds: Mapping[str, Any] = field(default_factory=dict)
+    """Accuracy as a function of the minimum agreement, or empty without ground truth."""
+
+    @property
+    def gain(self) -> float:
+        """The gain in accuracy during the trial, estimated without ground truth."""
+        return self.health[1] - self.health[0]
+
+    @property
+    def objections(self) -> list[str]:
+        """Reasons against a full run, each with a suggested fix. An empty list means that the verdict is "go"."""
+        found = []
+        if self.answered < MIN_ANSWERED:
+            found.append(
+                f"Only {self.answered:.0%} of the completions have an extractable answer. Check data.prompt_suffix, "
+                "voting.extractor and rollout.max_completion_tokens first."
+            )
+        if self.accuracy is not None and self.accuracy[0] >= NOTHING_LEFT:
+            found.append(f"{self.accuracy[0]:.1%} of single completions are already correct. Use harder prompts.")
+        elif self.accuracy is not None and self.accuracy[1] <= self.accuracy[0]:
+            average, majority = self.accuracy
+            found.append(
+                f"Majority-vote accuracy ({majority:.1%}) does not exceed single-sample accuracy ({average:.1%}), so "
+                "the vote has nothing to teach. Use easier prompts (quorum data subset) or some ground-truth labels."
+            )
+        if self.collapse_step is not None:
+            found.append(
+                f"The guard estimates that accuracy falls after {self.collapse_step} steps, and it may not recover. "
+                "Lower learner.learning_rate, or use a collapse mitigation (docs/reference/voting.md)."
+            )
+        elif self.gain < MIN_GAIN:
+            found.append(
+                f"Estimated accuracy (eval/health) gained only {100 * self.gain:.1f} points in {self.num_steps} "
+                "steps. Either there is little to learn from the vote, or learner.learning_rate is too low to show "
+                "it."
+            )
+        return found
+
+    def figures(self) -> dict[str, object]:
+        """Return the trial's measurements and verdict for the JSON RESULT line."""
+        average, majority = self.accuracy or (None, None)
+        return {
+            "go": not self.objections,
+            "answered": self.answered,
+            "agreement": self.agreement,
+            "margin": self.margin,
+            "average_accuracy": average,
+            "majority_accuracy": majority,
+            "estimated_gain": self.gain,
+            "collapse_step": self.collapse_step,
+            "num_steps": self.num_steps,
+        }
+
+    def text(self) -> str:
+        """Format the measurements and the verdict for the terminal."""
+        lines = [
+            "Before training:",
+            f"  completions with an answer  {self.answered:6.1%}",
+            f"  agreement                   {self.agreement:6.1%}",
+            f"  lead over the next answer   {self.margin:6.1%}",
+        ]
+        if self.accuracy is not None:
+            lines += [
+                f"  single-sample accuracy      {self.accuracy[0]:6.1%}",
+                f"  majority-vote accuracy      {self.accuracy[1]:6.1%}",
+            ]
+        lines += _curve_lines(self.thresholds) if self.thresholds else []
+        ended = "no alarm" if self.collapse_step is None else f"alarm after {self.collapse_step} steps"
+        health = f"Estimated accuracy (eval/health) went from {self.health[0]:.1%} to {self.health[1]:.1%}."
+        lines.append(f"{self.num_steps} steps of training: {ended}. {health}")
+        return "\n".join([*lines, *(f"no go: {why}" for why in self.objections)] + ["go"] * (not self.objections))
+
+
+def outlook(run: Path) -> Outlook:
+    """Read a short run's evaluations and judge whether a full run is worthwhile.
+
+    Raises:
+        StageError: the run was not evaluated before its first step.
+    """
+    rows = rows_of_run(run)
+    before = next((row for step, row in rows if step == 0 and is_evaluation(row)), None)
+    if before is None:
+        raise StageError(
+            f"{run} was not evaluated before its first step, so its gain cannot be estimated. Repeat the trial with "
+            "evaluation enabled."
+        )
+    health = health_of_run(run) or {0: 0.0}  # There is no estimate if no completion had an answer.
+    view = RunView(run)
+    scored, curves = view.evaluations, view.threshold_curves(Role.EVAL)
+    first = scored[0] if scored and scored[0]["step"] == 0 else None
+    return Outlook(
+        answered=1.0 - before["eval/abstain_share"],
+        agreement=before["eval/agreement_mean"],
+        margin=before["eval/margin_mean"],
+        num_steps=view.steps_done,
+        health=(health[min(health)], health[max(health)]),
+        collapse_step=replay_run(run).alarm_step,
+        accuracy=None if first is None else (first["eval/average_accuracy"], first["eval/majority_accuracy"]),
+        thresholds=curves[0] if first is not None and curves else {},
+    )
+
+
+def _curve_lines(curve: Mapping[str, Any]) -> list[str]:
+    """Format every fourth point of the accuracy-versus-agreement curve as a text table."""
+    lines = ["  agreement at least  prompts  majority right  a completion right"]
+    for at in range(0, len(curve["threshold"]), 4):
+        if curve["majority_accuracy"][at] is not None:
+            kept, majority, average = (
+                curve[name][at] for name in ("kept_share", "majority_accuracy", "average_accuracy")
+            )
+            lines.append(f"  {curve['threshold'][at]:18.0%} {kept:8.0%} {majority:15.1%} {average:19.1%}")
+    return lines
+
+
+NUM_EVALUATIONS = 10
+"""Number of evaluations to aim for during the trial."""
+MAX_GENERATED = 100_000
+"""Maximum number of training prompts generated for a reasoning-gym task. Evaluation seeds start at this number, so they
+do not overlap with training seeds."""
+
+
+def try_out(
+    model: str,
+    data: str,
+    *,
+    num_steps: int,
+    num_prompts: int,
+    out: str | Path,
+    preset: str,
+    overrides: Sequence[str] = (),
+    live: bool | None = None,
+) -> Outlook:
+    """Run a short training trial with frequent evaluations and return the verdict. A guard alarm ends it early.
+
+    Args:
+        model: a Hugging Face model directory or Hub name.
+        data: a dataset, in any form that `data.train.N.path` accepts. Ground-truth answers are optional.
+        num_steps: the maximum number of training steps.
+        num_prompts: the number of prompts to evaluate on, taken from the start of `data`.
+        out: the run directory to create.
+        preset: the preset or YAML file that the full run would use.
+        overrides: settings to override, each as `section.field=value`.
+        live: whether to show the live display. With None, it is shown if the output is a terminal.
+
+    Raises:
+        ConfigError, DataError, ResourceError: a check failed before anything started.
+        StageError: generation, voting or training failed.
+    """
+    is_generated = data.startswith("reasoning_gym:")
+    words = [f"run.num_steps={num_steps}", f"evaluation.data.0.size={num_prompts}"]
+    words += [f"evaluation.data.0.seed={MAX_GENERATED}"] if is_generated else []
+    words += [f"evaluation.every_steps={max(1, num_steps // NUM_EVALUATIONS)}", "guard.on_alarm=[stop]"]
+    words += [f"run.max_empty_steps={num_steps + 1}"]  # Reach a verdict even if no step has anything to train on.
+    config = config_for(model, data, out, preset, [*words, *overrides])
+    if is_generated and config.data.train[0].size is None:
+        wanted = num_steps * config.rollout.prompts_per_step * config.voting.batch.max_rounds
+        words.append(f"data.train.0.size={min(wanted, MAX_GENERATED)}")
+        config = config_for(model, data, out, preset, [*words, *overrides])
+    with suppress(StoppedByGuard):  # A collapse is a valid result of the trial.
+        train(config, live=live)
+    return outlook(resolve_run(config.run.dir))

@@ -1,0 +1,448 @@
+"""Replays a run's voting and training from a checkpoint and its stored completions, without starting samplers.
+
+With unchanged settings on deterministic hardware, a replay must reproduce the votes, update metrics and weights bit for
+bit. With changed settings, it shows what the learner would have learned from the same completions.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+
+from quorum.configs.aliases import own_name
+from quorum.configs.identity import bit_differences, identity_differences
+from quorum.configs.schema import RunConfig, VotingSection
+from quorum.data.identity import extractors_by_prompt
+from quorum.data.model_files import check_model_dir
+from quorum.errors import ConfigError, DataError
+from quorum.learner.rank_group import LearnerRanks
+from quorum.offline.revote import record_of
+from quorum.orchestration.cluster.actors import ranks_alone
+from quorum.orchestration.config_loader import load_run_config
+from quorum.orchestration.driver.labels import needs_scores
+from quorum.orchestration.driver.resume import budget_note, with_learned_budgets
+from quorum.orchestration.driver.step_report import learn_metrics
+from quorum.orchestration.driver.votes import kept_states, label_history, load_base_agreements, pasts_of
+from quorum.orchestration.records.checkpoint import checkpoint_of_step, checkpoint_steps, read_labels
+from quorum.orchestration.records.group_table import (
+    VOTE_FIELDS,
+    closed_files,
+    groups_of,
+    read_file,
+    tally_at,
+    to_batch,
+)
+from quorum.orchestration.records.guard_record import GuardRecord
+from quorum.orchestration.records.jsonl import LedgerRow, read_ledger
+from quorum.orchestration.records.run_dir import as_begun, read_config
+from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
+from quorum.types import EndState, GroupScores, RolloutGroup, Tally, TrainingBatch, UpdateStats
+from quorum.voting.api import VotedGroup, Voting
+from quorum.voting.resolve import PromptPast, StepContext
+from quorum.voting.rewards import receipt_of
+
+# ---- Voting again on a stored step's groups and comparing the results. No ground truth is read.
+
+_LABEL = ("label_cluster", "pseudo_label", "provenance", "agreement", "margin")
+_REWARD = ("rewards", "train_mask", "kl_mask", "is_paid", "num_unjudged", "weight", "penalty")
+_ANSWERS = tuple(name for name, _ in VOTE_FIELDS if name not in (*_LABEL, *_REWARD, "end_state"))
+_PARTS = {"answers": _ANSWERS, "labels": _LABEL, "rewards": _REWARD, "end states": ("end_state",)}
+"""The aspects of a vote that are compared, each with the group file columns that store it."""
+_NEWER_COLUMNS = (
+    *("weights", "entropies", "self_certainties", "jury", "jury_provenance", "num_undecided_pairs"),
+    *("label_cluster", "is_paid", "num_unjudged", "weight", "penalty"),
+)
+"""Columns that older releases did not write. They are excluded from the comparison if they are entirely null."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoredStep:
+    """The P groups that were voted on in one completed step, loaded from disk in voting order."""
+
+    step: int
+    branch: int
+    groups: tuple[RolloutGroup, ...]
+    """[P] the rollout groups, with their original tokens and log-probabilities."""
+    tallies: tuple[Tally, ...]
+    """[P] the vote tallies that the original run computed."""
+    rows: pa.Table
+    """[P] the stored rows, with GROUP_SCHEMA."""
+
+
+@dataclass(frozen=True, slots=True)
+class VoteComparison:
+    """The differences between a step's replayed vote and its stored vote."""
+
+    num_groups: int
+    num_kept: int
+    """Number of groups that the replayed vote keeps for training."""
+    differing: Mapping[str, int]
+    """Number of groups that differ in each aspect: tokens (compared with the ledger), answers, labels, rewards and end
+    states."""
+
+    @property
+    def is_equal(self) -> bool:
+        return not any(self.differing.values())
+
+
+def read_step(run_path: Path, step: int) -> StoredStep:
+    """Load the voted groups of one step. Raises DataError if the step did not complete or its file is unreadable."""
+    files = closed_files(run_path)
+    if step not in files:
+        raise DataError(
+            f"Run {run_path} has no stored groups for step {step}. Choose a step that the run has completed."
+        )
+    rows = read_file(files[step].path)
+    rows = rows.filter(rows["answers"].is_valid())
+    tallies = tuple(tally for i in range(len(rows)) if (tally := tally_at(rows, i)) is not None)
+    return StoredStep(step, files[step].branch, tuple(groups_of(rows)), tallies, rows)
+
+
+def vote_on(
+    stored: StoredStep,
+    voting: Voting,
+    extractors: Mapping[str, str],
+    scores: Sequence[GroupScores] = (),
+    pasts: Sequence[PromptPast] = (),
+) -> list[VotedGroup]:
+    """Repeat answer extraction, clustering, label selection and reward computation for a stored step.
+
+    If the labels came from external votes, the stored tallies are reused and only the last two stages are repeated.
+
+    Args:
+        extractors: the extractor name by prompt ID, for datasets that specify one.
+        scores: the learner's scores for each group, if the vote rule needs them.
+        pasts: the voting history of each group's prompt, if the vote needs it.
+    """
+    groups, tallies = list(stored.groups), list(stored.tallies)
+    if voting.section.labels.name == "vote":
+        tallies = voting.tally(groups, extractors=[extractors.get(group.prompt_id) for group in groups])
+    if scores:
+        groups = [replace(group, scores=score) for group, score in zip(groups, scores, strict=True)]
+        tallies = [
+            replace(tally, entropies=score.entropies, self_certainties=score.self_certainties)
+            for tally, score in zip(tallies, scores, strict=True)
+        ]
+    return voting.decide(groups, tallies, context=StepContext(stored.step, pasts))
+
+
+def batch_of(stored: StoredStep, votes: Sequence[VotedGroup]) -> TrainingBatch:
+    """Build the learner's training batch from the groups that the replayed vote keeps."""
+    scored = [vote.scored for vote in votes if vote.scored is not None]
+    return TrainingBatch(
+        step=stored.step,
+        branch=stored.branch,
+        groups=tuple(one.group for one in scored),
+        receipts=tuple(receipt_of(group) for group in scored),
+    )
+
+
+def compare_votes(
+    stored: StoredStep,
+    votes: Sequence[VotedGroup],
+    ledger: Mapping[tuple[int, int], LedgerRow],
+    kept: Sequence[EndState],
+) -> VoteComparison:
+    """Count the groups whose replayed vote differs from the stored one.
+
+    Args:
+        votes: the replayed vote of each group.
+        ledger: the run's ledger rows by (branch, group ID). A group without a row counts as differing in tokens.
+        kept: the end state of each group that the replayed vote keeps, in order.
+    """
+    ends = iter(kept)
+    records = [
+        record_of(group, vote, None if vote.end_state else next(ends))
+        for group, vote in zip(stored.groups, votes, strict=True)
+    ]
+    again = pa.Table.from_batches([to_batch(stored.step, 0, stored.groups, records)])
+    differing = {
+        "tokens": sum(
+            (row := ledger.get((group.branch, group.group_id))) is None or row.tokens_hash != group.content_hash()
+            for group in stored.groups
+        )
+    }
+    for part, columns in _PARTS.items():
+        known = [
+            name for name in columns if name not in _NEWER_COLUMNS or stored.rows[name].null_count < len(stored.rows)
+        ]
+        before, after = (table.select(known).to_pylist() for table in (stored.rows, again))
+        differing[part] = sum(one != other for one, other in zip(before, after, strict=True))
+    num_kept = sum(vote.scored is not None for vote in votes)
+    return VoteComparison(len(stored.groups), num_kept, differing)
+
+
+# ---- The replay
+
+SETTABLE = ("learner", "voting", "model", "cluster", "deadlines", "rollout.temperature", "run.plugins")
+"""The settings that a replay may override. Other settings have no effect, because a replay generates nothing."""
+
+
+_TIMES = ("_seconds", "_per_second")
+"""Name suffixes of timing metrics, which are excluded from the comparison."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepReplay:
+    """The result of replaying one step, with the original metrics for comparison."""
+
+    step: int
+    votes: VoteComparison
+    stats: UpdateStats
+    before: Mapping[str, float]
+    """The learner metrics that the original run logged for this step. Empty if it logged none."""
+    after: Mapping[str, float]
+    """The learner metrics of the replayed step."""
+
+    @property
+    def differing(self) -> list[str]:
+        """Names of the metrics whose original and replayed values both exist and differ."""
+        return [name for name, value in self.before.items() if name in self.after and self.after[name] != value]
+
+    @property
+    def is_equal(self) -> bool:
+        return self.votes.is_equal and not self.differing
+
+
+@dataclass(frozen=True, slots=True)
+class Replay:
+    """The result of replaying a range of steps."""
+
+    span: Span
+    changed: tuple[str, ...]
+    """Names of the overridden settings that can change the results, even if only by rounding."""
+    steps: tuple[StepReplay, ...]
+    weights_hash: str
+    """Hash of all model weights after the last replayed step."""
+    num_tensors: int
+    differing_tensors: tuple[str, ...] | None
+    """Names of the tensors that differ from the run's checkpoint at the final step. None if weights were not
+    compared."""
+    seconds: float
+
+    @property
+    def is_equal(self) -> bool:
+        """Whether all compared votes, metrics and weights match the original run."""
+        return all(step.is_equal for step in self.steps) and not self.differing_tensors
+
+
+def replay(
+    path: Path,
+    config: RunConfig,
+    changed: Sequence[str],
+    span: Span,
+    *,
+    say: Callable[[str], None] = lambda text: None,
+) -> Replay:
+    """Repeat voting and training for the steps in `span` and compare the results. The run is not modified.
+
+    Args:
+        config, changed: the results of `replay_config`. If any setting was changed, the weights are not compared.
+
+    Raises:
+        DataError, ResourceError: a check failed before anything started.
+        LearnerError, VotingError: training or voting failed.
+    """
+    began = time.monotonic()
+    check_model_dir(config.model)
+    check_steps(path, span)
+    if (name := config.voting.labels.name) != "vote":
+        say(
+            f"The labels came from external votes (voting.labels={name}). Label selection and rewards are recomputed "
+            "from the stored tallies, but answers are not extracted or compared again."
+        )
+    for learned in budget_note(config, path):
+        say(f"{learned}. Earlier steps were packed differently, so their replay can differ by rounding.")
+    # Weight checksums use the samplers' precision. Set it to float32, so that the comparison covers every bit.
+    exact = config.model_copy(update={"rollout": config.rollout.model_copy(update={"dtype": "float32"})})
+    with ranks_alone(with_learned_budgets(exact, path), "replay") as open_learner:
+        expected: dict[str, str] | None = None
+        if span.has_end and not changed and not span.first:
+            with open_learner() as learner:  # Use a separate learner, because only a fresh one holds the base model.
+                expected = _checkpoint_checksums(path, learner, span.last, say)
+        with open_learner() as learner:
+            if span.first:
+                if span.has_end and not changed:
+                    expected = _checkpoint_checksums(path, learner, span.last, say)
+                learner.load(str(checkpoint_of_step(path, span.first)[0]))
+            steps = tuple(_replay_steps(path, config, learner, span, say))
+            found = _checksums(learner, span.last)
+    names = sorted({*(expected or {}), *found})
+    listing = "".join(f"{name}={found[name]}\n" for name in sorted(found)).encode()
+    return Replay(
+        span=span,
+        changed=tuple(changed),
+        steps=steps,
+        weights_hash=hashlib.blake2b(listing, digest_size=8).hexdigest(),
+        num_tensors=len(found),
+        differing_tensors=(
+            None if expected is None else tuple(name for name in names if expected.get(name) != found.get(name))
+        ),
+        seconds=time.monotonic() - began,
+    )
+
+
+def _replay_steps(
+    path: Path, config: RunConfig, learner: LearnerRanks, span: Span, say: Callable[[str], None]
+) -> Iterator[StepReplay]:
+    import ray
+
+    steps = range(span.first, span.last)
+    ledger = {(row.branch, row.group_id): row for row in read_ledger(path, steps)}
+    logged = RunReader(path).rows(METRICS_FILE, steps=steps)
+    extractors = extractors_by_prompt(config) if config.voting.labels.name == "vote" else {}
+    held_labels = read_labels(checkpoint_of_step(path, span.first)[0]) if span.first else {}
+    history = label_history(config.voting, held_labels)
+    base = load_base_agreements(config)
+    with Voting(config.voting, plugins=config.run.plugins) as voting:
+        for step in steps:
+            held = read_step(path, step)
+            num_tokens = sum(len(one.token_ids) for group in held.groups for one in group.completions)
+            say(f"Replaying step {step}: {len(held.groups)} groups, {num_tokens:,} tokens")
+            scores = learner.score([ray.put(group) for group in held.groups]) if needs_scores(config) else ()
+            prompt_ids = [group.prompt_id for group in held.groups]
+            pasts = pasts_of(prompt_ids, config.voting, history, base)
+            votes = vote_on(held, voting, extractors, scores, pasts)
+            history.visit_groups(prompt_ids, [vote.tally for vote in votes], [vote.resolution for vote in votes])
+            batch = batch_of(held, votes)
+            stats = learner.update(batch)
+            kept = kept_states(config, batch.receipts, has_learner=True, left_out=stats.left_out)
+            after = _comparable_metrics(learn_metrics(stats, has_kl=True))
+            known = {name: value for row in logged.get(step, ()) for name, value in row.items() if name in after}
+            yield StepReplay(step, compare_votes(held, votes, ledger, kept), stats, known, after)
+
+
+def _comparable_metrics(metrics: Mapping[str, Any]) -> dict[str, float]:
+    """Select the deterministic learner metrics, leaving out timings."""
+    return {
+        name: value
+        for name, value in metrics.items()
+        if (name.startswith("learn/") or name == "sync/logprob_gap_mean") and not name.endswith(_TIMES)
+    }
+
+
+def _checkpoint_checksums(path: Path, learner: LearnerRanks, last: int, say: Callable[[str], None]) -> dict[str, str]:
+    say(f"Hashing the weights of the checkpoint after {last} steps")
+    learner.load(str(checkpoint_of_step(path, last)[0]))
+    return _checksums(learner, last)
+
+
+def _checksums(learner: LearnerRanks, version: int) -> dict[str, str]:
+    learner.describe_version(version, 0)
+    return learner.checksums(version)
+
+
+@dataclass(frozen=True, slots=True)
+class Span:
+    """The range of steps to replay, from `first` up to but not including `last`."""
+
+    first: int
+    """Step count of the checkpoint to start from, where 0 is the base model."""
+    last: int
+    """Number of completed steps at the end of the replay."""
+    has_end: bool
+    """Whether the run has a checkpoint after `last` steps to compare the weights with."""
+
+
+def replay_config(path: Path, overrides: Sequence[str]) -> tuple[RunConfig, tuple[str, ...]]:
+    """Return the run's configuration with `overrides` applied, and the changed settings that can affect results.
+
+    Raises:
+        ConfigError: an override is invalid or does not apply to a replay, or the run has no learner.
+    """
+    old = read_config(path)
+    if old.run.mode == "rollout_only":
+        raise ConfigError(
+            f"Run {path} did not train (run.mode=rollout_only), so there is nothing to learn again. Use `quorum vote` "
+            "to repeat its votes."
+        )
+    names = {text: f"{own_name(text.partition('=')[0].strip())}." for text in overrides}
+    unsupported = [text for text, name in names.items() if not name.startswith(tuple(f"{root}." for root in SETTABLE))]
+    if unsupported:
+        raise ConfigError(
+            f"A replay only votes and trains, so it cannot apply {', '.join(unsupported)}. It can override only these "
+            f"settings: {', '.join(SETTABLE)}."
+        )
+    new = as_begun(path, load_run_config(path / "config.yaml", overrides), overrides)
+    _check_votes(old.voting, new.voting)
+    return new, tuple(sorted({*identity_differences(old, new), *bit_differences(old, new)}))
+
+
+def _check_votes(old: VotingSection, new: VotingSection) -> None:
+    """Reject voting changes that a replay cannot apply, because it can neither collect nor re-extract external
+    votes."""
+    if new.labels.name not in (old.labels.name, "vote"):
+        raise ConfigError(
+            f"A replay cannot collect the external votes that voting.labels={new.labels.name} needs. Keep the run's "
+            "label source or set voting.labels=vote."
+        )
+    read = [name for name in ("extractor", "equivalence", "truncated") if getattr(old, name) != getattr(new, name)]
+    if read and new.labels.name != "vote":
+        raise ConfigError(
+            f"A replay cannot change voting.{read[0]} with voting.labels={new.labels.name}, because it reuses the "
+            "stored answers. Set voting.labels=vote too."
+        )
+
+
+def find_span(path: Path, first: int, last: int | None) -> Span:
+    """Determine the range of steps to replay from the run's available checkpoints.
+
+    Args:
+        first: the first step to replay. Unless it is 0, the run must have a checkpoint after that many steps.
+        last: the step to stop before. With None, the replay ends at the next checkpoint, or after the last completed
+            step if there is none.
+
+    Raises:
+        ConfigError: there is no checkpoint to start from, or the range is empty.
+    """
+    held = checkpoint_steps(path)
+    if first and first not in held:
+        starts = ", ".join(map(str, [0, *held]))
+        before = max((step for step in held if step <= first), default=0)
+        raise ConfigError(
+            f"There is no checkpoint after {first} steps in {path}/checkpoints. A replay can start after {starts} "
+            f"steps (0 is the base model). To reach step {first}, use `--steps {before}..{first + 1}`. To keep more "
+            "checkpoints in future runs, set checkpoint.keep and checkpoint.every_steps."
+        )
+    if last is None:
+        last = next((step for step in held if step > first), None)
+    if last is None:
+        last = max((step + 1 for step in closed_files(path)), default=first)
+    if last <= first:
+        raise ConfigError(
+            f"There is nothing to replay: run {path} has no steps in the range {first}..{last}. Choose earlier steps."
+        )
+    return Span(first, last, last in held)
+
+
+def check_steps(path: Path, span: Span) -> None:
+    """Raise DataError if the steps in `span` cannot be replayed.
+
+    That is the case if groups are missing, a needed checkpoint is damaged, or the guard changed the training settings.
+    """
+    changes = {"lower_lr", "raise_kl", "switch_vote"}
+    since = [
+        row.step if row.rollback_to is None else row.rollback_to
+        for row in GuardRecord(path).standing
+        if changes.intersection(row.actions)
+    ]
+    if since and min(since) < span.last:
+        raise DataError(
+            f"The guard changed the training settings of {path} after {min(since)} steps, which a replay cannot "
+            f"reproduce. Replay only earlier steps (--steps 0..{min(since)})."
+        )
+    missing = sorted(set(range(span.first, span.last)) - closed_files(path).keys())
+    if missing:
+        raise DataError(
+            f"Run {path} has no stored groups for step {', '.join(map(str, missing[:8]))}. Choose steps that the run "
+            "has completed."
+        )
+    for step in (span.first, *([span.last] if span.has_end else [])):
+        if step:
+            checkpoint_of_step(path, step)  # Raises DataError if the checkpoint is damaged.

@@ -1,0 +1,573 @@
+"""Reruns voting on stored rollouts with several rules and compares the results. It needs no model, Ray or torch.
+
+Rules with the same extractor and equivalence share one tally. Rollouts are processed in chunks and the votes are
+written to temporary files, so a long run does not have to fit in memory. Ground-truth answers are loaded only after all
+votes are complete.
+"""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, fields, replace
+from itertools import groupby
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from quorum.configs.load import YamlError, load_config, read_yaml
+from quorum.configs.schema import ColumnNames, DataSource, RunConfig, VotingSection
+from quorum.data.columns import Row, row_key
+from quorum.data.identity import extractors_by_prompt, source_identities
+from quorum.data.references import References, load_references
+from quorum.data.rows import read_rows
+from quorum.errors import ConfigError, DataError, nearest
+from quorum.orchestration.monitoring.audit.audit_scores import Grader, right_payments, score_rows
+from quorum.orchestration.records.group_table import (
+    GROUP_SCHEMA,
+    StepRecord,
+    closed_files,
+    groups_of,
+    row_groups,
+    to_batch,
+)
+from quorum.orchestration.records.run_dir import read_config
+from quorum.storage import replacing, storage_errors
+from quorum.types import EndState, Outcome, Role, RolloutGroup, Tally, prompt_id_of
+from quorum.voting.api import READING, VotedGroup, Voting, check_tokens, default_section, group_of_texts, variant
+from quorum.voting.resolve import StepContext
+from quorum.voting.rewards import receipt_of
+from quorum.voting.rules import NoveltyOptions, VoteRule, make_rule
+from quorum.voting.rules import weigh as weigh_by_option
+
+# ---- Reading rollouts from a run, from its group files or from a table of completions
+
+ID_COLUMN, TEXTS_COLUMN = "prompt_id", "completions"
+"""The column names in a user's table of completions. An optional `answer` column holds the ground truth."""
+_COLUMNS = (
+    *("step", "branch", "role", "group_id", "prompt_id", "data_source", "prompt_text"),
+    *("completions.index", "completions.text", "completions.finish_reason"),
+)
+"""The columns of a group file that voting can depend on."""
+_TOKENS = ("completions.token_ids", "completions.rollout_logprobs")
+PART_CHARACTERS, COMPLETION_CHARACTERS = 1 << 26, 1 << 11
+"""The size at which a chunk of rollouts is complete, and the overhead counted per completion, both in characters.
+
+A step is never split across chunks.
+"""
+
+
+class PromptKey(NamedTuple):
+    """Identifies a prompt whose ground-truth answer must be looked up."""
+
+    prompt_id: str
+    role: Role
+
+
+class Rollout(NamedTuple):
+    """A stored group with the metadata needed to vote on it again."""
+
+    step: int
+    """The training step. The groups of one step form one batch. All rows of a table have step 0."""
+    group: RolloutGroup
+    extractor: str | None = None
+    """The extractor that the dataset specifies for this prompt, or None to use the configured one."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoredRollouts:
+    """The location of stored rollouts and the configuration of their run. The rollouts are read on demand."""
+
+    paths: tuple[Path, ...]
+    """The paths of the group files, or the path of a single table."""
+    is_table: bool
+    config: RunConfig | None
+    """The configuration of the run that produced the files, or None if it is unknown."""
+
+    @property
+    def section(self) -> VotingSection:
+        """The run's voting settings, or the defaults. The label source is reset, as external votes are not stored."""
+        voting = self.config.voting if self.config else VotingSection()
+        return voting.model_copy(update={"labels": VotingSection().labels})
+
+    @property
+    def plugins(self) -> tuple[str, ...]:
+        return self.config.run.plugins if self.config else ()
+
+    def parts(self, *, with_tokens: bool, is_one_batch: bool = False) -> Iterator[list[Rollout]]:
+        """Yield the groups in chunks that fit in memory.
+
+        Args:
+            with_tokens: Whether to load token IDs and log-probabilities. If False, those arrays are empty.
+            is_one_batch: Whether to keep all rows of a table in one chunk, like the groups of one step.
+
+        Raises:
+            DataError: A file or row is invalid. The message names it.
+        """
+        own = extractors_by_prompt(self.config)
+        part, size = list[Rollout](), 0
+        for batch in self._batches(with_tokens, is_one_batch):
+            for step, group in batch:
+                part.append(Rollout(step, group, own.get(group.prompt_id)))
+                size += sum(len(completion.text) + COMPLETION_CHARACTERS for completion in group.completions)
+            if size >= PART_CHARACTERS:
+                yield part
+                part, size = [], 0
+        if part:
+            yield part
+
+    def _batches(self, with_tokens: bool, is_one_batch: bool) -> Iterator[Iterable[tuple[int, RolloutGroup]]]:
+        if self.is_table:
+            rows = ((0, group) for group in _table_groups(self.paths[0]))
+            yield from [rows] if is_one_batch else ([row] for row in rows)
+        for path in () if self.is_table else self.paths:
+            yield (
+                (step, group)
+                for rows in row_groups(path, (*_COLUMNS, *(_TOKENS if with_tokens else ())))
+                for step, group in zip(rows["step"].to_pylist(), groups_of(rows), strict=True)
+            )
+
+    def references(self, groups: Sequence[RolloutGroup | PromptKey], answers: Path | None = None) -> References:
+        """Load the ground-truth answers for the groups' prompts. Call this only after voting.
+
+        Args:
+            groups: The groups whose prompts need an answer.
+            answers: A file that has a `prompt_id` column, is the run's data file, or follows the table's row order.
+                None uses the table's `answer` column or the dataset in the run's configuration.
+
+        Raises:
+            DataError: A file cannot be read, or `answers` matches none of the prompts.
+        """
+        if answers is None and not self.is_table:
+            return _run_references(self.config, groups) if self.config else References({})
+        source = _table_source(answers or self.paths[0])
+        if self.is_table and source.columns.id != _table_source(self.paths[0]).columns.id:
+            raise DataError(
+                f"Cannot match answers to rows because only one of {self.paths[0]} and {answers} has a {ID_COLUMN} "
+                "column. Add the column to both files, or remove it from both to match rows by order."
+            )
+        read = load_references([source])
+        [identity] = source_identities([source])
+        is_data = not self.is_table and source.columns.id is None
+        ids = {
+            group.prompt_id: group.prompt_id if is_data else prompt_id_of(identity, group.prompt_id) for group in groups
+        }
+        known = {prompt_id: found for prompt_id, own in ids.items() if (found := read.accepted(own))}
+        if answers is not None and not known:
+            raise DataError(
+                f"{answers}: none of its {len(read)} answers belongs to a prompt of these rollouts. The file needs "
+                f"the columns {ID_COLUMN} and answer, or the same rows as the prompt dataset (and, for a run, the "
+                "same file name)."
+            )
+        return References(known)
+
+
+def find_rollouts(paths: Sequence[Path]) -> StoredRollouts:
+    """Identify the kind of rollouts at the given paths, without reading the rollouts yet.
+
+    The paths can be a run directory, a run name under `runs/`, group files of finished steps, or one Parquet or JSONL
+    table. Anything else raises `DataError`.
+    """
+    if len(paths) == 1 and (folder := _find_directory(paths[0])) is not None:
+        return _find_run(folder)
+    for path in paths:
+        if path.is_dir():
+            raise DataError(
+                f"{path} is a directory, but several paths were given. Pass either one run directory or a list of "
+                "files."
+            )
+        if not path.is_file():
+            raise DataError(_missing_path_message(path))
+        if path.suffix == ".arrow":
+            raise DataError(
+                f"{path} is the log of an unfinished step. Pass the .parquet group file of a finished step instead."
+            )
+    are_groups = [_is_group_file(path) for path in paths]
+    if all(are_groups):
+        return StoredRollouts(tuple(paths), False, _find_run_config(paths))
+    if len(paths) > 1:
+        odd = paths[are_groups.index(False)]
+        raise DataError(f"{odd} is not a group file of a run. Pass either a single table or only group files.")
+    return StoredRollouts((paths[0],), True, None)
+
+
+def _find_directory(path: Path) -> Path | None:
+    if path.is_dir():
+        return path
+    named = Path("runs") / path
+    return named if not path.exists() and named.is_dir() else None
+
+
+def _find_run(folder: Path) -> StoredRollouts:
+    if not (folder / "groups").is_dir():
+        raise DataError(
+            f"{folder} is not a run directory because it has no groups/ folder. To vote on files in it, pass their "
+            "paths."
+        )
+    files = closed_files(folder, Role.TRAIN) or closed_files(folder, Role.LABEL)
+    if not files:
+        raise DataError(f"Run {folder} has no finished training step yet. Try again after its first step.")
+    return StoredRollouts(tuple(file.path for file in files.values()), False, read_config(folder))
+
+
+def _missing_path_message(path: Path) -> str:
+    folder = path.parent if path.parent.is_dir() else Path()
+    near = nearest(path.name, sorted(entry.name for entry in folder.iterdir()))
+    return f"{path}: no such file or run" + (f"; did you mean {folder / near}?" if near else "")
+
+
+def _is_group_file(path: Path) -> bool:
+    if path.suffix not in (".parquet", ".pq"):
+        return False
+    try:
+        return b"quorum.groups" in (pq.read_schema(path).metadata or {})
+    except (OSError, pa.ArrowException) as error:
+        raise DataError(f"Cannot read {path} as a Parquet file: {error}") from error
+
+
+def _find_run_config(paths: Sequence[Path]) -> RunConfig | None:
+    """Return the run configuration if all files are in the `groups/` folder of one run, and None otherwise."""
+    folders = {path.absolute().parent for path in paths}
+    home = folders.pop()
+    is_run = not folders and home.name == "groups" and (home.parent / "config.yaml").is_file()
+    return read_config(home.parent) if is_run else None
+
+
+def _run_references(config: RunConfig, groups: Sequence[RolloutGroup | PromptKey]) -> References:
+    found: dict[str, tuple[str, ...]] = {}
+    for is_held_out, sources in ((False, config.data.train), (True, config.evaluation.data)):
+        asked = {group.prompt_id for group in groups if (group.role is Role.EVAL) == is_held_out}
+        read = load_references(sources) if asked else References({})
+        found |= {prompt_id: answers for prompt_id in asked if (answers := read.accepted(prompt_id))}
+    return References(found)
+
+
+def _table_source(path: Path) -> DataSource:
+    """Describe a table as a data source. Rows are identified by `prompt_id` if the table has that column."""
+    probe = DataSource(path=str(path))
+    first = next(iter(read_rows(probe, frozenset())))
+    return DataSource(path=str(path), columns=ColumnNames(id=ID_COLUMN if ID_COLUMN in first.columns else None))
+
+
+def _table_groups(path: Path) -> Iterator[RolloutGroup]:
+    source = _table_source(path)
+    for number, row in enumerate(read_rows(source, frozenset([ID_COLUMN, TEXTS_COLUMN]))):
+        yield group_of_texts(number, _read_completions(row), row_key(row, source))
+
+
+def _read_completions(row: Row) -> list[str]:
+    value: Any = row.values.get(TEXTS_COLUMN)
+    if value is None:
+        near = nearest(TEXTS_COLUMN, row.columns)
+        hint = f" If {near!r} holds the completions, rename it." if near and near != TEXTS_COLUMN else ""
+        raise DataError(
+            f"{row.where}: no column {TEXTS_COLUMN!r} was found. The columns are: {', '.join(row.columns)}.{hint}"
+        )
+    if not isinstance(value, list) or not value or not all(isinstance(text, str) for text in value):
+        raise DataError(f"{row.where}: {TEXTS_COLUMN} must be a non-empty list of strings, got {str(value)[:60]!r}.")
+    return [text if text.isascii() else text.encode("utf-8", "replace").decode("utf-8") for text in value]
+
+
+# ---- Parsing `NAME[,option=value ...]` into voting settings
+
+_NO_WEIGHTS = next(entry.default for entry in fields(VoteRule) if entry.name == "weigh")
+
+
+@dataclass(frozen=True, slots=True)
+class RuleChoice:
+    """One parsed `--rule` argument."""
+
+    text: str
+    """The argument as the user typed it. It identifies the rule in the output."""
+    section: VotingSection
+    """The complete voting settings for this rule."""
+    has_extractor: bool
+    """Whether the argument sets an extractor, which then overrides any per-prompt extractors in the dataset."""
+
+
+def parse_rules(texts: Sequence[str], base: VotingSection) -> list[RuleChoice]:
+    """Parse `--rule` arguments of the form `NAME[,option=value ...]`.
+
+    Unspecified settings come from `base`, or from another configuration if the option `preset=NAME` is given. If
+    `texts` is empty, the result contains only the rule of `base`.
+
+    Raises:
+        ConfigError: An argument is invalid or repeated. The error lists the problems of all arguments.
+    """
+    if not texts:
+        return [RuleChoice(base.rule.name, variant(base), has_extractor=False)]
+    choices, problems = (
+        [],
+        [
+            f"--rule {text}: this rule is given twice. Remove the duplicate."
+            for text in sorted(set(texts))
+            if texts.count(text) > 1
+        ],
+    )
+    for text in dict.fromkeys(texts):
+        try:
+            choices.append(_parse_rule(text, base))
+        except ConfigError as error:
+            problems += [f"--rule {text}: {problem}" for problem in error.problems]
+    if problems:
+        raise ConfigError(problems)
+    return choices
+
+
+def named_options(text: str) -> tuple[str, dict[str, Any]]:
+    """Split `NAME[,option=value ...]` into the name and a dictionary of options.
+
+    Values are parsed as YAML. A comma inside brackets or quotes is part of the value.
+
+    Raises:
+        ConfigError: The text is malformed. The error lists every problem.
+    """
+    name, *parts = [part.strip() for part in _split_at_commas(text)]
+    if not name or "=" in name:
+        raise ConfigError("the value must start with a name, as in majority,min_agreement=0.5")
+    options: dict[str, Any] = {}
+    problems = []
+    for part in parts:
+        key, equals, value = (word.strip() for word in part.partition("="))
+        if not equals or not key:
+            problems.append(f"expected option=value, got {part!r}")
+        elif key in options:
+            problems.append(f"{key} is set twice. Remove one of the values.")
+        else:
+            try:
+                options[key] = read_yaml(value) if value else ""
+            except YamlError as error:
+                problems += [f"{key}: {problem}" for problem in error.problems]
+    if problems:
+        raise ConfigError(problems)
+    return name, options
+
+
+def _parse_rule(text: str, base: VotingSection) -> RuleChoice:
+    name, options = named_options(text)
+    if any(key.partition(".")[0] == "labels" for key in options):
+        raise ConfigError(
+            "labels cannot be changed here because stored groups contain no external votes. Remove the labels option."
+        )
+    preset = options.pop("preset", None)
+    if preset is not None:
+        base = _preset(str(preset), base)
+    is_preset_rule = preset is not None and base.rule.name == name
+    section = variant(base, None if is_preset_rule else name, options)
+    return RuleChoice(text, section, has_extractor=preset is not None or "extractor" in options)
+
+
+def _preset(name: str, base: VotingSection) -> VotingSection:
+    """Return the voting settings of a preset or configuration file, with `labels` and `service` taken from `base`."""
+    voting = load_config(name).voting
+    return voting.model_copy(update={"labels": base.labels, "service": base.service})
+
+
+def _split_at_commas(text: str) -> Iterator[str]:
+    """Split the text at commas that are outside brackets and quotes."""
+    depth, quote, start = 0, "", 0
+    for place, character in enumerate(text):
+        if quote:
+            quote = "" if character == quote else quote
+        elif character in "\"'":
+            quote = character
+        elif character in "[{(":
+            depth += 1
+        elif character in "]})":
+            depth -= 1
+        elif character == "," and depth <= 0:
+            yield text[start:place]
+            start = place + 1
+    yield text[start:]
+
+
+def needs_tokens(choices: Sequence[RuleChoice]) -> bool:
+    """Return whether any rule may need token data. Custom `weigh` and `refine` functions are assumed to need it."""
+
+    def may_read_them(rule: VoteRule, options: Any) -> bool:
+        is_weighed = options.weight != "one" if rule.weigh is weigh_by_option else rule.weigh is not _NO_WEIGHTS
+        is_refined = options.unit == "tokens" if isinstance(options, NoveltyOptions) else rule.refine is not None
+        return is_weighed or is_refined
+
+    return any(may_read_them(*make_rule(choice.section.rule)) for choice in choices)
+
+
+# ---- Voting and measuring
+
+ROWS_PER_BATCH = 1024
+"""The maximum number of rows per record batch in the temporary vote files."""
+_OUT = ("step", "branch", "group_id", "prompt_id", "pseudo_label", "agreement", "margin", "rewards", "end_state")
+OUT_SCHEMA = pa.schema([("rule", pa.string()), *(GROUP_SCHEMA.field(name) for name in _OUT)])
+"""The schema of the `--out` file, with one row per rule and group.
+
+For a dropped group, `rewards` is null and `end_state` gives the reason.
+"""
+_SCORING_COLUMNS = ("data_source", "answers", "outcomes", "cluster", "sizes", "representatives", "completions")
+"""The additional columns that `score_rows` reads. `completions` is stored as empty lists."""
+_TEMPORARY_SCHEMA = pa.schema([GROUP_SCHEMA.field(name) for name in (*_OUT, *_SCORING_COLUMNS)])
+
+
+def record_of(group: RolloutGroup, vote: VotedGroup, kept: EndState | None = None) -> StepRecord:
+    """Convert a vote to the record stored in group files. `kept` is the end state for a group that is not dropped."""
+    receipt = None if vote.scored is None else receipt_of(vote.scored)
+    return StepRecord(group.key, vote.tally, vote.resolution, vote.end_state or kept, receipt)
+
+
+class Votes:
+    """Applies several vote rules to rollouts, chunk by chunk, and stores the results in temporary files.
+
+    Leaving the `with` block stops the worker processes and deletes the files.
+
+    Example:
+        with Votes(choices) as votes:
+            for part in stored.parts(with_tokens=False):
+                votes.add(part)
+            figures = votes.measure(stored.references([*votes.asked]), grader)
+    """
+
+    def __init__(self, choices: Sequence[RuleChoice], plugins: Sequence[str] = ()) -> None:
+        self.num_groups = 0
+        self.sizes: set[int] = set()
+        """The distinct group sizes seen so far."""
+        self.asked: dict[PromptKey, None] = {}
+        """The prompts seen so far, as an ordered set, for looking up their ground-truth answers."""
+        self._seconds = {choice.text: 0.0 for choice in choices}
+        """The time that each rule would take alone, including the extraction and clustering that rules share."""
+        self._open = ExitStack()
+        folder = Path(self._open.enter_context(tempfile.TemporaryDirectory(prefix="quorum-votes-")))
+        self._paths = {choice.text: folder / f"{number}.arrow" for number, choice in enumerate(choices)}
+        options = pa.ipc.IpcWriteOptions(compression="zstd")
+        self._writers = {
+            text: pa.ipc.new_file(str(path), _TEMPORARY_SCHEMA, options=options) for text, path in self._paths.items()
+        }
+        by_reading: dict[str, list[RuleChoice]] = {}
+        for choice in choices:
+            reading = choice.section.model_dump_json(include=set(READING))
+            by_reading.setdefault(f"{choice.has_extractor} {reading}", []).append(choice)
+        self._alike = [(self._open.enter_context(_make_voting(alike, plugins)), alike) for alike in by_reading.values()]
+
+    def add(self, part: Sequence[Rollout]) -> None:
+        """Apply every rule to a chunk of rollouts. Consecutive groups of the same step form one batch.
+
+        Raises:
+            ConfigError: A rule needs token data that the groups do not have.
+            StorageError: The temporary files cannot be written.
+        """
+        groups = [one.group for one in part]
+        for _, alike in self._alike:
+            for choice in alike:
+                check_tokens(groups, choice.section.rule.name, make_rule(choice.section.rule)[1])
+        self.num_groups += len(part)
+        self.sizes |= {len(group.completions) for group in groups}
+        self.asked |= dict.fromkeys(PromptKey(group.prompt_id, group.role) for group in groups)
+        for voting, alike in self._alike:
+            began = time.perf_counter()
+            own = None if alike[0].has_extractor else [one.extractor for one in part]
+            tallies = voting.tally(groups, extractors=own)
+            reading_seconds = time.perf_counter() - began
+            for choice in alike:
+                began = time.perf_counter()
+                votes = list(_decide_by_step(voting, part, tallies, choice.section))
+                self._seconds[choice.text] += reading_seconds + time.perf_counter() - began
+                self._store_votes(choice.text, part, votes)
+
+    def _store_votes(self, rule: str, part: Sequence[Rollout], votes: Sequence[VotedGroup]) -> None:
+        for start in range(0, len(part), ROWS_PER_BATCH):
+            some = part[start : start + ROWS_PER_BATCH]
+            groups = [replace(one.group, completions=(), prompt_text="") for one in some]
+            records = list(map(record_of, groups, votes[start : start + ROWS_PER_BATCH]))
+            rows = to_batch(0, 0, groups, records).set_column(0, "step", pa.array([one.step for one in some]))
+            with storage_errors(self._paths[rule]):
+                self._writers[rule].write_batch(rows.select(_TEMPORARY_SCHEMA.names))
+
+    def rows(self, rule: str) -> Iterator[pa.Table]:
+        """Yield the stored votes of one rule in batches. No groups can be added after this call."""
+        self._writers[rule].close()
+        with pa.ipc.open_file(str(self._paths[rule])) as reader:
+            for number in range(reader.num_record_batches):
+                yield pa.Table.from_batches([reader.get_batch(number)])
+
+    def write(self, out: Path) -> None:
+        """Write the votes of all rules to a Parquet file with `OUT_SCHEMA`. Raise `StorageError` if that fails."""
+        with replacing(out) as beside, pq.ParquetWriter(beside, OUT_SCHEMA) as writer:
+            for rule in self._paths:
+                for rows in self.rows(rule):
+                    named = rows.append_column("rule", pa.repeat(rule, len(rows)))
+                    writer.write_table(named.select(OUT_SCHEMA.names))
+
+    def measure(self, references: References | None, grader: Grader) -> dict[str, dict[str, float | int | None]]:
+        """Return the summary metrics of each rule, keyed by its `--rule` text.
+
+        Returns:
+            For each rule, a dictionary with these entries:
+
+            - `num_groups` and `seconds`: the number of groups and the time spent voting.
+            - `labelled` and `kept`: the fractions of groups that got a label and that stayed in the batch.
+            - `abstained`: the fraction of completions without an answer.
+            - `agreement` and `distinct_answers`: means over groups, as in a run's `vote/*` metrics.
+            - `label_accuracy` and `reward_accuracy`: as in a run's `audit/*` metrics, or None without ground truth.
+        """
+        return {rule: self._measure_rule(rule, references, grader) for rule in self._paths}
+
+    def _measure_rule(self, rule: str, references: References | None, grader: Grader) -> dict[str, float | int | None]:
+        sums: Counter[str] = Counter()
+        for rows in self.rows(rule):
+            for row in rows.drop_columns(["completions", "answers", "representatives", "rewards"]).to_pylist():
+                sums["completions"] += len(row["cluster"])
+                sums["abstained"] += sum(number < 0 for number in row["cluster"])
+                sums["abstained"] -= row["outcomes"].count(Outcome.STOPPED)
+                sums["labelled"] += row["pseudo_label"] is not None
+                sums["kept"] += row["end_state"] is None
+                sums["agreement"] += row["agreement"]
+                sums["distinct_answers"] += sum(size > 0 for size in row["sizes"])
+            for score in () if references is None else score_rows(rows, references, grader):
+                payments = right_payments(score)
+                sums["payments"] += len(payments)
+                sums["right_payments"] += sum(payments)
+                sums["labels"] += score.label is not None
+                sums["right_labels"] += score.label is not None and score.label_correct
+        means = {name: sums[name] / self.num_groups for name in ("labelled", "kept", "agreement", "distinct_answers")}
+        return {
+            "num_groups": self.num_groups,
+            **means,
+            "label_accuracy": sums["right_labels"] / sums["labels"] if sums["labels"] else None,
+            "reward_accuracy": sums["right_payments"] / sums["payments"] if sums["payments"] else None,
+            "abstained": sums["abstained"] / sums["completions"],
+            "seconds": self._seconds[rule],
+        }
+
+    def __enter__(self) -> Votes:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        for writer in self._writers.values():
+            with suppress(OSError):  # A write error, such as a full disk, has already been reported.
+                writer.close()
+        self._open.close()
+
+
+def _make_voting(choices: Sequence[RuleChoice], plugins: Sequence[str]) -> Voting:
+    """Create one `Voting` for rules that share the same extraction and equivalence settings."""
+    host = next((choice for choice in choices if make_rule(choice.section.rule)[0].preload), choices[0])
+    workers = default_section().service.num_workers
+    service = host.section.service.model_copy(update={"num_workers": workers})
+    return Voting(host.section.model_copy(update={"service": service}), plugins=plugins)
+
+
+def _decide_by_step(
+    voting: Voting, part: Sequence[Rollout], tallies: Sequence[Tally], section: VotingSection
+) -> Iterator[VotedGroup]:
+    """Select labels and compute rewards. Consecutive groups of the same step form one batch."""
+
+    def batch_of(place: int) -> tuple[int, int, Role]:
+        return part[place].step, part[place].group.branch, part[place].group.role
+
+    for (step, _, role), places in groupby(range(len(part)), key=batch_of):
+        own = list(places)
+        context = StepContext(step if role is Role.TRAIN else 0)  # Only training steps advance schedules.
+        yield from voting.decide([part[i].group for i in own], [tallies[i] for i in own], section, context)

@@ -1,0 +1,198 @@
+"""Tests of the `quorum inspect` pages, including the escaping of untrusted text."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from quorum.analysis.inspect.group_view import formula, versions, with_formulas
+from quorum.analysis.inspect.server import InspectServer
+from quorum.analysis.report.report_page import page
+from quorum.errors import DataError
+from quorum.types import Role, VersionSpan
+from tests.unit.run_builder import audited_run, close_step, make_run
+
+EVIL = "</pre><script>document.title='taken'</script>"
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[InspectServer]:
+    run = tmp_path / "run"
+    steps = {0: {0: ["7", "7", "3", None], 1: ["1", "8", "1", "1"]}, 1: {0: ["3", "3", "7", EVIL], 1: ["1"] * 4}}
+    audited_run(run, steps, Role.TRAIN)
+    made = InspectServer(run, run)
+    thread = threading.Thread(target=made.serve_forever, daemon=True)
+    thread.start()
+    yield made
+    made.shutdown()
+    made.server_close()
+    thread.join(timeout=10)
+
+
+def ask(server: InspectServer, path: str, method: str = "GET", host: str | None = None) -> tuple[int, str]:
+    connection = http.client.HTTPConnection("127.0.0.1", server.server_address[1], timeout=30)
+    connection.request(method, path, headers={"Host": host} if host else {})
+    answer = connection.getresponse()
+    text = answer.read().decode()
+    connection.close()
+    return answer.status, text
+
+
+@pytest.mark.parametrize(
+    ("query", "count"),
+    [("", 4), ("?verdict=right", 1), ("?verdict=wrong", 3), ("?flipped=yes", 1), ("?steps=0", 2), ("?low=90", 1)]
+    + [("?steps=0..1", 2), ("?steps=0..2", 4), ("?steps=1..", 2)]
+    + [("?text=QUESTION%201", 2), ("?state=trained", 4), ("?state=quarantined", 0), ("?source=sums&sort=tokens", 4)],
+)
+def test_filters_select_the_listed_groups(server: InspectServer, query: str, count: int) -> None:
+    code, text = ask(server, f"/{query}")
+    assert code == 200 and f"{count} of 4 groups" in text and text.count("<tr><td>") == count
+
+
+def test_group_page_lists_largest_cluster_first_and_escapes_untrusted_text(server: InspectServer) -> None:
+    code, text = ask(server, "/group?role=train&step=1&group=0")
+    assert code == 200 and "<script" not in text and "&lt;script&gt;" in text
+    assert text.index("<code>3</code> x2") < text.index("<code>7</code> x1")
+    assert "reward 1 | answered" in text and "wrong" in text and "mean logprob -1.000" in text
+    assert "version 0<" in text and "version 0 from" not in text
+
+
+def test_completion_shows_the_policy_versions_that_sampled_it() -> None:
+    assert versions([]) == "" and versions([VersionSpan(3, 0)]) == "version 3"
+    assert versions([VersionSpan(3, 0), VersionSpan(4, 120)]) == "version 3, 4 from token 120"
+
+
+def test_two_groups_are_shown_side_by_side(server: InspectServer) -> None:
+    code, text = ask(server, "/pair?a=0:train:0:0&b=1:train:1:0")
+    assert code == 200 and text.count("<h2>run, step") == 2
+    assert ask(server, "/pair?a=5:train:0:0&b=x")[0] == 400
+
+
+def test_server_answers_only_local_get_requests(server: InspectServer) -> None:
+    assert ask(server, "/", host="evil.example")[0] == 403
+    assert ask(server, "/", host="localhost:1")[0] == 200
+    assert ask(server, "/", method="POST")[0] == 501
+    assert ask(server, "/../config.yaml")[0] == 404
+    assert ask(server, "/?low=x")[0] == 400
+    with pytest.raises(DataError, match="Expected a URL path"):
+        server.answer("//[")
+
+
+def test_client_disconnect_is_not_reported_as_an_error(
+    server: InspectServer, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for error in (ConnectionResetError("gone"), ValueError("odd")):
+        try:
+            raise error
+        except (ConnectionError, ValueError):
+            server.handle_error(None, None)
+    said = capsys.readouterr().err
+    assert "odd" in said and "gone" not in said
+
+
+def test_step_comparison_lists_changed_labels_first(server: InspectServer) -> None:
+    code, text = ask(server, "/compare?a=0:0&b=0:1")
+    assert code == 200 and "2 prompts in both" in text and "step 0 &rarr;" in text
+    changed, kept = text.split("<tbody>")[2].split("</tr>")[:2]
+    assert "<code>7</code> &rarr; <code>3</code>" in changed and "right</b> &rarr; <b" in changed
+    assert "<code>1</code></td>" in kept and "75.0% &rarr; 100.0%" in kept
+    assert "/pair?a=0%3Atrain%3A0%3A0&amp;b=0%3Atrain%3A1%3A0" in changed
+    assert "<td>50.0%</td>" in text and "<td>0.0%</td>" in text, "majority accuracy before and after"
+
+
+def test_run_comparison_uses_last_occurrences_and_rejects_invalid_queries(server: InspectServer) -> None:
+    code, text = ask(server, "/compare")
+    assert code == 200 and "2 prompts in both" in text and "0 is run; 1 is run" in text and "&rarr; <code>" not in text
+    assert "have no prompt in common" in ask(server, "/compare?a=0:0&b=1:7")[1]
+    assert "<option selected>train</option>" in text
+    for query in ("a=2:", "a=x", "a=0:x", "role=nobody", "page=0"):
+        assert ask(server, f"/compare?{query}")[0] == 400
+
+
+def test_unknown_filter_is_rejected(server: InspectServer) -> None:
+    code, text = ask(server, "/?consensus=5")
+    assert code == 400 and "Unknown filter: consensus" in text and "sort" in text
+
+
+def test_page_title_is_escaped() -> None:
+    assert "<title>&lt;b&gt; &amp; co</title>" in page("<b> & co", "")
+
+
+def served(path: Path, answers: dict[int, list[str | None]], target: str, role: Role = Role.TRAIN) -> str:
+    config = make_run(path)
+    close_step(path, config, 0, answers, role)
+    server = InspectServer(path)
+    try:
+        return server.answer(target) or ""
+    finally:
+        server.server_close()
+
+
+def test_start_page_shows_evaluations_if_the_run_has_no_training_groups(tmp_path: Path) -> None:
+    page = served(tmp_path / "run", {0: ["7", "7", "3", None]}, "/", Role.EVAL)
+    assert "1 of 1 groups" in page and "/compare?role=eval" in page
+
+
+def test_identical_completions_are_shown_once_with_a_count(tmp_path: Path) -> None:
+    page = served(tmp_path / "run", {0: ["7"] * 14 + ["3", None]}, "/group?role=train&step=0&group=0")
+    assert "#0 and 13 identical" in page and page.count("<section") == 3
+    assert page.count("<mark>7</mark>") == 1
+    assert '<meter min="0" max="16" value="14"></meter></td><td>14 of 16</td>' in page
+
+
+def test_group_page_links_to_adjacent_prompts_and_is_available_as_json(tmp_path: Path) -> None:
+    answers = {number: ["7", "7", "3"] for number in range(3)}
+    page = served(tmp_path / "run", answers, "/group?role=train&step=0&group=1")
+    assert "group=0" in page and "previous prompt" in page and "group=2" in page and "next prompt" in page
+    found = json.loads(served(tmp_path / "again", answers, "/group.json?role=train&step=0&group=1"))
+    assert (found["group"], found["pseudo_label"]) == (1, "7")
+    assert [(one["answer"], one["votes"], one["is_elected"]) for one in found["answers"]] == [
+        ("7", 2, True),
+        ("3", 1, False),
+    ]
+    assert found["answers"][0]["completions"][0]["completions"] == [0, 1]
+
+
+def test_thousands_of_long_completions_are_paginated(tmp_path: Path) -> None:
+    answers: dict[int, list[str | None]] = {0: [f"{'x' * 8000} {number}" for number in range(4096)]}
+    began = time.monotonic()
+    page = served(tmp_path / "run", answers, "/group?role=train&step=0&group=0&first=40")
+    assert time.monotonic() - began < 60
+    assert page.count("<pre>") == 41 and "4,016 more distinct completions" in page and "previous completions" in page
+
+
+def test_valid_formulas_become_mathml_and_invalid_ones_stay_text() -> None:
+    text = with_formulas(r"So $x^2$ and \(\frac{3}{5}\), \[y\] for $5 or $6.", r"\frac{3}{5}")
+    assert text.count("<math") == 3 and "for $5 or $6." in text
+    assert "<mark><math" in text
+    assert with_formulas(r"It is $\frac{1$ here.") == r"It is $\frac{1$ here."
+
+
+@pytest.mark.parametrize(
+    "latex",
+    [
+        r"\text{<script>alert(1)</script>}",
+        r"\text{&lt;script&gt;}",
+        r"\href{javascript:alert(1)}{x}",
+        r"\style{background:url(//x)}{x}",
+        r"\class{a" + '" onclick="alert(1)' + "}{x}",
+        "{" * 500 + "x" + "}" * 500,
+        r"\mathrm{</math><img src=x onerror=alert(1)>}",
+    ],
+)
+def test_malicious_formula_cannot_inject_html(latex: str) -> None:
+    shown = formula(latex) or ""
+    for part in ("<script", "<img", "href", "style=", "onclick=", "</math><"):
+        assert part not in shown
+
+
+def test_pagination_links_keep_the_filters(server: InspectServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorum.analysis.inspect.pages.PAGE_SIZE", 1)
+    _, text = ask(server, "/?verdict=wrong&page=2")
+    assert 'href="/?verdict=wrong">previous' in text and 'href="/?verdict=wrong&amp;page=3">next' in text

@@ -1,0 +1,112 @@
+"""Tests of `quorum plan`, which needs only a configuration and the model's config.json."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from quorum.benchmarks.results import BenchResult, write_result
+from quorum.cli.main import app
+from quorum.errors import ConfigError
+from quorum.orchestration.planning.estimate import read_rates
+from quorum.orchestration.planning.shape import PUBLISHED
+
+
+@pytest.fixture
+def model(tmp_path: Path) -> str:
+    (tmp_path / "config.json").write_text(json.dumps(PUBLISHED["qwen2.5-1.5b"]))
+    return f"model.path={tmp_path}"
+
+
+def plan(*words: str, code: int = 0) -> str:
+    done = CliRunner().invoke(app, ["plan", *words])
+    assert done.exit_code == code, done.output
+    return done.output
+
+
+def test_plan_reports_size_cost_and_the_fastest_gpu_split(model: str) -> None:
+    apart = ["rollout.num_samplers=1", "rollout.tensor_parallel_size=2", "learner.num_ranks=1"]
+    made = json.loads(plan("srt", model, "learner.zero_stage=2", *apart, "--price", "2", "--json"))
+    assert made["num_parameters"] == 1_543_714_304 and made["problems"] == []
+    best = made["recommended"]
+    assert best["seconds"] <= made["configured"]["seconds"]
+    assert best["num_samplers"] * 2 + best["num_ranks"] <= 8
+    assert best["cost"] == pytest.approx(2.0 * 8 * best["seconds"] / 3600)
+    assert all(other["seconds"] < best["seconds"] for other in made["alternatives"])
+    assert "estimated" in made["rates"]["source"]
+
+
+def test_host_memory_is_checked_only_if_it_is_given(model: str) -> None:
+    def problems(*words: str) -> list[str]:
+        return json.loads(plan("srt", model, "learner.zero_stage=2", "--json", *words))["problems"]
+
+    assert problems() == problems("--host-memory", "512") == []
+    [problem] = problems("--host-memory", "2")
+    assert "GB of host memory, but the node has 2.0 GB" in problem
+
+
+def test_table_names_the_setting_that_makes_the_run_fit(model: str) -> None:
+    large = ["learner.gradient_checkpointing=false", "learner.max_tokens_per_micro_batch=65536"]
+    printed = plan("srt", model, "learner.zero_stage=2", *large)
+    assert "DOES NOT FIT" in printed and "set learner.max_tokens_per_micro_batch=" in printed
+
+
+@pytest.mark.parametrize(
+    ("words", "wanted"),
+    [
+        (["srt", "--fit", "x"], "--fit can only be used with `quorum plan --scale-study`"),
+        (["srt", "--seed", "0"], "--seed can only be used with `quorum plan --check`"),
+        (["--check", "--gpus", "8"], "`quorum plan --check` does not take --gpus. It takes only --seed"),
+        (["srt", "--scale-study", "--json"], "does not take --json, CONFIG. It takes only --fit"),
+        (
+            ["srt", "cluster.device=cpu", "--price", "1"],
+            "cluster.device is cpu, so these GPU options do not apply: --price",
+        ),
+        (["srt", "--device-name", "tpu"], "h200"),
+        ([], "nothing to plan"),
+    ],
+)
+def test_inapplicable_options_are_refused_by_name(words: list[str], wanted: str) -> None:
+    assert wanted in plan(*words, code=2)
+
+
+RATES = {"sampler_tokens_per_second": 1000, "learner_tokens_per_second": 500, "mean_completion_tokens": 100}
+
+
+def test_given_rates_replace_the_estimates(model: str, tmp_path: Path) -> None:
+    path = tmp_path / "rates.json"
+    path.write_text(json.dumps(RATES | {"sync_seconds": 0}))
+    made = json.loads(plan("srt", model, "--rates", str(path), "--json"))
+    assert made["configured"]["rollout_seconds"] == pytest.approx(16 * 32 * 100 / (8 * 1000))
+    assert made["configured"]["sync_seconds"] == 0 and made["rates"]["source"] == str(path)
+
+
+def test_rates_are_read_from_a_stored_benchmark_result(model: str, tmp_path: Path) -> None:
+    path = tmp_path / "bench.json"
+    write_result(path, BenchResult("run", {"rates": RATES}, seed=0, repeats=1))
+    made = json.loads(plan("srt", model, "--rates", str(path), "--json"))
+    assert made["configured"]["rollout_seconds"] == pytest.approx(16 * 32 * 100 / (8 * 1000))
+    write_result(path, BenchResult("run", {"rates": {}}, seed=0, repeats=1))
+    assert "has invalid rates" in plan("srt", model, "--rates", str(path), code=2)
+
+
+@pytest.mark.parametrize(
+    ("text", "wanted"),
+    [
+        (json.dumps(RATES | {"sampler_tokens_per_second": 0}), "sampler_tokens_per_second: input should be greater"),
+        (json.dumps(RATES | {"mean_completion_tokens": float("nan")}), "mean_completion_tokens: input should be a fin"),
+        (json.dumps(RATES | {"sync_seconds": -1}), "sync_seconds: input should be greater"),
+        (json.dumps(RATES | {"tokens": 1}), "tokens: unknown key"),
+        ('{"sampler_tokens_per_second": 1, "mean_completion_tokens": 1}', "learner_tokens_per_second: missing"),
+        ("[1]", "rates.json: "),
+        ("tokens: 1", "rates.json: invalid JSON"),
+    ],
+)
+def test_invalid_rates_are_refused_by_field_name(tmp_path: Path, text: str, wanted: str) -> None:
+    path = tmp_path / "rates.json"
+    path.write_text(text)
+    with pytest.raises(ConfigError, match=wanted):
+        read_rates(str(path))

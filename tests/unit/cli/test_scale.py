@@ -1,0 +1,87 @@
+"""The progress output and the errors of `quorum scale`."""
+
+from __future__ import annotations
+
+import socket
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from quorum.cli.main import app
+from quorum.cli.scale import is_reached, new_events, standing
+from quorum.orchestration.records.run_dir import RunDir
+from tests.builders import run_config
+
+
+def status(wanted: int, **states: str) -> dict[str, object]:
+    ready = sum(state == "ready" for state in states.values())
+    return {"num_wanted": wanted, "num_ready": ready, "step": 3, "samplers": states}
+
+
+def test_target_is_reached_when_exactly_that_many_samplers_are_ready() -> None:
+    assert is_reached(status(2, a="ready", b="ready"), 2)
+    assert is_reached(status(2, a="ready", b="ready", c="retired", d="dead"), 2)
+    assert not is_reached(status(3, a="ready", b="ready"), 2), "the request is not applied yet"
+    assert not is_reached(status(2, a="ready", b="stale"), 2)
+    assert not is_reached(status(1, a="ready", b="draining"), 1), "one is still leaving"
+    assert not is_reached({}, 1)
+
+
+def test_summary_names_samplers_that_are_not_ready() -> None:
+    assert standing(status(3, a="ready", b="starting", c="dead")) == "1 of 3 READY (b STARTING), step 3"
+    assert standing({}) == "no status from the driver yet"
+
+
+def test_events_are_shown_once_even_when_old_ones_drop_out() -> None:
+    assert new_events([], ["a", "b"]) == ["a", "b"]
+    assert new_events(["a", "b"], ["a", "b"]) == []
+    assert new_events(["a", "b", "c"], ["b", "c", "d", "e"]) == ["d", "e"]
+    assert new_events(["a"], ["x", "y"]) == ["x", "y"]
+
+
+def run_of(path: Path, state: str = "running", address: str = "local") -> RunDir:
+    """Create a run directory that counts as having a live driver until it is closed."""
+    made = RunDir.create(run_config(path))
+    made.set_address(address)
+    made.set_state(state)
+    return made
+
+
+def scaled(run: str | Path) -> tuple[int, str]:
+    done = CliRunner().invoke(app, ["scale", str(run), "--samplers", "2"])
+    return done.exit_code, done.output
+
+
+@pytest.mark.parametrize(
+    ("state", "words"),
+    [
+        ("done", "it is done"),
+        ("failed", "it is failed. Resume it with `quorum train --resume"),
+        ("running", "its driver is gone (killed). Resume it with `quorum train --resume"),
+    ],
+)
+def test_run_that_is_not_running_is_refused_with_its_state(tmp_path: Path, state: str, words: str) -> None:
+    run = run_of(tmp_path / "run", state)
+    run.close()
+    code, output = scaled(run.path)
+    assert code == 2 and words in output, output
+
+
+def test_unknown_run_is_a_data_error() -> None:
+    code, output = scaled("no-such-run")
+    assert code == 3 and "No run found at no-such-run" in output
+
+
+def test_unreachable_ray_is_a_resource_error(tmp_path: Path) -> None:
+    with socket.socket() as silent:  # The test owns this port and does not listen on it.
+        silent.bind(("127.0.0.1", 0))
+        closed = f"127.0.0.1:{silent.getsockname()[1]}"
+        for name, address, words in (
+            ("new", "local", "is still starting"),
+            ("old", closed, f"Cannot reach the Ray cluster of run {tmp_path / 'old'} at {closed}"),
+        ):
+            run = run_of(tmp_path / name, address=address)
+            code, output = scaled(run.path)
+            run.close()
+            assert code == 4 and words in output, output

@@ -1,0 +1,127 @@
+"""Tests for the tables, plots and published summary of a synthetic experiment."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pyarrow.parquet as pq
+import pytest
+
+from quorum.configs.experiment import ExperimentConfig
+from quorum.errors import ConfigError, DataError
+from quorum.experiments.figures import RunCurves
+from quorum.experiments.report import Provenance, Results, markdown, publish, write
+from quorum.experiments.runner import cells_of, matrix_rows
+from quorum.orchestration.guard.replay import Replay, lost_at
+
+EXPERIMENT = ExperimentConfig.model_validate(
+    {"title": "Voting & gold", "base": {"preset": "demo"}, "arms": {"srt": [], "gold": []}, "seeds": 2}
+)
+FIGURES = {"srt_gain": 0.2, "share": None}
+
+
+def scores(average: float, majority: float) -> dict[str, object]:
+    return {"sources": {"sums": {"average_accuracy": [average, 0, 1], "majority_accuracy": [majority, 0, 1]}}}
+
+
+def run(arm: str, seed: int, first: float, last: float) -> RunCurves:
+    series = {
+        "eval/average_accuracy": {0: first, 4: last},
+        "eval/majority_accuracy": {0: first + 0.1, 4: last + 0.1},
+        "vote/reward_mean": {step: 0.5 + 0.1 * step for step in range(4)},
+    }
+    return RunCurves(arm, seed, series, {0: scores(first, first + 0.1), 4: scores(last, last + 0.1)})
+
+
+def results(**changes: object) -> Results:
+    runs = {"srt": [run("srt", 0, 0.2, 0.3), run("srt", 1, 0.2, 0.5)], "gold": [run("gold", 0, 0.2, 0.6)]}
+    cells = cells_of([one for held in runs.values() for one in held], 1.0)
+    origin = Provenance("mine", "quorum experiment mine", "abc", "f00", "2 cores")
+    made = {"experiment": EXPERIMENT, "runs": runs, "figures": FIGURES, "cells": cells, "origin": origin}
+    return Results(**(made | changes))
+
+
+def watched(arm: str, accuracy: dict[int, float], alarm: int | None, **trips: int) -> RunCurves:
+    guard = Replay(8, alarm, "", trips, lost_at(sorted(accuracy.items())), max(accuracy, key=accuracy.__getitem__))
+    return RunCurves(arm, 0, {"eval/average_accuracy": accuracy}, guard=guard)
+
+
+def test_guard_tables_have_a_row_per_run_and_per_detector() -> None:
+    falls, keeps = {0: 0.5, 4: 1.0, 8: 0.8}, {0: 0.5, 4: 1.0, 8: 0.95}
+    runs = {
+        "early": [watched("early", falls, 4, health=4, kl=8)],
+        "late": [watched("late", falls, 8, health=8)],
+        "kept": [watched("kept", keeps, 4, kl=4)],
+    }
+    text = markdown(results(runs=runs))
+    assert "| early | 0 | 100% | 80% | 6.0 | 4 | +2.0 |  |" in text
+    assert "| late | 0 | 100% | 80% | 6.0 | 8 | -2.0 |  |" in text
+    assert "| kept | 0 | 100% | 95% | never | 4 |  |  |" in text
+    assert "| detector | fired early (of 2 collapses) | fired late | median lead in steps |" in text
+    assert "| health | 1 | 1 | +0.0 | 0 |\n| kl | 0 | 1 | -2.0 | 1 |" in text
+    assert "| false alarms (of 1 stable runs) |" in text and "## Collapse detection" in text
+    assert "Collapse detection" not in markdown(results()), "the section is omitted without guard results"
+
+
+def test_rolled_back_run_is_not_shown_as_having_had_no_alarm() -> None:
+    run = replace(watched("back", {0: 0.5, 8: 1.0}, None), interventions=("rollback after 4",))
+    assert "| never | none after rollback |  | rollback after 4 |" in markdown(results(runs={"back": [run]}))
+
+
+def test_the_summary_keeps_the_figures_of_other_experiments(tmp_path: Path) -> None:
+    held = {"old": {"figures": {"other": 1.0, "open": 3.0}}, "mine": {"figures": {"share": 9.0, "renamed": 2.0}}}
+    (tmp_path / "summary.json").write_text(json.dumps({"share": 9.0, "renamed": 2.0, "experiments": held}))
+    publish(results(figures=FIGURES | {"open": None}), 3, tmp_path)
+    summary = json.loads((tmp_path / "summary.json").read_text())
+    assert (summary["other"], summary["open"], summary["srt_gain"]) == (1.0, 3.0, 0.2)
+    assert not {"share", "renamed"} & set(summary), "metrics that are no longer computed are removed"
+    assert list(summary["experiments"]) == ["old", "mine"]
+    entry = summary["experiments"]["mine"]
+    assert entry["commit"] == "abc" and entry["config_hash"] == "f00" and entry["figures"] == FIGURES | {"open": None}
+
+
+def test_published_curves_keep_the_measured_values(tmp_path: Path) -> None:
+    publish(results(), 3, tmp_path)
+    rows = pq.read_table(tmp_path / "mine.parquet", filters=[("arm", "=", "srt"), ("seed", "=", 1)]).to_pylist()
+    assert [row["step"] for row in rows] == [0, 1, 2, 3, 4]
+    assert [row["eval/average_accuracy"] for row in rows] == [pytest.approx(0.2), None, None, None, 0.5]
+    assert rows[2]["vote/reward_mean"] == pytest.approx(0.7)
+
+
+def test_publishing_fails_with_missing_runs_or_a_damaged_summary(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="3 of 4 runs are done"):
+        publish(results(), 4, tmp_path)
+    (tmp_path / "summary.json").write_text("[")
+    with pytest.raises(DataError, match="cannot be read"):
+        publish(results(), 3, tmp_path)
+
+
+def test_each_arm_gets_a_separate_plot_when_arms_outnumber_colors(tmp_path: Path) -> None:
+    runs = {f"arm-{number}": [run("x", 0, 0.2, 0.3), run("x", 1, 0.2, 0.5)] for number in range(9)}
+    write(results(runs=runs), tmp_path)
+    figure = (tmp_path / "mine.svg").read_text()
+    assert all(f">{arm}</text>" in figure for arm in runs)
+    assert figure.count(">100%</text>") == figure.count(">0%</text>") == len(runs), "all on one scale"
+
+
+def test_the_table_has_intervals_over_prompts_and_the_median_step() -> None:
+    made = run("srt", 0, 0.2, 0.5)
+    series = {**made.series, "time/step_seconds": {0: 90.0, 1: 7.0, 2: 8.0}}
+    last = {"a": 0.25, "b": 0.75}
+    made = replace(made, series=series, last_scores=last, best_scores=dict.fromkeys(last, 0.5))
+    assert "| 50% (50 to 50) | 50% (25 to 75) |  | 8 |" in markdown(results(runs={"srt": [made]}))
+
+
+def test_accuracy_table_lists_the_base_model_once_and_each_final_model() -> None:
+    head, rows = matrix_rows(results().cells)
+    assert head == ["model", "sums, t=1"]
+    assert rows == [["base", "20.0 / 30.0"], ["gold", "60.0 / 70.0"], ["srt", "40.0 / 50.0"]]
+    assert matrix_rows([]) == (["model"], [])
+
+
+def test_same_named_sets_from_different_presets_are_not_averaged() -> None:
+    head, rows = matrix_rows(cells_of([run("srt", 0, 0.2, 0.3), run("other", 0, 0.6, 0.7)], 1.0, {"other": "mine"}))
+    assert head[1:] == ["sums, t=1", "sums of mine, t=1"]
+    assert rows[0] == ["base", "20.0 / 30.0", "60.0 / 70.0"]

@@ -1,0 +1,105 @@
+"""Tests of the progress display: a live panel in a terminal, and plain lines otherwise."""
+
+from __future__ import annotations
+
+import io
+import logging
+import os
+import re
+import signal
+from pathlib import Path
+
+import pytest
+
+from quorum.errors import Interrupted, RolloutError
+from quorum.orchestration.monitoring.display import PLAIN, SHOWN, Display, format_value
+from quorum.orchestration.monitoring.metrics import METRICS
+from tests.builders import run_config
+
+CONFIG = run_config(run={"num_steps": 4})
+
+
+class Terminal(io.StringIO):
+    def isatty(self) -> bool:
+        return True
+
+
+def show(display: Display) -> None:
+    with display:
+        display.phase("start", "two samplers")
+        display.phase("sync", "first weights")
+        display.phase("rollout", "step 0: 0/16 groups")
+        display.phase("rollout", "step 0: 9/16 groups")
+        display.step(0, {"vote/agreement_mean": 0.5, "learn/kl_mean": None, "rollout/tokens_per_second": 12345.6})
+        display.step(1, {"vote/agreement_mean": 0.75})
+        display.event("evaluation after 2 steps [not markup]")
+        display.phase("evaluate", "after 2 steps")
+
+
+def test_without_a_terminal_there_is_one_plain_line_per_step_and_event() -> None:
+    stream = io.StringIO()
+    show(Display(CONFIG, Path("runs/x"), stream=stream))
+    lines = [re.sub(r"^\[\d\d:\d\d\] ", "", line) for line in stream.getvalue().splitlines()]
+    assert lines == [
+        "start: two samplers",
+        "step 1/4: agreement 50.0%, tokens/s 12,346",
+        "step 2/4: agreement 75.0%",
+        "evaluation after 2 steps [not markup]",
+        "evaluate: after 2 steps",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("error", "has_trace"), [(RolloutError("no sampler is left: 100%"), True), (Interrupted(signal.SIGTERM), False)]
+)
+def test_final_error_is_logged_to_the_file_but_not_displayed(tmp_path: Path, error: Exception, has_trace: bool) -> None:
+    stream = io.StringIO()
+    with pytest.raises(type(error)), Display(CONFIG, tmp_path, stream=stream):
+        logging.getLogger("quorum.rollout").info("a sampler died")
+        raise error
+    text = (tmp_path / "run.log").read_text()
+    assert f"ended by {type(error).__name__}: {error}" in text.splitlines()[1]
+    assert ("raise error" in text) is has_trace
+    assert "ended by" not in stream.getvalue()
+
+
+def test_a_terminal_shows_progress_phase_metrics_and_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "xterm")
+    stream = Terminal()
+    show(Display(CONFIG, Path("runs/x"), stream=stream))
+    text = stream.getvalue()
+    for part in ("runs/x", "step 2/4", "evaluate", "after 2 steps", "agreement", "75.0%", "[not markup]"):
+        assert part in text
+    assert text.count("\x1b[?25l") == text.count("\x1b[?25h") == 1
+
+
+def test_live_display_shows_the_resumed_step_and_survives_a_closed_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "xterm")
+    ours, theirs = os.openpty()
+    with os.fdopen(theirs, "w") as stream, Display(CONFIG, Path("runs/x"), live=True, stream=stream) as display:
+        display.steps_done = 3
+        text = ""
+        while "step 3/4" not in text:
+            text += os.read(ours, 4096).decode(errors="replace")
+        os.close(ours)
+
+
+def test_values_are_formatted_by_their_unit() -> None:
+    assert format_value("vote/agreement_mean", 0.7312) == "73.1%"
+    assert format_value("vote/distinct_answers", 12.0) == "12"
+    assert format_value("learn/grad_norm", 0.012345) == "0.0123"
+    assert format_value("rollout/tokens_per_second", 25310.4) == "25,310"
+
+
+def test_all_displayed_metrics_are_registered() -> None:
+    assert SHOWN.keys() <= METRICS.keys() and set(PLAIN) <= SHOWN.keys()
+
+
+def test_closed_output_pipe_does_not_raise(tmp_path: Path) -> None:
+    """This happens with `2>&1 | tee log`, because Ctrl-C also ends `tee`."""
+    reader, writer = os.pipe()
+    os.close(reader)
+    with os.fdopen(writer, "w") as stream:
+        display = Display(CONFIG, tmp_path, live=False, stream=stream)
+        display.phase("checkpoint", "after 3 steps")
+        display.event("and another line")

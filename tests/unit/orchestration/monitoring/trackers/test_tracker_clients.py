@@ -1,0 +1,193 @@
+"""Tests of the wandb and MLflow sinks against fake clients: each value is sent once, and a resume continues the run."""
+
+from __future__ import annotations
+
+import sys
+import types
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from tests.unit.orchestration.monitoring.trackers.sink_runs import log, places, table_size
+
+
+class FakeWandb(types.ModuleType):
+    """A fake wandb module and run that records its calls. The signatures follow wandb 0.2x."""
+
+    def __init__(self) -> None:
+        super().__init__("wandb")
+        self.inits: list[dict[str, Any]] = []
+        self.logged: list[dict[str, float]] = []
+        self.axes: list[tuple[str, str | None]] = []
+        self.exit_codes: list[int | None] = []
+        self.deleted: list[str | None] = []
+        self.is_dead = False
+
+    def init(self, *, id: str, mode: str | None, resume: str, **given: Any) -> FakeWandb:
+        assert given.keys() <= {"entity", "project", "dir", "name", "tags", "config", "allow_val_change", "group"}
+        assert mode in (None, "online", "offline", "disabled") and resume in (None, "allow", "never", "must", "auto")
+        if id in self.deleted:
+            raise RuntimeError(f"run {id} was previously created and deleted; try a new run name (409)")
+        self.inits.append({"id": id, "mode": mode, "resume": resume})
+        return self
+
+    def define_metric(self, name: str, step_metric: str | None = None, step_sync: bool | None = None) -> None:
+        self.axes.append((name, step_metric))
+
+    def log(self, data: dict[str, Any], step: int | None = None, commit: bool | None = None) -> None:
+        assert step is None, "wandb drops values logged for an earlier step"
+        if self.is_dead:
+            raise ConnectionResetError("Connection lost")
+        self.logged.append(data)
+
+    def finish(self, exit_code: int | None = None, quiet: bool | None = None) -> None:
+        self.exit_codes.append(exit_code)
+
+    def teardown(self, exit_code: int | None = None) -> None:
+        if self.is_dead:
+            self.is_dead = False
+            raise ConnectionResetError("Connection lost")
+
+
+def test_wandb_gets_every_value_and_a_resume_continues_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake = FakeWandb()
+    monkeypatch.setitem(sys.modules, "wandb", fake)
+    sink = {"name": "wandb", "options": {"project": "p", "mode": "offline"}}
+    assert log(tmp_path / "run", sink) == []
+    expected = [
+        {"step": 0, "learn/loss": 1.0},
+        {"step": 0, "sampler/s0_tokens_per_second": 5.0},
+        {"step": 1, "vote/agreement_mean": 0.5},
+        {"step": 0, "audit/label_accuracy": 0.9},
+    ]
+    assert sorted(fake.logged, key=repr) == sorted(expected, key=repr), "the order depends on thread timing"
+    assert fake.axes == [("step", None), ("*", "step")] and fake.exit_codes == [0]
+    assert log(tmp_path / "run", sink, failed=True) == []
+    assert [(i["id"], i["mode"], i["resume"]) for i in fake.inits] == [("abc123", "offline", "allow")] * 2
+    assert fake.exit_codes == [0, 1]
+    assert places(tmp_path / "run") == {"wandb": {"kept": {"id": "abc123"}, "sent": table_size(tmp_path / "run")}}
+
+
+def test_wandb_starts_a_new_run_if_the_old_one_was_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake = FakeWandb()
+    monkeypatch.setitem(sys.modules, "wandb", fake)
+    log(tmp_path / "run", "wandb")
+    fake.deleted, fake.logged = ["abc123"], []
+    (said,) = log(tmp_path / "run", "wandb")
+    assert "sent to a new run" in said
+    losses = [values for values in fake.logged if "learn/loss" in values]
+    assert losses == [{"step": 0, "learn/loss": 1.0}] * 2
+    new = fake.inits[-1]["id"]
+    assert new.startswith("abc123-") and places(tmp_path / "run")["wandb"]["kept"] == {"id": new}
+
+
+def test_wandb_recovers_after_its_background_process_dies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake = FakeWandb()
+    monkeypatch.setitem(sys.modules, "wandb", fake)
+    fake.is_dead = True
+    log(tmp_path / "run", "wandb")
+    assert len(fake.inits) == 2 and len(fake.logged) == 4
+
+
+class FakeMlflowError(Exception):
+    """A stand-in for MlflowException, which identifies the problem by an error code."""
+
+    def __init__(self, error_code: str) -> None:
+        super().__init__(error_code)
+        self.error_code = error_code
+
+
+class FakeMlflowClient:
+    """A fake MlflowClient. All instances share one in-memory store."""
+
+    runs: dict[str, Any] = {}
+    experiments: dict[str, str] = {}
+
+    def __init__(self, tracking_uri: str | None = None, registry_uri: str | None = None) -> None:
+        assert tracking_uri is None, "the URI must come from the environment"
+
+    def get_experiment_by_name(self, name: str) -> Any:
+        return SimpleNamespace(experiment_id=self.experiments[name]) if name in self.experiments else None
+
+    def create_experiment(self, name: str, artifact_location: str | None = None, tags: Any = None) -> str:
+        self.experiments[name] = "7"
+        return "7"
+
+    def create_run(self, experiment_id: str, tags: Any = None, run_name: str | None = None) -> Any:
+        run_id = f"run-{len(self.runs)}"
+        self.runs[run_id] = {"metrics": [], "params": {}, "status": ["RUNNING"], "name": run_name}
+        return SimpleNamespace(info=SimpleNamespace(run_id=run_id))
+
+    def get_run(self, run_id: str) -> Any:
+        if run_id not in self.runs:
+            raise FakeMlflowError("RESOURCE_DOES_NOT_EXIST")
+        return SimpleNamespace(info=SimpleNamespace(lifecycle_stage=self.runs[run_id].get("stage", "active")))
+
+    def update_run(self, run_id: str, status: str | None = None, name: str | None = None) -> None:
+        self.runs[run_id]["status"].append(status)
+
+    def log_batch(self, run_id: str, metrics: Any = (), params: Any = (), tags: Any = ()) -> None:
+        assert len(params) <= 100
+        self.runs[run_id]["metrics"] += [(m.key, m.value, m.step) for m in metrics]
+        self.runs[run_id]["params"] |= {p.key: p.value for p in params}
+
+    def set_terminated(self, run_id: str, status: str | None = None, end_time: int | None = None) -> None:
+        self.runs[run_id]["status"].append(status)
+
+
+def entity(*names: str) -> Any:
+    return lambda *values: SimpleNamespace(**dict(zip(names, values, strict=True)))
+
+
+@pytest.fixture
+def mlflow(monkeypatch: pytest.MonkeyPatch) -> type[FakeMlflowClient]:
+    entities: Any = types.ModuleType("mlflow.entities")
+    entities.Metric, entities.Param = entity("key", "value", "timestamp", "step"), entity("key", "value")
+    tracking: Any = types.ModuleType("mlflow.tracking")
+    tracking.MlflowClient = FakeMlflowClient
+    exceptions: Any = types.ModuleType("mlflow.exceptions")
+    exceptions.MlflowException = FakeMlflowError
+    modules = (types.ModuleType("mlflow"), entities, tracking, exceptions)
+    for module in modules:
+        monkeypatch.setitem(sys.modules, module.__name__, module)
+    monkeypatch.setattr(FakeMlflowClient, "runs", {})
+    monkeypatch.setattr(FakeMlflowClient, "experiments", {})
+    return FakeMlflowClient
+
+
+EXPECTED = [
+    ("learn/loss", 1.0, 0),
+    ("sampler/s0_tokens_per_second", 5.0, 0),
+    ("vote/agreement_mean", 0.5, 1),
+    ("audit/label_accuracy", 0.9, 0),
+]
+
+
+def test_mlflow_gets_every_value_and_a_resume_continues_the_run(tmp_path: Path, mlflow: type[FakeMlflowClient]) -> None:
+    assert log(tmp_path / "run", "mlflow", failed=True) == []
+    assert log(tmp_path / "run", "mlflow") == []
+    ((run_id, run),) = mlflow.runs.items()
+    assert run["metrics"] == EXPECTED * 2
+    assert run["status"] == ["RUNNING", "FAILED", "RUNNING", "FINISHED"]
+    assert run["params"]["model.path"] == "m" and run["name"] == "run"
+    assert places(tmp_path / "run") == {"mlflow": {"kept": {"run_id": run_id}, "sent": table_size(tmp_path / "run")}}
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_mlflow_starts_a_new_run_with_all_metrics_if_the_old_one_is_missing(
+    tmp_path: Path, mlflow: type[FakeMlflowClient], is_deleted: bool
+) -> None:
+    log(tmp_path / "run", "mlflow")
+    if is_deleted:
+        mlflow.runs["run-0"]["stage"] = "deleted"
+    else:
+        mlflow.runs["another"] = mlflow.runs.pop("run-0")
+    (said,) = log(tmp_path / "run", "mlflow")
+    assert "sent to a new run" in said
+    run = mlflow.runs["run-1"]
+    rows = [point for point in run["metrics"] if not point[0].startswith("sampler/")]
+    assert rows == [point for point in EXPECTED if not point[0].startswith("sampler/")] * 2
+    assert run["params"]["model.path"] == "m" and run["status"] == ["RUNNING", "FINISHED"]
+    assert places(tmp_path / "run")["mlflow"]["kept"] == {"run_id": "run-1"}

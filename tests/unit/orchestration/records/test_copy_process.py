@@ -1,0 +1,151 @@
+"""The copying process: store outages, the final upload, restarts and its lifetime."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from quorum.cli.main import app
+from quorum.configs.trust import EVERYTHING, TRUSTED
+from quorum.errors import Interrupted, StorageError
+from quorum.orchestration.records.copy_process import COMMAND, PENDING_FILE, CopyProcess, copying
+from quorum.orchestration.records.run_dir import RunDir
+from tests.builders import run_config
+from tests.source_rules import ROOT
+
+SECONDS = 60.0
+
+
+def make_run(tmp_path: Path) -> tuple[Path, Path, str]:
+    """Create a run directory with one file. Return it, the store's folder and the copy's URL."""
+    run, store = tmp_path / "run", tmp_path / "store"
+    run.mkdir()
+    (run / "ledger.jsonl").write_text("1\n")
+    return run, store, f"file://{store}/a"
+
+
+def wait_until(is_so: Callable[[], bool]) -> None:
+    began = time.monotonic()
+    while not is_so():
+        assert time.monotonic() - began < SECONDS
+        time.sleep(0.05)
+
+
+def test_store_outage_is_logged_once_and_the_upload_catches_up(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    run, store, url = make_run(tmp_path)
+    store.write_text("a file in place of the store's folder")
+    with caplog.at_level(logging.INFO, "quorum"):
+        process = CopyProcess(run, url)
+        wait_until(lambda: "will be retried" in caplog.text)
+        (run / "metrics.jsonl").write_text("meanwhile")
+        time.sleep(3)  # Further attempts fail during this time.
+        store.unlink()
+        assert process.stop(SECONDS)
+    assert (store / "a" / "metrics.jsonl").read_text() == "meanwhile"
+    assert [record.getMessage().split()[3] for record in caplog.records] == ["failed", "works"]
+
+
+def test_interrupted_run_keeps_its_error_and_warns_of_an_incomplete_upload(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    run, store, url = make_run(tmp_path)
+    store.write_text("no folder")
+    began = time.monotonic()
+    config = run_config(run, run={"copy_to": url}, deadlines={"save_seconds": 1})
+    with pytest.raises(Interrupted), copying(config, run, lambda name, detail: None):
+        raise Interrupted(signal.SIGTERM)
+    assert time.monotonic() - began < SECONDS
+    command = f"{COMMAND} {run} {url}"
+    assert f"upload the rest with `{command}`" in caplog.text
+    store.unlink()
+    subprocess.run([sys.executable, *command.split()[1:]], check=True, timeout=SECONDS, cwd=ROOT)
+    assert (store / "a" / "ledger.jsonl").exists()
+
+
+def test_incomplete_upload_fails_the_run_and_a_resume_completes_it(tmp_path: Path) -> None:
+    run, store = tmp_path / "run", tmp_path / "store"
+    store.write_text("a file in place of the store's folder")
+    config = run_config(run, run={"copy_to": f"file://{store}/a"}, deadlines={"save_seconds": 1})
+    run_dir = RunDir.create(config, "hash")
+    with pytest.raises(StorageError, match=f"is incomplete.*quorum train --resume {run}") as caught:
+        with copying(config, run, lambda name, detail: None), run_dir.recording_end():
+            (run / "model").mkdir()
+            (run / "model" / "config.json").write_text("{}")
+    assert caught.value.exit_code == 5
+    store.unlink()
+    done = CliRunner(env={TRUSTED: EVERYTHING}).invoke(
+        app, ["train", "--resume", str(run), f"deadlines.save_seconds={SECONDS}"]
+    )
+    assert done.exit_code == 0 and "RESULT" in done.output, done.output
+    assert (store / "a" / "model" / "config.json").exists() and not (run / PENDING_FILE).exists()
+
+
+SLOW_STORE = """
+import time
+from fsspec import register_implementation
+from fsspec.implementations.memory import MemoryFileSystem
+
+class Slow(MemoryFileSystem):
+    def put_file(self, lpath, rpath, callback, **options):
+        open(lpath + ".begun", "w").close()
+        for _ in range(40 if lpath.endswith("ledger.jsonl") else 0):
+            time.sleep(0.1)
+            callback.relative_update(1)
+
+register_implementation("slow", Slow)
+"""
+
+
+def test_final_upload_outlasts_the_timeout_while_bytes_move(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run, _, _ = make_run(tmp_path)
+    (tmp_path / "sitecustomize.py").write_text(SLOW_STORE)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    process = CopyProcess(run, "slow://bucket/a")
+    wait_until((run / "ledger.jsonl.begun").exists)
+    assert process.stop(2.0), "the one file takes 4 s"
+
+
+def test_process_killed_just_before_the_final_upload_is_restarted(tmp_path: Path) -> None:
+    run, store, url = make_run(tmp_path)
+    process = CopyProcess(run, url)
+    os.kill(process._process.pid, signal.SIGKILL)
+    assert process.stop(SECONDS) and (store / "a" / "ledger.jsonl").exists()
+
+
+def test_killed_copying_process_is_restarted(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    run, store, url = make_run(tmp_path)
+    with caplog.at_level(logging.INFO, "quorum"):
+        process = CopyProcess(run, url)
+        wait_until((store / "a" / "copied.json").exists)
+        os.kill(process._process.pid, signal.SIGKILL)
+        (run / "metrics.jsonl").write_text("later")
+        wait_until((store / "a" / "metrics.jsonl").exists)
+        assert process.stop(SECONDS)
+    assert "ended and is restarted" in caplog.text
+
+
+def test_copying_process_ignores_sigterm_and_exits_with_the_driver(tmp_path: Path) -> None:
+    run, store, url = make_run(tmp_path)
+    code = f"from quorum.orchestration.records.copy_process import *; p = CopyProcess(Path({str(run)!r}), {url!r}); "
+    code += "print(p._process.pid, flush=True); time.sleep(100)"
+    driver = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, cwd=ROOT)
+    assert driver.stdout is not None
+    pid = int(driver.stdout.readline())
+    wait_until((store / "a" / "copied.json").exists)
+    os.kill(pid, signal.SIGTERM)
+    time.sleep(0.5)
+    assert Path(f"/proc/{pid}").exists()
+    driver.kill()
+    driver.wait(timeout=SECONDS)
+    wait_until(lambda: not Path(f"/proc/{pid}").exists() or " Z " in Path(f"/proc/{pid}/stat").read_text())

@@ -1,0 +1,601 @@
+"""The voting API for scripts and notebooks: `vote` and `Voting`. It needs no Ray and works inside an event loop.
+
+It computes the same tallies, pseudo-labels and rewards as a training run, and every wait has a timeout. The worker
+processes of `Voting` stop when its `with` block ends, including after an error or Ctrl-C. Those of `vote` stay alive
+for the next call, and stop after ten idle minutes or when the program exits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+from pydantic import ValidationError
+
+from quorum.configs.load import import_plugins
+from quorum.configs.schema import Plugin, VotingSection
+from quorum.configs.validation import describe, unknown_name
+from quorum.configs.voting_sections import VotingServiceSection
+from quorum.errors import ConfigError, VotingError, nearest
+from quorum.types import (
+    Completion,
+    EndState,
+    Float32Array,
+    Outcome,
+    Resolution,
+    Role,
+    RolloutGroup,
+    ScoredGroup,
+    Tally,
+    VersionSpan,
+)
+from quorum.voting.job_runner import finish
+from quorum.voting.phases import Phases
+from quorum.voting.resolve import NO_CONTEXT, StepContext, check, resolve
+from quorum.voting.rewards import reward
+from quorum.voting.rules import SCORED, VOTE_RULES, NoveltyOptions, WeightOptions, make_rule
+from quorum.voting.tally import Jury
+from quorum.voting.workers import START_SECONDS
+
+S = TypeVar("S")
+T = TypeVar("T")
+
+# ---- Overriding voting settings with a rule name and flat options, as used by `vote(...)` and `quorum vote`
+
+SECTIONS = ("elect", "batch", "train")
+"""The sections whose fields can be given without a prefix. For example, `min_agreement` means `elect.min_agreement`."""
+PLUGINS = ("extractor", "equivalence", "labels")
+"""The settings that select a plug-in (`equivalence=math_verify`). Options use a dot (`equivalence.strict=false`)."""
+
+
+def variant(section: VotingSection, rule: str | None = None, options: Mapping[str, Any] | None = None) -> VotingSection:
+    """Return a copy of the voting settings with another rule or with some options changed.
+
+    An option name without a dot is looked up in this order:
+
+    - The options of the rule.
+    - The fields of `elect`, `batch` and `train`.
+    - The settings `extractor`, `equivalence`, `labels` and `truncated`.
+
+    A dotted name addresses a nested setting, such as `elect.denominator`, `train.seed`, `gate.max_agreement` or
+    `equivalence.float_rounding`.
+
+    Args:
+        section: The settings to start from.
+        rule: A name in `VOTE_RULES`, which starts from its default options. None keeps the current rule and options.
+        options: The values to change, by option name.
+
+    Raises:
+        ConfigError: A name is unknown, a value is invalid or settings conflict. The error suggests similar names.
+
+    Example:
+        >>> made = variant(VotingSection(), "soft", {"min_agreement": 0.5, "denominator": "all"})
+        >>> made.rule.options, made.elect.min_agreement, made.elect.denominator
+        ({'denominator': 'all'}, 0.5, 'all')
+    """
+    tree = section.model_dump()
+    if rule is not None:
+        tree["rule"] = {"name": rule, "options": {}}
+    name = tree["rule"]["name"]
+    if name not in VOTE_RULES:
+        raise ConfigError(unknown_name(name, VOTE_RULES))
+    places = _option_paths(VOTE_RULES[name].options.model_fields)
+    problems = []
+    for key, value in sorted((options or {}).items(), key=lambda item: item[0] not in PLUGINS):
+        plugin, _, option = key.partition(".")
+        if option and plugin in (*PLUGINS, "rule"):
+            tree = _set_path(tree, (plugin, "options", option), value)
+        elif key in places:
+            tree = _set_path(tree, places[key], _plugin(value) if key in PLUGINS else value)
+        else:
+            problems.append(_unknown_option_message(key, name, places))
+    if problems:
+        raise ConfigError(problems)
+    try:
+        made = VotingSection.model_validate(tree)
+    except ValidationError as error:
+        raise ConfigError(describe(error, prefix=("voting",))) from error
+    if problems := check(made):
+        raise ConfigError(problems)
+    return made
+
+
+def _option_paths(own: Iterable[str]) -> dict[str, tuple[str, ...]]:
+    """Map each accepted option name to its path in the voting settings. `own` lists the rule's option names."""
+    annotations: dict[str, Any] = {name: VotingSection.model_fields[name].annotation for name in (*SECTIONS, "gate")}
+    fields = [(section, name) for section, annotation in annotations.items() for name in annotation.model_fields]
+    return {
+        **{f"{section}.{name}": (section, name) for section, name in fields},
+        **{name: (section, name) for section, name in fields if section in SECTIONS},
+        **{name: (name,) for name in (*PLUGINS, "truncated")},
+        **{name: ("rule", "options", name) for name in own},
+    }
+
+
+def _set_path(tree: Mapping[str, Any], place: Sequence[str], value: Any) -> dict[str, Any]:
+    """Return a copy of a nested mapping in which the entry at the path `place` is set to `value`."""
+    name, *inner = place
+    return {**tree, name: _set_path(tree[name], inner, value) if inner else value}
+
+
+def _plugin(value: Any) -> dict[str, Any]:
+    if isinstance(value, Plugin):
+        return value.model_dump()
+    return {"options": {}, **value} if isinstance(value, Mapping) else {"name": value, "options": {}}
+
+
+def _unknown_option_message(key: str, rule: str, places: Mapping[str, tuple[str, ...]]) -> str:
+    guess = nearest(key, [name for name in places if ("." in name) == ("." in key)])
+    hint = f"; did you mean {guess}?" if guess else ""
+    own = [name for name, place in places.items() if place[0] == "rule"]
+    others = [name for name in places if name not in own and "." not in name]
+    options = f"Options of rule {rule}: {', '.join(own)}" if own else f"Rule {rule} has no options"
+    return f"Unknown option {key!r}{hint or '.'} {options}. Options for all rules: {', '.join(others)}."
+
+
+# ---- Running coroutines from synchronous code, whether or not the caller already has an event loop
+
+STOP_SECONDS = 5.0
+"""How long to wait for a cancelled coroutine to finish."""
+
+
+def run_in_thread(work: Coroutine[Any, Any, T], patience: float, progress: Callable[[], int] = lambda: 0) -> T:
+    """Run a coroutine on a new event loop in a daemon thread, and return its result.
+
+    The coroutine is cancelled if the caller is interrupted.
+
+    Args:
+        work: The coroutine to run.
+        patience: The interval between progress checks, in seconds.
+        progress: Returns a counter that increases while the work advances.
+
+    Raises:
+        VotingError: The counter did not change between two checks. A hang is detected within `2 * patience` seconds.
+    """
+    loop, answer = asyncio.new_event_loop(), Future[T]()
+    task = loop.create_task(work)
+
+    def run() -> None:
+        try:
+            answer.set_result(loop.run_until_complete(task))
+        except BaseException as error:  # noqa: BLE001  (re-raised in the calling thread)
+            answer.set_exception(error)
+        finally:
+            loop.close()
+
+    threading.Thread(target=run, name="voting", daemon=True).start()
+    try:
+        seen = progress()
+        while not wait([answer], timeout=patience).done:
+            if progress() == seen:
+                raise VotingError(
+                    f"Voting made no progress in {patience:g} s because code on its event loop is blocking. If you "
+                    "use a custom vote rule, check that it returns."
+                )
+            seen = progress()
+    finally:
+        if not answer.done():
+            with suppress(RuntimeError):  # The loop may have just finished and closed.
+                loop.call_soon_threadsafe(task.cancel)
+            wait([answer], timeout=STOP_SECONDS)
+    return answer.result(timeout=0)
+
+
+async def each(items: Sequence[S], work: Callable[[S], Coroutine[Any, Any, T]], at_once: int) -> list[T]:
+    """Run `work` on every item, at most `at_once` at a time, and return the results in order.
+
+    Items start in order. The first error cancels the remaining work and is raised.
+    """
+    turns = asyncio.Semaphore(at_once)
+
+    async def one(item: S) -> T:
+        async with turns:
+            return await work(item)
+
+    try:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(one(item)) for item in items]
+    except BaseExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+    return [await task for task in tasks]
+
+
+# ---- The voting API
+
+READING = ("extractor", "equivalence", "truncated")
+"""The voting settings that affect answer extraction and clustering. All other settings apply after the tally."""
+
+Group = RolloutGroup | Sequence[str]
+"""The completions of one prompt, either as a `RolloutGroup` or as a list of texts."""
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class VotedGroup:
+    """The result of voting on one group of k completions."""
+
+    tally: Tally
+    """The extracted answers and their clusters."""
+    resolution: Resolution
+    """The selected pseudo-label, its agreement and whether the group is kept."""
+    scored: ScoredGroup | None
+    """The rewards and masks that the learner would receive, or None if the group is dropped from the batch."""
+
+    @property
+    def group_id(self) -> int:
+        return self.tally.group_id
+
+    @property
+    def answers(self) -> tuple[str | None, ...]:
+        """[k] The normalized answer of each completion, or None if the completion abstains."""
+        return self.tally.answers
+
+    @property
+    def outcomes(self) -> tuple[Outcome, ...]:
+        """[k] The outcome of each completion: either it answered, or the reason why it abstains."""
+        return self.tally.outcomes
+
+    @property
+    def clusters(self) -> tuple[int, ...]:
+        """[k] The cluster index of each completion's answer, or -1 if the completion abstains."""
+        return self.tally.cluster
+
+    @property
+    def pseudo_label(self) -> str | None:
+        """The answer that won the vote, or None if no answer won."""
+        return self.resolution.pseudo_label
+
+    @property
+    def agreement(self) -> float:
+        """The winning answer's fraction of the votes, in [0, 1]."""
+        return self.resolution.agreement
+
+    @property
+    def margin(self) -> float:
+        """The winning answer's fraction of the votes minus that of the runner-up."""
+        return self.resolution.margin
+
+    @property
+    def end_state(self) -> EndState | None:
+        """The reason why the group is dropped from the batch, or None if it is kept."""
+        return self.resolution.end_state
+
+    @property
+    def rewards(self) -> Float32Array:
+        """[k] The reward of each completion. All rewards are 0 if the group is dropped."""
+        return np.zeros(len(self.answers), dtype=np.float32) if self.scored is None else self.scored.rewards
+
+    @property
+    def trained(self) -> NDArray[np.bool_]:
+        """[k] A mask of the completions that would be trained on. It is all False if the group is dropped."""
+        return np.zeros(len(self.answers), dtype=np.bool_) if self.scored is None else self.scored.train_mask
+
+    def __repr__(self) -> str:
+        state = "" if self.end_state is None else f", end_state={self.end_state.value!r}"
+        return (
+            f"VotedGroup(pseudo_label={self.pseudo_label!r}, agreement={self.agreement:.3g}, "
+            f"margin={self.margin:.3g}, answers={self.answers}, rewards={self.rewards.tolist()}{state})"
+        )
+
+
+class Voting:
+    r"""Votes on groups of completions, reusing the same worker processes across calls.
+
+    Workers start on first use and stop on `close`. The object can be used again after `close`, but only from one thread
+    at a time. The groups of one call form one batch, which matters for `voting.batch.keep_fraction`.
+
+    Example:
+        >>> groups = [[r"\boxed{7}", r"\boxed{7}", r"\boxed{3}"]]
+        >>> with Voting() as voting:
+        ...     tallies = voting.tally(groups)
+        ...     [majority] = voting.decide(groups, tallies)
+        ...     [soft] = voting.decide(groups, tallies, variant(voting.section, "soft"))
+        >>> majority.rewards.tolist(), [round(value, 2) for value in soft.rewards.tolist()]
+        ([1.0, 1.0, 0.0], [0.67, 0.67, 0.33])
+    """
+
+    def __init__(
+        self, section: VotingSection | None = None, *, plugins: Sequence[str] = (), is_kept: bool = False
+    ) -> None:
+        """Validate the settings and load the plug-ins. No process is started yet.
+
+        Args:
+            section: The voting settings. None uses the training defaults, with one worker process per core.
+            plugins: Plug-in modules to import in this process and in the workers.
+            is_kept: Whether to reuse the worker processes left running by an earlier call to `leave`.
+
+        Raises:
+            ConfigError: A plug-in is unknown, an option is invalid or settings conflict.
+        """
+        self.section = default_section() if section is None else section
+        self._phases = Phases(self.section, plugins)
+        self.pool = self._phases.pool
+        if is_kept:
+            self.pool.take_kept()
+        self._num_done = 0
+
+    def vote(self, groups: Iterable[Group], juries: Sequence[Jury | None] | None = None) -> list[VotedGroup]:
+        """Extract answers, select pseudo-labels and compute rewards for a batch of groups.
+
+        Args:
+            groups: The groups, each with the k completions of one prompt.
+            juries: The external votes for each group, if the label source uses them.
+
+        Returns:
+            One result per group, in input order.
+
+        Raises:
+            ConfigError: The rule needs token data, but the groups contain only text.
+            ValueError: A group is empty or has the wrong type.
+            VotingError: Worker processes could not be started, or voting stopped making progress.
+        """
+        made = as_groups(groups)
+        source = self.section.labels.name
+        if source != "vote" and juries is None:
+            raise ValueError(
+                f"labels={source!r} needs external votes, but none were passed. Pass juries=[Jury(...), ...] with "
+                "one entry per group (None for a group without any), or use labels='vote'."
+            )
+        return self.decide(made, self.tally(made, juries))
+
+    def tally(
+        self,
+        groups: Iterable[Group],
+        juries: Sequence[Jury | None] | None = None,
+        extractors: Sequence[str | None] | None = None,
+    ) -> list[Tally]:
+        """Run only the first voting phase: extract and cluster the answers. This raises the same errors as `vote`.
+
+        Args:
+            groups: The groups, each with the k completions of one prompt.
+            juries: The external votes for each group, if the label source uses them.
+            extractors: For each group, the name of an extractor to use instead of the configured one, or None.
+        """
+        made = as_groups(groups)
+        nothing = [None] * len(made)
+        entries = list(zip(made, extractors or nothing, juries or nothing, strict=True))
+        return self._each(entries, lambda entry: self._phases.tally(*entry))
+
+    def decide(
+        self,
+        groups: Iterable[Group],
+        tallies: Sequence[Tally],
+        section: VotingSection | None = None,
+        context: StepContext = NO_CONTEXT,
+    ) -> list[VotedGroup]:
+        """Select pseudo-labels and compute rewards from existing tallies. The same tallies can serve several rules.
+
+        Args:
+            groups: The groups that were passed to `tally`.
+            tallies: The result of `tally`.
+            section: Settings with another rule or other thresholds. `extractor`, `equivalence` and `truncated` must be
+                unchanged.
+            context: The training step, which schedules depend on, and the history of each group's prompt.
+
+        Raises:
+            ConfigError: The settings need tokens or entropies that the groups or tallies do not have.
+            ValueError: `section` changes how answers are extracted or compared.
+            VotingError: Worker processes could not be started, or voting stopped making progress.
+        """
+        section = self.section if section is None else section
+        changed = [name for name in READING if getattr(section, name) != getattr(self.section, name)]
+        if changed:
+            raise ValueError(
+                f"The tallies were computed with a different {' and '.join(changed)} setting. Create a new Voting "
+                "with the new settings and tally the groups again."
+            )
+        made = as_groups(groups)
+        rule, options = make_rule(section.rule)
+        check_tokens(made, section.rule.name, options)
+        if section.train.entropy_iqr is not None and not all(tally.entropies for tally in tallies):
+            raise ConfigError(
+                "voting.train.entropy_iqr needs completion entropies from the learner, which are available only "
+                "during training. Set entropy_iqr=null."
+            )
+        weighed = [
+            replace(tally, weights=tuple(rule.weigh(group, options)))
+            for group, tally in zip(made, tallies, strict=True)
+        ]
+        resolutions = resolve(weighed, section, context)
+        kept = [vote for vote in zip(made, weighed, resolutions, strict=True) if vote[2].end_state is None]
+        if rule.judge is None:
+            paid = [finish(reward(*vote, section)) for vote in kept]
+        else:
+            self.pool.need(rule.preload)
+            paid = self._each(kept, lambda vote: self._phases.run(reward(*vote, section)))
+        scored = iter(paid)
+        return [
+            VotedGroup(tally, resolution, None if resolution.end_state else next(scored))
+            for tally, resolution in zip(weighed, resolutions, strict=True)
+        ]
+
+    def same(self, pairs: Iterable[tuple[str, str]]) -> list[bool]:
+        """Return, for each pair of answers, whether the two are equivalent.
+
+        A comparison that times out counts as unequal. An answer without a key (see `key`) equals nothing, not even
+        itself.
+        """
+        keys = [(self.key(first), self.key(second)) for first, second in pairs]
+        known = [None if one is None or other is None else (min(one, other), max(one, other)) for one, other in keys]
+        asked = sorted({pair for pair in known if pair is not None and pair[0] != pair[1]})
+        relations = self._each(asked, lambda pair: self._phases.run(self._phases.equivalence.relate(pair)))
+        verdicts = {pair: bool(relation.pairs) for pair, relation in zip(asked, relations, strict=True)}
+        return [pair is not None and verdicts.get(pair, True) for pair in known]
+
+    def key(self, answer: str) -> str | None:
+        """Return the normalized form in which an answer is compared, or None if the answer abstains."""
+        return self._phases.equivalence.key(answer)
+
+    @property
+    def pids(self) -> list[int]:
+        """The process IDs of the running workers and their server."""
+        return self.pool.pids
+
+    def close(self, timeout: float = 5.0) -> None:
+        """Stop the worker processes within `timeout` seconds. They restart when they are next needed."""
+        self.pool.stop(timeout)
+
+    def leave(self) -> None:
+        """Release the workers like `close`, but leave those that were slow to start running for the next `vote`."""
+        self.pool.keep()
+
+    def __enter__(self) -> Voting:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def _each(self, items: Sequence[S], work: Callable[[S], Coroutine[Any, Any, T]]) -> list[T]:
+        """Run `work` on all items concurrently and return the results in order.
+
+        Finished worker jobs count as progress as well as finished items. Otherwise a batch with many hanging answers,
+        whose groups all finish late, would look stalled.
+        """
+        if not items:
+            return []
+
+        async def one(item: S) -> T:
+            made = await work(item)
+            self._num_done += 1
+            return made
+
+        service = self.section.service
+        return run_in_thread(
+            each(items, one, service.max_open_groups),
+            START_SECONDS + 2 * service.group_seconds,
+            lambda: self._num_done + self.pool.num_settled,
+        )
+
+
+def vote(
+    groups: Iterable[Group],
+    section: VotingSection | None = None,
+    *,
+    rule: str | None = None,
+    extractor: str | Plugin | None = None,
+    equivalence: str | Plugin | None = None,
+    plugins: Sequence[str] = (),
+    juries: Sequence[Jury | None] | None = None,
+    **options: Any,
+) -> list[VotedGroup]:
+    r"""Extract and cluster each group's answers, select a pseudo-label and reward the completions that match it.
+
+    Args:
+        groups: For each prompt, a list of completion texts or a `RolloutGroup`. All groups form one batch.
+        section: The voting settings, as in a run configuration. None uses the training defaults: the `auto` extractor,
+            the `exact` equivalence and the `majority` rule.
+        rule: The name of a vote rule. None keeps the rule in `section`.
+        extractor: The name of an extractor, or a `Plugin` with options. None keeps the one in `section`.
+        equivalence: The name of an equivalence, or a `Plugin` with options. None keeps the one in `section`.
+        plugins: Modules that register custom plug-ins.
+        juries: The external votes for each group, if the label source uses them.
+        options: Options of the rule, fields of `voting.elect`, `voting.batch` or `voting.train`, or `truncated`. See
+            `variant`. Pass a dotted name as `**{"equivalence.strict": False}`.
+
+    Returns:
+        One result per group, in input order.
+
+    Raises:
+        ConfigError: A name is unknown, a value is invalid or settings conflict.
+        ValueError: A group is empty or has the wrong type.
+        VotingError: Worker processes could not be started, or voting stopped making progress.
+
+    Example:
+        >>> vote([[r"so \boxed{7}", r"\boxed{7}", "I do not know"]], min_agreement=0.5)
+        [VotedGroup(pseudo_label='7', agreement=0.667, margin=0.667, answers=('7', '7', None), rewards=[1.0, 1.0, 0.0])]
+    """
+    import_plugins(plugins)
+    given = {"extractor": extractor, "equivalence": equivalence}
+    changes = {name: value for name, value in given.items() if value is not None} | options
+    with Voting(variant(section or default_section(), rule, changes), plugins=plugins, is_kept=True) as voting:
+        made = voting.vote(groups, juries)
+        voting.leave()
+    return made
+
+
+def default_section() -> VotingSection:
+    """Return the default voting settings, with one worker process for each available core."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return VotingSection(service=VotingServiceSection(num_workers=cores))
+
+
+def as_groups(groups: Iterable[Group]) -> list[RolloutGroup]:
+    """Convert lists of completion texts to `RolloutGroup` objects. Existing `RolloutGroup` objects pass through.
+
+    A converted group uses its position as its ID, and none of its completions counts as truncated.
+
+    Raises:
+        ValueError: An item is not a valid group. The message gives its position.
+    """
+    if isinstance(groups, (str, RolloutGroup)):
+        raise ValueError("Expected a list of groups, but got a single string or group. Wrap it in a list.")
+    return [
+        group if isinstance(group, RolloutGroup) else group_of_texts(number, group)
+        for number, group in enumerate(groups)
+    ]
+
+
+def group_of_texts(number: int, texts: Iterable[str], prompt_id: str | None = None) -> RolloutGroup:
+    """Build a `RolloutGroup` without token data from completion texts.
+
+    `number` becomes the group ID, and also the prompt ID unless `prompt_id` is given.
+
+    Raises:
+        ValueError: `texts` is a single string, or one of its items is not a string.
+    """
+    if isinstance(texts, str):
+        raise ValueError(
+            f"Group {number} is a single string, but a group must be a list of completion texts. To vote on one "
+            "group, call vote([texts])."
+        )
+    completions = []
+    for index, text in enumerate(texts):
+        if not isinstance(text, str):
+            raise ValueError(f"Completion {index} of group {number} must be a string, got {type(text).__name__}.")
+        completions.append(
+            Completion(
+                index=index,
+                token_ids=np.empty(0, dtype=np.int32),
+                text=text,
+                rollout_logprobs=np.empty(0, dtype=np.float32),
+                finish_reason="stop",
+                spans=(VersionSpan(0, 0),),
+            )
+        )
+    return RolloutGroup(
+        group_id=number,
+        prompt_id=str(number) if prompt_id is None else prompt_id,
+        branch=0,
+        role=Role.TRAIN,
+        data_source="",
+        prompt_token_ids=np.empty(0, dtype=np.int32),
+        prompt_text="",
+        completions=tuple(completions),
+    )
+
+
+def check_tokens(groups: Sequence[RolloutGroup], rule: str, options: Any) -> None:
+    """Raise `ConfigError` if the rule needs tokens or learner scores that the groups do not have."""
+    if VOTE_RULES[rule].target.needs_scores(options) and any(group.scores is None for group in groups):
+        instead = "weight=mean_logprob" if isinstance(options, WeightOptions) else "tau_low=0"
+        raise ConfigError(
+            f"Rule {rule} needs full token distributions from the learner, which are available only during training. "
+            f"Use {instead} instead."
+        )
+    what = ""
+    if isinstance(options, WeightOptions) and options.weight not in ("one", *SCORED):
+        what, instead = f"weight={options.weight}", "weight=one"
+    elif isinstance(options, NoveltyOptions) and options.unit == "tokens":
+        what, instead = "unit=tokens", "unit=characters"
+    if groups and what and not any(len(completion.token_ids) for group in groups for completion in group.completions):
+        raise ConfigError(
+            f"Rule {rule} with {what} needs token data, but these groups contain only text. Pass groups stored by a "
+            f"run, or use {instead}."
+        )
