@@ -16,9 +16,9 @@ from typing import Any
 
 from quorum.benchmarks.gpu_stages import LIMIT_SECONDS, ROOT, STAGES, is_met, serve_stage
 from quorum.benchmarks.harness import Side
-from quorum.cli.common import machine, versions
 from quorum.errors import ConfigError, DataError, QuorumError, ResourceError, StageError
 from quorum.orchestration.cluster.diagnostics import cuda_devices
+from quorum.result_line import machine, versions
 from quorum.storage import write_atomic
 
 EXIT_MET, EXIT_MISSED, EXIT_UNFINISHED = 0, 5, 75

@@ -11,13 +11,13 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from quorum.api import train
 from quorum.benchmarks.models import SHAPES, prepare
 from quorum.benchmarks.results import Figures
 from quorum.configs.load import load_config
 from quorum.errors import Interrupted, ResourceError
 from quorum.orchestration.cluster.actors import Stack, StackRequest, own_stack
 from quorum.orchestration.cluster.diagnostics import Gpu, cuda_devices
-from quorum.orchestration.driver.training import train
 from quorum.orchestration.planning.fit_suggestions import Hardware, what_is_too_large
 from quorum.orchestration.planning.shape import make_shape
 from quorum.orchestration.records.checkpoint import checkpoint_steps

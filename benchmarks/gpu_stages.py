@@ -17,12 +17,12 @@ from statistics import median
 from typing import Any
 from xml.etree import ElementTree
 
+from quorum.api import train
 from quorum.benchmarks.gpu_faults import train_through_faults
 from quorum.benchmarks.harness import Side, folder, learner_config
 from quorum.benchmarks.models import PROMPT_TOKENS, SHAPES, Work, make_request, save_model
 from quorum.benchmarks.results import Figures
 from quorum.orchestration.cluster.diagnostics import usable_cores
-from quorum.orchestration.driver.training import train
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.planning.shape import ModelShape, make_shape
 

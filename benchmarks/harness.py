@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from quorum.benchmarks.models import PROMPT_TOKENS
-from quorum.cli.common import say
 from quorum.errors import StageError
 from quorum.machine import trim_heap
 from quorum.orchestration.cluster.diagnostics import device_here, fast_dtype
 from quorum.rollout import watchdog
+from quorum.terminal import say
 
 if TYPE_CHECKING:
     from quorum.configs.schema import RunConfig

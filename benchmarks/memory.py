@@ -17,11 +17,11 @@ from typing import Any
 
 from quorum.benchmarks.harness import Side, folder, learner_config, next_order
 from quorum.benchmarks.models import MAX_COMPLETION_TOKENS, Work, save_model, small
-from quorum.cli.common import result_line
 from quorum.learner.batching import FEWEST_ELEMENTS, MicroBatch, computed_tokens, plan_step
 from quorum.learner.rank import Rank, RankSettings
 from quorum.orchestration.planning.memory import BUCKETS, Load, learner_memory
 from quorum.orchestration.planning.shape import Sizes, make_shape
+from quorum.result_line import result_line
 from quorum.types import RolloutGroup
 
 MIB = 2**20

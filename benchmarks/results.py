@@ -10,11 +10,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeGuard
 
-from quorum.cli.common import SCHEMA, result_line, table
-from quorum.cli.common import machine as this_machine
-from quorum.cli.common import versions as installed_versions
 from quorum.errors import ConfigError, DataError, StageError
 from quorum.orchestration.records.run_dir import commit
+from quorum.result_line import SCHEMA, result_line
+from quorum.result_line import machine as this_machine
+from quorum.result_line import versions as installed_versions
+from quorum.terminal import table
 
 Figures = Mapping[str, object]
 """A benchmark's figures by name, with the most important first."""

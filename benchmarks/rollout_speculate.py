@@ -14,6 +14,7 @@ from dataclasses import replace
 from itertools import count
 from pathlib import Path
 
+from quorum.api import train
 from quorum.benchmarks.harness import report_progress, run_alternating
 from quorum.benchmarks.models import prepare, small
 from quorum.benchmarks.results import Figures, Median
@@ -24,7 +25,6 @@ from quorum.orchestration.cluster.cluster import Cluster
 from quorum.orchestration.cluster.fleet import reserve_places, sampler_fleet
 from quorum.orchestration.cluster.resources import make_plan
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.driver.training import train
 from quorum.rollout.pool import SamplerPool
 
 

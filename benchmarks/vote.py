@@ -16,11 +16,11 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
+from quorum.api import train
 from quorum.benchmarks.harness import report_progress, run_alternating
 from quorum.benchmarks.models import make_group
 from quorum.benchmarks.results import Figures, Median
 from quorum.configs.schema import Plugin, VotingSection
-from quorum.orchestration.driver.training import train
 from quorum.orchestration.records.jsonl import read_rows
 from quorum.registry import Entry
 from quorum.types import RolloutGroup

@@ -24,7 +24,8 @@ from numpy.typing import NDArray
 
 from quorum.configs.learner_sections import KLSection, OverlongSection
 from quorum.configs.schema import LearnerSection, RunConfig
-from quorum.learner.algorithms import ALGORITHMS, LOSSES, Algorithm, ppo_clip
+from quorum.learner.algorithms import ALGORITHMS, LOSSES, Algorithm
+from quorum.learner.algorithms.losses import ppo_clip
 from quorum.learner.devices import DEVICES
 from quorum.types import ScoreReceipt, TrainingBatch
 

@@ -17,7 +17,8 @@ from torch import Tensor
 from quorum.configs.learner_sections import CovarianceSection, ImportanceSection, KLSection
 from quorum.configs.schema import LearnerSection
 from quorum.errors import LearnerError, NonFiniteLoss
-from quorum.learner.algorithms import LOSSES, MAX_LOG_RATIO, LossInputs
+from quorum.learner.algorithms import LOSSES, LossInputs
+from quorum.learner.algorithms.losses import MAX_LOG_RATIO
 from quorum.learner.attention import data_group
 from quorum.learner.batching import StepTable, UpdateShare
 from quorum.learner.packed import TokenArrays

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 from quorum._compat.importer import install as _install_compat
 
 if TYPE_CHECKING:
+    from quorum.api import train
     from quorum.offline.evaluate_model import evaluate
     from quorum.orchestration.config_loader import load_run_config as load_config
-    from quorum.orchestration.driver.training import train
     from quorum.orchestration.monitoring.metrics import read_metrics
     from quorum.orchestration.records.group_table import read_groups
     from quorum.orchestration.records.jsonl import read_ledger
@@ -28,7 +28,7 @@ _HOMES = {
     "read_groups": "orchestration.records.group_table:read_groups",
     "read_ledger": "orchestration.records.jsonl:read_ledger",
     "read_metrics": "orchestration.monitoring.metrics:read_metrics",
-    "train": "orchestration.driver.training:train",
+    "train": "api:train",
     "vote": "voting.api:vote",
 }
 _install_compat()

@@ -1,10 +1,12 @@
-"""Prints untrusted text safely by escaping terminal control characters."""
+"""Terminal output: messages and tables, with control characters in untrusted text escaped."""
 
 from __future__ import annotations
 
 import shlex
 import sys
 import unicodedata
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import TextIO
 
 _CONTROL_CATEGORIES = frozenset(("Cc", "Cf", "Zl", "Zp", "Cs"))
@@ -43,6 +45,21 @@ def tell(text: object = "", *, file: TextIO | None = None, flush: bool = False) 
     stream.write(inert(f"{text}") + "\n")
     if flush:
         stream.flush()
+
+
+def say(text: str) -> None:
+    """Print a progress message to stderr. Stdout is flushed first, so that the output stays in order."""
+    with suppress(OSError, ValueError, AttributeError):  # Print the message even if stdout is full, broken or closed.
+        sys.stdout.flush()
+    tell(f"quorum: {text}", file=sys.stderr, flush=True)
+
+
+def table(rows: Sequence[Sequence[str]], *, of_numbers: bool = False) -> str:
+    """Format rows as a text table with aligned columns. With `of_numbers`, all but the first column align right."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    sides = ["<", *(">" if of_numbers else "<" for _ in widths[1:])]
+    cells = [[f"{c:{side}{width}}" for c, side, width in zip(row, sides, widths, strict=True)] for row in rows]
+    return "\n".join("  ".join(row).rstrip() for row in cells)
 
 
 def _escape(letter: str) -> str:

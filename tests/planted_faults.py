@@ -114,7 +114,7 @@ FAULTS = (
     ),
     Fault(
         "the baseline of an advantage is wrong",
-        "learner/algorithms/__init__.py",
+        "learner/algorithms/advantages.py",
         "(n * trained - trained.sum()) / (n - 1)",
         "(n * trained - trained.sum()) / n",
         f"{_UNIT}/learner/test_advantages.py",

@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from quorum.configs.schema import VotingSection
+from quorum.configs.schema import RunConfig, VotingSection
 from quorum.configs.validation import check_plugin
 from quorum.configs.voting_sections import FlipSection, GateSection, PromptSection
 from quorum.types import EndState, Resolution, Tally
@@ -322,3 +322,9 @@ def _keep_fraction(decided: list[Resolution], fraction: float) -> list[Resolutio
         replace(resolution, end_state=EndState.KEEP_FRACTION) if i in dropped else resolution
         for i, resolution in enumerate(decided)
     ]
+
+
+def needs_scores(config: RunConfig) -> bool:
+    """Return whether the learner must score a step's completions before the vote."""
+    rule, options = make_rule(config.voting.rule)
+    return config.voting.train.entropy_iqr is not None or bool(rule.needs_scores(options))

@@ -12,7 +12,6 @@ from quorum.data.prompts import PromptSet
 from quorum.data.references import REVEAL, Dispenser, is_drawn, load_label_table, load_references
 from quorum.errors import ConfigError, DataError
 from quorum.types import Prompt
-from quorum.voting.rules import make_rule
 from quorum.voting.sources import GroundTruthOptions, TableOptions, make_source
 
 
@@ -43,12 +42,6 @@ def check_pairs(config: RunConfig) -> None:
         )
     if problems:
         raise ConfigError(problems)
-
-
-def needs_scores(config: RunConfig) -> bool:
-    """Return whether the vote needs the learner's entropy or self-certainty scores for each group."""
-    rule, options = make_rule(config.voting.rule)
-    return config.voting.train.entropy_iqr is not None or bool(rule.needs_scores(options))
 
 
 def check_label_table(labels: Plugin) -> None:

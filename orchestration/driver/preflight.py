@@ -38,7 +38,7 @@ from quorum.orchestration.cluster.nodes import needless
 from quorum.orchestration.cluster.resources import ResourcePlan, Teacher, make_plan, teacher_of
 from quorum.orchestration.cluster.running_cluster import in_all, nodes_at
 from quorum.orchestration.driver.guard_actions import switched
-from quorum.orchestration.driver.labels import check_pairs, make_dispenser, needs_pairs, needs_scores
+from quorum.orchestration.driver.labels import check_pairs, make_dispenser, needs_pairs
 from quorum.orchestration.driver.stored_groups import GroupSource, find_groups
 from quorum.orchestration.driver.votes import load_base_agreements
 from quorum.orchestration.guard.guard import make_detectors
@@ -56,6 +56,7 @@ from quorum.terminal import inert
 from quorum.types import Tally
 from quorum.voting.api import Voting
 from quorum.voting.resolve import check as check_voting
+from quorum.voting.resolve import needs_scores
 from quorum.voting.subset import stop_problems
 
 # ---- Checks that the models support the settings

@@ -10,7 +10,6 @@ repeats the remaining work. In synchronous training, the result is bitwise ident
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -18,8 +17,6 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from quorum.analysis.report.report import write_report
-from quorum.analysis.report.run_view import RunView
 from quorum.configs.schema import RunConfig
 from quorum.data.prompts import PromptSample
 from quorum.errors import (
@@ -55,81 +52,40 @@ from quorum.orchestration.monitoring.audit.audit import AuditProcess
 from quorum.orchestration.monitoring.display import Display
 from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.copy_process import copying
-from quorum.orchestration.records.group_table import closed_files
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.remote_copy import check_copy_to
 from quorum.orchestration.records.run_dir import SAMPLE_FILE, RunDir
 from quorum.orchestration.records.start_times import CHECKS, IMPORTS, StartTimes
 from quorum.signals import StopSignals
 from quorum.storage import write_atomic
-from quorum.types import Role
 
 _LOG = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class RunResult:
-    """The result of a completed `train` call."""
+class FinishedRun:
+    """A run whose training has ended successfully."""
 
     path: Path
     """The run directory."""
     num_steps: int
-    model: Path
-    """The trained model as a Hugging Face directory. It does not exist with run.mode=rollout_only."""
-    report: Path
-    seconds: float
-    """The wall-clock duration of the call."""
     seed: int
 
-    def figures(self) -> dict[str, float]:
-        """Return the metrics of the RESULT line: avg@n and maj@n before and after training, their gains, and seconds.
 
-        The final accuracies are omitted if the audit has not scored the last evaluation. The gains are omitted unless
-        at least two evaluations used the current evaluation prompts.
-        """
-        scored = RunView(self.path).evaluations
-        found = {"seconds": self.seconds}
-        is_compared = len(scored) > 1
-        if is_compared or (scored and scored[0]["step"] == 0):
-            found["accuracy_before"] = scored[0]["eval/average_accuracy"]
-            found["majority_before"] = scored[0]["eval/majority_accuracy"]
-        if scored and scored[-1]["step"] == max(closed_files(self.path, Role.EVAL), default=None):
-            found["accuracy_after"] = scored[-1]["eval/average_accuracy"]
-            found["majority_after"] = scored[-1]["eval/majority_accuracy"]
-            if is_compared:
-                found["accuracy_gain"] = found["accuracy_after"] - found["accuracy_before"]
-                found["majority_gain"] = found["majority_after"] - found["majority_before"]
-        return found
-
-
-def train(
-    config: str | Path | RunConfig | None = None,
-    overrides: Sequence[str] = (),
+@contextmanager
+def run_training(
+    config: str | Path | RunConfig | None,
+    overrides: Sequence[str],
     *,
-    resume: str | Path | None = None,
-    live: bool | None = None,
-    times: StartTimes | None = None,
-    open_stack: OpenStack = own_stack,
-) -> RunResult:
-    """Start or resume a run, and train until `run.num_steps` steps are complete.
+    resume: str | Path | None,
+    live: bool | None,
+    times: StartTimes | None,
+    open_stack: OpenStack,
+) -> Iterator[FinishedRun]:
+    """Train to the last step, then yield the finished run. `quorum.train` documents the arguments and errors.
 
-    Args:
-        config: a preset name, a YAML file or a `RunConfig`. It is optional with `resume`.
-        overrides: settings in the form `section.field=value`, as on the command line.
-        resume: the directory or name of a run to continue, or the URL of its remote copy (`run.copy_to`), which is
-            downloaded first. The run keeps its stored configuration. Overrides may change operational settings such as
-            samplers, steps, paths and timeouts, but not settings that affect what the run learns.
-        live: whether to show the live display. With None, the configuration and the terminal decide.
-        times: startup timings that the caller began to measure before this call.
-        open_stack: provides the run's actors. By default they are started for this run and stopped afterwards.
-
-    Raises:
-        ConfigError, DataError, ResourceError: a pre-run check failed.
-        StageError: a stage failed. Finished groups and the latest checkpoint are kept.
-        Interrupted: Ctrl-C or SIGTERM stopped the run. A checkpoint was saved first.
-        StoppedByGuard: the guard detected a collapse and is configured to stop. A checkpoint was saved first.
+    The final upload to `run.copy_to` happens on exit, so it includes any files that the caller adds to the run.
     """
-    began = time.monotonic()
     times = times or StartTimes()
     times.mark(IMPORTS)
     with StopSignals() as signals:
@@ -154,9 +110,7 @@ def train(
                 times.mark(CHECKS)
                 with open_attempts(resolved, run_dir, checked, display, signals, times, open_stack) as attempts:
                     num_steps = _drive(attempts)
-            report = write_report(run_dir.path)
-    seconds = time.monotonic() - began
-    return RunResult(run_dir.path, num_steps, run_dir.path / "model", report, seconds, resolved.run.seed)
+            yield FinishedRun(run_dir.path, num_steps, resolved.run.seed)
 
 
 def _drive(attempts: Attempts) -> int:

@@ -7,13 +7,13 @@ from typing import Any
 
 from quorum.configs.schema import RunConfig
 from quorum.data.references import Dispenser
-from quorum.orchestration.driver.labels import needs_scores
 from quorum.orchestration.records.group_state import Group, Groups
 from quorum.types import (
     GroupKey,
     RevealedLabel,
     Role,
 )
+from quorum.voting.resolve import needs_scores
 from quorum.voting.service import VotingService
 from quorum.voting.sources import make_source
 

@@ -19,7 +19,7 @@ from quorum.learner.batching import (
 from quorum.learner.devices import DEVICES
 from quorum.orchestration.cluster.resources import started_teacher
 from quorum.orchestration.planning.shape import ModelShape
-from quorum.voting.rules import make_rule
+from quorum.voting.resolve import needs_scores
 
 FLOAT, HALF = 4, 2
 """Bytes per element in float32 and in 16-bit precision."""
@@ -261,12 +261,6 @@ def learner_memory(config: RunConfig, shape: ModelShape, *, on_gpu: bool, load: 
     if on_gpu:
         parts.append(Part("weight transfer buffers", transfer_bytes(config, shape).sender, phase="sync"))
     return Memory.of([*parts, *_other_models(config, policy, whole)])
-
-
-def needs_scores(config: RunConfig) -> bool:
-    """Return whether the learner must score a step's completions before the vote."""
-    rule, options = make_rule(config.voting.rule)
-    return config.voting.train.entropy_iqr is not None or bool(rule.needs_scores(options))
 
 
 def _scoring_bytes(policy: _Sharded, shape: ModelShape, load: Load, on_gpu: bool) -> float:

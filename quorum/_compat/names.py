@@ -30,7 +30,7 @@ CURRENT_LOCATIONS = {
     "quorum.orchestration.driver.buffer": "Buffer",
     "quorum.orchestration.driver.rollout_manager": "RolloutPhase",
     "quorum.orchestration.driver.loop": "TrainingLoop",
-    "quorum.orchestration.driver.training": "RunResult",
+    "quorum.api": "RunResult",
     "quorum.experiments.figures": "FIGURES RunCurves",
     "quorum.offline.evaluate_model": "EvaluationResult",
     "quorum.orchestration.records.group_table": "group_at read_groups",

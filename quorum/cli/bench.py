@@ -11,10 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from quorum.cli.common import say
 from quorum.cli.submit import Env, RuntimeEnvOption
 from quorum.errors import ConfigError
-from quorum.terminal import tell
+from quorum.terminal import say, tell
 
 if TYPE_CHECKING:
     from quorum.benchmarks.results import BenchResult

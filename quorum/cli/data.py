@@ -9,9 +9,8 @@ from typing import Annotated, Any
 
 import typer
 
-from quorum.cli.common import say
 from quorum.errors import ConfigError, DataError
-from quorum.terminal import tell
+from quorum.terminal import say, tell
 
 app = typer.Typer(
     no_args_is_help=True,

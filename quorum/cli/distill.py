@@ -7,10 +7,11 @@ from typing import Annotated, Any
 
 import typer
 
-from quorum.cli.common import Run, say, tell_result
+from quorum.cli.common import Run
 from quorum.errors import ConfigError
 from quorum.orchestration.records.run_dir import parse_steps
-from quorum.terminal import tell
+from quorum.result_line import tell_result
+from quorum.terminal import say, tell
 
 _Out = Annotated[Path, typer.Option(help="Directory to create for the trained Hugging Face model.")]
 _Model = Annotated[

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from quorum.cli.common import say, tell_result
 from quorum.errors import ConfigError, QuorumError
-from quorum.terminal import tell
+from quorum.result_line import tell_result
+from quorum.terminal import say, tell
 
 if TYPE_CHECKING:
     from quorum.configs.experiment import ExperimentConfig
@@ -243,9 +243,9 @@ def _results(
     name: str, loaded: ExperimentConfig, runs: list[ArmRun], root: Path, others: list[Cell], *, publish: bool
 ) -> tuple[Results, list[Path]]:
     """Collect the results of the finished runs and write the report. Return the results and the written paths."""
-    from quorum.cli.common import machine
     from quorum.experiments import report
     from quorum.experiments.stored_runs import stored_runs
+    from quorum.result_line import machine
 
     words = [word for word in sys.argv[1:] if word not in ("--publish", "--traceback")]
     words = [word for before, word in pairwise(["", *words]) if "--arm" not in (before, word.partition("=")[0])]

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from quorum.cli.common import tell_result
 from quorum.errors import ConfigError
+from quorum.result_line import tell_result
 from quorum.terminal import as_word, tell
 
 if TYPE_CHECKING:

@@ -19,9 +19,9 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from quorum import __version__
-from quorum.cli.common import say
 from quorum.errors import ConfigError, Interrupted, QuorumError
 from quorum.signals import HANDLED, nothing_begun
+from quorum.terminal import say
 
 COMMANDS = {
     "train": ("train:train", "Train a model on unlabeled prompts, or resume a run."),

@@ -8,8 +8,9 @@ from typing import Annotated
 
 import typer
 
-from quorum.cli.common import Overrides, Prompts, tell_result
+from quorum.cli.common import Overrides, Prompts
 from quorum.errors import ConfigError
+from quorum.result_line import tell_result
 from quorum.terminal import tell
 
 MANY_UNANSWERED = 0.1

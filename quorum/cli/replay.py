@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from quorum.cli.common import Run, say, table, tell_result
+from quorum.cli.common import Run
 from quorum.errors import ConfigError
 from quorum.orchestration.records.run_dir import END, parse_steps
-from quorum.terminal import tell
+from quorum.result_line import tell_result
+from quorum.terminal import say, table, tell
 
 if TYPE_CHECKING:
     from quorum.offline.replay import Replay, StepReplay

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from quorum.cli.common import Address, table
+from quorum.cli.common import Address
 from quorum.errors import ConfigError, ResourceError
-from quorum.terminal import tell
+from quorum.terminal import table, tell
 
 if TYPE_CHECKING:
     from quorum.orchestration.jobs.client import Job, Jobs, Submission

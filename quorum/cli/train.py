@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from quorum.cli.common import say, tell_result
 from quorum.ray_job import is_ray_job, refuse_run_dir_in_upload
+from quorum.result_line import tell_result
 from quorum.signals import nothing_begun
-from quorum.terminal import tell
+from quorum.terminal import say, tell
 
 if TYPE_CHECKING:
-    from quorum.orchestration.driver.training import RunResult
+    from quorum.api import RunResult
 
 
 def train(
@@ -68,7 +68,7 @@ def train(
         say("checking configuration, model and data")
     with nothing_begun():
         from quorum.analysis.report.report import story
-        from quorum.orchestration.driver.training import train as run_training
+        from quorum.api import train as run_training
         from quorum.orchestration.records.start_times import StartTimes
 
     uploaded = None if resume is None else _finish_upload(config, words, resume)
@@ -85,8 +85,8 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
         StorageError: The upload is still incomplete.
     """
     from quorum.analysis.report.report import write_report
+    from quorum.api import RunResult
     from quorum.orchestration.driver.resume import config_of_run
-    from quorum.orchestration.driver.training import RunResult
     from quorum.orchestration.records.copy_process import PENDING_FILE, copying
     from quorum.orchestration.records.remote_copy import check_copy_to, is_url
     from quorum.orchestration.records.run_dir import read_config, read_info, resolve_run

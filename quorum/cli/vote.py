@@ -9,9 +9,9 @@ from typing import Annotated, Any
 
 import typer
 
-from quorum.cli.common import table, tell_result
 from quorum.errors import ConfigError, DataError
-from quorum.terminal import tell
+from quorum.result_line import tell_result
+from quorum.terminal import table, tell
 
 _COLUMNS = {
     "num_groups": ("groups", "{:,}"),

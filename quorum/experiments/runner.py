@@ -16,6 +16,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
+from quorum.api import train
 from quorum.configs.experiment import BASE, DistillSection, ExperimentConfig, ManifestSection
 from quorum.configs.identity import result_differences, result_hash
 from quorum.configs.schema import RunConfig
@@ -29,7 +30,6 @@ from quorum.offline.distill import DistillOptions, check_installed, distill
 from quorum.offline.evaluate_model import measure
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.driver.labels import check_label_table
-from quorum.orchestration.driver.training import train
 from quorum.orchestration.jobs.client import Job, Jobs, Line, of_config
 from quorum.orchestration.planning.auto_defaults import settled_as
 from quorum.orchestration.records.run_dir import is_driven, read_config, read_info

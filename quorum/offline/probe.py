@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from quorum.analysis.report.run_view import RunView
+from quorum.api import train
 from quorum.errors import StageError, StoppedByGuard
 from quorum.offline.evaluate_model import config_for
-from quorum.orchestration.driver.training import train
 from quorum.orchestration.guard.guard import health_of_run, rows_of_run
 from quorum.orchestration.guard.replay import replay_run
 from quorum.orchestration.records.jsonl import is_evaluation

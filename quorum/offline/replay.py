@@ -25,7 +25,6 @@ from quorum.learner.rank_group import LearnerRanks
 from quorum.offline.revote import record_of
 from quorum.orchestration.cluster.actors import ranks_alone
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.driver.labels import needs_scores
 from quorum.orchestration.driver.resume import budget_note, with_learned_budgets
 from quorum.orchestration.driver.step_report import learn_metrics
 from quorum.orchestration.driver.votes import kept_states, label_history, load_base_agreements, pasts_of
@@ -44,7 +43,7 @@ from quorum.orchestration.records.run_dir import as_begun, read_config
 from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
 from quorum.types import EndState, GroupScores, RolloutGroup, Tally, TrainingBatch, UpdateStats
 from quorum.voting.api import VotedGroup, Voting
-from quorum.voting.resolve import PromptPast, StepContext
+from quorum.voting.resolve import PromptPast, StepContext, needs_scores
 from quorum.voting.rewards import receipt_of
 
 # ---- Voting again on a stored step's groups and comparing the results. No ground truth is read.

@@ -15,10 +15,10 @@ import math
 from collections.abc import Sequence
 from pathlib import Path
 
-from quorum.cli.common import result_line
 from quorum.experiments.figures import gains, rank_correlation, read_run
 from quorum.offline.probe import MIN_GAIN, Outlook, outlook, try_out
 from quorum.orchestration.records.run_dir import read_config, read_info
+from quorum.result_line import result_line
 
 SEED = 1000
 """The seed of all probes. No experiment uses it."""

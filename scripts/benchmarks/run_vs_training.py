@@ -19,8 +19,8 @@ from statistics import fmean
 from typing import Any
 
 from quorum.benchmarks.harness import folder
-from quorum.cli.common import tell_result
 from quorum.orchestration.records.jsonl import read_rows
+from quorum.result_line import tell_result
 
 TOLERANCE = 0.1
 TIMEOUT_SECONDS = 3600.0

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from quorum.benchmarks.harness import folder
 from quorum.benchmarks.models import write_prompts
-from quorum.cli.common import tell_result
+from quorum.result_line import tell_result
 from tests.integration.cluster import let_in, ray_nodes
 
 MODEL = Path(__file__).parents[2] / "data/demo/base"

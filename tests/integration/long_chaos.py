@@ -21,7 +21,7 @@ from pathlib import Path
 
 import psutil
 
-from quorum.cli.common import result_line
+from quorum.result_line import result_line
 from quorum.types import EndState
 from tests.integration.chaos import Chaos, ownerless_memory, processes
 from tests.integration.exact_runs import arguments, environment

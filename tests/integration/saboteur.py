@@ -12,7 +12,8 @@ import threading
 from pathlib import Path
 from typing import Any
 
-from quorum.learner.algorithms import ALGORITHMS, Algorithm, leave_one_out
+from quorum.learner.algorithms import ALGORITHMS, Algorithm
+from quorum.learner.algorithms.advantages import leave_one_out
 from quorum.registry import Entry
 
 VARIABLE = "SABOTAGE"

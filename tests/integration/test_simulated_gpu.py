@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from quorum.api import train
 from quorum.configs.load import load_config, preset_names
 from quorum.configs.schema import RunConfig
 from quorum.errors import Interrupted, ResourceError
-from quorum.orchestration.driver.training import train
 from quorum.orchestration.guard.guard import DETECTORS, DetectorOptions, Reading
 from quorum.orchestration.planning.shape import find_device
 from quorum.orchestration.records.checkpoint import checkpoint_steps

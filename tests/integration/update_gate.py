@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from quorum.deadline import poll
-from quorum.learner.algorithms import ALGORITHMS, Algorithm, leave_one_out
+from quorum.learner.algorithms import ALGORITHMS, Algorithm
+from quorum.learner.algorithms.advantages import leave_one_out
 from quorum.orchestration.records.jsonl import read_ledger
 from quorum.registry import Entry
 

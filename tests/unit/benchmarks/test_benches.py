@@ -20,7 +20,7 @@ from quorum.benchmarks.scale import ENGINE, HostedSampler, SamplerHost, sampler_
 from quorum.benchmarks.startup import figures as startup_figures
 from quorum.benchmarks.trl_side import majority_rewards, padded_batch
 from quorum.errors import StageError
-from quorum.learner.algorithms import leave_one_out
+from quorum.learner.algorithms.advantages import leave_one_out
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.planning.shape import make_shape
 from quorum.orchestration.records.jsonl import Ledger, LedgerRow

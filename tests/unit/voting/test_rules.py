@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from quorum.configs.schema import Plugin
 from quorum.configs.voting_sections import TrainSubsetSection
-from quorum.learner.algorithms import GRPOOptions, above_mean, group_standardized, leave_one_out
+from quorum.learner.algorithms.advantages import GRPOOptions, above_mean, group_standardized, leave_one_out
 from quorum.registry import Options
 from quorum.types import EndState, GroupScores, Resolution, RolloutGroup, Tally
 from quorum.voting.election import NOBODY, Ballots, count

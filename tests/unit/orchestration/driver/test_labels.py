@@ -20,12 +20,12 @@ from quorum.errors import ConfigError, DataError
 from quorum.offline.label_model import write_labels
 from quorum.orchestration.cluster.resources import teacher_of
 from quorum.orchestration.config_loader import registries
-from quorum.orchestration.driver.labels import check_pairs, make_dispenser, needs_pairs, needs_scores
+from quorum.orchestration.driver.labels import check_pairs, make_dispenser, needs_pairs
 from quorum.orchestration.driver.vote_scheduler import VoteScheduler
 from quorum.orchestration.records.group_state import Group, Groups
 from quorum.types import GroupScores, Prompt, Role, RolloutGroup, Tally, prompt_id_of
 from quorum.voting.phases import Phases
-from quorum.voting.resolve import resolve
+from quorum.voting.resolve import needs_scores, resolve
 from quorum.voting.sources import LABEL_SOURCES
 from quorum.voting.tally import Jury
 from tests.builders import make_group, make_prompt

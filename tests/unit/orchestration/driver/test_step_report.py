@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from quorum import api
 from quorum.orchestration.cluster.resources import make_plan
-from quorum.orchestration.driver import training
 from quorum.orchestration.driver.step_report import (
     count_devices,
     device_throughput,
@@ -119,9 +119,9 @@ def evaluation(step: int, accuracy: float) -> dict[str, float]:
     ],
 )
 def test_gain_is_reported_only_with_two_comparable_evaluations(scored, said, monkeypatch) -> None:
-    monkeypatch.setattr(training, "RunView", lambda path: SimpleNamespace(evaluations=scored))
-    monkeypatch.setattr(training, "closed_files", lambda path, role: {0: "", 8: ""})
-    result = training.RunResult(Path("r"), 8, Path("m"), Path("r.html"), 1.0, 0)
+    monkeypatch.setattr(api, "RunView", lambda path: SimpleNamespace(evaluations=scored))
+    monkeypatch.setattr(api, "closed_files", lambda path, role: {0: "", 8: ""})
+    result = api.RunResult(Path("r"), 8, Path("m"), Path("r.html"), 1.0, 0)
     accuracy = {f"accuracy_{name}": value for name, value in said.items()}
     majority = {f"majority_{name}": value for name, value in said.items()}
     assert result.figures() == {"seconds": 1.0, **accuracy, **majority}
