@@ -49,7 +49,7 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 def grow_and_shrink(loop: TrainingLoop, steps: int) -> Figures:
     """Measure `steps` steps with one sampler, then with two, then with one again."""
-    pool, scaling = loop.stack.pool, loop.run.scaling
+    pool, scaling = loop.actors.pool, loop.run.scaling
     assert pool is not None and scaling is not None
     control = RunControl(loop.run_dir.path, scaling.control)
     report_progress("measuring with one sampler")
@@ -135,7 +135,7 @@ def _saved_by_stopping(root: Path, model: list[str], steps: int) -> float:
         with simulated_run(SimulatedLearner(0.1), *words, f"run.dir={run}", f"rollout.stop_decided={stops}") as loop:
             for _ in range(steps):
                 loop.step()
-            loop.log.settle()
+            loop.log.flush()
         rows = read_groups(run).select(["completions", "train_mask"]).to_pylist()
         drawn.append(mean(_vote_only_tokens(row["completions"], row["train_mask"]) for row in rows))
     return 1 - drawn[0] / drawn[1]

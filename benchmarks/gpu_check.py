@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Any
 
 from quorum.benchmarks.gpu_stages import LIMIT_SECONDS, ROOT, STAGES, is_met, serve_stage
-from quorum.benchmarks.harness import Side
+from quorum.benchmarks.harness import BenchProcess
 from quorum.errors import ConfigError, DataError, QuorumError, ResourceError, StageError
 from quorum.orchestration.cluster.diagnostics import cuda_devices
-from quorum.result_line import machine, versions
+from quorum.result_line import describe_machine, versions
 from quorum.storage import write_atomic
 
 EXIT_MET, EXIT_MISSED, EXIT_UNFINISHED = 0, 5, 75
@@ -49,7 +49,7 @@ def main() -> int:
     if unknown := sorted(set(options.only or ()) - set(STAGES)):
         raise ConfigError(f"Unknown stage {', '.join(unknown)}. The stages are: {', '.join(STAGES)}")
     place = {
-        "machine": machine(),
+        "machine": describe_machine(),
         "gpus": list(map(asdict, cuda_devices())),
         "versions": versions(),
         "code": code_hash(),
@@ -137,9 +137,11 @@ def _run(name: str, place: Mapping[str, Any], limit: float, logs: Path) -> dict[
     logs.mkdir(parents=True, exist_ok=True)
     env = {"PYTHONUNBUFFERED": "1", "PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])}
     figures: dict[str, Any] = {}
-    with Side(name, serve_stage, name, place["device"], place["tiny"], env=env, log=logs / f"{name}.log") as side:
+    with BenchProcess(
+        name, serve_stage, name, place["device"], place["tiny"], env=env, log=logs / f"{name}.log"
+    ) as side:
         try:
-            figures = side.answer(limit)
+            figures = side.wait_for_reply(limit)
         except StageError:
             outcome = "timed out" if time.monotonic() - began >= limit else "failed"
         seconds, output = time.monotonic() - began, side.output()

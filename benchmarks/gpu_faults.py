@@ -16,9 +16,9 @@ from quorum.benchmarks.models import SHAPES, prepare
 from quorum.benchmarks.results import Figures
 from quorum.configs.load import load_config
 from quorum.errors import Interrupted, ResourceError
-from quorum.orchestration.cluster.actors import Stack, StackRequest, own_stack
+from quorum.orchestration.cluster.actors import ActorsRequest, RunActors, open_run_actors
 from quorum.orchestration.cluster.diagnostics import Gpu, cuda_devices
-from quorum.orchestration.planning.fit_suggestions import Hardware, what_is_too_large
+from quorum.orchestration.planning.fit_suggestions import Hardware, memory_shortfalls
 from quorum.orchestration.planning.shape import make_shape
 from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.run_dir import read_info
@@ -62,7 +62,7 @@ def largest_shape(overrides: Sequence[str], gpu: Gpu, num_gpus: int) -> str:
     config = load_config("srt", overrides)
     hardware = Hardware(gpus=num_gpus, gpu_bytes=gpu.num_bytes or 0.0, host_bytes=gpu.host_bytes or float("inf"))
     for name in CANDIDATES:
-        if not (problems := what_is_too_large(config, make_shape(name, SHAPES[name]), hardware)):
+        if not (problems := memory_shortfalls(config, make_shape(name, SHAPES[name]), hardware)):
             return name
     raise ResourceError(f"Even {CANDIDATES[-1]} does not fit on {gpu.name}. {' '.join(problems)}")
 
@@ -77,16 +77,16 @@ class Saboteur:
     _is_over: threading.Event = field(default_factory=threading.Event)
 
     @contextmanager
-    def open_stack(self, request: StackRequest, signals: StopSignals) -> Iterator[Stack]:
+    def open_stack(self, request: ActorsRequest, signals: StopSignals) -> Iterator[RunActors]:
         """Start the run's actors, and watch them until the run ends."""
-        with own_stack(request, signals) as stack:
-            assert stack.pool is not None
-            threading.Thread(target=self._watch, args=(stack.pool.samplers,), daemon=True).start()
+        with open_run_actors(request, signals) as actors:
+            assert actors.pool is not None
+            threading.Thread(target=self._watch, args=(actors.pool.samplers,), daemon=True).start()
             try:
-                yield stack
+                yield actors
             finally:
                 self._is_over.set()
-                self.num_lost_samplers = stack.pool.roster.num_lost
+                self.num_lost_samplers = actors.pool.supervisor.num_lost
 
     def _watch(self, samplers: list[SamplerHandle]) -> None:
         while not self._is_over.wait(POLL_SECONDS):

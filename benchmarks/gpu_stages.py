@@ -19,8 +19,8 @@ from xml.etree import ElementTree
 
 from quorum.api import train
 from quorum.benchmarks.gpu_faults import train_through_faults
-from quorum.benchmarks.harness import Side, folder, learner_config
-from quorum.benchmarks.models import PROMPT_TOKENS, SHAPES, Work, make_request, save_model
+from quorum.benchmarks.harness import BenchProcess, folder, learner_config
+from quorum.benchmarks.models import PROMPT_TOKENS, SHAPES, SyntheticBatch, make_request, save_model
 from quorum.benchmarks.results import Figures
 from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.orchestration.monitoring.metrics import read_metrics
@@ -180,7 +180,7 @@ def share_of_peak(
 
     name, length = ("tiny", 64) if is_tiny else (name, 2048)
     shape = make_shape(name, SHAPES[name])
-    work = Work(1 if is_tiny else sequences // 4, 4, tokens=length - PROMPT_TOKENS)
+    work = SyntheticBatch(1 if is_tiny else sequences // 4, 4, tokens=length - PROMPT_TOKENS)
     usual = {"precision": "bfloat16", "zero_stage": 2, "max_tokens_per_micro_batch": tokens}
     model = save_model(root / "model", SHAPES[name], dtype="bfloat16", device=device)
     limits = {"max_completion_tokens": length}
@@ -247,8 +247,8 @@ def _rate(settings: Any, function: Callable[..., None], requests: Sequence[Any])
 
     environment: dict[str, str] = {}
     set_environment(settings, environment)
-    with Side(function.__name__.removeprefix("serve_"), function, settings, requests, env=environment) as side:
-        return float(side.answer())
+    with BenchProcess(function.__name__.removeprefix("serve_"), function, settings, requests, env=environment) as side:
+        return float(side.wait_for_reply())
 
 
 def serve_sampler(pipe: Connection, settings: Any, requests: Sequence[Any]) -> None:

@@ -21,13 +21,13 @@ import psutil
 from quorum.benchmarks.models import PROMPT_TOKENS
 from quorum.errors import StageError
 from quorum.machine import trim_heap
-from quorum.orchestration.cluster.diagnostics import device_here, fast_dtype
+from quorum.orchestration.cluster.diagnostics import detect_device, fast_dtype
 from quorum.rollout import watchdog
-from quorum.terminal import say
+from quorum.terminal import print_status
 
 if TYPE_CHECKING:
     from quorum.configs.schema import RunConfig
-    from quorum.orchestration.cluster.actors import OpenStack
+    from quorum.orchestration.cluster.actors import OpenActors
     from quorum.orchestration.driver.loop import TrainingLoop
 
 ANSWER_SECONDS = 900.0
@@ -48,7 +48,7 @@ def report_progress(text: str) -> None:
     """Print what the benchmark does next, or an intermediate result, on standard error."""
     global _latest_progress
     _latest_progress = text, time.monotonic()
-    say(text)
+    print_status(text)
 
 
 @contextmanager
@@ -62,7 +62,7 @@ def showing_activity() -> Iterator[None]:
             text, printed_at = _latest_progress
             age = time.monotonic() - printed_at
             if age >= QUIET_SECONDS:
-                say(f"still running, {age:.0f} s since: {text}")
+                print_status(f"still running, {age:.0f} s since: {text}")
             wait = QUIET_SECONDS - age if age < QUIET_SECONDS else QUIET_SECONDS
 
     thread = threading.Thread(target=repeat, daemon=True)
@@ -76,10 +76,10 @@ def showing_activity() -> Iterator[None]:
 
 def sampler_dtype(device: str | None = None) -> str:
     """Return the fastest sampler dtype on "cuda" or "cpu". The default is the device that a local run would use."""
-    return "bfloat16" if (device or device_here()) == "cuda" else fast_dtype()
+    return "bfloat16" if (device or detect_device()) == "cuda" else fast_dtype()
 
 
-class Side:
+class BenchProcess:
     """One implementation in a comparison, run as a function in a separate process.
 
     The function is called with a pipe and the given arguments. It reads requests from the pipe and sends one reply to
@@ -118,7 +118,7 @@ class Side:
         self._watchdog = watchdog.start(self._mark, folder=scratch)
         self._pipe.send((function, arguments))
 
-    def __enter__(self) -> Side:
+    def __enter__(self) -> BenchProcess:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -132,14 +132,14 @@ class Side:
     def pid(self) -> int:
         return self._process.pid
 
-    def tell(self, order: Any = None) -> None:
+    def send_request(self, order: Any = None) -> None:
         """Send a request without waiting for the reply. Raise StageError if the process has exited."""
         try:
             self._pipe.send(order)
         except OSError as error:
             raise self._ended() from error
 
-    def answer(self, timeout: float = ANSWER_SECONDS) -> Any:
+    def wait_for_reply(self, timeout: float = ANSWER_SECONDS) -> Any:
         """Wait for the next reply. Raise StageError if the process exits or the timeout passes."""
         if not self._pipe.poll(timeout):
             raise StageError(
@@ -152,8 +152,8 @@ class Side:
 
     def ask(self, order: Any = None) -> Any:
         """Send a request and return the reply."""
-        self.tell(order)
-        return self.answer()
+        self.send_request(order)
+        return self.wait_for_reply()
 
     def _ended(self) -> StageError:
         lines = [line for line in self.output().splitlines() if line.strip()]
@@ -165,18 +165,19 @@ class Side:
         return self._output.read().decode(errors="replace")
 
 
-def next_order(pipe: Connection) -> Any:
-    """Wait for the next request in a `Side` process. Raise EOFError if the pipe closes or stays idle for hours."""
+def next_request(pipe: Connection) -> Any:
+    """Wait for the next request in a `BenchProcess` process. Raise EOFError if the pipe closes or stays idle
+    for hours."""
     if not pipe.poll(IDLE_SECONDS):
         raise EOFError
     return pipe.recv()
 
 
 def serve() -> None:
-    """Receive a function from the parent and run it. This is the entry point of a `Side` process."""
+    """Receive a function from the parent and run it. This is the entry point of a `BenchProcess` process."""
     pipe = Connection(int(sys.argv[1]))
     try:
-        function, arguments = next_order(pipe)
+        function, arguments = next_request(pipe)
         function(pipe, *arguments)
     except EOFError:
         pass
@@ -206,12 +207,12 @@ def folder(keep: Path | None = None) -> Iterator[Path]:
 
 
 @contextmanager
-def training_loop(config: RunConfig, open_stack: OpenStack | None = None) -> Iterator[TrainingLoop]:
+def training_loop(config: RunConfig, open_stack: OpenActors | None = None) -> Iterator[TrainingLoop]:
     """Start a run and provide its training loop once the samplers have the initial weights.
 
     `open_stack` can replace the usual actors, for example with a simulated learner.
     """
-    from quorum.orchestration.cluster.actors import own_stack
+    from quorum.orchestration.cluster.actors import open_run_actors
     from quorum.orchestration.driver.preflight import preflight
     from quorum.orchestration.driver.training import open_attempts
     from quorum.orchestration.monitoring.display import Display
@@ -220,7 +221,7 @@ def training_loop(config: RunConfig, open_stack: OpenStack | None = None) -> Ite
 
     checked, run_dir = preflight(config, new_run=True), RunDir.create(config)
     with StopSignals() as signals, Display(config, run_dir.path, live=False) as display:
-        opened = open_attempts(config, run_dir, checked, display, signals, open_stack=open_stack or own_stack)
+        opened = open_attempts(config, run_dir, checked, display, signals, open_stack=open_stack or open_run_actors)
         with opened as attempts, attempts.open() as loop:
             loop.publish_start()
             yield loop
@@ -242,11 +243,11 @@ def local_ray(num_cpus: int = 8) -> Iterator[Any]:
     """Start a local Ray with the settings that a training run uses, and provide the `ray` module."""
     import ray
 
-    from quorum.orchestration.cluster.cluster import hush, set_environment, start_ray
+    from quorum.orchestration.cluster.cluster import set_environment, silence_death_messages, start_ray
 
     set_environment()
     start_ray(watchdog.new_mark("ray"), num_cpus=num_cpus, log_to_driver=False)
-    hush()
+    silence_death_messages()
     try:
         yield ray
     finally:

@@ -18,13 +18,20 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from quorum.benchmarks.harness import PeakMemory, Side, learner_config, next_order, report_progress, run_alternating
-from quorum.benchmarks.models import Work, save_model, small
+from quorum.benchmarks.harness import (
+    BenchProcess,
+    PeakMemory,
+    learner_config,
+    next_request,
+    report_progress,
+    run_alternating,
+)
+from quorum.benchmarks.models import SyntheticBatch, save_model, small
 from quorum.benchmarks.results import Figures, Median
 from quorum.benchmarks.trl_side import TrlWork, serve_trl
 from quorum.configs.schema import RunConfig
 from quorum.errors import StageError
-from quorum.learner.batching import StepOrders, plan_step
+from quorum.learner.batching import RankBatchPlan, plan_step
 from quorum.learner.rank import Rank, RankSettings
 from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.orchestration.planning.shape import Sizes, make_shape
@@ -35,11 +42,11 @@ SAME_NORM = 1e-3
 """The largest accepted relative difference between the two trainers' gradient norms in the first step."""
 RATE_TOKENS, RATE_SECONDS = 2048, 0.3
 CASES = {
-    "3m": (small(256, 4), Work(32, 16)),
-    "3m_short": (small(256, 4), Work(32, 16, is_short=True)),
-    "1m": (small(128, 5), Work(16, 16)),
-    "10m": (small(384, 6), Work(4, 16)),
-    "50m": (small(640, 10), Work(1, 16)),
+    "3m": (small(256, 4), SyntheticBatch(32, 16)),
+    "3m_short": (small(256, 4), SyntheticBatch(32, 16, is_short=True)),
+    "1m": (small(128, 5), SyntheticBatch(16, 16)),
+    "10m": (small(384, 6), SyntheticBatch(4, 16)),
+    "50m": (small(640, 10), SyntheticBatch(1, 16)),
 }
 """The model and batch of each case. Completions average 77 tokens, except in `3m_short`, where they have 4 to 30.
 
@@ -61,16 +68,16 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
     return {"over_trl": values["over_trl_3m"], "over_trl_short": values["over_trl_3m_short"], **values}
 
 
-def _measure(root: Path, sizes: Sizes, work: Work, repeats: int, rows: tuple[int, ...]) -> dict[str, float]:
+def _measure(root: Path, sizes: Sizes, work: SyntheticBatch, repeats: int, rows: tuple[int, ...]) -> dict[str, float]:
     candidates = {str(count): {"rows": count} for count in rows}
     model = save_model(root, sizes, seed=work.seed)
     trl_work = TrlWork(str(model), work.prompts, work.k, LEARNING_RATE, given=work)
     few = replace(trl_work, prompts=4, given=replace(work, prompts=4))
     with (
-        Side("TRL", serve_trl, trl_work, candidates, few) as trl,
-        Side("Quorum's learner", serve_quorum, model, work) as ours,
+        BenchProcess("TRL", serve_trl, trl_work, candidates, few) as trl,
+        BenchProcess("Quorum's learner", serve_quorum, model, work) as ours,
     ):
-        trl_rows, _ = trl.answer()
+        trl_rows, _ = trl.wait_for_reply()
         norms = ours.ask()["grad_norm"], trl.ask()["grad_norm"]
         if abs(norms[0] - norms[1]) > SAME_NORM * norms[1]:
             raise StageError(
@@ -91,7 +98,7 @@ def _measure(root: Path, sizes: Sizes, work: Work, repeats: int, rows: tuple[int
     }
 
 
-def serve_quorum(pipe: Connection, model: Path, work: Work) -> None:
+def serve_quorum(pipe: Connection, model: Path, work: SyntheticBatch) -> None:
     """Run a single rank of Quorum's learner, taking one optimizer step per request."""
 
     class MeasuredRank(Rank):
@@ -103,7 +110,7 @@ def serve_quorum(pipe: Connection, model: Path, work: Work) -> None:
     config = learner_config(model, cores=usable_cores(), precision="float32", learning_rate=LEARNING_RATE)
     rank, orders, groups = open_rank(config, work, "cpu", MeasuredRank)
     while True:
-        next_order(pipe)
+        next_request(pipe)
         began = time.perf_counter()
         sums = rank.step(orders, groups)
         seconds = time.perf_counter() - began
@@ -111,8 +118,8 @@ def serve_quorum(pipe: Connection, model: Path, work: Work) -> None:
 
 
 def open_rank(
-    config: RunConfig, work: Work, device: str, kind: type[Rank] = Rank
-) -> tuple[Any, StepOrders, dict[int, RolloutGroup]]:
+    config: RunConfig, work: SyntheticBatch, device: str, kind: type[Rank] = Rank
+) -> tuple[Any, RankBatchPlan, dict[int, RolloutGroup]]:
     """Start a single learner rank without Ray, and return it with the two arguments for its `step` method."""
     rank = kind(RankSettings(config, 0, device))
     rank.start(*rank.open_rendezvous())

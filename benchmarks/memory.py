@@ -15,11 +15,11 @@ from dataclasses import dataclass, field, replace
 from multiprocessing.connection import Connection
 from typing import Any
 
-from quorum.benchmarks.harness import Side, folder, learner_config, next_order
-from quorum.benchmarks.models import MAX_COMPLETION_TOKENS, Work, save_model, small
-from quorum.learner.batching import FEWEST_ELEMENTS, MicroBatch, computed_tokens, plan_step
+from quorum.benchmarks.harness import BenchProcess, folder, learner_config, next_request
+from quorum.benchmarks.models import MAX_COMPLETION_TOKENS, SyntheticBatch, save_model, small
+from quorum.learner.batching import MIN_BUCKET_ELEMENTS, MicroBatch, computed_tokens, plan_step
 from quorum.learner.rank import Rank, RankSettings
-from quorum.orchestration.planning.memory import BUCKETS, Load, learner_memory
+from quorum.orchestration.planning.memory import BUCKETS, MicroBatchSize, learner_memory
 from quorum.orchestration.planning.shape import Sizes, make_shape
 from quorum.result_line import result_line
 from quorum.types import RolloutGroup
@@ -34,18 +34,18 @@ class Case:
     name: str
     learner: Mapping[str, Any]
     sizes: Sizes = field(default_factory=lambda: small(256, 4))
-    work: Work = Work(8, 8)
+    work: SyntheticBatch = SyntheticBatch(8, 8)
     tokens: int = 1024
     """The most tokens in a micro-batch."""
 
 
-_FEW: dict[str, Any] = {"work": Work(4, 8), "tokens": 512}
+_FEW: dict[str, Any] = {"work": SyntheticBatch(4, 8), "tokens": 512}
 CASES = (
     Case("ZeRO-0", {"zero_stage": 0}),
     Case("ZeRO-2", {"zero_stage": 2}),
     Case("ZeRO-2, 512 x 6", {"zero_stage": 2}, small(512, 6), **_FEW),
     Case("ZeRO-2, vocabulary 8192", {"zero_stage": 2}, small(128, 2, 8192)),
-    Case("ZeRO-2, vocabulary 65536", {"zero_stage": 2}, small(128, 2, 65536), Work(4, 8)),
+    Case("ZeRO-2, vocabulary 65536", {"zero_stage": 2}, small(128, 2, 65536), SyntheticBatch(4, 8)),
     Case("ZeRO-1, checkpointing", {"zero_stage": 1, "gradient_checkpointing": True}),
     Case("ZeRO-2, offload optimizer", {"zero_stage": 2, "offload": "optimizer"}),
     Case("ZeRO-3, offload all", {"zero_stage": 3, "offload": "all"}),
@@ -95,13 +95,13 @@ def compare(case: Case, seed: int) -> tuple[float, Measured]:
         batch = replace(case.work, seed=seed).batch()
         planned = plan_step(batch, config)
         settings = [RankSettings(config, rank, "cpu") for rank in range(2)]
-        ranks = [stack.enter_context(Side(f"learner rank {one.rank}", serve_rank, one)) for one in settings]
+        ranks = [stack.enter_context(BenchProcess(f"learner rank {one.rank}", serve_rank, one)) for one in settings]
 
         def call(method: str, *arguments: Sequence[Any]) -> list[Any]:
             """Call a method on all ranks at once, with one tuple of arguments per rank."""
             for rank, given in zip(ranks, arguments, strict=True):
-                rank.tell((method, given))
-            return [rank.answer() for rank in ranks]
+                rank.send_request((method, given))
+            return [rank.wait_for_reply() for rank in ranks]
 
         meeting = ranks[0].ask(("open_rendezvous", ()))
         call("start", meeting, meeting)
@@ -118,7 +118,7 @@ def serve_rank(pipe: Connection, settings: RankSettings) -> None:
     """Run one rank in this process, executing the (method, arguments) requests that arrive through `pipe`."""
     rank = MeasuredRank(settings)
     while True:
-        method, arguments = next_order(pipe)
+        method, arguments = next_request(pipe)
         pipe.send(getattr(rank, method)(*arguments))
 
 
@@ -161,9 +161,9 @@ def _storages() -> list[int]:
 
 
 def _is_bucket(num_bytes: int) -> bool:
-    return num_bytes in (2 * FEWEST_ELEMENTS, 4 * FEWEST_ELEMENTS)
+    return num_bytes in (2 * MIN_BUCKET_ELEMENTS, 4 * MIN_BUCKET_ELEMENTS)
 
 
-def _load(part: MicroBatch) -> Load:
+def _load(part: MicroBatch) -> MicroBatchSize:
     completions = sum(row.completion_tokens for row in part)
-    return Load(computed_tokens(part), completions, sum(row.prompt_tokens for row in part if row.is_shared))
+    return MicroBatchSize(computed_tokens(part), completions, sum(row.prompt_tokens for row in part if row.is_shared))

@@ -153,7 +153,7 @@ FIRST_TOKEN, END_OF_TOKENS = 3, 64
 
 
 @dataclass(frozen=True, slots=True)
-class Work:
+class SyntheticBatch:
     """A picklable description of one step's synthetic groups, from which a child process can generate them."""
 
     prompts: int

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from quorum.benchmarks.harness import (
-    Side,
-    next_order,
+    BenchProcess,
+    next_request,
     report_progress,
     run_alternating,
     sampler_dtype,
@@ -46,7 +46,9 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
     config = load_run_config("bench", words)
     with training_loop(config) as loop:
         report_progress("starting plain vLLM and a plain training loop")
-        with Side("the plain baseline", serve_bare, config.model.path, config.rollout.dtype, env=BARE_ENGINE) as bare:
+        with BenchProcess(
+            "the plain baseline", serve_bare, config.model.path, config.rollout.dtype, env=BARE_ENGINE
+        ) as bare:
             # The requests are built in advance, so both implementations get the same groups in either call order.
             orders = [_order(loop, config.rollout.prompts_per_step * step) for step in range(repeats + 1)]
             steps = run_alternating(repeats, partial(take_step, loop), lambda: bare.ask(orders.pop(0)))
@@ -92,7 +94,7 @@ def serve_bare(pipe: Connection, model: str, dtype: str) -> None:
     policy = AutoModelForCausalLM.from_pretrained(model, dtype=torch.float32)
     optimizer = torch.optim.AdamW(policy.parameters(), lr=0.0, betas=(0.9, 0.95), weight_decay=0.01)
     while True:
-        order = next_order(pipe)
+        order = next_request(pipe)
         began = time.monotonic()
         drawn = engine.generate(
             [{"prompt_token_ids": tokens} for tokens, _ in order],

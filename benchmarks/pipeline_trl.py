@@ -20,7 +20,7 @@ from statistics import mean
 from typing import Any
 
 from quorum.benchmarks.harness import (
-    Side,
+    BenchProcess,
     report_progress,
     run_alternating,
     sample_memory,
@@ -32,7 +32,7 @@ from quorum.benchmarks.models import SHAPES, prepare, small
 from quorum.benchmarks.results import Figures, Median
 from quorum.benchmarks.trl_side import TrlWork, serve_trl
 from quorum.errors import ConfigError, StageError
-from quorum.orchestration.cluster.diagnostics import device_here, usable_cores
+from quorum.orchestration.cluster.diagnostics import detect_device, usable_cores
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.planning.shape import Sizes
 
@@ -76,7 +76,7 @@ def run(root: Path, repeats: int, seed: int, workload: str) -> Figures:
     """Run the named workload and return its figures. Raise ConfigError if the name is unknown."""
     if workload not in WORKLOADS:
         raise ConfigError(f"Unknown --workload {workload!r}. Choose one of: {', '.join(WORKLOADS)}.")
-    device = device_here()
+    device = detect_device()
     work = REAL_ON_GPU if workload == "real" and device == "cuda" else WORKLOADS[workload]
     return measure(work, root, device, repeats, seed)
 
@@ -92,8 +92,8 @@ def measure(work: Workload, root: Path, device: str, repeats: int, seed: int) ->
     env = {"ACCELERATE_USE_CPU": "true"} if device == "cpu" else {}
     memory: dict[str, object] = {}
     report_progress("starting TRL and trying its settings to find the fastest")
-    with Side("TRL", serve_trl, trl_work, candidates(work, device), env=env) as trl:
-        best, tried = trl.answer(TRY_SECONDS)
+    with BenchProcess("TRL", serve_trl, trl_work, candidates(work, device), env=env) as trl:
+        best, tried = trl.wait_for_reply(TRY_SECONDS)
         report_progress(f"TRL will use the settings {best!r}. Seconds per step with each candidate: {tried}")
         if work.is_large:
             with sample_memory(trl.pid) as held_by_trl:

@@ -13,9 +13,9 @@ from typing import Any, TypeGuard
 from quorum.errors import ConfigError, DataError, StageError
 from quorum.orchestration.records.run_dir import commit
 from quorum.result_line import SCHEMA, result_line
-from quorum.result_line import machine as this_machine
+from quorum.result_line import describe_machine as this_machine
 from quorum.result_line import versions as installed_versions
-from quorum.terminal import table
+from quorum.terminal import format_table
 
 Figures = Mapping[str, object]
 """A benchmark's figures by name, with the most important first."""
@@ -103,7 +103,7 @@ class BenchResult:
         for name, value in self.figures.items():
             spread = (min(value.values), max(value.values)) if isinstance(value, Median) else ("", "")
             rows.append((name, _format_value(value), *map(_format_value, spread)))
-        return table(rows, of_numbers=True)
+        return format_table(rows, of_numbers=True)
 
 
 def _format_value(value: object) -> str:
@@ -193,7 +193,7 @@ def compare(baseline: Mapping[str, Any], now: Mapping[str, Any], tolerance: floa
             worse.append(name)
             verdict = f"WORSE ({side} is better)"
         rows.append((name, _format_value(before), _format_value(after), f"{change:+.1%}", verdict))
-    text = table(rows, of_numbers=True)
+    text = format_table(rows, of_numbers=True)
     if missing := sorted(set(baseline["figures"]) - set(now["figures"])):
         text += f"\nOnly in the baseline: {', '.join(missing)}"
     if is_elsewhere:

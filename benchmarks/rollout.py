@@ -20,7 +20,7 @@ from quorum.configs.schema import RunConfig
 from quorum.data.model_files import load_tokenizer
 from quorum.data.prompts import PromptOrder, load_prompts
 from quorum.errors import StageError
-from quorum.orchestration.cluster.actors import Stack, StackRequest
+from quorum.orchestration.cluster.actors import ActorsRequest, RunActors
 from quorum.orchestration.cluster.resources import make_plan
 from quorum.orchestration.cluster.scaling import sampler_count
 from quorum.orchestration.config_loader import load_run_config
@@ -52,20 +52,20 @@ def run(root: Path, repeats: int, seed: int, samplers: Sequence[int], model: str
 def _steps(config: RunConfig, repeats: int) -> list[Step]:
     # The preflight checks are skipped. They require weight files, which an engine with random weights does not have.
     plan, order = make_plan(config, with_learner=False), load_prompt_order(config)
-    stack = Stack.start(StackRequest(config, plan, f"quorum-bench-{uuid.uuid4().hex[:12]}"))
+    actors = RunActors.start(ActorsRequest(config, plan, f"quorum-bench-{uuid.uuid4().hex[:12]}"))
     firsts = count(0, config.rollout.prompts_per_step)
 
     def step() -> Step:
-        assert stack.pool is not None, "the plan has samplers"
+        assert actors.pool is not None, "the plan has samplers"
         requests = build_step_requests(config, order, next(firsts), config.run.seed)
         began = time.monotonic()
-        groups = generate_groups(stack.pool, requests)
+        groups = generate_groups(actors.pool, requests)
         return time.monotonic() - began, sum(group.receipt.num_tokens for group in groups if group.receipt is not None)
 
     try:
         return [measured for (measured,) in run_alternating(repeats, step)]
     finally:
-        stack.stop()
+        actors.stop()
 
 
 def load_prompt_order(config: RunConfig) -> PromptOrder:
@@ -101,7 +101,7 @@ def generate_groups(pool: SamplerPool, requests: Sequence[GroupRequest]) -> list
             raise StageError(
                 f"Only {len(groups)} of {len(requests)} groups finished in {STEP_SECONDS:.0f} s. Use a smaller --model."
             )
-        groups += pool.pump(0.2)
+        groups += pool.poll(0.2)
         if lost := [group.request.key.group_id for group in groups if group.receipt is None]:
             raise StageError(f"Group {lost[0]} was dropped after repeated sampler failures, so the timing is invalid.")
     return groups

@@ -23,12 +23,12 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import ConfigError, StageError
 from quorum.orchestration.cluster.resources import ResourcePlan, resolve_device
-from quorum.orchestration.cluster.running_cluster import in_all, nodes_at
+from quorum.orchestration.cluster.running_cluster import nodes_at, total_resources
 from quorum.orchestration.cluster.scaling import CALL_SECONDS, RunControl, sampler_count
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.orchestration.driver.step_report import count_devices
-from quorum.orchestration.planning.auto_defaults import settled
+from quorum.orchestration.planning.auto_defaults import with_auto_defaults
 from quorum.orchestration.planning.estimate import busy_rate
 
 WITHOUT_SIDE_EFFECTS = (
@@ -92,7 +92,7 @@ def measure(
             report_progress(f"starting a run with {sampler_count(group[0].num_samplers)}")
             with training_loop(changed(group[0].config, {"run.dir": str(run_dir), "run.num_steps": num_steps})) as loop:
                 points += [_measure_layout(loop, layout, steps, warm_up) for layout in group]
-                plan = loop.stack.plan
+                plan = loop.actors.plan
     return summarize(largest, points, device=plan.device, is_colocated=plan.colocate)
 
 
@@ -104,7 +104,7 @@ def plan_layouts(source: str, overrides: Sequence[str], samplers: Sequence[int])
     Raises:
         ConfigError: The configuration is invalid, or its number of samplers cannot be varied.
     """
-    base = settled(load_run_config(source, overrides))
+    base = with_auto_defaults(load_run_config(source, overrides))
     if base.run.mode == "train_only":
         raise ConfigError("run.mode=train_only has no samplers to benchmark. Set run.mode to train or rollout_only.")
     if base.rollout.fleet:
@@ -113,14 +113,18 @@ def plan_layouts(source: str, overrides: Sequence[str], samplers: Sequence[int])
                 "--samplers cannot vary rollout.fleet, which lists several kinds of samplers. Leave out --samplers to "
                 "measure the fleet as it is, or set rollout.fleet=[]."
             )
-        return [Layout(settled(load_run_config(source, [*overrides, *WITHOUT_SIDE_EFFECTS])), ())]
-    is_colocated = base.cluster.colocate and resolve_device(base, in_all(nodes_at(base.cluster.address)))[0] == "cuda"
+        return [Layout(with_auto_defaults(load_run_config(source, [*overrides, *WITHOUT_SIDE_EFFECTS])), ())]
+    is_colocated = (
+        base.cluster.colocate and resolve_device(base, total_resources(nodes_at(base.cluster.address)))[0] == "cuda"
+    )
     layouts = []
     for count in sorted(set(samplers or [base.rollout.num_samplers]), reverse=True):
         num_ranks = count * base.rollout.tensor_parallel_size if is_colocated else base.learner.num_ranks
         words: tuple[str, ...] = (f"rollout.num_samplers={count}", f"learner.num_ranks={num_ranks}")
         words += ("cluster.colocate=true",) if is_colocated else ()
-        layouts.append(Layout(settled(load_run_config(source, [*overrides, *WITHOUT_SIDE_EFFECTS, *words])), words))
+        layouts.append(
+            Layout(with_auto_defaults(load_run_config(source, [*overrides, *WITHOUT_SIDE_EFFECTS, *words])), words)
+        )
     return layouts
 
 
@@ -163,14 +167,14 @@ def _measure_layout(loop: TrainingLoop, layout: Layout, steps: int, warm_up: int
     for number in range(1, steps + 1):
         report_progress(f"{sampler_count(count)}: measuring step {number} of {steps}")
         rows.append(loop.step())
-    return make_point(layout, loop.stack.plan, first_step, rows)
+    return make_point(layout, loop.actors.plan, first_step, rows)
 
 
 def _scale_down(loop: TrainingLoop, count: int) -> None:
     """Request `count` samplers through the run's control actor, and wait until the others have left."""
-    pool, scaling = loop.stack.pool, loop.run.scaling
+    pool, scaling = loop.actors.pool, loop.run.scaling
     assert pool is not None and scaling is not None, "run.mode=train_only was refused"
-    if pool.roster.num_wanted == count:
+    if pool.supervisor.num_wanted == count:
         return
     report_progress(f"scaling the run down to {sampler_count(count)}")
     RunControl(loop.run_dir.path, scaling.control).scale(count)
@@ -182,7 +186,7 @@ def _scale_down(loop: TrainingLoop, count: int) -> None:
                 f"The run still has {len(pool.samplers)} samplers {timeout:g} s after it was scaled to {count}. "
                 "Raise deadlines.stop_seconds, or benchmark each number of samplers separately."
             )
-        loop.rollout.pump(POLL_SECONDS)
+        loop.rollout.poll(POLL_SECONDS)
         time.sleep(POLL_SECONDS)  # The call above does not block while no group is being generated.
 
 

@@ -18,7 +18,7 @@ from quorum.analysis.report.report_page import Series, card, line_chart, number,
 from quorum.benchmarks.results import Figures
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError
-from quorum.terminal import table
+from quorum.terminal import format_table
 
 PHASES = ("rollout", "vote", "learn", "sync", "wait")
 """The parts of a step's wall time. `wait` is the driver's time outside the other phases, mostly writing to disk."""
@@ -215,7 +215,7 @@ _BOTTLENECKS = {
 
 def format_summary(figures: Mapping[str, Any]) -> str:
     """Return the table of all points, followed by the bottleneck and the advice."""
-    lines = [table(_table_rows(figures["points"]), of_numbers=True), "", _describe_bottleneck(figures)]
+    lines = [format_table(_table_rows(figures["points"]), of_numbers=True), "", _describe_bottleneck(figures)]
     return "\n".join([*lines, *(f"  {sentence}" for sentence in figures["advice"])])
 
 

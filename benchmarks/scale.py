@@ -25,7 +25,7 @@ from quorum.rollout.engine import EngineProbe, SamplerSettings
 from quorum.rollout.engines.fake import FakeEngine, FakeOptions
 from quorum.rollout.handle import SamplerHandle, SamplerState
 from quorum.rollout.pool import SamplerPool
-from quorum.types import Receipt, RolloutGroup, unpacked_request
+from quorum.types import RolloutGroup, RolloutMetadata, unpacked_request
 
 SIZES = (1, 4, 16, 64, 256, 1024)
 NUM_HOSTS = 2
@@ -57,7 +57,7 @@ class SamplerHost:
         group, num_prefilled = await self._engines[number].generate(request, request.required_version)
         seconds = time.perf_counter() - began
         name = self._settings[number].sampler_id
-        receipt = Receipt.of(group, sampler_id=name, num_prefilled_tokens=num_prefilled, seconds=seconds)
+        receipt = RolloutMetadata.of(group, sampler_id=name, num_prefilled_tokens=num_prefilled, seconds=seconds)
         return pickle.dumps(receipt, pickle.HIGHEST_PROTOCOL), group
 
     async def probe(self, call: bytes) -> EngineProbe:
@@ -123,7 +123,7 @@ def hosted_pool(num_samplers: int) -> Iterator[SamplerPool]:
         for slot, one in enumerate(settings):
             actor = HostedSampler(hosts[slot % NUM_HOSTS], slot // NUM_HOSTS)
             sampler = SamplerHandle(slot, one, actor, state=SamplerState.STALE)
-            pool.roster.samplers.append(sampler)
+            pool.supervisor.samplers.append(sampler)
             pool.mark_ready(sampler, one.initial_version)
         yield pool
     finally:
@@ -163,7 +163,7 @@ def _keep_busy(pool: SamplerPool, ids: Iterator[int], seed: int, seconds: float)
     began, cpu = time.monotonic(), time.process_time()
     num_groups = 0
     while (left := began + seconds - time.monotonic()) > 0:
-        finished = pool.pump(min(left, 0.2))
+        finished = pool.poll(min(left, 0.2))
         num_groups += sum(group.receipt is not None for group in finished)
         for _ in finished:
             pool.submit(make_request(next(ids), K, seed))

@@ -12,8 +12,8 @@ from typing import Any
 
 from quorum.benchmarks.harness import training_loop
 from quorum.learner.rank import WeightsOf
-from quorum.learner.transfer import Delivery, SamplerClient, Sending
-from quorum.orchestration.cluster.actors import Stack, StackRequest
+from quorum.learner.transfer import SamplerClient, TransferRequest, TransferResult
+from quorum.orchestration.cluster.actors import ActorsRequest, RunActors
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.rollout.engine import NO_VERSION
@@ -56,11 +56,11 @@ class SimulatedLearner:
     def describe_version(self, version: int, incarnation: int, of: WeightsOf = "policy") -> WeightManifest:
         return WeightManifest(version=version, incarnation=incarnation, buckets=(self._metas,))
 
-    def send(self, sending: Sending) -> Callable[[float], Delivery | None]:
+    def send(self, sending: TransferRequest) -> Callable[[float], TransferResult | None]:
         """Start a weight sync without data, and return a function that waits for its outcome."""
         calls = self._threads.submit(deliver, sending)
 
-        def wait(seconds: float) -> Delivery | None:
+        def wait(seconds: float) -> TransferResult | None:
             done, _ = futures.wait([calls], timeout=seconds)
             return calls.result(timeout=0) if done else None
 
@@ -70,14 +70,14 @@ class SimulatedLearner:
         """Do nothing, because a simulated learner has no processes."""
 
 
-def deliver(sending: Sending) -> Delivery:
+def deliver(sending: TransferRequest) -> TransferResult:
     """Make the calls to the samplers that vLLM's weight transfer makes, without sending any weights."""
     client = SamplerClient(sending, 1)
     client.init_weight_transfer_engine({})
     client.start_weight_update()
     client.update_weights({})
     client.finish_weight_update()
-    return Delivery(client.receipts, client.failed, client.lost, {})
+    return TransferResult(client.receipts, client.failed, client.lost, {})
 
 
 @contextmanager
@@ -93,10 +93,10 @@ def simulated_run(learner: SimulatedLearner, *words: str) -> Iterator[TrainingLo
 
 
 @contextmanager
-def _open_stack(learner: Any, request: StackRequest, signals: StopSignals) -> Iterator[Stack]:
-    stack = Stack.start(replace(request, plan=replace(request.plan, num_ranks=0), initial_version=NO_VERSION))
+def _open_stack(learner: Any, request: ActorsRequest, signals: StopSignals) -> Iterator[RunActors]:
+    actors = RunActors.start(replace(request, plan=replace(request.plan, num_ranks=0), initial_version=NO_VERSION))
     try:
-        stack.learner = learner
-        yield stack
+        actors.learner = learner
+        yield actors
     finally:
-        stack.stop()
+        actors.stop()

@@ -22,9 +22,9 @@ from quorum.benchmarks.models import SHAPES, save_model, small
 from quorum.benchmarks.results import Figures, Median
 from quorum.configs.schema import RunConfig
 from quorum.errors import StageError
-from quorum.learner.rank import LANES, Rank, RankSettings
+from quorum.learner.rank import CONCURRENCY_GROUPS, Rank, RankSettings
 from quorum.learner.rank_group import LearnerRanks
-from quorum.learner.transfer import Member, Sending
+from quorum.learner.transfer import Member, TransferRequest
 from quorum.machine import trim_heap
 from quorum.registry import Options
 from quorum.rollout.engine import SamplerSettings
@@ -167,7 +167,7 @@ class Learner:
 
         count = config.learner.num_ranks
         options = {"num_cpus": config.cluster.cpus_per_rank, "num_gpus": gpu_share}
-        kind = ray.remote(max_restarts=0, concurrency_groups=LANES)(TimedRank).options(**options)
+        kind = ray.remote(max_restarts=0, concurrency_groups=CONCURRENCY_GROUPS)(TimedRank).options(**options)
         actors = [kind.remote(RankSettings(config, rank, device)) for rank in range(count)]
         self.group = LearnerRanks(config, actors, device)
         self.group._bring_up([options] * count)
@@ -188,7 +188,7 @@ class Learner:
         began = time.monotonic()
         manifest = self.group.describe_version(self._version, 0)
         update = WeightUpdate(manifest=manifest, epoch=0, verify=verify, timeout_seconds=SECONDS)
-        wait = self.group.send(Sending(tuple(self.members), self._backend, update, SECONDS))
+        wait = self.group.send(TransferRequest(tuple(self.members), self._backend, update, SECONDS))
         while (delivery := wait(SECONDS)) is None:
             pass
         seconds = time.monotonic() - began

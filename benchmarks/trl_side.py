@@ -15,8 +15,8 @@ from typing import Any
 
 import numpy as np
 
-from quorum.benchmarks.harness import PeakMemory, next_order
-from quorum.benchmarks.models import Work
+from quorum.benchmarks.harness import PeakMemory, next_request
+from quorum.benchmarks.models import SyntheticBatch
 from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.voting.extractors.last_number import extract_last_number
 
@@ -37,7 +37,7 @@ class TrlWork:
     """The path of a JSONL file of prompts, which are used in file order."""
     max_tokens: int = 1
     device: str = "cpu"
-    given: Work | None = None
+    given: SyntheticBatch | None = None
     """Synthetic completions and rewards to train on. If set, TRL generates nothing."""
 
 
@@ -59,7 +59,9 @@ def serve_trl(
     best = min(able, key=able.__getitem__)
     memory = PeakMemory()
     trainer = make_trainer(work, candidates[best], max_steps=10**6)
-    trainer.add_callback(_stepper(partial(next_order, pipe), lambda step: pipe.send(step | {"peak_mib": memory.mib()})))
+    trainer.add_callback(
+        _stepper(partial(next_request, pipe), lambda step: pipe.send(step | {"peak_mib": memory.mib()}))
+    )
     pipe.send((best, tried))
     trainer.train()
 
@@ -148,7 +150,7 @@ def make_trainer(work: TrlWork, settings: Mapping[str, Any], *, max_steps: int) 
     return trainer
 
 
-def padded_batch(work: Work) -> dict[str, np.ndarray]:
+def padded_batch(work: SyntheticBatch) -> dict[str, np.ndarray]:
     """Convert synthetic groups to the padded arrays that TRL's generation step would return."""
     batch = work.batch()
     completions = [made.token_ids for group in batch.groups for made in group.completions]
@@ -169,7 +171,7 @@ def padded_batch(work: Work) -> dict[str, np.ndarray]:
     }
 
 
-def _stepper(next_order: Callable[[], Any], answer: Callable[[dict[str, Any]], None], limit: float = math.inf) -> Any:
+def _stepper(next_request: Callable[[], Any], answer: Callable[[dict[str, Any]], None], limit: float = math.inf) -> Any:
     """Build a trainer callback that waits for a request before each step and replies with its duration and logs.
 
     The duration includes generation and rewards. Training stops after a step that takes more than `limit` seconds.
@@ -178,7 +180,7 @@ def _stepper(next_order: Callable[[], Any], answer: Callable[[dict[str, Any]], N
 
     class Stepper(TrainerCallback):
         def on_step_begin(self, *_: Any, **__: Any) -> None:
-            next_order()
+            next_request()
             self.began = time.perf_counter()
 
         def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:

@@ -25,7 +25,7 @@ from quorum.orchestration.records.jsonl import read_rows
 from quorum.registry import Entry
 from quorum.types import RolloutGroup
 from quorum.voting.answers import mathematics
-from quorum.voting.api import each
+from quorum.voting.api import map_concurrently
 from quorum.voting.equivalence import EQUIVALENCES, MathVerify, MathVerifyOptions
 from quorum.voting.phases import Phases
 
@@ -116,7 +116,7 @@ def _rates(groups: Sequence[RolloutGroup]) -> tuple[float, float]:
     try:
         times = [time.perf_counter()]
         for _ in range(2):
-            asyncio.run(each(groups, phases.tally, OPEN_GROUPS))
+            asyncio.run(map_concurrently(groups, phases.tally, OPEN_GROUPS))
             times.append(time.perf_counter())
     finally:
         phases.stop()

@@ -80,11 +80,11 @@ Each equivalent is the shortest unambiguous suffix of its dotted name.
 HERE = {theirs: ours for ours, names in _THEIRS.items() for theirs in names.split()}
 
 
-def own_name(name: str) -> str:
+def canonical_name(name: str) -> str:
     """Return the canonical form of a dotted setting name that may contain an alias.
 
     Example:
-        >>> own_name("learner.advantage_estimator.options.x")
+        >>> canonical_name("learner.advantage_estimator.options.x")
         'learner.algorithm.options.x'
     """
     for ours, alias in ALIASES.items():
@@ -94,7 +94,7 @@ def own_name(name: str) -> str:
     return name
 
 
-def with_own_names(tree: dict[str, Any]) -> list[str]:
+def canonicalize_names(tree: dict[str, Any]) -> list[str]:
     """Replace aliases with canonical names in place.
 
     Return an error message for each setting given under both names.
@@ -113,7 +113,7 @@ def with_own_names(tree: dict[str, Any]) -> list[str]:
     return problems
 
 
-def our_name(name: str) -> str | None:
+def translate_foreign_name(name: str) -> str | None:
     """Return the Quorum setting that corresponds to another trainer's dotted setting `name`, or None."""
     parts = name.split(".")
     return next((HERE[end] for first in range(len(parts)) if (end := ".".join(parts[first:])) in HERE), None)

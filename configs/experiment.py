@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, ValidationError, model_validator
 
-from quorum.configs.aliases import own_name
+from quorum.configs.aliases import canonical_name
 from quorum.configs.load import find_file, load_config, preset_names, read_tree
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.configs.sections import EvalTemperature, NonNegativeInt, Plugin, PositiveFloat, PositiveInt, Section
@@ -230,7 +230,7 @@ def _check_global_override(word: str, arms: Mapping[str, ArmSection]) -> list[st
 
 
 def _field(word: str) -> str:
-    return own_name(word.partition("=")[0].strip())
+    return canonical_name(word.partition("=")[0].strip())
 
 
 def _controlled_by(word: str) -> str:

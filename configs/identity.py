@@ -80,7 +80,7 @@ def config_identity(config: RunConfig) -> dict[str, Any]:
     kept = {name: value for name, value in fields if not _is_under(name, _OPERATIONAL)}
     if not config.learner.kl.coefficient:  # the estimator has no effect without a KL penalty
         del kept["learner.kl.estimator"]
-    return {name: _last_part(value) if value and _is_path(name) else value for name, value in kept.items()}
+    return {name: _last_part(value) if value and is_path_setting(name) else value for name, value in kept.items()}
 
 
 def config_identity_hash(config: RunConfig) -> str:
@@ -130,7 +130,7 @@ def result_fields(config: RunConfig) -> dict[str, Any]:
     """Return the settings that `result_hash` covers, as JSON values keyed by dotted name."""
     fields = dict(flattened(config.model_dump(mode="json")))
     measured = {name: value for name, value in fields.items() if _is_under(name, _MEASURED)}
-    paths = {name: _last_part(value, 2) for name, value in fields.items() if value and _is_path(name)}
+    paths = {name: _last_part(value, 2) for name, value in fields.items() if value and is_path_setting(name)}
     return config_identity(config) | measured | paths
 
 
@@ -147,7 +147,7 @@ def _is_under(name: str, roots: tuple[str, ...]) -> bool:
     return any(name == root or name.startswith(root + ".") for root in roots)
 
 
-def _is_path(name: str) -> bool:
+def is_path_setting(name: str) -> bool:
     return any(PurePosixPath(name.replace(".", "/")).match(path.replace(".", "/")) for path in _PATHS)
 
 

@@ -11,13 +11,13 @@ from typing import Any
 from quorum.configs.schema import DataSource, Plugin, RunConfig
 from quorum.configs.sections import changed
 
-READERS = 4
+EXTRACTION_VERSION = 4
 """Current version of answer extraction and prompt rendering. run.json stores it, and a missing value means 1.
 
 Runs below version 2 extract answers as the first release did, and runs below version 3 render prompts as it did. Runs
-below `ONE_FORM` append the full suffix to every prompt.
+below `SINGLE_FORMAT_VERSION` append the full suffix to every prompt.
 """
-ONE_FORM = 4
+SINGLE_FORMAT_VERSION = 4
 """First version in which `data.prompt_suffix` adds no format instruction to a prompt that already has one."""
 _EXTRACTORS = frozenset(
     ("answer_tags", "boxed", "chain", "choice", "final_answer", "json_field", "last_number", "reasoning_gym")
@@ -26,7 +26,7 @@ _TEMPLATES = frozenset(("auto", "never"))
 _EQUIVALENCES = frozenset(("exact", "math_verify", "numeric", "reasoning_gym"))
 
 
-def as_begun(config: RunConfig, readers: int, overrides: Sequence[str] = ()) -> RunConfig:
+def with_legacy_names(config: RunConfig, readers: int, overrides: Sequence[str] = ()) -> RunConfig:
     """Return the configuration with the legacy components that a run of version `readers` (from run.json) used.
 
     An extractor or equivalence that is set explicitly in `overrides` is left unchanged.
@@ -36,8 +36,9 @@ def as_begun(config: RunConfig, readers: int, overrides: Sequence[str] = ()) -> 
     return _renamed(config, readers, lambda name, known: f"{name}_1" if name in known else name, kept)
 
 
-def as_written(config: RunConfig, readers: int) -> RunConfig:
-    """Undo `as_begun` by removing the `_1` suffixes, so that stored and displayed names are the original ones."""
+def without_legacy_names(config: RunConfig, readers: int) -> RunConfig:
+    """Undo `with_legacy_names` by removing the `_1` suffixes, so that stored and displayed names are the
+    original ones."""
     return _renamed(config, readers, lambda name, known: one if (one := name.removesuffix("_1")) in known else name)
 
 

@@ -17,10 +17,10 @@ import yaml
 from pydantic import BaseModel, ValidationError
 
 from quorum.configs import trust
-from quorum.configs.aliases import own_name, with_own_names
+from quorum.configs.aliases import canonical_name, canonicalize_names
 from quorum.configs.schema import Plugin, RunConfig
 from quorum.configs.sections import merged
-from quorum.configs.validation import check_plugin, describe, section_at, unknown_name, way_to_write
+from quorum.configs.validation import check_plugin, describe, section_at, suggest_override_syntax, unknown_name
 from quorum.errors import ConfigError, nearest
 from quorum.registry import Registry
 from quorum.text_files import read_text
@@ -223,7 +223,7 @@ def import_plugins(modules: Sequence[str]) -> None:
     Raises ConfigError if any module cannot be imported, or if one is inside a run directory and is not approved.
     """
     if modules:
-        sys.path[:] = trust.with_here(sys.path)
+        sys.path[:] = trust.with_working_directory(sys.path)
     problems: list[str] = []
     for module in modules:
         trust.check_module(module)
@@ -335,7 +335,7 @@ def _read_chain(path: Path, chain: tuple[Path, ...] = ()) -> tuple[dict[str, Any
         names = " -> ".join(one.name for one in (*chain, path))
         raise ConfigError(f"configuration {path}: `extends` forms a cycle: {names}")
     tree, problems = read_tree(path)
-    problems += with_own_names(tree)
+    problems += canonicalize_names(tree)
     if "extends" not in tree or problems:
         return tree, problems
     parent = tree.pop("extends")
@@ -397,7 +397,7 @@ def check_overrides(overrides: Sequence[str]) -> None:
     """
     problems: list[str] = []
     for override in overrides:
-        keys = tuple(own_name(override.partition("=")[0].strip()).split("."))
+        keys = tuple(canonical_name(override.partition("=")[0].strip()).split("."))
         if any(key.isdigit() for key in keys):
             continue
         tree = deepcopy(_MINIMAL_CONFIG)
@@ -423,8 +423,8 @@ def _concerns_setting(keys: tuple[str, ...], detail: Mapping[str, Any]) -> bool:
 def apply_override(tree: dict[str, Any], override: str) -> list[str]:
     """Apply one `section.field=value` override to a configuration tree in place. Return any error messages."""
     name, equals, text = override.partition("=")
-    keys = own_name(name.strip()).split(".")
-    if name[:1] in "+-" and (said := way_to_write(override)):
+    keys = canonical_name(name.strip()).split(".")
+    if name[:1] in "+-" and (said := suggest_override_syntax(override)):
         return [f"override {override!r}: {said}"]
     if not equals or not all(keys):
         return [f"override {override!r}: expected section.field=value"]

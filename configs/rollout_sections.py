@@ -132,7 +132,7 @@ class RolloutSection(Section):
     autoscale: AutoscaleSection | None = None
     """Autoscaling of the samplers. None keeps their number fixed unless `quorum scale` changes it."""
 
-    def others_tokens(self) -> Iterator[str]:
+    def off_policy_reasons(self) -> Iterator[str]:
         """Yield a description of each setting that makes the training tokens off-policy."""
         if self.max_off_policy_steps:
             yield f"rollout.max_off_policy_steps {self.max_off_policy_steps} trains on tokens of older policies"

@@ -422,7 +422,7 @@ class RunConfig(Section):
         log-probabilities can be used instead, which requires on-policy tokens and `top_p` 1.
         """
         learner, rollout = self.learner, self.rollout
-        samplers_know = rollout.top_p == 1 and self.run.mode == "train" and not any(rollout.others_tokens())
+        samplers_know = rollout.top_p == 1 and self.run.mode == "train" and not any(rollout.off_policy_reasons())
         return learner.old_source == "recompute" or (learner.kl.is_in_reward and not samplers_know)
 
     @property
@@ -511,7 +511,7 @@ class RunConfig(Section):
         rollout, learner = self.rollout, self.learner
         has_ratio = learner.loss.name != "policy_gradient"  # a ratio to the sampling policy is itself a correction
         is_corrected = learner.importance.mode != "off" or (has_ratio and learner.old_source == "rollout")
-        for why in rollout.others_tokens() if self.run.mode == "train" and not is_corrected else ():
+        for why in rollout.off_policy_reasons() if self.run.mode == "train" and not is_corrected else ():
             yield (
                 f"{why}, but no off-policy correction is enabled; set learner.importance.mode=truncate (or mask), or "
                 "learner.old_logprobs=rollout with a loss that uses a probability ratio"

@@ -21,7 +21,7 @@ from typing import Any
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError, DataError
-from quorum.terminal import as_word
+from quorum.terminal import shell_quote
 
 TRUSTED = "QUORUM_TRUSTED"
 """Environment variable that holds the space-separated keys of approved actions, or `all`."""
@@ -42,7 +42,7 @@ _unapproved: dict[str, Path] = {}
 
 
 @dataclass(frozen=True, slots=True)
-class Need:
+class ApprovalRequest:
     """One action that requires the user's approval."""
 
     subject: str
@@ -66,38 +66,38 @@ def consent_file() -> Path:
     return Path(base) / "quorum" / "trusted"
 
 
-def needs(config: RunConfig, home: Path | None = None) -> list[Need]:
+def needs(config: RunConfig, home: Path | None = None) -> list[ApprovalRequest]:
     """List the actions that need approval in a configuration, including symlinks out of the run directory `home`."""
     return list(dict.fromkeys([*_needs(config), *(_links_out_of(home) if home is not None else ())]))
 
 
-def _needs(config: RunConfig) -> Iterator[Need]:
+def _needs(config: RunConfig) -> Iterator[ApprovalRequest]:
     teachers = [config.voting.labels.options.get("model"), config.guard.safe_labels.options.get("model")]
     for path in dict.fromkeys([config.model.path, *(name for name in teachers if isinstance(name, str))]):
         is_beside_others = path.count("/") == 1 and Path(path).parent.is_dir()
         if is_hub_name(path) and path != PLACEHOLDER and not is_beside_others:
-            yield Need(path, f"fetches the model {path} from the hub", cache=_in_cache("models", path))
+            yield ApprovalRequest(path, f"fetches the model {path} from the hub", cache=_in_cache("models", path))
         if config.model.trust_remote_code:
-            yield Need(path, f"executes code of the model {path}", _hash_of(Path(path), _MODEL_FILES))
+            yield ApprovalRequest(path, f"executes code of the model {path}", _hash_of(Path(path), _MODEL_FILES))
     for source in (*config.data.train, *config.evaluation.data):
         if is_hub_name(source.path):
             cache = _in_cache("datasets", source.path.partition(":")[0])
-            yield Need(source.path, f"fetches the data set {source.path} from the hub", cache=cache)
+            yield ApprovalRequest(source.path, f"fetches the data set {source.path} from the hub", cache=cache)
     for module in (*config.run.plugins, *_modules_in(config.rollout.engine.options)):
-        yield from code_in_a_run(module)
+        yield from module_files_in_runs(module)
     if config.run.copy_to:
-        yield Need(config.run.copy_to, f"copies itself to {config.run.copy_to}")
+        yield ApprovalRequest(config.run.copy_to, f"copies itself to {config.run.copy_to}")
 
 
-def _links_out_of(home: Path) -> Iterator[Need]:
+def _links_out_of(home: Path) -> Iterator[ApprovalRequest]:
     inside = home.resolve()
     for folder, folders, files in os.walk(home):
         for path in (Path(folder, name) for name in (*folders, *files)):
             if path.is_symlink() and not (target := path.resolve()).is_relative_to(inside):
-                yield Need(str(path), f"writes to {target}, through the link {path}")
+                yield ApprovalRequest(str(path), f"writes to {target}, through the link {path}")
 
 
-def missing(wanted: Iterable[Need]) -> list[Need]:
+def missing(wanted: Iterable[ApprovalRequest]) -> list[ApprovalRequest]:
     """Return the actions in `wanted` that still need this user's approval."""
     held = _approved_keys()
     return (
@@ -107,7 +107,7 @@ def missing(wanted: Iterable[Need]) -> list[Need]:
     )
 
 
-def agree(wanted: Sequence[Need]) -> bool:
+def agree(wanted: Sequence[ApprovalRequest]) -> bool:
     """Record approvals in the environment and in the approvals file. Return False if the file cannot be written.
 
     This process and its children keep the approvals even in that case.
@@ -159,13 +159,13 @@ def ask(config: RunConfig, source: str | Path | None, words: Sequence[str], *, i
         agree(needs(config))
 
 
-def _refuse(home: Path, refused: Sequence[Need]) -> None:
+def _refuse(home: Path, refused: Sequence[ApprovalRequest]) -> None:
     """Raise ConfigError if `refused` is not empty, listing the unapproved actions and the command to approve them."""
     if refused:
         listed = "; it ".join(need.text for need in refused)
         raise ConfigError(
             f"{home} was not started on this machine, or has changed since, and needs your approval: it {listed}. If "
-            f"you trust its author, run `quorum trust {as_word(home)}` once."
+            f"you trust its author, run `quorum trust {shell_quote(home)}` once."
         )
 
 
@@ -174,13 +174,13 @@ def check_name(name: str) -> None:
     if (home := _unapproved.get(name)) is not None:
         raise DataError(
             f"{name} is named by the untrusted run {home} and will not be downloaded or executed. To allow it, run "
-            f"`quorum trust {as_word(home)}`."
+            f"`quorum trust {shell_quote(home)}`."
         )
 
 
 def check_module(module: str) -> None:
     """Raise ConfigError if a module is inside a run directory and the user has not approved executing it."""
-    if refused := missing(code_in_a_run(module)):
+    if refused := missing(module_files_in_runs(module)):
         _refuse(next(folder for folder in Path(refused[0].subject).parents if _is_run(folder)), refused)
 
 
@@ -213,7 +213,7 @@ def _in_cache(kind: str, name: str) -> str:
     return f"{kind}--{name.replace('/', '--')}"
 
 
-def _is_cached_or_offline(need: Need) -> bool:
+def _is_cached_or_offline(need: ApprovalRequest) -> bool:
     """Return whether an action is a Hub download that needs no approval, because it is cached or the Hub is offline."""
     if not need.cache:
         return False
@@ -223,19 +223,19 @@ def _is_cached_or_offline(need: Need) -> bool:
     return Path(os.environ.get("HF_HUB_CACHE") or Path(home) / "hub", need.cache).is_dir()
 
 
-def with_here(folders: Sequence[str]) -> list[str]:
+def with_working_directory(folders: Sequence[str]) -> list[str]:
     """Return the module search path `folders` with the working directory prepended, unless it is already included."""
     here = str(Path.cwd())
     return list(folders) if here in folders or "" in folders else [here, *folders]
 
 
-def code_in_a_run(module: str) -> list[Need]:
+def module_files_in_runs(module: str) -> list[ApprovalRequest]:
     """Return an approval request for each file of a module or its parent packages that is inside a run directory.
 
     Nothing is imported.
     """
-    found: list[Need] = []
-    folders = with_here(sys.path)
+    found: list[ApprovalRequest] = []
+    folders = with_working_directory(sys.path)
     for part in module.split("."):
         spec = PathFinder.find_spec(part, folders)
         if spec is None:
@@ -244,7 +244,7 @@ def code_in_a_run(module: str) -> list[Need]:
             file = Path(spec.origin).resolve()
             if any(_is_run(folder) for folder in file.parents):
                 version = _hash_of(file.parent, [f"*{suffix}" for suffix in all_suffixes()])
-                found.append(Need(str(file), f"executes {file}", version))
+                found.append(ApprovalRequest(str(file), f"executes {file}", version))
         folders = list(spec.submodule_search_locations or ())
     return found
 

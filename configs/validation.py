@@ -8,7 +8,7 @@ from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
-from quorum.configs.aliases import leaves, our_name
+from quorum.configs.aliases import leaves, translate_foreign_name
 from quorum.configs.schema import Plugin, RunConfig
 from quorum.errors import ConfigError, nearest
 from quorum.registry import Options, Registry
@@ -125,7 +125,7 @@ _NO_SETTINGS = {
 """Maps other trainers' command-line options that are not settings in Quorum to what the user should write instead."""
 
 
-def way_to_write(word: str) -> str:
+def suggest_override_syntax(word: str) -> str:
     """Suggest the correct syntax for a setting typed as an option (`--learner.lr=1e-6`) or for Hydra (`+a.b=1`).
 
     Returns an empty string if neither Quorum nor another known trainer has such a setting.
@@ -135,14 +135,14 @@ def way_to_write(word: str) -> str:
     if word.startswith("-") and name in _NO_SETTINGS:
         return f"write {_NO_SETTINGS[name]}"
     ours = name if "." in name and section_at(name.split(".")[:1]) else _guess_setting(name)
-    return f"write {our_name(ours) or ours}={value if equals else 'VALUE'}" if ours else ""
+    return f"write {translate_foreign_name(ours) or ours}={value if equals else 'VALUE'}" if ours else ""
 
 
 def _guess_setting(name: str) -> str | None:
     """Return the Quorum setting meant by another trainer's name, or by a name with a missing or wrong section."""
     leaf = name.rpartition(".")[2]
     own = (field for field in field_names() if field.count(".") == 1 and field.endswith(f".{leaf}"))
-    return our_name(name) or next(own, None)
+    return translate_foreign_name(name) or next(own, None)
 
 
 def _translated(name: str, value: object) -> list[str]:
@@ -164,7 +164,7 @@ def _suggest_key(location: Sequence[str | int], prefix: tuple[str, ...], root: t
     own = list(siblings.model_fields) if siblings else []
     close = None
     if root is RunConfig:
-        close = our_name(dotted(location)) if parent else _guess_setting(key)
+        close = translate_foreign_name(dotted(location)) if parent else _guess_setting(key)
     if close is None and (guess := nearest(key, own)):
         close = dotted((*parent, guess))
     if close is None and root is RunConfig:

@@ -9,7 +9,7 @@ from decimal import Decimal
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from quorum.data.conversation import parsed, with_backslashes
+from quorum.data.conversation import parsed, restore_backslashes
 
 _ANSWER_KEYS = ("target", "answer", "answers", "ground_truth", "value", "text", "label")
 """Keys under which a nested record may store its answer, in order of preference."""
@@ -53,7 +53,7 @@ def accepted_answers(value: Any) -> tuple[str, ...]:
         is_structured = isinstance(inner, dict) or (bool(inner) and all(isinstance(one, str) for one in inner))
         if is_structured and (found := accepted_answers(inner)) != (_as_json(inner),):
             return found
-        value = with_backslashes(value)
+        value = restore_backslashes(value)
         marked = _STATED.search(value) or _MARKED.search(value) or _TAGGED.search(value) or _BARE_BOX.search(value)
         return (last_box(value) or (marked.group(1) if marked else _final_number(value) or value),)
     if isinstance(value, bool):
@@ -107,7 +107,7 @@ def last_box(text: str) -> str | None:
 # The detected format decides how much of the suffix is appended, so a change here changes the rendered prompts. A
 # resumed run must keep its original prompts, so any change needs a new version number in `configs.legacy`.
 
-ANY_FORM = "auto"
+AUTO_EXTRACTOR = "auto"
 """Name of the answer extractor that accepts every answer format."""
 MARKS = ("####", "\\boxed{", "</answer>", '"Answer:"', "Answer: $")
 """Substrings found in most prompts that request a format. Jinja templates use them because they lack regexes."""
@@ -154,7 +154,7 @@ _FIELD = re.compile(r"[\"'`]((?:\w*_)?(?:answer|choice|result|solution))[\"'`]",
 _SENTENCE = re.compile(r"(?<=[.!?])(?=\s)")
 
 
-class AskedForm(NamedTuple):
+class RequestedFormat(NamedTuple):
     """An answer format that a prompt requests."""
 
     name: str
@@ -164,13 +164,13 @@ class AskedForm(NamedTuple):
     """The answer that an extractor should find in `example`."""
 
 
-def asked_forms(prompt: str) -> tuple[AskedForm, ...]:
+def requested_formats(prompt: str) -> tuple[RequestedFormat, ...]:
     r"""Return the distinct answer formats that a prompt requests, or an empty tuple if it requests none.
 
     Example:
-        >>> [form.name for form in asked_forms('2 + 2? Output the final answer after "####".')]
+        >>> [form.name for form in requested_formats('2 + 2? Output the final answer after "####".')]
         ['####']
-        >>> asked_forms(r"2 + 2? Put the answer within \boxed{}.")[0].example
+        >>> requested_formats(r"2 + 2? Put the answer within \boxed{}.")[0].example
         '3 + 4 = 7, so it is \\boxed{7}.'
     """
     lowered = prompt.lower()
@@ -185,11 +185,11 @@ def asked_forms(prompt: str) -> tuple[AskedForm, ...]:
     found = []
     for name in names:
         example = _FORMS[name][2].replace("ANSWER", answer).replace("FIELD", field[1] if field else "answer")
-        found.append(AskedForm(name, example, answer))
+        found.append(RequestedFormat(name, example, answer))
     return tuple(found)
 
 
-def fitting_suffix(suffix: str, prompt: str, extractor: str) -> str:
+def compatible_suffix(suffix: str, prompt: str, extractor: str) -> str:
     r"""Return the part of `suffix` to append to a prompt, avoiding conflicting format instructions.
 
     If the prompt already requests an answer format, suffix sentences that request a format are removed. An `extractor`
@@ -197,19 +197,21 @@ def fitting_suffix(suffix: str, prompt: str, extractor: str) -> str:
     prompt does not.
 
     Example:
-        >>> fitting_suffix(r" Think. Put the answer within \boxed{}.", 'How many? Answer after "####".', "auto")
+        >>> compatible_suffix(r" Think. Put the answer within \boxed{}.", 'How many? Answer after "####".', "auto")
         ' Think.'
     """
     sentences = _sentences(suffix)
     if not any(names for _, names in sentences) or prompt.rstrip().endswith(suffix.strip()):
         return suffix
-    asked = {form.name for form in asked_forms(prompt)}
+    asked = {form.name for form in requested_formats(prompt)}
     if not asked:
         return suffix
-    return "".join(text for text, names in sentences if not names or (extractor != ANY_FORM and not names <= asked))
+    return "".join(
+        text for text, names in sentences if not names or (extractor != AUTO_EXTRACTOR and not names <= asked)
+    )
 
 
 @lru_cache(maxsize=8)
 def _sentences(suffix: str) -> tuple[tuple[str, frozenset[str]], ...]:
     """Split a suffix into sentences, each paired with the answer formats that it requests."""
-    return tuple((text, frozenset(form.name for form in asked_forms(text))) for text in _SENTENCE.split(suffix))
+    return tuple((text, frozenset(form.name for form in requested_formats(text))) for text in _SENTENCE.split(suffix))

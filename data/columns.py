@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 from quorum.configs.schema import DataSource
 from quorum.configs.sections import changed
-from quorum.data.conversation import RECORDS, Asked, parsed, read_prompt
-from quorum.errors import DataError, listed, nearest
+from quorum.data.conversation import RECORDS, ParsedPrompt, parsed, read_prompt
+from quorum.errors import DataError, join_names, nearest
 
 ANSWER_COLUMNS = (
     "answer",
@@ -36,7 +36,7 @@ _SYSTEM_COLUMNS = ("system_prompt", "system")
 """Columns that hold a row's system prompt. The ambiguous name `system` is used only with conversation columns."""
 _INPUT_COLUMN = "input"
 """Column that holds the input for an `instruction` column, as in Alpaca-style data."""
-APART = (
+SEPARATE_QUESTION_COLUMNS = (
     *({one} for one in ("choices", "options", "history", "tools", "functions")),
     *({one} for one in ("context", "passage", "body", "article", "story", "paragraph", "premise", "table")),
     {"a", "b", "c", "d"},
@@ -87,7 +87,7 @@ def fold(name: str) -> str:
     return "_".join(str(name).casefold().replace("-", " ").split())
 
 
-def kept_columns(columns: Iterable[str], wanted: frozenset[str] | None) -> dict[str, str]:
+def match_columns(columns: Iterable[str], wanted: frozenset[str] | None) -> dict[str, str]:
     """Map each wanted column's name in the file to the name under which it was requested.
 
     Names that differ only in case, spaces or hyphens match if the match is unambiguous. `wanted=None` keeps all
@@ -136,7 +136,7 @@ def prompt_columns(source: DataSource) -> frozenset[str]:
 
 def read_question(
     values: Mapping[str, Any], value: Any, prompt_column: str, where: str, *, is_text: bool = False
-) -> Asked:
+) -> ParsedPrompt:
     """Parse a row's prompt, together with its system prompt and instruction input.
 
     `value` is the content of `prompt_column`, or its paraphrase. The name `prompt_column` decides which other columns
@@ -156,7 +156,7 @@ def first_column(there: Sequence[str], names: Sequence[str]) -> str | None:
     return next((known[one] for one in names if one in known), None)
 
 
-def found_columns(source: DataSource, there: Sequence[str]) -> DataSource:
+def detect_prompt_column(source: DataSource, there: Sequence[str]) -> DataSource:
     """Return the source with its prompt column auto-detected from the column names in `there`.
 
     The source is unchanged if it configures a prompt column or has a column named `prompt`.
@@ -183,7 +183,7 @@ def require(row: Row, name: str, setting: str) -> Any:
 def describe(columns: Sequence[str], name: str) -> str:
     """Return an error hint that lists the available columns and suggests the one closest to `name`."""
     near = nearest(name, columns, 0.5)
-    return f"the available columns are {listed(columns, MAX_LISTED_COLUMNS) or 'none'}" + (
+    return f"the available columns are {join_names(columns, MAX_LISTED_COLUMNS) or 'none'}" + (
         f"; did you mean {near!r}?" if near else ""
     )
 

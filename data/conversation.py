@@ -44,7 +44,7 @@ _ADJACENT_RECORDS = re.compile(r"\}\s*\n\s*\{")
 """Matches the gap between two records in a list printed by NumPy, which omits the commas."""
 
 
-class Asked(NamedTuple):
+class ParsedPrompt(NamedTuple):
     """A parsed prompt, before the suffix and the chat template are applied."""
 
     text: str | None
@@ -72,7 +72,7 @@ def is_conversation(value: Any) -> bool:
     return isinstance(value, list) and bool(value) and all(_keys_of(turn) is not None for turn in value)
 
 
-def read_prompt(value: Any, where: str, *, is_record: bool = False, is_text: bool = False) -> Asked:
+def read_prompt(value: Any, where: str, *, is_record: bool = False, is_text: bool = False) -> ParsedPrompt:
     """Parse the value of a prompt column: plain text, or a list of turns that may be serialized as JSON or Python.
 
     Args:
@@ -89,7 +89,7 @@ def read_prompt(value: Any, where: str, *, is_record: bool = False, is_text: boo
     if isinstance(value, str):
         turns = None if is_text else _parse_serialized_turns(value, where)
         if turns is None and value.strip():
-            return Asked(value)
+            return ParsedPrompt(value)
         value = turns or []
     if isinstance(value, Mapping):
         value = next((value[key] for key in RECORDS if key in value), _turns_from_mapping(value))
@@ -111,7 +111,7 @@ def read_prompt(value: Any, where: str, *, is_record: bool = False, is_text: boo
             f"{where}: the prompt ends with an assistant turn, which would show the answer to the model. Remove that "
             "turn; `quorum data prepare` does this for you."
         )
-    return Asked(None, tuple(kept), len(kept) < len(messages), begun)
+    return ParsedPrompt(None, tuple(kept), len(kept) < len(messages), begun)
 
 
 def _turns_from_mapping(value: Mapping[str, Any]) -> list[Any]:
@@ -208,17 +208,17 @@ def _with_commas(text: str) -> str:
     return _ADJACENT_RECORDS.sub("}, {", re.sub(r"array\((.*?)(?:,\s*dtype=\w+)?\)", r"\1", text, flags=re.DOTALL))
 
 
-def with_backslashes(text: str) -> str:
+def restore_backslashes(text: str) -> str:
     """Restore LaTeX commands whose backslash was interpreted as an escape sequence.
 
     Example:
-        >>> with_backslashes("\\x0crac{1}{2}")
+        >>> restore_backslashes("\\x0crac{1}{2}")
         '\\\\frac{1}{2}'
     """
     return text if text.isprintable() else _DAMAGED_LATEX.sub(lambda found: _LETTERS[found.group()], text)
 
 
-def checked_text(text: str, where: str) -> str:
+def validate_text(text: str, where: str) -> str:
     """Validate and repair a prompt's text. Restores LaTeX backslashes and composes decomposed accents (from macOS).
 
     Raises DataError if the text contains a media placeholder, NUL bytes or a lone surrogate.
@@ -228,7 +228,7 @@ def checked_text(text: str, where: str) -> str:
             f"{where}: the prompt has the placeholder {found}, but only text is supported. Remove such rows, or "
             f"remove {found} from the text."
         )
-    text = with_backslashes(text.rstrip("\0"))  # fixed-width exports pad with NUL bytes
+    text = restore_backslashes(text.rstrip("\0"))  # fixed-width exports pad with NUL bytes
     if "\0" in text:
         raise DataError(
             f"{where}: the prompt has NUL bytes, so part of the file is in another encoding. Save the file as UTF-8."

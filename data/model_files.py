@@ -14,11 +14,11 @@ from urllib.request import Request, urlopen
 
 from quorum.configs.schema import DataSection, ModelSection, RunConfig
 from quorum.configs.trust import PLACEHOLDER, check_name
-from quorum.data.answer_forms import MARKS, fitting_suffix
-from quorum.data.conversation import with_backslashes
-from quorum.data.render import ChatTemplate, Renderer, own_template, uses_chat_template
+from quorum.data.answer_forms import MARKS, compatible_suffix
+from quorum.data.conversation import restore_backslashes
+from quorum.data.render import ChatTemplate, Renderer, custom_template, uses_chat_template
 from quorum.deadline import run_within
-from quorum.errors import DataError, listed, one_line
+from quorum.errors import DataError, join_names, one_line
 
 WEIGHT_PATTERNS = {"*.safetensors": "model.safetensors", "pytorch_model*.bin": "pytorch_model.bin"}
 """Maps each weight file pattern, in order of preference, to the name of the unsharded file.
@@ -52,7 +52,7 @@ class ModelFacts:
 
 def load_tokenizer(model: ModelSection) -> Any:
     """Load the model's tokenizer. Raises DataError if the model or its tokenizer is missing or unreadable."""
-    require_there(model)
+    require_model_path(model)
     if Path(model.path).is_dir():
         _require_tokenizer_files(Path(model.path))
     from transformers import AutoTokenizer
@@ -107,11 +107,11 @@ def check_trainable(model: ModelSection) -> None:
     kind = quantization.get("quant_method") if isinstance(quantization, dict) else None
     raise DataError(
         f"{model.path}: its weights are quantized ({kind or 'quantization_config in its config.json'}) and cannot be "
-        f"trained. Use a bfloat16 copy, {precise_copy(model.path) or 'if its authors publish one'}"
+        f"trained. Use a bfloat16 copy, {bfloat16_copy(model.path) or 'if its authors publish one'}"
     )
 
 
-def precise_copy(path: str) -> str | None:
+def bfloat16_copy(path: str) -> str | None:
     """Return the Hub name of a quantized model's bfloat16 copy, or None if no naming convention applies."""
     found = (match.expand(copy) for pattern, copy in _BFLOAT16_COPIES if (match := pattern.fullmatch(path)))
     return next(found, None)
@@ -119,7 +119,7 @@ def precise_copy(path: str) -> str | None:
 
 def _config(model: ModelSection) -> Mapping[str, Any]:
     """Read the model's config.json from its directory or from the Hub."""
-    require_there(model)
+    require_model_path(model)
     if Path(model.path).is_dir():
         return _read_json(Path(model.path) / "config.json")
     from transformers import AutoConfig
@@ -163,11 +163,11 @@ def _missing_config_hint(directory: Path) -> str:
             "result with its tokenizer, and use that directory."
         )
     inner = sorted(directory.glob("*/config.json")) + sorted(directory.glob("*/*/config.json"))
-    example = f", as in {listed([str(one.parent) for one in inner], 3)}" if inner else ""
+    example = f", as in {join_names([str(one.parent) for one in inner], 3)}" if inner else ""
     return f"a model directory needs its config.json{example}"
 
 
-def require_there(model: ModelSection) -> None:
+def require_model_path(model: ModelSection) -> None:
     """Raise DataError unless `model.path` is an existing directory or could be a Hub name."""
     check_name(model.path)
     path = Path(model.path)
@@ -260,7 +260,7 @@ def require_hub(model: ModelSection) -> None:
     if constants.HF_HUB_OFFLINE or is_cached:
         return
     try:
-        ask_hub()
+        ping_hub()
     except OSError as exc:
         raise DataError(
             f"{model.path}: no such model directory, and the Hugging Face Hub is unreachable at {constants.ENDPOINT} "
@@ -268,7 +268,7 @@ def require_hub(model: ModelSection) -> None:
         ) from exc
 
 
-def ask_hub() -> None:
+def ping_hub() -> None:
     """Check that the Hub is reachable.
 
     Raises OSError in offline mode or if it does not respond within `HUB_SECONDS`.
@@ -340,7 +340,7 @@ print(ask([{{"role": "user", "content": "..."}}], max_new_tokens={tokens})[0]["g
 """
 
 
-def asks_as_trained(model: str) -> bool:
+def has_training_template(model: str) -> bool:
     """Return whether a model directory has an exported chat template that already applies the training
     prompt format.
     """
@@ -348,7 +348,9 @@ def asks_as_trained(model: str) -> bool:
     return template.is_file() and template.read_text(encoding="utf-8").startswith(EXPORT_MARKER)
 
 
-def keep_manners(directory: Path, config: RunConfig, path: Path | None = None, extractor: str | None = None) -> None:
+def write_prompt_format(
+    directory: Path, config: RunConfig, path: Path | None = None, extractor: str | None = None
+) -> None:
     """Write the run's prompt format, stop tokens and a model card into the trained model in `directory`.
 
     `path` is the model's final location, which the card shows. `extractor` has the same meaning as in `load_prompts`.
@@ -376,11 +378,11 @@ def keep_manners(directory: Path, config: RunConfig, path: Path | None = None, e
 
 def _build_export_template(tokenizer: Any, section: DataSection, extractor: str | None) -> str | None:
     """Build a chat template that reproduces the run's prompt format. Return None if the tokenizer's already does."""
-    suffix, system = with_backslashes(section.prompt_suffix), with_backslashes(section.system_prompt)
+    suffix, system = restore_backslashes(section.prompt_suffix), restore_backslashes(section.system_prompt)
     is_plain = not uses_chat_template(tokenizer, section)
     switches = {} if is_plain else section.chat_template_kwargs
     if not (suffix or system or switches):
-        return own_template(section)
+        return custom_template(section)
     if is_plain:
         ids = tokenizer(["x"])["input_ids"][0]
         has_beginning = bool(ids) and ids[0] == getattr(tokenizer, "bos_token_id", None)
@@ -390,7 +392,7 @@ def _build_export_template(tokenizer: Any, section: DataSection, extractor: str 
     encoded = {name: json.dumps(value) for name, value in switches.items()}
     head = [f"{{%- set {name} = {name} if {name} is defined else {value} -%}}\n" for name, value in encoded.items()]
     if suffix or system:
-        fitting = suffix if extractor is None else fitting_suffix(suffix, MARKS[0] + "7", extractor)
+        fitting = suffix if extractor is None else compatible_suffix(suffix, MARKS[0] + "7", extractor)
         asked = {"suffix": suffix, "system": system, "fitting": fitting, "marks": MARKS}
         head.append(_TURNS.format(**{name: json.dumps(value, ensure_ascii=False) for name, value in asked.items()}))
     return EXPORT_MARKER + "".join(head) + template.removeprefix(EXPORT_MARKER)

@@ -19,20 +19,20 @@ from pydantic import TypeAdapter
 
 from quorum.configs.schema import DataSection, DataSource, ModelSection
 from quorum.data.columns import (
-    APART,
     PICTURE_COLUMNS,
+    SEPARATE_QUESTION_COLUMNS,
     Row,
     data_source_name,
+    detect_prompt_column,
     fold,
-    found_columns,
     prompt_columns,
     read_question,
     require,
     row_key,
 )
 from quorum.data.identity import resolved, row_ids, source_identities
-from quorum.data.render import Remark, Renderer, own_template
-from quorum.data.rows import columns_of, content_of, read_rows
+from quorum.data.render import Remark, Renderer, custom_template
+from quorum.data.rows import columns_of, content_fingerprint, read_rows
 from quorum.errors import DataError
 from quorum.storage import replacing
 from quorum.types import Message, Prompt
@@ -213,7 +213,7 @@ def _cache_path(
     """
     if (backend := getattr(tokenizer, "backend_tokenizer", None)) is None:
         return None
-    contents = [content_of(source) for source in sources]
+    contents = [content_fingerprint(source) for source in sources]
     if sum(size for size, _ in contents) < MIN_CACHED_BYTES:
         return None
     with suppress(OSError):
@@ -221,7 +221,7 @@ def _cache_path(
     if not os.access(folder, os.W_OK | os.X_OK):
         return None
     read_by = [backend.to_str(), type(tokenizer).__name__, tokenizer.chat_template, tokenizer.special_tokens_map]
-    asked = [section.model_dump(mode="json", exclude={"train", "shuffle", "groups"}), own_template(section), *others]
+    asked = [section.model_dump(mode="json", exclude={"train", "shuffle", "groups"}), custom_template(section), *others]
     data = [source.model_dump(mode="json", exclude={"path", "references"}) for source in sources]
     key = json.dumps([FORMAT, read_by, asked, data, [hashes for _, hashes in contents]], sort_keys=True, default=str)
     return folder / f"{hashlib.blake2b(key.encode(), digest_size=16).hexdigest()}.arrow"
@@ -364,8 +364,8 @@ class _Loader:
         """Yield the prompts of all sources as batches that follow `SCHEMA`. Raises DataError like `load_prompts`."""
         for given, identity in zip(self._sources, identities, strict=True):
             there = columns_of(given)
-            source = found_columns(given, there)
-            has_parts_apart = any(names <= set(map(fold, there)) for names in APART)
+            source = detect_prompt_column(given, there)
+            has_parts_apart = any(names <= set(map(fold, there)) for names in SEPARATE_QUESTION_COLUMNS)
             may_repeat = source.columns.id is not None or identities.count(identity) > 1
             rows = read_rows(source, prompt_columns(source))
             start = stop = self._parts[-1].stop if self._parts else 0
@@ -492,7 +492,7 @@ class PromptSample:
     """
 
 
-def sample_of(
+def preview_first_prompt(
     prompts: PromptSet, sources: Sequence[DataSource], model: ModelSection, tokenizer: Any, stop: Sequence[str]
 ) -> PromptSample:
     """Build a preview of the first prompt and its stop conditions. `prompts` must have been loaded from `sources`."""
@@ -527,17 +527,17 @@ def _model_eos_ids(model: ModelSection, tokenizer: Any) -> list[int]:
     return [token for token in dict.fromkeys([tokenizer.eos_token_id, *named]) if token is not None]
 
 
-def tokens_shown(tokens: Sequence[tuple[int, str]]) -> str:
+def format_tokens(tokens: Sequence[tuple[int, str]]) -> str:
     """Format tokens with their IDs on one line."""
     return ", ".join(f"{text!r} ({token})" for token, text in tokens)
 
 
-def ends_shown(sample: PromptSample) -> str:
+def format_stop_conditions(sample: PromptSample) -> str:
     """Format the stop tokens and stop strings on one line."""
-    return " or ".join([*(tokens_shown([one]) for one in sample.end_tokens), *map(repr, sample.stop)])
+    return " or ".join([*(format_tokens([one]) for one in sample.end_tokens), *map(repr, sample.stop)])
 
 
-def asked_shown(sample: PromptSample) -> str:
+def describe_requested_format(sample: PromptSample) -> str:
     """Describe the answer format that the prompt requests, and whether the answer extractor supports it."""
     asked = " and ".join(sample.asks_for) or "no particular answer format"
     if sample.is_read is None:

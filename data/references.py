@@ -85,13 +85,13 @@ class Dispenser:
         """Return a prompt's label, or None if it has no answer or its label may not be revealed at this step."""
         answer = self._answers.get(prompt_id)
         if answer is None or (
-            self._share is not None and not is_drawn(prompt_id, self._share.at(step), self._seed, REVEAL)
+            self._share is not None and not is_in_random_fraction(prompt_id, self._share.at(step), self._seed, REVEAL)
         ):
             return None
         return RevealedLabel(prompt_id=prompt_id, answer=answer, provenance=self._provenance)
 
 
-def is_drawn(prompt_id: str, share: float, seed: int, purpose: str) -> bool:
+def is_in_random_fraction(prompt_id: str, share: float, seed: int, purpose: str) -> bool:
     """Return whether a prompt is in a random fraction `share` of all prompts, determined by `seed` and `purpose`."""
     digest = hashlib.blake2b(f"{purpose}/{seed}/{prompt_id}".encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") < share * 2**64
@@ -102,12 +102,12 @@ def _with_noise(answers: dict[str, str], noise: float, seed: int) -> dict[str, s
     shuffled = sorted(answers, key=lambda prompt_id: hashlib.blake2b(f"{seed}/{prompt_id}".encode()).digest())
     ring, noisy = [answers[prompt_id] for prompt_id in shuffled], dict(answers)
     for place, prompt_id in enumerate(shuffled):
-        if is_drawn(prompt_id, noise, seed, "noise"):
-            noisy[prompt_id] = next_other(ring, place) or answers[prompt_id]
+        if is_in_random_fraction(prompt_id, noise, seed, "noise"):
+            noisy[prompt_id] = next_different_answer(ring, place) or answers[prompt_id]
     return noisy
 
 
-def next_other(answers: Sequence[str], place: int) -> str | None:
+def next_different_answer(answers: Sequence[str], place: int) -> str | None:
     """Return the next answer after index `place` that differs from it, wrapping around.
 
     Return None if all are equal.

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from quorum.configs.schema import DataSection
-from quorum.data.answer_forms import fitting_suffix
-from quorum.data.conversation import Asked, checked_text, with_backslashes
+from quorum.data.answer_forms import compatible_suffix
+from quorum.data.conversation import ParsedPrompt, restore_backslashes, validate_text
 from quorum.errors import DataError, one_line
 from quorum.text_files import read_text
 from quorum.types import Int32Array, Message
@@ -39,7 +39,7 @@ _KNOWN_USER_TURN = re.compile(
 """Matches the start of a user turn in the chat templates of common model families."""
 
 
-class Signs(NamedTuple):
+class Delimiters(NamedTuple):
     """The delimiters that a chat template puts around turns.
 
     A field is empty if absent or if it cannot be determined.
@@ -61,7 +61,7 @@ class ChatTemplate:
         """Select the configured or the tokenizer's template. Raises DataError if `data.chat_template` is invalid."""
         self._tokenizer = tokenizer
         self._arguments: dict[str, Any] = dict(section.chat_template_kwargs)
-        if (template := own_template(section)) is not None:
+        if (template := custom_template(section)) is not None:
             self._arguments["chat_template"] = template
         elif isinstance(template := tokenizer.chat_template, dict):
             template = template.get("default", "")  # transformers picks this one from several named templates
@@ -98,7 +98,7 @@ class ChatTemplate:
         )
 
     @cached_property
-    def signs(self) -> Signs:
+    def signs(self) -> Delimiters:
         """The template's delimiters, found by rendering test chats of one to three turns."""
         ask, answer = Message(role="user", content=_ASKED), Message(role="assistant", content=_ANSWERED)
         again = Message(role="user", content=_ASKED_AGAIN)
@@ -106,7 +106,7 @@ class ChatTemplate:
         header = with_header.removeprefix(question) if with_header.startswith(question) else ""
         before_answer, _, after_answer = self._try_render([ask, answer]).partition(_ANSWERED)
         between = self._try_render([ask, answer, again]).partition(_ANSWERED)[2].partition(_ASKED_AGAIN)[0]
-        return Signs(
+        return Delimiters(
             before_user=between[len(os.path.commonprefix([between, after_answer])) :],
             after_user=question.partition(_ASKED)[2] or header,
             header=header,
@@ -121,7 +121,7 @@ class ChatTemplate:
         except Exception:  # noqa: BLE001 - templates raise arbitrary errors for chats that they do not support
             return ""
 
-    def parted(self, text: str) -> tuple[str, str] | None:
+    def split_templated(self, text: str) -> tuple[str, str] | None:
         """Split an already templated text at the end of its last user message, dropping any finished answer.
 
         Returns (text through the user message, text up to the start of the answer), or None if the text does not use
@@ -154,7 +154,7 @@ def special_token(tokenizer: Any, text: str, *, at_start: bool = False) -> int |
     return int(ids[0]) if ids[0] in known or ids[0] in getattr(tokenizer, "all_special_ids", ()) else None
 
 
-def own_template(section: DataSection) -> str | None:
+def custom_template(section: DataSection) -> str | None:
     """Return the custom template that `data.chat_template` gives inline or as a file, or None for `auto` and `never`.
 
     Raises DataError if the setting is none of these.
@@ -209,7 +209,7 @@ class Renderer:
         self.template = ChatTemplate(tokenizer, section) if uses_chat_template(tokenizer, section) else None
         self.remarks: Counter[Remark] = Counter()
         self._is_legacy = section.renders_as_first
-        clean = str if self._is_legacy else with_backslashes
+        clean = str if self._is_legacy else restore_backslashes
         self._suffix, self._system = clean(section.prompt_suffix), clean(section.system_prompt)
         self.end_token_ids = () if self._is_legacy else self._ends(stop)
         self._end_ids = frozenset((*self.end_token_ids, getattr(tokenizer, "eos_token_id", None)))
@@ -220,7 +220,7 @@ class Renderer:
         own = getattr(self._tokenizer, "eos_token_id", None)  # EOS always ends a completion
         return tuple(dict.fromkeys(one for one in found if one is not None and one != own))
 
-    def render(self, asked: Asked, where: str, extractor: str | None = None) -> RenderedText:
+    def render(self, asked: ParsedPrompt, where: str, extractor: str | None = None) -> RenderedText:
         """Render one prompt: append the suffix to the last user turn, then apply the chat template if there is one.
 
         Without a template, the contents of the turns are joined with blank lines.
@@ -236,15 +236,15 @@ class Renderer:
         """
         self.remarks[Remark.ANSWER_LEFT_OUT] += asked.is_answer_left_out
         if not self._is_legacy:
-            turns = (Message(role=one.role, content=checked_text(one.content, where)) for one in asked.messages)
-            asked = asked._replace(text=asked.text and checked_text(asked.text, where), messages=tuple(turns))
+            turns = (Message(role=one.role, content=validate_text(one.content, where)) for one in asked.messages)
+            asked = asked._replace(text=asked.text and validate_text(asked.text, where), messages=tuple(turns))
             if (carried := self._render_pretemplated(asked, extractor)) is not None:
                 return carried
         messages = asked.turns(self._system)
         prompt_text = "\n".join(message.content for message in messages if message.role != "assistant")
         messages = append_suffix(messages, self._suffix_for(prompt_text, extractor), where)
         if self.template is None:
-            text = with_end("\n\n".join(message.content for message in messages), asked.begun)
+            text = append_once("\n\n".join(message.content for message in messages), asked.begun)
             beginning = getattr(self._tokenizer, "bos_token", None)
             is_whole = not self._is_legacy and bool(beginning) and text.startswith(str(beginning))
             return RenderedText(text, messages if asked.messages else (), is_whole)
@@ -253,19 +253,19 @@ class Renderer:
             text = self.template.render(messages)
         except Exception as exc:  # Jinja templates can raise any exception class.
             raise DataError(f"{where}: the tokenizer's chat template rejected the prompt: {one_line(exc)}") from exc
-        return RenderedText(with_end(text, asked.begun), messages, is_whole=True)
+        return RenderedText(append_once(text, asked.begun), messages, is_whole=True)
 
     def _suffix_for(self, prompt: str, extractor: str | None) -> str:
-        fitting = self._suffix if extractor is None else fitting_suffix(self._suffix, prompt, extractor)
+        fitting = self._suffix if extractor is None else compatible_suffix(self._suffix, prompt, extractor)
         self.remarks[Remark.ASKED_ALREADY] += fitting != self._suffix
         return fitting
 
-    def _render_pretemplated(self, asked: Asked, extractor: str | None) -> RenderedText | None:
+    def _render_pretemplated(self, asked: ParsedPrompt, extractor: str | None) -> RenderedText | None:
         """Render an already templated prompt by adding the suffix to its last user turn. Return None for others."""
         if len(asked.messages) > 1:
             return None
         text = asked.messages[0].content if asked.messages else asked.text or ""
-        parts = self.template.parted(text) if self.template is not None else None
+        parts = self.template.split_templated(text) if self.template is not None else None
         if self.template is None or parts is None:
             sign = found.group() if (found := _KNOWN_USER_TURN.search(text)) else ""
             is_own = self.template is None and special_token(self._tokenizer, sign, at_start=True) is not None
@@ -276,7 +276,7 @@ class Renderer:
         self.remarks[Remark.CARRIES_TEMPLATE] += 1
         self.remarks[Remark.ANSWER_LEFT_OUT] += question + rest != text
         self.remarks[Remark.NO_HEADER] += bool(header) and header not in rest
-        return RenderedText(with_end(question, self._suffix_for(question, extractor)) + rest, (), is_whole=True)
+        return RenderedText(append_once(question, self._suffix_for(question, extractor)) + rest, (), is_whole=True)
 
     def tokenize(self, texts: Sequence[RenderedText]) -> list[Int32Array]:
         """Tokenize rendered prompts, returning one array of shape [T] per prompt.
@@ -302,7 +302,7 @@ def uses_chat_template(tokenizer: Any, section: DataSection) -> bool:
     return has_own or not section.is_template_named
 
 
-def with_end(text: str, end: str) -> str:
+def append_once(text: str, end: str) -> str:
     """Append `end` to a text unless the text already ends with it.
 
     Data prepared for other trainers may already have the suffix, and a template may already start the answer.
@@ -320,5 +320,5 @@ def append_suffix(messages: tuple[Message, ...], suffix: str, where: str) -> tup
             f"{where}: data.prompt_suffix is appended to the last user turn, but the prompt has no user turn"
         )
     last = messages[users[-1]]
-    changed = Message(role=last.role, content=with_end(last.content, suffix))
+    changed = Message(role=last.role, content=append_once(last.content, suffix))
     return (*messages[: users[-1]], changed, *messages[users[-1] + 1 :])

@@ -27,7 +27,7 @@ from typing import Any, BinaryIO, TextIO
 from quorum.configs.schema import ColumnNames, DataSource
 from quorum.configs.sections import changed
 from quorum.configs.trust import check_name, is_hub_name
-from quorum.data.columns import ANSWER_COLUMNS, DATA_SOURCE_COLUMN, PROMPT_COLUMNS, Row, fold, kept_columns
+from quorum.data.columns import ANSWER_COLUMNS, DATA_SOURCE_COLUMN, PROMPT_COLUMNS, Row, fold, match_columns
 from quorum.data.conversation import is_conversation
 from quorum.data.reasoning_gym_source import PREFIX, generate_rows
 from quorum.errors import DataError, nearest, one_line
@@ -383,7 +383,7 @@ def columns_of(source: DataSource) -> tuple[str, ...]:
     return next(read_rows(changed(source, {"size": 1}), frozenset())).columns
 
 
-def content_of(source: DataSource) -> tuple[float, list[str]]:
+def content_fingerprint(source: DataSource) -> tuple[float, list[str]]:
     """Return (approximate size in bytes, content fingerprint) of a source.
 
     The fingerprint depends on neither the location of the files nor the source's settings. Raises DataError like
@@ -451,7 +451,7 @@ def _format_of_content(path: Path) -> str | None:
     return "csv" if any(fold(name.strip('"')) in PROMPT_COLUMNS for name in names) else None
 
 
-def check_there(source: DataSource) -> None:
+def check_source_exists(source: DataSource) -> None:
     """Raise DataError if a source's files are missing or have an unknown format. Loads and downloads no data."""
     if source_format(source) in SUFFIXES:
         _matching_files(source)
@@ -515,7 +515,7 @@ def _text_rows(source: DataSource, path: Path, wanted: frozenset[str] | None) ->
         for index, (line, values) in enumerate(rows):
             if tuple(values) != columns:
                 columns = tuple(values)
-                kept = kept_columns(columns, wanted)
+                kept = match_columns(columns, wanted)
             yield Row(f"{path} line {line}", str(index), {kept[name]: values[name] for name in kept}, columns)
 
 
@@ -529,12 +529,12 @@ def _table_rows(path: Path, kind: str, wanted: frozenset[str] | None) -> Iterato
             if kind == "parquet":
                 reader = parquet.ParquetFile(file)
                 columns = tuple(reader.schema_arrow.names)
-                kept = kept_columns(columns, wanted)
+                kept = match_columns(columns, wanted)
                 batches = reader.iter_batches(BATCH_ROWS, columns=list(kept))
             else:
                 reader = ipc.open_stream(file) if kind == "arrow stream" else ipc.open_file(file)
                 columns = tuple(reader.schema.names)
-                kept = kept_columns(columns, wanted)
+                kept = match_columns(columns, wanted)
                 read = reader if kind == "arrow stream" else map(reader.get_batch, range(reader.num_record_batches))
                 batches = (batch.select(list(kept)) for batch in read)
             for batch in batches:
@@ -551,7 +551,7 @@ def _dataset_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator
     is_hub = source_format(source) == "hub"
     dataset = _load_hub(source.path, source.split) if is_hub else _load_saved(source.path, source.split)
     columns = tuple(dataset.column_names)
-    kept = kept_columns(columns, wanted)
+    kept = match_columns(columns, wanted)
     narrowed = dataset.select_columns(list(kept)).rename_columns(kept)
     for index in range(len(dataset)):
         yield Row(f"{source.path} row {index}", str(index), narrowed[index] if kept else {}, columns)

@@ -202,7 +202,7 @@ def _equal_lengths(
         if 0 < window < seen:
             mask = mask.triu(past + 1 - window)
     if mask is None or softcap is None:
-        if not devices.takes_grouped_heads(q, mask):
+        if not devices.supports_grouped_query_attention(q, mask):
             k, v = (states.repeat_interleave(q.shape[1] // k.shape[1], dim=1) for states in (k, v))
         options = {"scale": scaling, "enable_gqa": q.shape[1] != k.shape[1]}
         out = F.scaled_dot_product_attention(q, k, v, attn_mask=mask, is_causal=mask is None, **options)
@@ -268,7 +268,7 @@ def data_group() -> dist.ProcessGroup | None:
     return _groups.data if _groups is not None else None
 
 
-def own_slice(row: Tensor, length: int) -> Tensor:
+def local_slice(row: Tensor, length: int) -> Tensor:
     """Return this rank's slice [1, length] of a per-token tensor. Without sequence parallelism, return all of it."""
     if row.shape[1] == length:
         return row
@@ -276,7 +276,7 @@ def own_slice(row: Tensor, length: int) -> Tensor:
     return row[:, _groups.rank * length : (_groups.rank + 1) * length]
 
 
-def share_rows(model: Any) -> None:
+def enable_sequence_parallel(model: Any) -> None:
     """Switch a model to sequence-parallel attention if sequence parallelism is on. Call `choose_attention` first.
 
     Raises:
@@ -301,7 +301,7 @@ def share_rows(model: Any) -> None:
     model.set_attn_implementation(ULYSSES)
 
 
-def shared_attention(
+def sequence_parallel_attention(
     module: nn.Module, query: Tensor, key: Tensor, value: Tensor, attention_mask: Tensor | None, **kwargs: Any
 ) -> tuple[Tensor, None]:
     """Compute `packed_attention` under sequence parallelism.
@@ -351,7 +351,7 @@ class Slice:
         self._counts = [end - start for start, end in itertools.pairwise(bounds)]
         own = slice(bounds[_groups.rank], bounds[_groups.rank + 1])
         self.inputs = (
-            own_slice(nn.functional.pad(row, (0, padding)), length),
+            local_slice(nn.functional.pad(row, (0, padding)), length),
             (*lengths, *([padding] if padding else [])),
             positions[own] - _groups.rank * length,
             targets[own],

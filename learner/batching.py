@@ -235,7 +235,7 @@ class StepTable:
         return table
 
     @property
-    def is_weighed(self) -> bool:
+    def is_weighted(self) -> bool:
         """Whether any group has a weight other than 1 or a nonzero penalty."""
         return bool((self.weights != 1.0).any() or self.penalties.any())
 
@@ -250,7 +250,7 @@ class StepTable:
         found = [entry.target.estimate(*group, options) for group in zip(rewards, self.is_trained, strict=True)]
         return np.array(found, dtype=np.float64)
 
-    def moving_groups(self, section: LearnerSection) -> NDArray[np.bool_]:
+    def groups_with_gradient(self, section: LearnerSection) -> NDArray[np.bool_]:
         """Return a mask [P] of the groups that may contribute a gradient.
 
         Under most algorithms, a group with equal rewards (as after a unanimous vote) has zero advantages and needs no
@@ -296,7 +296,7 @@ class UpdateShare:
     """The micro-batches that one rank processes in one optimizer update, with the update's global counts."""
 
     micro_batches: tuple[MicroBatch, ...]
-    """This rank's micro-batches. The first `num_still` of them need no gradient."""
+    """This rank's micro-batches. The first `num_without_gradient` of them need no gradient."""
     row_tokens: tuple[int, ...]
     """The largest token count on any rank, per micro-batch. It determines the number of logit chunks. Under
     ZeRO-3, every entry is the maximum over all micro-batches."""
@@ -306,7 +306,7 @@ class UpdateShare:
     """Number of trained completion tokens in the update, across all ranks."""
     num_completions: int
     """Number of trained completions in the update, across all ranks."""
-    num_still: int = 0
+    num_without_gradient: int = 0
     """Number of leading micro-batches that contribute no gradient and run only to compute metrics."""
 
     @property
@@ -340,7 +340,7 @@ class StepFactors:
 
 
 @dataclass(frozen=True, slots=True)
-class StepOrders:
+class RankBatchPlan:
     """The work that the driver assigns to one learner rank for one training step."""
 
     step: int
@@ -383,7 +383,7 @@ class StepSums:
 
 def plan_step(
     batch: TrainingBatch, config: RunConfig, device: str = "cpu", *, may_share: bool = True
-) -> list[StepOrders]:
+) -> list[RankBatchPlan]:
     """Split a step's batch into optimizer updates, and split each update across ranks and micro-batches.
 
     Groups that have completions to train on are divided evenly among the updates of an epoch, in group order.
@@ -405,7 +405,7 @@ def plan_step(
     if not trained:
         return []
     # ZeRO-3 prefetches parameters only if all passes make the same module calls, so every pass gets a gradient.
-    needs_gradient = table.moving_groups(section) | (section.stage == 3)
+    needs_gradient = table.groups_with_gradient(section) | (section.stage == 3)
     together, max_tokens = section.sequence_parallel_size, micro_batch_tokens(section, device)
     updates: list[list[UpdateShare]] = [[] for _ in range(section.num_ranks)]
     for part in np.array_split(trained, section.updates_per_step // section.epochs_per_step):
@@ -434,7 +434,7 @@ def plan_step(
             shares.append(
                 UpdateShare(own, tuple(row_tokens), positions, num_tokens, len(rows), len(without_gradient[0]))
             )
-    return [StepOrders(batch.step, table, tuple(shares), section.epochs_per_step) for shares in updates]
+    return [RankBatchPlan(batch.step, table, tuple(shares), section.epochs_per_step) for shares in updates]
 
 
 MAX_COALESCED_BYTES = 1 << 28
@@ -443,7 +443,7 @@ MAX_COALESCED_BYTES = 1 << 28
 Larger gradients are reduced and sharded after every micro-batch, which is how ZeRO-2 saves memory. The gradients of
 bfloat16 weights always are, because accumulating them in bfloat16 would round away small contributions.
 """
-MOST_ELEMENTS, FEWEST_ELEMENTS = 500_000_000, 1 << 24
+MAX_BUCKET_ELEMENTS, MIN_BUCKET_ELEMENTS = 500_000_000, 1 << 24
 """Bounds on the size of the gradient bucket, in elements. The upper bound is DeepSpeed's default (2 GB in float32).
 Below the lower bound, the overhead of the additional collective calls becomes noticeable."""
 
@@ -451,8 +451,8 @@ Below the lower bound, the overhead of the additional collective calls becomes n
 def bucket_elements(trained: int, largest: int, section: LearnerSection) -> int:
     """Return the number of elements in the bucket that ZeRO uses to reduce gradients.
 
-    The size is one eighth of the trained parameters, clamped to [FEWEST_ELEMENTS, MOST_ELEMENTS], but never less than
-    the largest parameter.
+    The size is one eighth of the trained parameters, clamped to [MIN_BUCKET_ELEMENTS, MAX_BUCKET_ELEMENTS], but never
+    less than the largest parameter.
 
     Args:
         trained: the total number of elements in all trained parameters.
@@ -461,4 +461,4 @@ def bucket_elements(trained: int, largest: int, section: LearnerSection) -> int:
         section: the learner settings. A `reduce_bucket_size` in `learner.deepspeed` replaces the default of one eighth.
     """
     wanted = int(section.deepspeed.get("zero_optimization", {}).get("reduce_bucket_size", 0))
-    return max(largest, wanted or min(MOST_ELEMENTS, max(FEWEST_ELEMENTS, trained // 8)))
+    return max(largest, wanted or min(MAX_BUCKET_ELEMENTS, max(MIN_BUCKET_ELEMENTS, trained // 8)))

@@ -26,18 +26,18 @@ ALMOST_FULL_BYTES = 1 << 22
 """A failed write is attributed to a full disk if fewer than this many bytes are free."""
 
 
-def beside(final: Path) -> Path:
+def temporary_path(final: Path) -> Path:
     """Return the temporary path at which a directory is written before it is renamed to `final`."""
     return final.with_name(f"{final.name}.partial")
 
 
 def staging_directory(path: Path) -> Path:
     """Return the temporary directory in which the ranks write the learner's files for the checkpoint at `path`."""
-    return beside(path / DIRECTORY)
+    return temporary_path(path / DIRECTORY)
 
 
 @contextmanager
-def writing(path: Path) -> Iterator[None]:
+def weight_write_errors(path: Path) -> Iterator[None]:
     """Convert failures to write weights into `StorageError`.
 
     Torch's writers report a full disk as a generic RuntimeError. The partial file still occupies the disk at that
@@ -58,7 +58,7 @@ def clear_staging(path: Path) -> None:
     Raises:
         StorageError: the directory could not be created.
     """
-    with writing(path):
+    with weight_write_errors(path):
         shutil.rmtree(staging_directory(path), ignore_errors=True)
         staging_directory(path).mkdir(parents=True)
 
@@ -86,7 +86,7 @@ def publish_checkpoint(path: Path, hashes: Mapping[str, str], description: Mappi
         StorageError: the checkpoint could not be written.
     """
     staged, final = staging_directory(path), path / DIRECTORY
-    with writing(final):
+    with weight_write_errors(final):
         manifest = staged / MANIFEST
         manifest.write_text(json.dumps({**description, "files": dict(sorted(hashes.items()))}, indent=1) + "\n")
         hash_file(manifest)

@@ -67,7 +67,7 @@ def trim_heap_if_short(device: str) -> None:
         trim_heap()
 
 
-def forget_peak(device: str) -> None:
+def reset_peak(device: str) -> None:
     """Reset the GPU's peak memory statistics, which `spare_bytes` reads."""
     import torch
 
@@ -76,7 +76,7 @@ def forget_peak(device: str) -> None:
 
 
 def spare_bytes(device: str) -> int:
-    """Return the GPU memory left at the peak since `forget_peak`. Return 0 on a CPU, whose memory is shared."""
+    """Return the GPU memory left at the peak since `reset_peak`. Return 0 on a CPU, whose memory is shared."""
     import torch
 
     if device == "cpu":
@@ -91,7 +91,7 @@ def has_varlen_kernel(device: torch.device, dtype: torch.dtype) -> bool:
     return device.type == "cuda" and dtype.itemsize == 2
 
 
-def takes_grouped_heads(query: Tensor, mask: Tensor | None) -> bool:
+def supports_grouped_query_attention(query: Tensor, mask: Tensor | None) -> bool:
     """Return whether torch's fused attention supports grouped-query attention for these inputs."""
     return not query.is_cuda or (mask is None and query.dtype.itemsize == 2)
 
@@ -116,7 +116,7 @@ def float32_product(x: Tensor, weight: Tensor) -> Tensor:
         return x.float() @ weight.float().T
 
 
-def speed_up(models: Iterable[nn.Module], device: str) -> None:
+def apply_fused_kernels(models: Iterable[nn.Module], device: str) -> None:
     """On a GPU, replace the models' layers with equivalent fused Liger kernels if liger-kernel is installed."""
     if device != "cuda":
         return

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from quorum.configs.schema import ModelSection
 from quorum.errors import DataError
-from quorum.learner.checkpoint import beside, writing
+from quorum.learner.checkpoint import temporary_path, weight_write_errors
 from quorum.learner.lora import Weight, base_name, name_of, published_weights, write_adapter
 from quorum.learner.zero import ZeroEngine, shape_of
 from quorum.types import AdapterMerge, TensorMeta
@@ -141,7 +141,7 @@ def _record_current_stream(named: tuple[str, Tensor]) -> tuple[str, Tensor]:
     return named
 
 
-def adapters_alone(parts: Sequence[Part]) -> list[Part]:
+def adapter_matrices(parts: Sequence[Part]) -> list[Part]:
     """Return one part for each LoRA matrix in `parts`, leaving out the base weights.
 
     The matrices keep their training dtype, so that samplers compute the same merged weights as the learner.
@@ -289,8 +289,8 @@ def write_model(
     from transformers import AutoTokenizer
     from transformers.models.auto.tokenization_auto import get_tokenizer_config
 
-    staged = beside(path)
-    with writing(path):
+    staged = temporary_path(path)
+    with weight_write_errors(path):
         shutil.rmtree(staged, ignore_errors=True)
         staged.mkdir(parents=True)
         keep_valid_defaults(model)

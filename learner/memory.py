@@ -28,7 +28,7 @@ _OUT_OF_MEMORY_TEXTS = (
 
 
 @contextmanager
-def out_of_memory_named(rank: int, doing: str) -> Iterator[None]:
+def translate_out_of_memory(rank: int, doing: str) -> Iterator[None]:
     """Convert any out-of-memory error into LearnerOutOfMemory. `doing` names the work, as in "the update of step 7"."""
     try:
         yield
@@ -108,7 +108,7 @@ def _bytes_of(storage: torch.UntypedStorage) -> Tensor:
 # bitwise identical either way.
 
 
-def least_of_ranks(value: int, device: str) -> int:
+def min_over_ranks(value: int, device: str) -> int:
     """Return the minimum of `value` over all ranks. This is a collective call."""
     least = torch.tensor(value, device=device)
     dist.all_reduce(least, op=dist.ReduceOp.MIN)
@@ -138,7 +138,7 @@ class Recomputation:
             last.gradient_checkpointing = False
             last.forward = functools.partial(self._measured, last, last.forward)
 
-    def settle(self, num_tokens: int) -> None:
+    def tune_kept_layers(self, num_tokens: int) -> None:
         """Record a finished step whose largest trained micro-batch had `num_tokens` tokens.
 
         The first step allocates the optimizer state, so the choice is based on the second step's peak memory. That
@@ -148,12 +148,12 @@ class Recomputation:
             return
         if not self._has_optimizer:
             self._has_optimizer = True
-            devices.forget_peak(self._device)
+            devices.reset_peak(self._device)
             return
         # Reserve memory for larger micro-batches.
         to_come = max(0, self._num_tokens - num_tokens) * self._peak_per_token
         each = self._bytes_per_token * self._num_tokens
-        more = least_of_ranks(max(0, int((devices.spare_bytes(self._device) - to_come) / each)), self._device)
+        more = min_over_ranks(max(0, int((devices.spare_bytes(self._device) - to_come) / each)), self._device)
         self.num_kept = min(len(self._layers), 1 + more)
         for layer in self._layers[len(self._layers) - self.num_kept :]:
             layer.gradient_checkpointing = False

@@ -19,7 +19,7 @@ from quorum.errors import LearnerError
 from quorum.learner import devices
 from quorum.learner.algorithms import ALGORITHMS
 from quorum.learner.batching import needs_reference
-from quorum.learner.checkpoint import writing
+from quorum.learner.checkpoint import weight_write_errors
 from quorum.learner.lora import WithoutAdapters, add_adapters
 from quorum.learner.packed import run_body
 from quorum.learner.policy import Forward, Policy, load_policy_model
@@ -29,8 +29,8 @@ from quorum.learner.zero import (
     FrozenModule,
     ZeroEngine,
     autocast_dtype,
-    cut_share,
-    share_of,
+    local_shard,
+    slice_shard,
     to_universal,
     weights_dtype,
 )
@@ -110,7 +110,7 @@ def load_any_layout(engine: ZeroEngine, directory: Path, manifest: Mapping[str, 
     parts = directory.with_name(f"{directory.name}.parts")
     if dist.get_rank() == 0:
         shutil.rmtree(parts, ignore_errors=True)
-        with writing(parts):
+        with weight_write_errors(parts):
             to_universal(directory, parts)
     dist.barrier(waiting)
     engine.restore(lambda name: _read(parts, name))
@@ -178,13 +178,13 @@ class AverageModule:
         self._frozen.release()
         for _, shadow, parameter in self._pairs:
             if parameter.requires_grad or weight == 1.0:
-                share = share_of(shadow)
+                share = local_shard(shadow)
                 share.lerp_(self._engine.master(parameter).to(share.device, torch.float32), weight)
 
     def save(self, directory: Path) -> None:
         """Write this rank's shard of the average into a checkpoint. If it is not sharded, only rank 0 writes."""
         if self._frozen.is_partitioned or dist.get_rank() == 0:
-            state = {name: share_of(shadow).cpu() for name, shadow, _ in self._pairs}
+            state = {name: local_shard(shadow).cpu() for name, shadow, _ in self._pairs}
             torch.save(state, directory / f"average_{dist.get_rank()}.pt")
 
     @torch.no_grad()
@@ -200,9 +200,9 @@ class AverageModule:
         shares = [_load(file, weights_only=True) for file in files]
         self._frozen.release()
         for name, shadow, _ in self._pairs:
-            whole, own = torch.cat([share[name].reshape(-1) for share in shares]), share_of(shadow)
+            whole, own = torch.cat([share[name].reshape(-1) for share in shares]), local_shard(shadow)
             if self._frozen.is_partitioned:
-                own.copy_(cut_share(whole, own.numel()))
+                own.copy_(slice_shard(whole, own.numel()))
             else:  # The last shard may end with padding.
                 own.copy_(whole[: own.numel()].view(own.shape))
 
@@ -234,7 +234,7 @@ class LearnerModels:
             if engine is not None:
                 yield from engine.idle()
         if self.frozen is not None:
-            yield from map(share_of, self.frozen.module.parameters())
+            yield from map(local_shard, self.frozen.module.parameters())
 
     def save(self, directory: Path, client_state: dict[str, Any]) -> None:
         """Write this rank's shard of a checkpoint. This is a collective call."""
@@ -322,6 +322,6 @@ def build_models(
         critic_engine = ZeroEngine(ValueModel(body), section, device)
         critic = Forward(critic_engine, body, engine.device)
     # This comes last, because the loading checks run on the CPU, where fused kernels fail.
-    devices.speed_up(loaded, device)
+    devices.apply_fused_kernels(loaded, device)
     forward = Forward(engine, policy, engine.device)
     return LearnerModels(policy.model, engine, forward, reference, average, critic_engine, critic, frozen)

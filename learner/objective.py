@@ -27,7 +27,7 @@ KL_CLAMP = 10.0
 """Bound on per-token KL estimates, which keeps a single token from dominating a completion's reward."""
 
 
-def penalised(section: KLSection) -> str:
+def kl_penalty_estimator(section: KLSection) -> str:
     """Return the name of the KL estimator used in the penalty. The default is k1 in the reward and k3 in the loss.
 
     Logging and the adaptive KL controller always use k3, which is never negative.
@@ -124,7 +124,7 @@ class Objective:
         if tokens.reference is not None:
             sums["kl"] = kl_per_token(tokens.reference, tokens.logprobs.detach(), "k3")
             if section.kl.place == "loss" and kl_coefficient:
-                kl = kl_per_token(tokens.reference, tokens.logprobs, penalised(section.kl))
+                kl = kl_per_token(tokens.reference, tokens.logprobs, kl_penalty_estimator(section.kl))
                 losses = losses + kl_coefficient * kl * tokens.has_kl
         if section.entropy_coefficient:
             losses = losses - section.entropy_coefficient * tokens.entropies
@@ -134,7 +134,7 @@ class Objective:
         return losses * tokens.weights, {name: values.double().sum() for name, values in sums.items()}
 
 
-def hold(
+def select_covariance_tokens(
     table: StepTable,
     share: UpdateShare,
     old_logprobs: TokenArrays,
@@ -249,11 +249,11 @@ class LocalSums:
         if not np.isfinite(sums["value_loss"]):
             bad.append(f"critic: {sums['value_loss']}")
         if bad:
-            named = named_groups([group_ids[position] for position in np.flatnonzero(num_bad)])
+            named = format_group_ids([group_ids[position] for position in np.flatnonzero(num_bad)])
             raise NonFiniteLoss(f"the loss is not finite ({', '.join(bad)}; groups {named})")
         return float(losses.sum()), sums
 
 
-def named_groups(group_ids: list[int]) -> str:
+def format_group_ids(group_ids: list[int]) -> str:
     shown = ", ".join(map(str, group_ids[:MAX_NAMED])) or "unknown"
     return shown + (f" and {len(group_ids) - MAX_NAMED} more" if len(group_ids) > MAX_NAMED else "")

@@ -18,7 +18,15 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers import AttentionInterface, AttentionMaskInterface
 from transformers.masking_utils import eager_mask
 
-from quorum.learner.attention import KINDS, PACKED, ULYSSES, Packing, own_slice, packed_attention, shared_attention
+from quorum.learner.attention import (
+    KINDS,
+    PACKED,
+    ULYSSES,
+    Packing,
+    local_slice,
+    packed_attention,
+    sequence_parallel_attention,
+)
 from quorum.learner.batching import MicroBatch, RowKey
 from quorum.types import RolloutGroup
 
@@ -48,7 +56,7 @@ def _exact_attention(module: Any, query: Tensor, key: Tensor, value: Tensor, mas
 AttentionInterface.register(EXACT, _exact_attention)
 AttentionMaskInterface.register(EXACT, eager_mask)
 AttentionInterface.register(PACKED, packed_attention)
-AttentionInterface.register(ULYSSES, shared_attention)
+AttentionInterface.register(ULYSSES, sequence_parallel_attention)
 
 PROBE_LENGTHS, PROBE_CONTINUES = (7, 3, 3, 2, 2, 1), (-1, -1, -1, 0, 0, 1)
 """Layout of the probe sequences. It covers different lengths, equal lengths and shared prefixes."""
@@ -83,7 +91,7 @@ def run_model(model: Any, input_ids: Tensor, lengths: Sequence[int], continues: 
 def _run(module: Any, input_ids: Tensor, lengths: Sequence[int], continues: Sequence[int], output: str) -> Tensor:
     if module.config._attn_implementation in (PACKED, ULYSSES):
         packing = Packing(tuple(lengths), input_ids.device, tuple(continues))
-        positions = own_slice(packing.positions, input_ids.shape[1])
+        positions = local_slice(packing.positions, input_ids.shape[1])
         made = module(input_ids=input_ids, position_ids=positions, packing=packing, use_cache=False)
         return getattr(made, output).squeeze(0)
     whole = _with_prefixes(input_ids.squeeze(0), lengths, continues)

@@ -22,8 +22,8 @@ from torch.utils.checkpoint import checkpoint
 from quorum.configs.schema import ModelSection
 from quorum.errors import DataError
 from quorum.learner import devices
-from quorum.learner.attention import PACKED, Slice, groups, share_rows
-from quorum.learner.batching import MicroBatch, Row, StepOrders, computed_tokens, plan_rows
+from quorum.learner.attention import PACKED, Slice, enable_sequence_parallel, groups
+from quorum.learner.batching import MicroBatch, RankBatchPlan, Row, computed_tokens, plan_rows
 from quorum.learner.packed import Collated, TokenArrays, choose_attention, collate, first_layers, run_body, run_model
 from quorum.types import GroupScores, RolloutGroup
 
@@ -167,7 +167,7 @@ class Policy(nn.Module):
         with first_layers(model):
             choose_attention(model)
             self.has_plain_head = _has_plain_head(model)
-        share_rows(model)
+        enable_sequence_parallel(model)
 
     def shares_prompts(self, device: torch.device) -> bool:
         """Return whether computing a prompt once for several completions is supported and worthwhile on `device`.
@@ -349,7 +349,7 @@ class Forward:
 
 
 def run_passes(
-    orders: StepOrders,
+    orders: RankBatchPlan,
     groups: Mapping[int, RolloutGroup],
     forwards: Mapping[str, Forward],
     on_progress: Callable[[str], None],

@@ -17,11 +17,18 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import WeightSyncError
-from quorum.learner.batching import StepOrders, StepSums, micro_batch_tokens
-from quorum.learner.checkpoint import DIRECTORY, hash_share, read_manifest, staging_directory, verify_share, writing
+from quorum.learner.batching import RankBatchPlan, StepSums, micro_batch_tokens
+from quorum.learner.checkpoint import (
+    DIRECTORY,
+    hash_share,
+    read_manifest,
+    staging_directory,
+    verify_share,
+    weight_write_errors,
+)
 from quorum.learner.devices import DEVICES, allocator, trim_heap_if_short
-from quorum.learner.transfer import Connection, Delivery, PolicyWeights, Sending, serve_store
-from quorum.machine import FRESH_MEMORY, interface_of, stay_awake, trim_heap, without_collecting
+from quorum.learner.transfer import Connection, PolicyWeights, TransferRequest, TransferResult, serve_store
+from quorum.machine import FRESH_MEMORY, enable_thread_spinning, gc_paused, interface_of, trim_heap
 from quorum.types import GroupScores, RolloutGroup, WeightManifest
 from quorum.wire import select_nccl_interface
 
@@ -32,7 +39,7 @@ if TYPE_CHECKING:
 WeightsOf = Literal["policy", "average"]
 """Selects the weights to send: those of the policy or of its moving average."""
 
-LANES = {"probe": 1, "storage": 1}
+CONCURRENCY_GROUPS = {"probe": 1, "storage": 1}
 """The actor's additional Ray concurrency groups, with their thread counts."""
 
 
@@ -92,7 +99,7 @@ class Rank:
             TORCHDYNAMO_DISABLE="1",  # Importing the compiler would take seconds.
             **FRESH_MEMORY,
         )
-        stay_awake(os.environ)
+        enable_thread_spinning(os.environ)
         os.environ.update(allocator(settings.device, os.environ, is_shared=settings.config.cluster.colocate))
         if settings.on_loopback:
             os.environ["GLOO_SOCKET_IFNAME"] = "lo"
@@ -125,7 +132,7 @@ class Rank:
         self._store, port = serve_store(self.host(), 0, self.settings.world_size, seconds)
         return self.host(), port
 
-    @without_collecting()
+    @gc_paused()
     def start(self, host: str, port: int) -> tuple[dict[str, float], bool]:
         """Join the process group, load the model and wrap it in ZeRO. This is a collective call.
 
@@ -186,7 +193,7 @@ class Rank:
         self._updater = Updater(self._models, config, self._report)
         trim_heap()  # Otherwise glibc would keep the loading buffers, which are as large as the model.
 
-    def update(self, orders: StepOrders) -> StepSums:
+    def update(self, orders: RankBatchPlan) -> StepSums:
         """Fetch this rank's groups from Ray's object store and call `step` on them. This is a collective call."""
         import ray
 
@@ -195,7 +202,7 @@ class Rank:
         groups = ray.get(refs, timeout=self.settings.config.deadlines.learn_seconds)
         return self.step(orders, dict(zip(positions, groups, strict=True)))
 
-    def step(self, orders: StepOrders, groups: Mapping[int, RolloutGroup]) -> StepSums:
+    def step(self, orders: RankBatchPlan, groups: Mapping[int, RolloutGroup]) -> StepSums:
         """Run one step's updates and return statistics summed over all ranks. This is a collective call.
 
         `groups` is keyed by position in the batch.
@@ -204,14 +211,14 @@ class Rank:
             NonFiniteLoss: the optimizer step was skipped. All ranks raise this together.
             LearnerOutOfMemory: this rank ran out of memory.
         """
-        from quorum.learner.memory import out_of_memory_named
+        from quorum.learner.memory import translate_out_of_memory
 
-        with out_of_memory_named(self.settings.rank, f"the update of step {orders.step}"):
+        with translate_out_of_memory(self.settings.rank, f"the update of step {orders.step}"):
             self._restore_offloaded()
             sums = self._updater.run(orders, groups)
             if self._recomputation is not None:
-                largest = (max(share.row_tokens[share.num_still :]) for share in orders.updates)
-                self._recomputation.settle(max(largest))
+                largest = (max(share.row_tokens[share.num_without_gradient :]) for share in orders.updates)
+                self._recomputation.tune_kept_layers(max(largest))
             if sums.num_updates:
                 self._published.clear()  # The weights have changed.
                 if self._models.average is not None:
@@ -242,13 +249,13 @@ class Rank:
         """Fetch this rank's groups by reference and score them with `score_groups`. This is a collective call."""
         import ray
 
-        from quorum.learner.memory import out_of_memory_named
+        from quorum.learner.memory import translate_out_of_memory
         from quorum.learner.policy import score_groups
 
         config = self.settings.config
         fetched = ray.get(list(groups), timeout=config.deadlines.learn_seconds)
         limit = micro_batch_tokens(config.learner, self.settings.device)
-        with out_of_memory_named(self.settings.rank, "the scoring pass"):
+        with translate_out_of_memory(self.settings.rank, "the scoring pass"):
             scores = score_groups(self._models.policy, fetched, limit, self._engine.device, self._report)
         self._empty_cache_if_colocated()
         return scores
@@ -283,7 +290,7 @@ class Rank:
         """Return the checksum of every tensor of `version`, by name."""
         return self._held(version, "policy").read_checksums()
 
-    def send(self, sending: Sending) -> Delivery | None:
+    def send(self, sending: TransferRequest) -> TransferResult | None:
         """Send the most recently described weight version to the samplers. Only rank 0 returns the result.
 
         Raises:
@@ -317,7 +324,7 @@ class Rank:
         staged, updater = staging_directory(Path(path)), self._updater
         counted = {"num_updates": updater.num_updates, "kl_coefficient": updater.kl_coefficient}
         self._restore_offloaded()
-        with writing(staged):
+        with weight_write_errors(staged):
             self._models.save(staged, {"client_state": client_state, **counted})
         trim_heap_if_short(self.settings.device)
         self._report("saved")
@@ -333,7 +340,7 @@ class Rank:
     def hash_saved(self, path: str) -> dict[str, str]:
         """Hash and fsync this rank's part of the checkpoint files. Call this after every rank has finished `save`."""
         staged = staging_directory(Path(path))
-        with writing(staged):
+        with weight_write_errors(staged):
             return hash_share(staged, self.settings.rank, self.settings.world_size)
 
     def load(self, path: str) -> dict[str, Any]:
@@ -348,13 +355,13 @@ class Rank:
         Raises:
             LearnerError: the checkpoint is missing, damaged or unconvertible, or contains executable objects.
         """
-        from quorum.learner.zero import require_data
+        from quorum.learner.zero import check_safe_to_load
 
         settings, directory, updater = self.settings, Path(path) / DIRECTORY, self._updater
         manifest = read_manifest(Path(path))
         verify_share(Path(path), manifest, settings.rank, settings.world_size)
         for file in sorted(directory.rglob("*.pt")):  # Every rank checks all files, so none has to wait for another.
-            require_data(file)
+            check_safe_to_load(file)
         state = self._models.load(directory, manifest)
         updater.num_updates = state["num_updates"]
         updater.kl_coefficient = state.get("kl_coefficient", updater.kl_coefficient)

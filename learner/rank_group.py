@@ -17,10 +17,10 @@ from typing import Any, NamedTuple
 from quorum.configs.schema import RunConfig
 from quorum.errors import LearnerOutOfMemory, QuorumError, RankFailure, ResourceError, StorageError, first_line
 from quorum.learner.algorithms import ALGORITHMS
-from quorum.learner.batching import StepFactors, StepOrders, StepSums, plan_step
-from quorum.learner.checkpoint import beside, clear_staging, publish_checkpoint
-from quorum.learner.rank import LANES, Progress, Rank, RankSettings, WeightsOf
-from quorum.learner.transfer import Delivery, Sending
+from quorum.learner.batching import RankBatchPlan, StepFactors, StepSums, plan_step
+from quorum.learner.checkpoint import clear_staging, publish_checkpoint, temporary_path
+from quorum.learner.rank import CONCURRENCY_GROUPS, Progress, Rank, RankSettings, WeightsOf
+from quorum.learner.transfer import TransferRequest, TransferResult
 from quorum.types import GroupScores, TrainingBatch, UpdateStats, WeightManifest
 
 PAUSE_SECONDS = 10.0
@@ -34,11 +34,11 @@ GRACE_SECONDS = 5.0
 PROBE_SECONDS = 10.0
 KILL_GRACE_SECONDS = 2.0
 """The time a local rank has to exit after `ray.kill` before it gets SIGKILL. A suspended process would never exit."""
-SLOW_DISK = 50e6
+MIN_DISK_BYTES_PER_SECOND = 50e6
 """The slowest disk throughput, in bytes per second, that the checkpoint timeouts allow for."""
 
 
-class Limit(NamedTuple):
+class RankTimeout(NamedTuple):
     """A timeout for a call to the ranks, the setting that controls it, and the error to raise when it expires."""
 
     seconds: float
@@ -48,7 +48,7 @@ class Limit(NamedTuple):
     """If set, the timeout restarts whenever this function returns a new value."""
 
 
-class Saving(NamedTuple):
+class PendingSave(NamedTuple):
     """A checkpoint that the ranks have written and are still hashing."""
 
     path: str
@@ -101,7 +101,7 @@ class LearnerRanks:
         import ray
 
         options = actor_options or [{"num_cpus": config.cluster.cpus_per_rank}] * config.learner.num_ranks
-        actor_class = ray.remote(max_restarts=0, max_task_retries=0, concurrency_groups=LANES)(Rank)
+        actor_class = ray.remote(max_restarts=0, max_task_retries=0, concurrency_groups=CONCURRENCY_GROUPS)(Rank)
         actors = []
         for rank, given in enumerate(options):
             names = {"name": f"learner-rank-{rank}", "namespace": namespace} if namespace else {}
@@ -121,8 +121,8 @@ class LearnerRanks:
 
         seconds, began = self.config.deadlines.start_seconds, time.monotonic()
 
-        def left() -> Limit:
-            return Limit(max(1.0, began + seconds - time.monotonic()), "deadlines.start_seconds")
+        def left() -> RankTimeout:
+            return RankTimeout(max(1.0, began + seconds - time.monotonic()), "deadlines.start_seconds")
 
         refs = [actor.pid.remote() for actor in self.actors]
         _, pending = ray.wait(refs, num_returns=len(refs), timeout=seconds)
@@ -240,7 +240,7 @@ class LearnerRanks:
         """Return the checksum of every tensor of the current weight version, by name."""
         return self._call_all("checksums", version, limit=self._sync_timeout())[0]
 
-    def send(self, sending: Sending) -> Callable[[float], Delivery | None]:
+    def send(self, sending: TransferRequest) -> Callable[[float], TransferResult | None]:
         """Start sending the most recently described weight version to the samplers.
 
         Returns:
@@ -248,11 +248,11 @@ class LearnerRanks:
                 the transfer is still running. It raises LearnerError if a rank died, failed or hangs.
         """
         refs = [actor.send.remote(sending) for actor in self.actors]
-        limit = Limit(sending.stall_seconds, "deadlines.sync_seconds")
+        limit = RankTimeout(sending.stall_seconds, "deadlines.sync_seconds")
         seen: list[Progress | None] = []
         asked = advanced = time.monotonic()
 
-        def wait(seconds: float) -> Delivery | None:
+        def wait(seconds: float) -> TransferResult | None:
             import ray
 
             nonlocal seen, asked, advanced
@@ -268,7 +268,7 @@ class LearnerRanks:
 
         return wait
 
-    def save(self, path: str, client_state: dict[str, Any]) -> Saving:
+    def save(self, path: str, client_state: dict[str, Any]) -> PendingSave:
         """Write a checkpoint under `path` and block until training can safely continue.
 
         Hashing and fsync continue in the background. `finish_save` then moves the checkpoint to PATH/learner. The
@@ -281,22 +281,22 @@ class LearnerRanks:
         refs = [actor.save.remote(path, client_state) for actor in self.actors]
         description = self._collect(refs, "the writing of a checkpoint", self._storing(growing=path))[0]
         hashes = [one.hash_saved.options(concurrency_group="storage").remote(path) for one in self.actors]
-        return Saving(path, description, hashes)
+        return PendingSave(path, description, hashes)
 
-    def has_hashed(self, saving: Saving) -> bool:
+    def has_hashed(self, saving: PendingSave) -> bool:
         """Return whether all ranks have finished hashing, so that `finish_save` would not wait for them."""
         import ray
 
         return not ray.wait(saving.hashes, num_returns=len(saving.hashes), timeout=0)[1]
 
-    def finish_save(self, saving: Saving) -> None:
+    def finish_save(self, saving: PendingSave) -> None:
         """Wait for the hashes and move the checkpoint that `save` wrote to its final place.
 
         Raises:
             LearnerError, StorageError: the checkpoint was not completed. An older one at the same path is kept.
         """
         hashes: dict[str, str] = {}
-        limit = self._storing(_num_bytes(Path(saving.path)) / SLOW_DISK)
+        limit = self._storing(_num_bytes(Path(saving.path)) / MIN_DISK_BYTES_PER_SECOND)
         for part in self._collect(saving.hashes, "the flushing and hashing of a checkpoint", limit):
             hashes.update(part)
         # The driver does this, because a rank may have died since it hashed its files.
@@ -308,9 +308,9 @@ class LearnerRanks:
         Raises:
             LearnerError: the checkpoint is missing or damaged, or cannot be converted to this rank count and ZeRO
                 stage.
-            StorageError: reading is slower than `SLOW_DISK`.
+            StorageError: reading is slower than `MIN_DISK_BYTES_PER_SECOND`.
         """
-        return self._call_all("load", path, limit=self._storing(read_seconds(Path(path))))[0]
+        return self._call_all("load", path, limit=self._storing(checkpoint_read_timeout(Path(path))))[0]
 
     def export(self, path: str) -> None:
         """Write the policy as a Hugging Face directory with its tokenizer, in the samplers' precision."""
@@ -351,14 +351,14 @@ class LearnerRanks:
                 ray.kill(actor, no_restart=True)
         self.actors = []
 
-    def _call_all(self, method: str, *args: Any, limit: Limit) -> list[Any]:
+    def _call_all(self, method: str, *args: Any, limit: RankTimeout) -> list[Any]:
         return self._collect([getattr(one, method).remote(*args) for one in self.actors], method, limit)
 
     def _collect(
         self,
         refs: Sequence[Any],
         phase: str,
-        limit: Limit,
+        limit: RankTimeout,
         meanwhile: Callable[[float], None] | None = None,
         since: float | None = None,
     ) -> list[Any]:
@@ -431,21 +431,23 @@ class LearnerRanks:
             return cause
         return RankFailure(f"learner rank {rank} failed during {phase}: {type(cause).__name__}: {cause}")
 
-    def _update_timeout(self) -> Limit:
-        return Limit(self.config.deadlines.learn_seconds, "deadlines.learn_seconds", progress=self.progress)
+    def _update_timeout(self) -> RankTimeout:
+        return RankTimeout(self.config.deadlines.learn_seconds, "deadlines.learn_seconds", progress=self.progress)
 
-    def _sync_timeout(self) -> Limit:
-        return Limit(self.config.deadlines.sync_seconds, "deadlines.sync_seconds")
+    def _sync_timeout(self) -> RankTimeout:
+        return RankTimeout(self.config.deadlines.sync_seconds, "deadlines.sync_seconds")
 
-    def _storing(self, more_seconds: float = 0.0, growing: str | None = None) -> Limit:
+    def _storing(self, more_seconds: float = 0.0, growing: str | None = None) -> RankTimeout:
         """Return the timeout for checkpoint I/O. It raises StorageError, because restarting ranks cannot fix a slow
         disk.
 
         The timeout restarts whenever the directory `growing` or its temporary sibling grows.
         """
-        progress = None if growing is None else lambda: (_num_bytes(Path(growing)), _num_bytes(beside(Path(growing))))
+        progress = (
+            None if growing is None else lambda: (_num_bytes(Path(growing)), _num_bytes(temporary_path(Path(growing))))
+        )
         seconds = self.config.deadlines.save_seconds + more_seconds
-        return Limit(seconds, "deadlines.save_seconds", StorageError, progress)
+        return RankTimeout(seconds, "deadlines.save_seconds", StorageError, progress)
 
 
 def _error_of(ref: Any) -> Exception | None:
@@ -458,7 +460,7 @@ def _error_of(ref: Any) -> Exception | None:
     return None
 
 
-def _references(batch: TrainingBatch, orders: StepOrders) -> dict[int, Any]:
+def _references(batch: TrainingBatch, orders: RankBatchPlan) -> dict[int, Any]:
     """Return Ray references to the groups that one rank needs, keyed by position in the batch."""
     import ray
 
@@ -467,9 +469,9 @@ def _references(batch: TrainingBatch, orders: StepOrders) -> dict[int, Any]:
     return {i: group if isinstance(group, ray.ObjectRef) else ray.put(group) for i, group in groups.items()}
 
 
-def read_seconds(checkpoint: Path) -> float:
+def checkpoint_read_timeout(checkpoint: Path) -> float:
     """Return the time to allow for loading a checkpoint: four passes on a slow disk (verify, read, convert, reread)."""
-    return 4 * _num_bytes(checkpoint) / SLOW_DISK
+    return 4 * _num_bytes(checkpoint) / MIN_DISK_BYTES_PER_SECOND
 
 
 def _num_bytes(directory: Path) -> int:

@@ -3,8 +3,8 @@
 `Connection.send` reads the weights through `PolicyWeights` and calls the samplers through `SamplerClient`. A transfer
 engine moves the bytes: `GlooTrainer` on CPUs, and the engines of `gpu_transfer.py` on GPUs.
 
-torch and vLLM are imported lazily. The driver needs only `Sending` and `Delivery`, and ranks on CPUs never need vLLM,
-which takes ten seconds to import.
+torch and vLLM are imported lazily. The driver needs only `TransferRequest` and `TransferResult`, and ranks on CPUs
+never need vLLM, which takes ten seconds to import.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from quorum.errors import EngineDied, EngineTimeout, WeightSyncError, is_death, reason
+from quorum.errors import EngineDied, EngineTimeout, WeightSyncError, is_actor_death, reason
 from quorum.machine import one_thread
 from quorum.types import TransferInit, WeightBackend, WeightManifest, WeightReceipt, WeightUpdate
 from quorum.wire import TransferAborted, bucket_bytes, checksum, join_gloo, layout, plan_buckets, raw_bytes
@@ -48,7 +48,7 @@ class Member(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Sending:
+class TransferRequest:
     """A request to send one policy version to a set of samplers that all use the same backend."""
 
     members: tuple[Member, ...]
@@ -66,7 +66,7 @@ class Sending:
         return self.update.timeout_seconds + 2 * (self.join_seconds + REPLY_SECONDS)
 
 
-class Delivery(NamedTuple):
+class TransferResult(NamedTuple):
     """The outcome of a weight transfer. A sampler that was only interrupted by another's failure is not listed."""
 
     receipts: dict[str, WeightReceipt]
@@ -85,7 +85,9 @@ class SamplerClient:
     `delivery` returns the outcome. `Connection.send` describes when an engine calls the protocol's methods.
     """
 
-    def __init__(self, sending: Sending, first_epoch: int, on_progress: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self, sending: TransferRequest, first_epoch: int, on_progress: Callable[[], None] = lambda: None
+    ) -> None:
         """Assign the samplers to process groups, whose generation numbers start at `first_epoch`.
 
         With Gloo, each sampler has a separate group with the learner, so that its failure affects no other sampler.
@@ -106,7 +108,7 @@ class SamplerClient:
             rank += member.num_workers
         self.begin(sending)
 
-    def begin(self, sending: Sending) -> None:
+    def begin(self, sending: TransferRequest) -> None:
         """Clear the previous outcome, to send another version to the same samplers."""
         self.sending = sending
         self._updates: dict[str, Any] = {}
@@ -185,7 +187,7 @@ class SamplerClient:
                 member.actor.cancel_transfer.remote(self.places[member.sampler_id]["epoch"])
                 self.hurry(member.sampler_id)
 
-    def delivery(self, checksums: dict[str, str]) -> Delivery:
+    def delivery(self, checksums: dict[str, str]) -> TransferResult:
         """Return the outcome of the finished transfer, with the `checksums` of the tensors that were sent.
 
         If the transfer broke although no sampler failed, it counts as a failure of every sampler without a receipt.
@@ -195,7 +197,7 @@ class SamplerClient:
         if not failed and not self.lost:
             missing = [one.sampler_id for one in self.sending.members if one.sampler_id not in self.receipts]
             failed = {name: self._abort_reason or self._interrupted[name] for name in missing}
-        return Delivery(self.receipts, failed, self.lost, checksums)
+        return TransferResult(self.receipts, failed, self.lost, checksums)
 
     def _wait_for_receipts(self) -> None:
         calls = [(name, ref) for name, ref in self._updates.items() if name not in self.lost]
@@ -233,7 +235,7 @@ class SamplerClient:
 
     def _record_error(self, name: str, error: Exception) -> None:
         cause = getattr(error, "cause", None)
-        if is_death(error) or isinstance(error, TimeoutError) or isinstance(cause, EngineDied | EngineTimeout):
+        if is_actor_death(error) or isinstance(error, TimeoutError) or isinstance(cause, EngineDied | EngineTimeout):
             self.lost[name] = reason(error)
         elif isinstance(cause, TransferAborted):
             self._interrupted[name] = reason(error)
@@ -260,10 +262,10 @@ class PolicyWeights:
             max_bytes: size of a bucket, which is also the most that is gathered together.
             only_adapters: whether to send only the LoRA matrices. Samplers then read the base weights from disk.
         """
-        from quorum.learner.export import adapters_alone, plan_merges, published_parts
+        from quorum.learner.export import adapter_matrices, plan_merges, published_parts
 
         published = published_parts(model, dtype)
-        self._parts = adapters_alone(published) if only_adapters else published
+        self._parts = adapter_matrices(published) if only_adapters else published
         self._merges = plan_merges(published) if only_adapters else ()
         self._engine, self.max_bytes = engine, max_bytes
         self.checksums: dict[str, str] | None = None
@@ -392,7 +394,7 @@ class Connection:
         self._members: Sequence[tuple[str, int]] = ()
         self._num_epochs = self._num_groups = 0
 
-    def send(self, sending: Sending, source: PolicyWeights) -> Delivery | None:
+    def send(self, sending: TransferRequest, source: PolicyWeights) -> TransferResult | None:
         """Send a policy version to samplers. All ranks must call this.
 
         The engine calls the client's `init_weight_transfer_engine` once per connection. For each version it then calls
@@ -434,7 +436,7 @@ class Connection:
         if engine is not None:
             engine.shutdown()
 
-    def _connect(self, sending: Sending, client: SamplerClient, source: PolicyWeights) -> Any:
+    def _connect(self, sending: TransferRequest, client: SamplerClient, source: PolicyWeights) -> Any:
         # Alternate between two ports, because the previous group's port may still be in use.
         port = sending.port + self._num_groups % 2 if sending.port else 0
         self._num_groups += 1

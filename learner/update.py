@@ -21,21 +21,21 @@ from quorum.configs.schema import LearnerSection, RunConfig
 from quorum.errors import NonFiniteLoss
 from quorum.learner.algorithms import ALGORITHMS, Algorithm
 from quorum.learner.attention import data_group
-from quorum.learner.batching import RowKey, StepOrders, StepSums, StepTable, UpdateShare, token_weights
+from quorum.learner.batching import RankBatchPlan, RowKey, StepSums, StepTable, UpdateShare, token_weights
 from quorum.learner.models import LearnerModels, value_losses
 from quorum.learner.objective import (
     SUMS,
     LocalSums,
     MicroBatchTokens,
     Objective,
-    hold,
+    format_group_ids,
+    kl_penalty_estimator,
     kl_per_token,
-    named_groups,
-    penalised,
+    select_covariance_tokens,
 )
 from quorum.learner.packed import Collated, TokenArrays, collate
 from quorum.learner.policy import run_passes
-from quorum.learner.zero import NOT_STEPPED
+from quorum.learner.zero import STEP_SKIPPED_HINT
 from quorum.types import RolloutGroup
 
 MAX_ERROR = 0.2
@@ -70,7 +70,7 @@ def step_advantages(
     """
     entry = ALGORITHMS[section.algorithm.name]
     algorithm: Algorithm = entry.target
-    kl, shown = _kl(passes, penalised(section.kl)), _kl(passes, "k3")
+    kl, shown = _kl(passes, kl_penalty_estimator(section.kl)), _kl(passes, "k3")
     tokens: _PerToken = {}
     returns: TokenArrays = {}
     if algorithm.level == "completion":
@@ -97,7 +97,7 @@ def step_advantages(
         kl_sum = float(_sum_across_ranks(np.array([sum(float(part.sum()) for part in shown.values())]), device)[0])
     if algorithm.is_standardized:
         tokens = _standardized(tokens, table, device)
-    if table.is_weighed:
+    if table.is_weighted:
         tokens = {key: table.weights[key[0]] * (own - table.penalties[key[0]]) for key, own in tokens.items()}
     return {key: own.astype(np.float32) for key, own in tokens.items()}, returns, kl_sum
 
@@ -137,7 +137,7 @@ def _sum_across_ranks(values: NDArray[np.float64], device: torch.device) -> NDAr
 class _Step:
     """The inputs that all optimizer updates of one step share."""
 
-    orders: StepOrders
+    orders: RankBatchPlan
     groups: Mapping[int, RolloutGroup]
     arrays: Mapping[str, TokenArrays]
     """Per-token arrays for this rank's completions, keyed by name. Only those that the configuration needs are set.
@@ -164,7 +164,7 @@ class Updater:
         self.has_policy_pass = config.has_policy_pass
         self._objective = Objective(self.section)
 
-    def run(self, orders: StepOrders, groups: Mapping[int, RolloutGroup]) -> StepSums:
+    def run(self, orders: RankBatchPlan, groups: Mapping[int, RolloutGroup]) -> StepSums:
         """Run all optimizer updates of one training step. All ranks must call this together.
 
         Args:
@@ -218,7 +218,7 @@ class Updater:
             left_out=tuple(sorted(left_out)),
         )
 
-    def _prepare(self, orders: StepOrders, groups: Mapping[int, RolloutGroup]) -> _Step:
+    def _prepare(self, orders: RankBatchPlan, groups: Mapping[int, RolloutGroup]) -> _Step:
         models, section = self.models, self.section
         wanted = {
             "policy": models.policy if self.has_policy_pass else None,
@@ -239,7 +239,9 @@ class Updater:
             held: TokenArrays = {}
             for index, share in enumerate(orders.updates):
                 rng = np.random.default_rng([self.config.run.seed, orders.step, index])
-                held |= hold(orders.table, share, old, arrays["advantages"], section.covariance, rng, self.device)
+                held |= select_covariance_tokens(
+                    orders.table, share, old, arrays["advantages"], section.covariance, rng, self.device
+                )
             arrays["held"] = held
         return _Step(orders, groups, arrays, kl_weight, kl_sum)
 
@@ -253,7 +255,7 @@ class Updater:
         with self.engine.accumulation():
             for index, (micro_batch, row_tokens) in enumerate(zip(share.micro_batches, share.row_tokens, strict=True)):
                 batch, is_last = collate(micro_batch, step.groups, row_tokens), index == len(share.micro_batches) - 1
-                with torch.set_grad_enabled(index >= share.num_still):
+                with torch.set_grad_enabled(index >= share.num_without_gradient):
                     self._backward(step, batch, weights, local, is_last=is_last)
                 self._critic_backward(step, batch, share.num_tokens, local, is_last=is_last)
                 self.on_progress("update")
@@ -273,7 +275,7 @@ class Updater:
             # Each check is a collective operation, so run both without short-circuiting.
             is_finite = [engine.has_finite_gradient() for engine in (self.engine, critic)]
             if not all(is_finite):
-                raise NonFiniteLoss(f"the gradient of the policy or the critic is not finite; {NOT_STEPPED}")
+                raise NonFiniteLoss(f"the gradient of the policy or the critic is not finite; {STEP_SKIPPED_HINT}")
             critic.step(critic_rate)
         return self.engine.step(rate)
 
@@ -286,9 +288,9 @@ class Updater:
             if engine is not None:
                 engine.discard()
         if self.section.non_finite == "stop":
-            names = named_groups([step.orders.table.group_ids[position] for position in share.positions])
-            what = str(error).removesuffix(f"; {NOT_STEPPED}")
-            raise NonFiniteLoss(f"{what}, in the update on groups {names}; {NOT_STEPPED}") from error
+            names = format_group_ids([step.orders.table.group_ids[position] for position in share.positions])
+            what = str(error).removesuffix(f"; {STEP_SKIPPED_HINT}")
+            raise NonFiniteLoss(f"{what}, in the update on groups {names}; {STEP_SKIPPED_HINT}") from error
         self.on_progress("skipped an update")
 
     def _backward(

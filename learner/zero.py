@@ -87,13 +87,13 @@ def deepspeed_config(section: LearnerSection, device: str) -> dict[str, Any]:
     return merged(config, section.deepspeed)
 
 
-NOT_STEPPED = (
+STEP_SKIPPED_HINT = (
     "the optimizer step was skipped. If this happens again after a resume, start a new run with a lower "
     "learner.learning_rate."
 )
 
 CHECKPOINT_TAG = "zero"
-BYTES_PER_CONVERTER, MOST_CONVERTERS = 8 << 30, 8
+BYTES_PER_CONVERTER, MAX_CONVERTERS = 8 << 30, 8
 """Checkpoint conversion uses one process per this many bytes, up to a limit, because each is slow to start."""
 MOMENTS = ("exp_avg", "exp_avg_sq")
 """The keys of Adam's per-parameter state."""
@@ -236,7 +236,7 @@ class ZeroEngine:
             norm = self._unsharded_norm()
             if not math.isfinite(norm):
                 self._engine.zero_grad()
-                raise NonFiniteLoss(f"the gradient's norm is {norm}; {NOT_STEPPED}")
+                raise NonFiniteLoss(f"the gradient's norm is {norm}; {STEP_SKIPPED_HINT}")
             if norm > self.section.max_grad_norm:
                 torch._foreach_mul_(self._gradients(), self.section.max_grad_norm / (norm + 1e-6))
         for group in self._engine.optimizer.param_groups:
@@ -246,7 +246,7 @@ class ZeroEngine:
         if self.section.stage == 0:
             return norm
         if not self._engine.was_step_applied():
-            raise NonFiniteLoss(f"the gradient is not finite; {NOT_STEPPED}")
+            raise NonFiniteLoss(f"the gradient is not finite; {STEP_SKIPPED_HINT}")
         return float(self._engine.get_global_grad_norm())
 
     def has_finite_gradient(self) -> bool:
@@ -309,7 +309,7 @@ class ZeroEngine:
 
         if self.section.stage == 3:
             local = safe_get_local_fp32_param(parameter)
-            return share_of(parameter) if local is None else local.detach()
+            return local_shard(parameter) if local is None else local.detach()
         if parameter.dtype == torch.float32:
             return parameter.detach()
         whole = safe_get_full_fp32_param(parameter) if parameter.requires_grad else None
@@ -319,7 +319,7 @@ class ZeroEngine:
         """Yield the tensors that no forward pass needs: Adam's moments, master weights and ZeRO-3's gradient buffer."""
         if self.section.offload != "none":
             return
-        weights = {storage_of(share_of(parameter)) for parameter in self._engine.module.parameters()}
+        weights = {storage_of(local_shard(parameter)) for parameter in self._engine.module.parameters()}
         states = self._engine.basic_optimizer.state
         held = [*states, *(value for state in states.values() for value in state.values())]
         if self.section.stage == 3:
@@ -380,11 +380,11 @@ class ZeroEngine:
         from deepspeed import utils
 
         if self.section.stage == 3:
-            share = share_of(parameter)
-            share.copy_(cut_share(state["fp32"], share.numel()))
-            utils.safe_set_local_fp32_param(parameter, cut_share(state["fp32"], share.numel()))
+            share = local_shard(parameter)
+            share.copy_(slice_shard(state["fp32"], share.numel()))
+            utils.safe_set_local_fp32_param(parameter, slice_shard(state["fp32"], share.numel()))
             for key in MOMENTS:
-                utils.safe_set_local_optimizer_state(parameter, cut_share(state[key], share.numel()), key)
+                utils.safe_set_local_optimizer_state(parameter, slice_shard(state[key], share.numel()), key)
             return
         parameter.copy_(state["fp32"].view_as(parameter))
         if self.section.stage == 0:
@@ -396,7 +396,7 @@ class ZeroEngine:
             utils.safe_set_full_optimizer_state(parameter, state[key], key)
 
 
-def require_data(file: Path) -> None:
+def check_safe_to_load(file: Path) -> None:
     """Check that a `torch.save` file cannot execute code, because a checkpoint may come from someone else.
 
     DeepSpeed loads its files with pickle, which can call any function. This check first reads the file with torch's
@@ -431,7 +431,7 @@ def to_universal(directory: Path, into: Path) -> None:
     # DeepSpeed would fork its workers, which is unsafe because this process has threads and may use CUDA.
     ds_to_universal.ProcessPoolExecutor = functools.partial(ProcessPoolExecutor, mp_context=get_context("spawn"))
     num_bytes = sum(path.stat().st_size for path in (directory / CHECKPOINT_TAG).iterdir())
-    num_workers = min(MOST_CONVERTERS, os.cpu_count() or 1, 1 + num_bytes // BYTES_PER_CONVERTER)
+    num_workers = min(MAX_CONVERTERS, os.cpu_count() or 1, 1 + num_bytes // BYTES_PER_CONVERTER)
     options = argparse.Namespace(
         input_folder=str(directory / CHECKPOINT_TAG),
         output_folder=str(into),
@@ -445,7 +445,7 @@ def to_universal(directory: Path, into: Path) -> None:
         ds_to_universal.main(options)
 
 
-def cut_share(whole: Tensor, size: int) -> Tensor:
+def slice_shard(whole: Tensor, size: int) -> Tensor:
     """Return this rank's ZeRO-3 shard of a full tensor, flattened and zero-padded to `size` elements."""
     piece = whole.reshape(-1)[dist.get_rank() * size : (dist.get_rank() + 1) * size]
     return nn.functional.pad(piece, (0, size - piece.numel()))
@@ -456,7 +456,7 @@ def shape_of(parameter: nn.Parameter) -> tuple[int, ...]:
     return tuple(getattr(parameter, "ds_shape", parameter.shape))
 
 
-def share_of(parameter: nn.Parameter) -> Tensor:
+def local_shard(parameter: nn.Parameter) -> Tensor:
     """Return this rank's data of a parameter: the full tensor, or under ZeRO-3 the flat shard with its padding."""
     return getattr(parameter, "ds_tensor", parameter).detach()
 

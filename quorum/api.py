@@ -10,7 +10,7 @@ from pathlib import Path
 from quorum.analysis.report.report import write_report
 from quorum.analysis.report.run_view import RunView
 from quorum.configs.schema import RunConfig
-from quorum.orchestration.cluster.actors import OpenStack, own_stack
+from quorum.orchestration.cluster.actors import OpenActors, open_run_actors
 from quorum.orchestration.driver.training import run_training
 from quorum.orchestration.records.group_table import closed_files
 from quorum.orchestration.records.start_times import StartTimes
@@ -59,7 +59,7 @@ def train(
     resume: str | Path | None = None,
     live: bool | None = None,
     times: StartTimes | None = None,
-    open_stack: OpenStack = own_stack,
+    open_stack: OpenActors = open_run_actors,
 ) -> RunResult:
     """Start or resume a run, and train until `run.num_steps` steps are complete.
 

@@ -76,7 +76,7 @@ def one_line(error: BaseException) -> str:
     return " ".join(str(error).split()) or type(error).__name__
 
 
-def listed(names: Sequence[str], most: int = 8) -> str:
+def join_names(names: Sequence[str], most: int = 8) -> str:
     """Join up to `most` names with commas, adding "and N more" for the rest."""
     more = f" and {len(names) - most:,} more" if len(names) > most else ""
     return f"{', '.join(names[:most])}{more}"
@@ -236,7 +236,7 @@ def translate(exc: BaseException, who: str, default: type[QuorumError]) -> Quoru
         return type(cause)(f"{who}: {cause}")
     if isinstance(cause, QuorumError):
         return cause
-    if is_death(exc):
+    if is_actor_death(exc):
         return EngineDied(f"{who} is gone: {first_line(exc)}")
     return default(f"{who} failed: {reason(exc)}")
 
@@ -247,7 +247,7 @@ def storage_error(exc: BaseException, what: str) -> StorageError:
     return cause if isinstance(cause, StorageError) else StorageError(f"could not {what}: {last_line(exc)}")
 
 
-def is_death(exc: BaseException) -> bool:
+def is_actor_death(exc: BaseException) -> bool:
     """Return whether a Ray call failed because its actor or node died, or an object that it needed was lost."""
     from ray import exceptions
 
@@ -261,7 +261,7 @@ def is_death(exc: BaseException) -> bool:
     return isinstance(exc, gone)
 
 
-def lacks_argument(exc: BaseException) -> bool:
+def is_argument_lost(exc: BaseException) -> bool:
     """Return whether a Ray call never ran because one of its argument objects was lost."""
     from ray import exceptions
 

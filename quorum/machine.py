@@ -33,7 +33,7 @@ quarter of an update's time.
 
 
 @contextmanager
-def without_collecting() -> Iterator[None]:
+def gc_paused() -> Iterator[None]:
     """Disable garbage collection during process startup, then freeze the existing objects so they are never scanned.
 
     Otherwise the collector takes a fifth of vLLM's import time without finding any garbage.
@@ -77,7 +77,7 @@ def trim_heap() -> None:
         libc.malloc_trim(0)
 
 
-def give_back(address: int, num_bytes: int) -> None:
+def release_pages(address: int, num_bytes: int) -> None:
     """Release the whole pages in a range of private memory to the kernel. Later reads of those pages return zeros.
 
     The kernel may refuse, for example for locked memory. The pages are then unchanged.
@@ -97,13 +97,13 @@ yields its CPU and must wait to get it back, which doubles generation time on a 
 _NUM_SAMPLES, _PAUSE_SECONDS = 5, 0.01
 
 
-def stay_awake(environ: MutableMapping[str, str]) -> None:
+def enable_thread_spinning(environ: MutableMapping[str, str]) -> None:
     """Make OpenMP threads spin while waiting, unless a wait policy is already set. Call this before importing torch."""
     if "OMP_WAIT_POLICY" not in environ:
         environ.setdefault("GOMP_SPINCOUNT", SPINS)
 
 
-def sleep_where_busy(environ: MutableMapping[str, str]) -> None:
+def disable_spinning_if_busy(environ: MutableMapping[str, str]) -> None:
     """Make waiting OpenMP threads sleep if other programs occupy all CPUs and no wait policy is set.
 
     On a busy machine, spinning threads take CPU time from the threads that they wait for. The driver calls this before

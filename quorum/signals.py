@@ -35,7 +35,7 @@ def _handled_by(handler: Any) -> Iterator[None]:
 
 
 @contextmanager
-def nothing_begun() -> Iterator[None]:
+def exit_on_signal() -> Iterator[None]:
     """Exit immediately on a stop signal within the context. This is used while a command imports its modules.
 
     There is nothing to save or clean up at that point. Raising an exception inside a half-imported library would
@@ -54,7 +54,7 @@ def nothing_begun() -> Iterator[None]:
 
 
 @contextmanager
-def held_back() -> Iterator[None]:
+def signals_postponed() -> Iterator[None]:
     """Postpone all stop signals, including repeated ones, until the context exits. Then call the previous handlers."""
     came: list[int] = []
 
@@ -73,7 +73,7 @@ def held_back() -> Iterator[None]:
 
 
 @contextmanager
-def deaf_children() -> Iterator[None]:
+def signals_blocked_in_children() -> Iterator[None]:
     """Block stop signals in processes started within the context, and in their descendants. Only SIGKILL ends them.
 
     systemd, `timeout` and Slurm signal every process of a run, but the driver needs its workers to save a checkpoint.
@@ -118,7 +118,7 @@ class StopSignals:
         self._raise_if_interrupted(exc)
 
     @contextmanager
-    def told(self) -> Iterator[None]:
+    def translate_errors(self) -> Iterator[None]:
         """Raise `Interrupted` if a library converted a stop signal into another exception, such as an ImportError.
 
         Exiting the `StopSignals` context does the same.

@@ -15,11 +15,11 @@ _HARMLESS = frozenset("\n\t\u200c\u200d")
 """Characters that are not escaped. Zero-width joiners and non-joiners are needed in some words and emoji."""
 
 
-def inert(text: str) -> str:
+def escape_control_characters(text: str) -> str:
     """Escape control and formatting characters (as in `\\x1b`), except for newlines and tabs.
 
     Example:
-        >>> inert("red: \\x1b[31m")
+        >>> escape_control_characters("red: \\x1b[31m")
         'red: \\\\x1b[31m'
     """
     if text.isascii() and text.isprintable():
@@ -29,32 +29,32 @@ def inert(text: str) -> str:
     )
 
 
-def as_word(path: object) -> str:
+def shell_quote(path: object) -> str:
     """Shell-quote a path for a command that the user may copy and paste.
 
     Example:
-        >>> as_word("my runs/a")
+        >>> shell_quote("my runs/a")
         "'my runs/a'"
     """
     return shlex.quote(f"{path}")
 
 
-def tell(text: object = "", *, file: TextIO | None = None, flush: bool = False) -> None:
+def print_escaped(text: object = "", *, file: TextIO | None = None, flush: bool = False) -> None:
     """Print a line with control characters escaped. Commands use this because their output can hold untrusted text."""
     stream = file or sys.stdout
-    stream.write(inert(f"{text}") + "\n")
+    stream.write(escape_control_characters(f"{text}") + "\n")
     if flush:
         stream.flush()
 
 
-def say(text: str) -> None:
+def print_status(text: str) -> None:
     """Print a progress message to stderr. Stdout is flushed first, so that the output stays in order."""
     with suppress(OSError, ValueError, AttributeError):  # Print the message even if stdout is full, broken or closed.
         sys.stdout.flush()
-    tell(f"quorum: {text}", file=sys.stderr, flush=True)
+    print_escaped(f"quorum: {text}", file=sys.stderr, flush=True)
 
 
-def table(rows: Sequence[Sequence[str]], *, of_numbers: bool = False) -> str:
+def format_table(rows: Sequence[Sequence[str]], *, of_numbers: bool = False) -> str:
     """Format rows as a text table with aligned columns. With `of_numbers`, all but the first column align right."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     sides = ["<", *(">" if of_numbers else "<" for _ in widths[1:])]

@@ -372,7 +372,7 @@ class RolloutGroup:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Receipt:
+class RolloutMetadata:
     """Metadata that a sampler returns to the driver about a finished group. It contains no tokens."""
 
     group_id: int
@@ -392,7 +392,7 @@ class Receipt:
     content_hash: str
 
     @classmethod
-    def of(cls, group: RolloutGroup, *, sampler_id: str, num_prefilled_tokens: int, seconds: float) -> Receipt:
+    def of(cls, group: RolloutGroup, *, sampler_id: str, num_prefilled_tokens: int, seconds: float) -> RolloutMetadata:
         """Summarize a finished group."""
         completions = group.completions
         return cls(

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
 
-from quorum.errors import listed
+from quorum.errors import join_names
 from quorum.rollout.engine import NO_VERSION, SamplerInfo, SamplerSettings
-from quorum.types import GroupRequest, Receipt, packed_request
+from quorum.types import GroupRequest, RolloutMetadata, packed_request
 
 
 class SamplerState(StrEnum):
@@ -34,7 +34,7 @@ ALIVE = (SamplerState.STALE, SamplerState.READY, SamplerState.SUSPECT)
 """The states of samplers that have started and are not leaving."""
 
 
-def mean_length(receipt: Receipt) -> float:
+def mean_length(receipt: RolloutMetadata) -> float:
     """Return the mean length of a group's completions, in tokens."""
     return receipt.num_tokens / max(1, sum(receipt.finish_counts.values()))
 
@@ -59,7 +59,7 @@ class Work:
     """The group that this work is a part of. None for a complete group."""
     num_parts_left: int = 0
     """The number of unfinished parts, if the group was split."""
-    parts: list[tuple[Receipt, Any]] = field(default_factory=list)
+    parts: list[tuple[RolloutMetadata, Any]] = field(default_factory=list)
     """The metadata and Ray reference of each finished part, if the group was split."""
     is_given_up: bool = False
     """Whether a part of this split group was dropped. The whole group is then dropped."""
@@ -104,7 +104,7 @@ class SamplerHandle:
     """Whether it is currently a straggler and has been logged as one."""
     placed_ref: Any = None
     """A Ray reference that resolves when the actor's process is running. None once the driver has seen that."""
-    is_stranded: bool = False
+    is_unschedulable: bool = False
     """Whether no node has had room for it for `deadlines.start_seconds`. It keeps waiting for one."""
     is_preparing: bool = False
     """Whether its engine's start is waiting for the node check or the model download."""
@@ -140,7 +140,7 @@ class SamplerHandle:
     def enter(self, state: SamplerState) -> None:
         self.state, self.since = state, time.monotonic()
 
-    def note_sign(self) -> None:
+    def record_progress(self) -> None:
         """Record that the sampler made progress or responded. This resets probing and clears the SUSPECT state."""
         self.last_sign, self.asked_since, self.is_probed = time.monotonic(), None, False
         if self.state is SamplerState.SUSPECT:
@@ -158,7 +158,7 @@ class SamplerHandle:
         """Record that `work` has started on this sampler as call `number`."""
         self.count_busy()
         if not self.calls:
-            self.note_sign()
+            self.record_progress()
         self.calls[number] = work
         self.load += work.expected_tokens
         self.num_completions += work.num_completions
@@ -182,17 +182,17 @@ class SamplerHandle:
             self.busy_seconds += now - self.counted_at
         self.counted_at = now
 
-    def note_finished(self, receipt: Receipt) -> None:
+    def note_finished(self, receipt: RolloutMetadata) -> None:
         """Update the sampler's speed estimate with a finished group."""
         self.num_finished += 1
         speed = receipt.seconds / max(1.0, mean_length(receipt))
         share = 1 / min(self.num_finished, 1 / MEAN_WEIGHT)
         self.seconds_per_token += share * (speed - self.seconds_per_token)
-        self.note_sign()
+        self.record_progress()
 
     def group_ids(self) -> str:
         """Format the IDs of the running groups for the log. A long list is shortened."""
-        return listed([str(work.group_id) for work in self.calls.values()]) or "none"
+        return join_names([str(work.group_id) for work in self.calls.values()]) or "none"
 
     def describe(self) -> str:
         """Return a one-line status for the user."""

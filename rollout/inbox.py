@@ -28,11 +28,11 @@ class Inbox:
         self._num_pending = 0
 
     def expect(self, ref: Any, then: Then) -> None:
-        """Register `then(value, error)` to be called by `take_in` once `ref` has resolved."""
+        """Register `then(value, error)` to be called by `process_replies` once `ref` has resolved."""
         self._num_pending += 1
         ref.future().add_done_callback(lambda future: self._answers.put((then, future)))
 
-    def take_in(self, seconds: float) -> None:
+    def process_replies(self, seconds: float) -> None:
         """Run the callbacks of all results that have arrived, waiting up to `seconds` for the first one."""
         try:
             then, future = self._answers.get(timeout=seconds) if seconds > 0 else self._answers.get_nowait()

@@ -18,12 +18,12 @@ from typing import Any, Literal
 
 from quorum.configs.rollout_sections import RolloutSection
 from quorum.configs.schema import DeadlineSection
-from quorum.errors import RolloutError, StaleSamplerError, first_line, lacks_argument, listed, reason, translate
+from quorum.errors import RolloutError, StaleSamplerError, first_line, is_argument_lost, join_names, reason, translate
 from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.handle import ALIVE, MEAN_WEIGHT, SamplerHandle, SamplerState, Work, mean_length
 from quorum.rollout.inbox import Inbox
-from quorum.rollout.supervisor import POLL_SECONDS, Placements, Roster
-from quorum.types import GroupRequest, Receipt, RolloutGroup
+from quorum.rollout.supervisor import POLL_SECONDS, Placements, SamplerSupervisor
+from quorum.types import GroupRequest, RolloutGroup, RolloutMetadata
 
 _FETCH_SECONDS = 0.1
 """Timeout for fetching a result that has either arrived already or missed its timeout."""
@@ -49,7 +49,7 @@ class FinishedGroup:
     """The result of a group request. `receipt` is None if the group was dropped after repeated failures."""
 
     request: GroupRequest
-    receipt: Receipt | None
+    receipt: RolloutMetadata | None
     group_ref: Any = None
     """Ray object reference to the `RolloutGroup`. The driver owns the reference but never reads the tokens."""
 
@@ -96,7 +96,7 @@ class Backlog:
     def clear(self) -> None:
         self._heap.clear()
 
-    def learn(self, request: GroupRequest, receipt: Receipt) -> None:
+    def learn(self, request: GroupRequest, receipt: RolloutMetadata) -> None:
         """Update the completion length estimates from a finished group."""
         length = mean_length(receipt)
         self._mean = length if self._mean is None else (1 - MEAN_WEIGHT) * self._mean + MEAN_WEIGHT * length
@@ -107,7 +107,7 @@ class Backlog:
 class SamplerPool:
     """Distributes group requests across the samplers (rollout workers) and collects the results.
 
-    Queue requests with `submit`, then call `pump` to receive finished groups. A group's tokens do not depend on which
+    Queue requests with `submit`, then call `poll` to receive finished groups. A group's tokens do not depend on which
     sampler generates it or on how often it is retried.
 
     Call all methods from one thread. A slow sampler does not block dispatch to the others.
@@ -123,7 +123,7 @@ class SamplerPool:
         self._deadlines, self._most = deadlines, section.dispatch.max_completions_per_sampler
         self._splits_groups = section.dispatch.split_groups == "tail"
         self._inbox = Inbox()
-        self.roster = Roster(placements, section, deadlines, namespace, self._inbox, self._requeue_all)
+        self.supervisor = SamplerSupervisor(placements, section, deadlines, namespace, self._inbox, self._requeue_all)
         self._backlog = Backlog(section.dispatch.order)
         self._joining: set[Work] = set()
         self._num_calls = count()
@@ -155,26 +155,26 @@ class SamplerPool:
         pool = cls(placements, section, deadlines, namespace)
         try:
             for _ in range(num_samplers):
-                pool.roster.add()
-            pool.roster.await_started()
+                pool.supervisor.add()
+            pool.supervisor.await_started()
         except BaseException:
-            pool.roster.kill()
+            pool.supervisor.kill()
             raise
         return pool
 
     @property
     def samplers(self) -> list[SamplerHandle]:
         """All samplers that have neither failed nor been retired."""
-        return self.roster.samplers
+        return self.supervisor.samplers
 
     @property
     def alive(self) -> list[SamplerHandle]:
         """The samplers that have started and are not leaving the pool."""
-        return self.roster.in_state(*ALIVE)
+        return self.supervisor.in_state(*ALIVE)
 
     @property
     def num_ready(self) -> int:
-        return len(self.roster.in_state(SamplerState.READY))
+        return len(self.supervisor.in_state(SamplerState.READY))
 
     @property
     def num_unfinished(self) -> int:
@@ -189,7 +189,7 @@ class SamplerPool:
             self._backlog.add(request)
         self._dispatch()
 
-    def pump(self, seconds: float) -> list[FinishedGroup]:
+    def poll(self, seconds: float) -> list[FinishedGroup]:
         """Check the samplers' health, dispatch queued groups and wait up to `seconds` for groups to finish.
 
         Returns:
@@ -199,22 +199,22 @@ class SamplerPool:
             RolloutError: fewer than rollout.min_samplers are left and no replacements are expected.
         """
         deadline = time.monotonic() + seconds
-        self._inbox.take_in(0.0)  # Process waiting replies first, so that no healthy sampler appears silent.
+        self._inbox.process_replies(0.0)  # Process waiting replies first, so that no healthy sampler appears silent.
         while True:
-            self.roster.look_around()
+            self.supervisor.check_health()
             self._dispatch()
             if self._finished:
                 return self.take_finished()
-            if self.roster.failure is not None:
-                raise self.roster.failure
+            if self.supervisor.failure is not None:
+                raise self.supervisor.failure
             left = deadline - time.monotonic()
-            self._inbox.take_in(max(0.0, min(left, POLL_SECONDS)))
+            self._inbox.process_replies(max(0.0, min(left, POLL_SECONDS)))
             if left <= 0 and not self._finished:
                 return []
 
     def take_finished(self) -> list[FinishedGroup]:
         """Return the groups that have finished since the last call, without waiting or dispatching new work."""
-        self._inbox.take_in(0.0)
+        self._inbox.process_replies(0.0)
         finished, self._finished = self._finished, []
         return finished
 
@@ -224,20 +224,20 @@ class SamplerPool:
         Raises:
             ResourceError: the pool cannot add another sampler.
         """
-        while self.roster.num_wanted < num_samplers:
-            self.roster.add()
-        for sampler in self.roster.remove(self.roster.num_wanted - num_samplers):
+        while self.supervisor.num_wanted < num_samplers:
+            self.supervisor.add()
+        for sampler in self.supervisor.remove(self.supervisor.num_wanted - num_samplers):
             self._retire_if_idle(sampler)
 
     def retire_leaving(self) -> None:
         """Stop all departing samplers and requeue their groups. Call this before a weight sync, which excludes them."""
-        for sampler in self.roster.in_state(SamplerState.DRAINING):
-            self.roster.retire(sampler)
+        for sampler in self.supervisor.in_state(SamplerState.DRAINING):
+            self.supervisor.retire(sampler)
 
     def mark_ready(self, sampler: SamplerHandle, version: int) -> None:
         """Record that a sampler holds policy `version` and may receive work. Only the weight sync calls this."""
         sampler.version, sampler.failed_transfers = version, 0
-        sampler.note_sign()
+        sampler.record_progress()
         if sampler.state is SamplerState.STALE:
             sampler.enter(SamplerState.READY)
 
@@ -253,15 +253,15 @@ class SamplerPool:
         Colocated runs need this before the learner uses the GPUs, because a starting engine measures the free memory
         and cannot sleep yet.
         """
-        while self.roster.num_starting and self.roster.failure is None:
+        while self.supervisor.num_starting and self.supervisor.failure is None:
             check()
-            self.roster.look_around()
-            self._inbox.take_in(POLL_SECONDS)
+            self.supervisor.check_health()
+            self._inbox.process_replies(POLL_SECONDS)
 
     def cancel_starts(self) -> None:
         """End the samplers that are still starting. A run that is stopping has no time to wait for them."""
-        for sampler in self.roster.in_state(SamplerState.STARTING):
-            self.roster.retire(sampler)
+        for sampler in self.supervisor.in_state(SamplerState.STARTING):
+            self.supervisor.retire(sampler)
             self._num_cancelled += 1
 
     def sleep(self, check: Callable[[], None] = lambda: None) -> None:
@@ -278,7 +278,7 @@ class SamplerPool:
             ray.wait(self._abandoning, num_returns=len(self._abandoning), timeout=self._deadlines.sync_seconds)
         self.is_asleep = True
         self._call_alive("sleep")
-        num_killed = self.roster.num_lost + self._num_cancelled
+        num_killed = self.supervisor.num_lost + self._num_cancelled
         if num_killed > self._num_killed_before:
             self._num_killed_before = num_killed
             time.sleep(KILLED_ENGINE_SECONDS)
@@ -299,7 +299,7 @@ class SamplerPool:
             try:
                 ray.get(ref, timeout=_FETCH_SECONDS)
             except (ray.exceptions.RayError, TimeoutError) as exc:
-                self.roster.lose(sampler, f"its colocated engine failed to {method}: {reason(exc)}")
+                self.supervisor.handle_failure(sampler, f"its colocated engine failed to {method}: {reason(exc)}")
             else:
                 self.mark_stale(sampler)
 
@@ -334,7 +334,7 @@ class SamplerPool:
         if stops:
             ray.wait(stops, num_returns=len(stops), timeout=timeout)
         self._forget()
-        self.roster.kill()
+        self.supervisor.kill()
 
     def _forget(self) -> None:
         self._backlog.clear()
@@ -347,7 +347,7 @@ class SamplerPool:
         """Send each queued group to the least loaded sampler with capacity, until the next group does not fit."""
         if not self._backlog:
             return
-        ready = self.roster.in_state(SamplerState.READY)
+        ready = self.supervisor.in_state(SamplerState.READY)
         free = sorted((one.load, one.slot, one) for one in ready if one.is_idle or one.num_completions < self._most)
         passed_over = []
         while self._backlog:
@@ -374,7 +374,7 @@ class SamplerPool:
         A sampler that has rejected the group is eligible only if no other sampler is running or about to start.
         """
         passed = work.refused_by
-        if passed and all(one in passed for one in self.roster.in_state(*_STAYING) if not one.is_stranded):
+        if passed and all(one in passed for one in self.supervisor.in_state(*_STAYING) if not one.is_unschedulable):
             passed = []
         for index, (_, _, sampler) in enumerate(free):
             if sampler not in passed and self._has_room(sampler, work):
@@ -400,7 +400,9 @@ class SamplerPool:
         """
         if not self._splits_groups or work.request.indices is not None or work.losses:
             return 1
-        num_idle = sum(one.is_idle and self._has_room(one, work) for one in self.roster.in_state(SamplerState.READY))
+        num_idle = sum(
+            one.is_idle and self._has_room(one, work) for one in self.supervisor.in_state(SamplerState.READY)
+        )
         return min(num_idle // len(self._backlog), work.num_completions)
 
     def _start(self, work: Work, sampler: SamplerHandle) -> None:
@@ -427,10 +429,10 @@ class SamplerPool:
 
     def _failed(self, number: int, sampler: SamplerHandle, error: BaseException) -> None:
         """Handle a failed generation call, depending on whether the sampler, its weights or the group is at fault."""
-        who, lacks_past = f"sampler {sampler.sampler_id} with groups {sampler.group_ids()}", lacks_argument(error)
+        who, lacks_past = f"sampler {sampler.sampler_id} with groups {sampler.group_ids()}", is_argument_lost(error)
         found = translate(error, who, RolloutError)
         if not lacks_past and type(found) not in (StaleSamplerError, RolloutError):
-            self.roster.lose(sampler, first_line(found))
+            self.supervisor.handle_failure(sampler, first_line(found))
             return
         work = sampler.take(number)
         if lacks_past:  # The draft source was lost with its node. The sampler itself is healthy.
@@ -439,7 +441,7 @@ class SamplerPool:
         elif isinstance(found, StaleSamplerError):
             self._backlog.put(work)
             self.mark_stale(sampler)
-            self.roster.tell(f"{str(found).rstrip('.')}. The weights will be sent again.")
+            self.supervisor.log_event(f"{str(found).rstrip('.')}. The weights will be sent again.")
         else:  # The sampler rejected this group and continues with its other groups.
             work.refused_by.append(sampler)
             self._requeue(work, str(found))
@@ -451,13 +453,13 @@ class SamplerPool:
             work.losses_alone += is_lost and len(works) == 1 and work.losses >= SUSPECT_LOSSES
             work.losses += is_lost
             self._requeue(work)
-        return f"groups {listed([str(work.group_id) for work in works])}" if works else ""
+        return f"groups {join_names([str(work.group_id) for work in works])}" if works else ""
 
     def _requeue(self, work: Work, refusal: str = "") -> None:
         """Queue an unfinished group for a retry, or drop it if it has failed too often."""
-        why = why_quarantined(work, self.roster.num_lost_lately)
+        why = quarantine_reason(work, self.supervisor.num_lost_last_hour)
         if why:
-            self.roster.tell(f"Group {work.group_id} is dropped (quarantined): {refusal or why}")
+            self.supervisor.log_event(f"Group {work.group_id} is dropped (quarantined): {refusal or why}")
         if work.whole is not None and (why or work.whole.is_given_up):
             self._part_ended(work.whole)
         elif why:
@@ -469,9 +471,9 @@ class SamplerPool:
 
     def _retire_if_idle(self, sampler: SamplerHandle) -> None:
         if sampler.state is SamplerState.DRAINING and sampler.is_idle:
-            self.roster.retire(sampler)
+            self.supervisor.retire(sampler)
 
-    def _part_ended(self, whole: Work, part: tuple[Receipt, Any] | None = None) -> None:
+    def _part_ended(self, whole: Work, part: tuple[RolloutMetadata, Any] | None = None) -> None:
         """Record that one part of a split group has ended. After the last part, join the results.
 
         If `part` is None, the part was dropped, which drops the whole group.
@@ -490,14 +492,14 @@ class SamplerPool:
         receipt_ref, group_ref = join(whole.parts)
         whole.parts.clear()
 
-        def joined(receipt: Receipt | None, error: BaseException | None) -> None:
+        def joined(receipt: RolloutMetadata | None, error: BaseException | None) -> None:
             if whole not in self._joining:
                 return  # The group has since been abandoned.
             self._joining.remove(whole)
             if error is None:
                 self._finished.append(FinishedGroup(whole.request, receipt, group_ref))
                 return
-            self.roster.tell(
+            self.supervisor.log_event(
                 f"The parts of group {whole.group_id} could not be joined ({reason(error)}). Generating it again."
             )
             # Explicit indices prevent another split.
@@ -507,7 +509,7 @@ class SamplerPool:
         self._inbox.expect(receipt_ref, joined)
 
 
-def why_quarantined(work: Work, num_lost: int) -> str:
+def quarantine_reason(work: Work, num_lost: int) -> str:
     """Return the reason for dropping a group, or "" to retry it. `num_lost` counts recent sampler failures."""
     alone, others = work.losses_alone, num_lost - work.losses
     if alone >= QUARANTINING_LOSSES and (alone > others or alone >= MOST_LOSSES_ALONE):
@@ -534,7 +536,7 @@ def parts_of(whole: Work, num_parts: int) -> list[Work]:
     return works
 
 
-def join(parts: Sequence[tuple[Receipt, Any]]) -> tuple[Any, Any]:
+def join(parts: Sequence[tuple[RolloutMetadata, Any]]) -> tuple[Any, Any]:
     """Start a Ray task that joins the parts of a group. Return references to the joined metadata and group.
 
     The task runs on the driver's node, so that its result survives the loss of a sampler's node.
@@ -549,7 +551,7 @@ def join(parts: Sequence[tuple[Receipt, Any]]) -> tuple[Any, Any]:
     return receipt_ref, group_ref
 
 
-def join_parts(receipts: Sequence[Receipt], *parts: RolloutGroup) -> tuple[Receipt, RolloutGroup]:
+def join_parts(receipts: Sequence[RolloutMetadata], *parts: RolloutGroup) -> tuple[RolloutMetadata, RolloutGroup]:
     """Merge the parts of a split group into the group that a single sampler would have generated.
 
     The returned metadata counts the prompt once but sums the prefilled tokens of all parts. It has the duration of the
@@ -557,7 +559,7 @@ def join_parts(receipts: Sequence[Receipt], *parts: RolloutGroup) -> tuple[Recei
     """
     completions = sorted((c for part in parts for c in part.completions), key=lambda completion: completion.index)
     group = replace(parts[0], completions=tuple(completions), attempts=max(part.attempts for part in parts))
-    receipt = Receipt.of(
+    receipt = RolloutMetadata.of(
         group,
         sampler_id="+".join(sorted({receipt.sampler_id for receipt in receipts})),
         num_prefilled_tokens=sum(receipt.num_prefilled_tokens for receipt in receipts),

@@ -20,7 +20,7 @@ from typing import Any
 
 from quorum.configs.load import import_plugins
 from quorum.errors import EngineTimeout, ResourceError, RolloutError, StaleSamplerError, WeightSyncError, first_line
-from quorum.machine import without_collecting
+from quorum.machine import gc_paused
 from quorum.rollout import watchdog
 from quorum.rollout.engine import NO_VERSION, Engine, EngineProbe, SamplerInfo, SamplerSettings
 from quorum.rollout.engines import ENGINES
@@ -29,8 +29,8 @@ from quorum.types import (
     FinishReason,
     Float32Array,
     GroupRequest,
-    Receipt,
     RolloutGroup,
+    RolloutMetadata,
     TransferInit,
     WeightReceipt,
     WeightUpdate,
@@ -86,7 +86,7 @@ class Sampler:
         folder = tempfile.mkdtemp(prefix="quorum-sampler-")
         self._watchdog = watchdog.start(self._mark, *watched, folder=folder)
         try:
-            with watchdog.marking(self._mark, folder), without_collecting():
+            with watchdog.marking(self._mark, folder), gc_paused():
                 await engine.start()
         except ResourceError as exc:
             self._sweep()
@@ -106,7 +106,8 @@ class Sampler:
                 resolves only top-level object references.
 
         Returns:
-            The pickled `Receipt` and the group. Pickling here saves the driver time when there are many samplers.
+            The pickled `RolloutMetadata` and the group. Pickling here saves the driver time when there are many
+            samplers.
 
         Raises:
             StaleSamplerError: the sampler does not hold a policy version that the request accepts.
@@ -131,7 +132,7 @@ class Sampler:
         finally:
             self._num_groups -= 1
         seconds, name = time.perf_counter() - began, self._settings.sampler_id
-        receipt = Receipt.of(group, sampler_id=name, num_prefilled_tokens=num_prefilled, seconds=seconds)
+        receipt = RolloutMetadata.of(group, sampler_id=name, num_prefilled_tokens=num_prefilled, seconds=seconds)
         return pickle.dumps(receipt, pickle.HIGHEST_PROTOCOL), group
 
     async def _generate(self, request: GroupRequest) -> tuple[RolloutGroup, int]:

@@ -18,7 +18,7 @@ from typing import Any, Protocol
 
 from quorum.configs.rollout_sections import RestartSection, RolloutSection
 from quorum.configs.schema import DeadlineSection
-from quorum.errors import KILLED_FOR_MEMORY, QuorumError, ResourceError, RolloutError, is_death, reason, translate
+from quorum.errors import KILLED_FOR_MEMORY, QuorumError, ResourceError, RolloutError, is_actor_death, reason, translate
 from quorum.rollout import watchdog
 from quorum.rollout.engine import NO_VERSION, SamplerInfo, SamplerSettings
 from quorum.rollout.handle import ALIVE, SamplerHandle, SamplerState
@@ -85,7 +85,7 @@ def stragglers(samplers: Iterable[SamplerHandle]) -> list[tuple[SamplerHandle, f
 
 MAX_FAILED_STARTS = 3
 """A slot is abandoned after this many consecutive failed starts."""
-MAX_FRUITLESS = 20
+MAX_UNPRODUCTIVE_SAMPLERS = 20
 """A slot is abandoned after this many consecutive samplers failed before finishing a group."""
 
 
@@ -112,8 +112,8 @@ class Restarts:
                 f"{self._section.max_restarts} samplers were replaced in the last hour (rollout.restart.max_restarts)"
             )
         self._num_unproductive[slot] = unproductive = 0 if did_work else self._num_unproductive[slot] + 1
-        if unproductive >= MAX_FRUITLESS:
-            return f"{MAX_FRUITLESS} consecutive samplers failed before finishing a group"
+        if unproductive >= MAX_UNPRODUCTIVE_SAMPLERS:
+            return f"{MAX_UNPRODUCTIVE_SAMPLERS} consecutive samplers failed before finishing a group"
         self._times.append(now)
         if unproductive <= 1:
             return now
@@ -192,7 +192,7 @@ class Placements(Protocol):
         """Give a new slot the same kind of sampler as the slot that it replaces."""
 
 
-class Roster:
+class SamplerSupervisor:
     """Keeps a pool at its target number of healthy samplers.
 
     It reacts to failures, hangs, draining nodes and scaling requests. Results of actor calls arrive through the inbox,
@@ -211,7 +211,7 @@ class Roster:
     ) -> None:
         """Create an empty roster.
 
-        `give_back(sampler, has_failed)` requeues all work of a sampler that failed or is leaving. It returns a
+        `release_pages(sampler, has_failed)` requeues all work of a sampler that failed or is leaving. It returns a
         description of that work for the log.
         """
         self._placements, self._section, self._deadlines, self._namespace = placements, section, deadlines, namespace
@@ -247,19 +247,19 @@ class Roster:
         return [sampler for sampler in self.in_state(*_LEAVING_ORDER) if not sampler.is_evicted]
 
     @property
-    def num_lost_lately(self) -> int:
+    def num_lost_last_hour(self) -> int:
         """Number of samplers that failed in the last hour."""
         return count_last_hour(self._lost_at, time.monotonic())
 
     @property
     def num_starting(self) -> int:
         """Number of samplers that are starting, excluding those that no node has room for."""
-        return len(self.in_state(SamplerState.STARTING)) - self.num_stranded
+        return len(self.in_state(SamplerState.STARTING)) - self.num_unschedulable
 
     @property
-    def num_stranded(self) -> int:
+    def num_unschedulable(self) -> int:
         """Number of samplers that no node has had room for during `deadlines.start_seconds`."""
-        return sum(sampler.is_stranded for sampler in self.in_state(SamplerState.STARTING))
+        return sum(sampler.is_unschedulable for sampler in self.in_state(SamplerState.STARTING))
 
     def in_state(self, *states: SamplerState) -> list[SamplerHandle]:
         return [sampler for sampler in self.samplers if sampler.state in states]
@@ -274,12 +274,12 @@ class Roster:
         while starting := self.in_state(SamplerState.STARTING):
             if time.monotonic() >= deadline:
                 raise ResourceError(" ".join(map(self._why_late, starting)))
-            self._inbox.take_in(max(0.0, min(POLL_SECONDS, deadline - time.monotonic())))
+            self._inbox.process_replies(max(0.0, min(POLL_SECONDS, deadline - time.monotonic())))
             if self.failure is not None:
                 raise ResourceError(str(self.failure))
         self._is_up = True
 
-    def look_around(self) -> None:
+    def check_health(self) -> None:
         """Check health, pending starts, draining nodes and due replacements, at most once every `POLL_SECONDS`."""
         now = time.monotonic()
         if now - self._checked_at < POLL_SECONDS:
@@ -299,7 +299,7 @@ class Roster:
             if not sampler.is_in_transfer:
                 self._check_sampler(sampler, now)
         for sampler, ratio in stragglers(self.samplers):
-            self.tell(
+            self.log_event(
                 f"sampler {sampler.sampler_id} is slow: it takes {ratio:.1f} times the median time per token, so it "
                 "gets less work"
             )
@@ -315,7 +315,7 @@ class Roster:
                     sampler.is_evicted, slot = True, len(self._num_starts)
                     self._placements.inherit(slot, sampler.slot)
                     self._start(slot)
-                    self.tell(
+                    self.log_event(
                         f"Node {str(node_id)[:8]} is draining, so {self.samplers[-1].sampler_id} is starting on "
                         f"another node to replace {sampler.sampler_id}."
                     )
@@ -339,7 +339,7 @@ class Roster:
         """Advance the samplers that are starting. The start timeout restarts when a sampler is placed on a node."""
         for sampler in self.in_state(SamplerState.STARTING):
             if sampler.placed_ref is not None and _is_resolved(sampler.placed_ref):  # The engine gets a full timeout.
-                sampler.placed_ref, sampler.is_stranded, sampler.since = None, False, now
+                sampler.placed_ref, sampler.is_unschedulable, sampler.since = None, False, now
             if sampler.placed_ref is None and sampler.is_preparing:
                 self._prepare(sampler, now)
                 continue
@@ -348,8 +348,8 @@ class Roster:
             if sampler.placed_ref is None or not self.in_state(*ALIVE):
                 self._start_failed(sampler, self._why_late(sampler))
             else:  # A node may still join, and the other samplers work meanwhile.
-                self.tell(f"{self._why_late(sampler)} It keeps waiting for a node.")
-                sampler.is_stranded, sampler.since = True, now
+                self.log_event(f"{self._why_late(sampler)} It keeps waiting for a node.")
+                sampler.is_unschedulable, sampler.since = True, now
 
     def _check_sampler(self, sampler: SamplerHandle, now: float) -> None:
         """Send a health probe if one is due, and mark a silent sampler as suspect or failed.
@@ -367,11 +367,13 @@ class Roster:
             return
         silent = now - sampler.last_sign
         if not is_busy and silent > 2 * patience:
-            self.lose(sampler, f"it has not answered for {silent:.0f} s (deadlines.probe_seconds {patience:g})")
+            self.handle_failure(
+                sampler, f"it has not answered for {silent:.0f} s (deadlines.probe_seconds {patience:g})"
+            )
         elif is_busy and silent > limit:
             is_unresponsive = sampler.is_probed and now - sampler.probed_at > every
             why = "the actor does not respond" if is_unresponsive else "the actor responds, so the engine hangs"
-            self.lose(
+            self.handle_failure(
                 sampler,
                 f"it has produced no token for {silent:.0f} s (deadlines.rollout_seconds {limit:g}) with groups "
                 f"{sampler.group_ids()} running, and {why}",
@@ -389,25 +391,25 @@ class Roster:
                 return  # The health timers were reset after this probe was sent.
             sampler.is_probed = False
             if error is not None:
-                self.lose(sampler, reason(error))
+                self.handle_failure(sampler, reason(error))
             elif value is None or sampler.is_idle or value.tokens_generated != sampler.tokens_seen:
                 sampler.tokens_seen = -1 if value is None else value.tokens_generated
-                sampler.note_sign()
+                sampler.record_progress()
 
         self._inbox.expect(ref, answered)
 
-    def tell(self, event: str) -> None:
+    def log_event(self, event: str) -> None:
         """Log an event and keep it in `history`."""
         _LOG.info(event)
         self.history.append(event)
 
-    def excuse(self) -> None:
+    def reset_health_timers(self) -> None:
         """Reset all health timers after an operation that paused the engines, such as a weight sync."""
         for sampler in self.samplers:
             sampler.is_probed, sampler.asked_since = False, None
             sampler.probed_at = sampler.last_sign = time.monotonic()
 
-    def lose(self, sampler: SamplerHandle, reason: str) -> None:
+    def handle_failure(self, sampler: SamplerHandle, reason: str) -> None:
         """Handle a failed sampler: kill it, requeue its groups and schedule a replacement unless it was leaving."""
         if sampler.state in (SamplerState.DEAD, SamplerState.RETIRED):
             return
@@ -421,7 +423,7 @@ class Roster:
             self._placements.release(sampler.slot)
         else:
             message += f"; {self._schedule_replacement(sampler.slot, did_work)}"
-        self.tell(message)
+        self.log_event(message)
         self._check_strength(sampler.slot, reason)
 
     def remove(self, count: int) -> list[SamplerHandle]:
@@ -446,7 +448,7 @@ class Roster:
         self._give_back(sampler, False)
         sampler.enter(SamplerState.RETIRED)
         self.samplers.remove(sampler)
-        self.tell(f"sampler {sampler.sampler_id} has left")
+        self.log_event(f"sampler {sampler.sampler_id} has left")
         self._ending[sampler] = time.monotonic() + self._deadlines.stop_seconds
         if sampler.info is None:
             self._end(sampler)
@@ -508,11 +510,11 @@ class Roster:
             return  # The sampler was removed while it was starting.
         if error is not None:
             why = str(translate(error, f"sampler {sampler.sampler_id}, while starting,", ResourceError))
-            self._start_failed(sampler, why, was_killed=is_death(error))
+            self._start_failed(sampler, why, was_killed=is_actor_death(error))
             return
         sampler.info, sampler.version = info, sampler.settings.initial_version
         sampler.enter(SamplerState.STALE if sampler.version == NO_VERSION else SamplerState.READY)
-        sampler.note_sign()
+        sampler.record_progress()
         self._restarts.failed_starts[sampler.slot] = 0
 
     def _start_failed(self, sampler: SamplerHandle, why: str, *, was_killed: bool = False) -> None:
@@ -524,7 +526,7 @@ class Roster:
             self._count_loss()  # An external kill does not count against the slot.
         else:
             self._restarts.failed_starts[sampler.slot] += 1
-        self.tell(f"{why.rstrip('.')}; {self._schedule_replacement(sampler.slot, did_work=False)}")
+        self.log_event(f"{why.rstrip('.')}; {self._schedule_replacement(sampler.slot, did_work=False)}")
         self._check_strength(sampler.slot, why)
 
     def _why_late(self, sampler: SamplerHandle) -> str:

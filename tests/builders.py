@@ -21,7 +21,7 @@ from quorum.types import (
     VersionSpan,
     prompt_id_of,
 )
-from quorum.voting.rewards import receipt_of
+from quorum.voting.rewards import summarize_scores
 
 
 def run_config(path: Path | str = "unused", **sections: Mapping[str, Any]) -> RunConfig:
@@ -122,4 +122,4 @@ def make_scored(
 
 def make_receipt(scored: ScoredGroup) -> ScoreReceipt:
     """Return the metadata that a voting worker sends with `scored`."""
-    return receipt_of(scored)
+    return summarize_scores(scored)

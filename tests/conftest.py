@@ -16,7 +16,7 @@ from typing import Any
 import hypothesis
 import pytest
 
-from quorum.orchestration.cluster.diagnostics import device_here
+from quorum.orchestration.cluster.diagnostics import detect_device
 from quorum.rollout import watchdog
 
 # A run starts a dozen processes, so always cache bytecode, even if the environment disables it.
@@ -78,7 +78,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:  # With --dist loadgroup, one worker gets a whole file, and all files that share an engine.
         if item.get_closest_marker("xdist_group") is None:
             item.add_marker(pytest.mark.xdist_group(item.path.stem))
-    if any(item.get_closest_marker("gpu") for item in items) and device_here() == "cpu":
+    if any(item.get_closest_marker("gpu") for item in items) and detect_device() == "cpu":
         skip = pytest.mark.skip(reason="no CUDA device on this machine")
         for item in items:
             if item.get_closest_marker("gpu"):

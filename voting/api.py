@@ -189,7 +189,7 @@ def run_in_thread(work: Coroutine[Any, Any, T], patience: float, progress: Calla
     return answer.result(timeout=0)
 
 
-async def each(items: Sequence[S], work: Callable[[S], Coroutine[Any, Any, T]], at_once: int) -> list[T]:
+async def map_concurrently(items: Sequence[S], work: Callable[[S], Coroutine[Any, Any, T]], at_once: int) -> list[T]:
     """Run `work` on every item, at most `at_once` at a time, and return the results in order.
 
     Items start in order. The first error cancels the remaining work and is raised.
@@ -468,7 +468,7 @@ class Voting:
 
         service = self.section.service
         return run_in_thread(
-            each(items, one, service.max_open_groups),
+            map_concurrently(items, one, service.max_open_groups),
             START_SECONDS + 2 * service.group_seconds,
             lambda: self._num_done + self.pool.num_settled,
         )

@@ -97,7 +97,7 @@ class ChainOptions(Options):
         return tuple(make_extractor(plugin) for plugin in self.of)
 
 
-class FirstChainOptions(ChainOptions):
+class LegacyChainOptions(ChainOptions):
     """Options of the `chain_1` extractor, which keeps the behavior of the first release."""
 
     of: tuple[Annotated[Plugin, AfterValidator(_check_member)], ...] = Field(
@@ -124,7 +124,7 @@ def first_answer(text: str, options: ChainOptions) -> tuple[str, str] | None:
     """Return the name and the answer of the first extractor in the chain that finds a usable answer, or None."""
     for member in options.members:
         answer = member(text)
-        is_taken = isinstance(options, FirstChainOptions) or member.name in VERBATIM
+        is_taken = isinstance(options, LegacyChainOptions) or member.name in VERBATIM
         if answer and (is_taken or not is_no_answer(answer)):
             return member.name, answer
     return None
@@ -154,7 +154,7 @@ EXTRACTORS: Registry = {
     "choice_1": ExtractorEntry(legacy.extract_choice, ChoiceOptions, is_linear=True),
     "reasoning_gym_1": ExtractorEntry(legacy.extract_reasoning_gym, ReasoningGymOptions, is_linear=True),
     "json_field_1": ExtractorEntry(legacy.extract_json_field, JsonFieldOptions),
-    "chain_1": ExtractorEntry(extract_chain, FirstChainOptions, is_linear=_is_linear_chain),
+    "chain_1": ExtractorEntry(extract_chain, LegacyChainOptions, is_linear=_is_linear_chain),
 }
 """The registry of answer extractors. Calling `target(text, options)` on an entry returns a string or None.
 

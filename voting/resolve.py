@@ -120,14 +120,14 @@ MAX_STORED_ANSWERS = 32
 """The maximum number of distinct answers whose votes are stored per prompt. The most frequent ones are kept."""
 
 
-def votes_with(past: Mapping[str, int], tally: Tally) -> dict[str, int]:
+def update_vote_counts(past: Mapping[str, int], tally: Tally) -> dict[str, int]:
     """Add a group's answers to the past vote counts of its prompt, and keep the most frequent answers."""
     votes = Counter(past)
     votes.update(answer for answer in tally.answers if answer is not None)
     return dict(sorted(votes.items(), key=lambda item: (-item[1], item[0]))[:MAX_STORED_ANSWERS])
 
 
-def recalled(tally: Tally, past: PromptPast) -> Tally:
+def add_past_votes(tally: Tally, past: PromptPast) -> Tally:
     """Return the tally with the prompt's votes from earlier visits added as external votes.
 
     Answers are matched by their text. `check` rejects equivalences for which that is not enough.
@@ -207,7 +207,7 @@ def check(section: VotingSection) -> list[str]:
     problems += check_plugin(section.labels, LABEL_SOURCES, "voting.labels")
     problems += check_plugin(section.extractor, EXTRACTORS, "voting.extractor")
     problems += check_plugin(section.equivalence, EQUIVALENCES, "voting.equivalence")
-    if not problems and recalls(section) and not make_equivalence(section.equivalence).is_by_key:
+    if not problems and uses_past_votes(section) and not make_equivalence(section.equivalence).is_by_key:
         problems.append(
             f"voting.labels={section.labels.name} matches earlier answers by their text, so it cannot be used with "
             f"voting.equivalence={section.equivalence.name}. Set voting.equivalence to exact or raw."
@@ -215,7 +215,7 @@ def check(section: VotingSection) -> list[str]:
     return problems
 
 
-def recalls(section: VotingSection) -> bool:
+def uses_past_votes(section: VotingSection) -> bool:
     """Return whether the label source counts a prompt's votes from earlier steps."""
     return make_source(section.labels)[0].supply == "past"
 

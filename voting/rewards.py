@@ -59,7 +59,7 @@ def reward(group: RolloutGroup, tally: Tally, resolution: Resolution, section: V
     )
 
 
-def receipt_of(scored: ScoredGroup) -> ScoreReceipt:
+def summarize_scores(scored: ScoredGroup) -> ScoreReceipt:
     """Summarize a scored group for the driver: rewards, masks and token counts, but no tokens."""
     return ScoreReceipt(
         group_id=scored.group.group_id,

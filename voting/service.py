@@ -22,7 +22,7 @@ from quorum.configs.schema import DeadlineSection, VotingSection
 from quorum.errors import QuorumError, ResourceError, VotingError, last_line
 from quorum.types import GroupScores, Resolution, RevealedLabel, RolloutGroup, ScoreReceipt, Tally
 from quorum.voting.phases import Phases
-from quorum.voting.rewards import receipt_of
+from quorum.voting.rewards import summarize_scores
 from quorum.voting.tally import Jury
 
 # ---- The voting actor, and the driver's records of actors and requests. Ray is imported lazily.
@@ -60,7 +60,7 @@ class Voter(Phases):
     ) -> tuple[ScoreReceipt, ...]:
         """Compute the rewards of several groups, and return the scalar summaries that the learner needs."""
         scored = await asyncio.gather(*(self.reward(*one) for one in zip(groups, tallies, resolutions, strict=True)))
-        return tuple(map(receipt_of, scored))
+        return tuple(map(summarize_scores, scored))
 
     async def ping(self) -> dict[str, Any]:
         """Return the process IDs of the replica and its workers, and the number of worker jobs finished so far."""
@@ -68,7 +68,7 @@ class Voter(Phases):
 
 
 @dataclass(eq=False, slots=True)
-class Ticket:
+class VoteFuture:
     """A request to the voting service, with a future for its result."""
 
     what: str
@@ -93,7 +93,7 @@ class Replica:
     """The Ray reference to the result of the most recent `ping` call."""
     pids: list[int] = field(default_factory=list)
     """The process IDs of the actor and its workers at startup. The list is empty until the actor is ready."""
-    tickets: dict[Any, Ticket] = field(default_factory=dict)
+    tickets: dict[Any, VoteFuture] = field(default_factory=dict)
     """The pending requests in submission order, keyed by the Ray reference to their result."""
     idle_since: float = field(default_factory=time.monotonic)
     _num_settled: int = 0
@@ -145,8 +145,8 @@ _POLL_SECONDS = 0.2
 class VotingService:
     """Distributes tally and reward requests over the voting replicas, and replaces replicas that die.
 
-    `tally` and `reward` queue requests and return tickets. `pump` collects results and dispatches queued requests
-    without blocking. `fetch` calls `pump` until a ticket has its result. Every wait has a timeout, and errors name the
+    `tally` and `reward` queue requests and return tickets. `poll` collects results and dispatches queued requests
+    without blocking. `fetch` calls `poll` until a ticket has its result. Every wait has a timeout, and errors name the
     replica and the request.
     """
 
@@ -177,7 +177,7 @@ class VotingService:
         self._options, self._namespace = dict(actor_options or {}), namespace
         self._replicas: list[Replica] = []
         """The current replicas. The list is empty only after `stop`."""
-        self._waiting: deque[Ticket] = deque()
+        self._waiting: deque[VoteFuture] = deque()
         self._numbers = count()
         self._failed_starts = 0
         self._waiting_since: float | None = None
@@ -200,15 +200,15 @@ class VotingService:
         revealed: tuple[RevealedLabel, ...] = (),
         jury_refs: Sequence[Any] = (),
         scores: GroupScores | None = None,
-    ) -> Ticket:
+    ) -> VoteFuture:
         """Queue a request to extract and cluster a group's answers. The ticket's result is a `Tally`.
 
         `group_ref` and `jury_refs` are Ray references to groups. `what` describes the request in error messages.
         """
         arguments = (group_ref, extractor, scores, provenance, revealed, *jury_refs)
-        return self._enqueue(Ticket(what, "tally_group", arguments))
+        return self._enqueue(VoteFuture(what, "tally_group", arguments))
 
-    def reward(self, decided: Sequence[tuple[Any, Tally, Resolution]]) -> list[Ticket]:
+    def reward(self, decided: Sequence[tuple[Any, Tally, Resolution]]) -> list[VoteFuture]:
         """Queue requests to compute the rewards of a step's groups, split across the replicas.
 
         `decided` holds (Ray reference to the group, tally, resolution) for each group. Each ticket's result is a tuple
@@ -219,10 +219,10 @@ class VotingService:
         for start in range(0, len(decided), size):
             refs, tallies, resolutions = zip(*decided[start : start + size], strict=True)
             what = f"the rewards of groups {tallies[0].group_id} to {tallies[-1].group_id}"
-            tickets.append(self._enqueue(Ticket(what, "reward_groups", (tallies, resolutions, *refs))))
+            tickets.append(self._enqueue(VoteFuture(what, "reward_groups", (tallies, resolutions, *refs))))
         return tickets
 
-    def fetch(self, ticket: Ticket) -> Any:
+    def fetch(self, ticket: VoteFuture) -> Any:
         """Wait for a request to finish and return its result.
 
         Raises:
@@ -240,7 +240,7 @@ class VotingService:
             refs += [replica.ping for replica in self._replicas if not replica.pids]
             if refs:
                 ray.wait(refs, num_returns=1, timeout=_POLL_SECONDS)
-            self.pump()
+            self.poll()
             # If no replica is ready, a replacement is starting, so the startup timeout applies.
             name = "vote_seconds" if self.num_replicas else "start_seconds"
             limit = getattr(self._deadlines, name)
@@ -257,7 +257,7 @@ class VotingService:
                 )
         return ticket.answer.result(timeout=0)
 
-    def pump(self) -> None:
+    def poll(self) -> None:
         """Collect results, replace dead replicas, dispatch queued requests and autoscale, all without blocking."""
         if not self._replicas:
             raise VotingError("The voting service has been stopped. Start a new one before voting.")
@@ -300,9 +300,9 @@ class VotingService:
 
     # ---- Requests
 
-    def _enqueue(self, ticket: Ticket) -> Ticket:
+    def _enqueue(self, ticket: VoteFuture) -> VoteFuture:
         self._waiting.append(ticket)
-        self.pump()
+        self.poll()
         return ticket
 
     def _least_busy(self) -> Replica | None:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from quorum.benchmarks.harness import Side
+from quorum.benchmarks.harness import BenchProcess
 from quorum.errors import StageError
 
 MODELS = {"qwen2.5-7b": 4, "qwen3-14b": 8}
@@ -78,12 +78,12 @@ def update(shape: str, overrides: list[str]) -> dict[str, Any]:
     from quorum.learner.zero import prepare_deepspeed
 
     prepare_deepspeed("cuda")
-    from quorum.benchmarks.models import Work
+    from quorum.benchmarks.models import SyntheticBatch
     from quorum.benchmarks.rehearsal.update import rehearse_step
     from quorum.configs.load import load_config
 
     config = load_config("srt", overrides=[f"learner.num_ranks={MODELS[shape]}", *overrides])
-    counted = rehearse_step(config, shape, Work(MODELS[shape], COMPLETIONS, tokens=TOKENS))
+    counted = rehearse_step(config, shape, SyntheticBatch(MODELS[shape], COMPLETIONS, tokens=TOKENS))
     return {
         **asdict(counted),
         "operations_per_token": counted.operations / counted.num_tokens,
@@ -101,9 +101,9 @@ def main() -> None:
     options = parser.parse_args()
     results = {}
     for name in [options.only] if options.only else [ENGINES, *MODELS]:
-        with Side(name, serve_part, name, options.overrides) as side:
+        with BenchProcess(name, serve_part, name, options.overrides) as side:
             try:
-                results[name] = side.answer(PART_SECONDS)
+                results[name] = side.wait_for_reply(PART_SECONDS)
             except StageError as error:
                 results[name] = {"problems": [str(error)]}
         sys.stdout.write(f"{name}: {json.dumps(results[name], indent=2)}\n")

@@ -21,7 +21,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import FlopCounterMode
 
-from quorum.benchmarks.models import SHAPES, Work, transformers_config
+from quorum.benchmarks.models import SHAPES, SyntheticBatch, transformers_config
 from quorum.configs.schema import RunConfig
 
 # ---- A fake GPU, whose tensors have shapes but no data
@@ -197,13 +197,13 @@ class Counted:
     """The number of layers that keep their activations instead of recomputing them."""
 
 
-def rehearse_step(config: RunConfig, shape: str, work: Work) -> Counted:
+def rehearse_step(config: RunConfig, shape: str, work: SyntheticBatch) -> Counted:
     """Run three steps and measure the last. The first two allocate optimizer state and measure free memory."""
     from quorum.learner.batching import plan_step
     from quorum.learner.rank import Rank, RankSettings
 
     section = config.learner
-    kernels = mock.patch("quorum.learner.devices.speed_up", _fuse_norms)
+    kernels = mock.patch("quorum.learner.devices.apply_fused_kernels", _fuse_norms)
     with (
         fake_gpu(section.num_ranks),
         _random_models(shape),
@@ -278,7 +278,7 @@ def _random_models(shape: str) -> Iterator[None]:
         "quorum.learner.models.load_policy_model": load,
         "quorum.learner.policy.choose_attention": lambda model: model.set_attn_implementation(PACKED),
         "quorum.learner.policy._has_plain_head": lambda model: True,
-        "quorum.learner.memory.least_of_ranks": lambda value, device: value,
+        "quorum.learner.memory.min_over_ranks": lambda value, device: value,
     }
     with ExitStack() as stack:
         for name, function in found.items():

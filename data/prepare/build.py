@@ -21,10 +21,17 @@ from typing import Any
 from quorum.configs.schema import DataSource
 from quorum.data.answer_forms import accepted_answers, is_no_answer
 from quorum.data.columns import ANSWER_COLUMNS, MISSING, PROMPT_COLUMNS, first_column, lookup, read_question
-from quorum.data.conversation import Asked, read_prompt
+from quorum.data.conversation import ParsedPrompt, read_prompt
 from quorum.data.prepare.catalog import CATALOG, Generated, Origin, Recipe
 from quorum.data.prepare.overlap import normalized
-from quorum.data.prepare.write import Example, check_apart, content_keys, prepared_paths, rows_hash, write_prepared
+from quorum.data.prepare.write import (
+    Example,
+    check_no_overwrite,
+    content_keys,
+    prepared_paths,
+    rows_hash,
+    write_prepared,
+)
 from quorum.data.reasoning_gym_source import PREFIX, generate_rows
 from quorum.data.render import append_suffix
 from quorum.data.rows import DATASETS_MARKERS, SUFFIXES, format_of_name, import_datasets, read_rows
@@ -80,7 +87,7 @@ def prepare(
     """
     columns = columns or {}
     if local is not None:
-        check_apart(prepared_paths(out), [local])
+        check_no_overwrite(prepared_paths(out), [local])
     if recipe.generated is not None:
         if local or columns or split or hub or revision:
             raise DataError(
@@ -306,7 +313,7 @@ def _answer_column(there: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> s
 # ---- Serializing prompts and answers so that a run reads them as it would read the original file
 
 
-def _as_text(asked: Asked, suffix: str = "") -> str:
+def _as_text(asked: ParsedPrompt, suffix: str = "") -> str:
     """Append `suffix` to a prompt and serialize it: as plain text for a single user turn, otherwise as JSON turns."""
     messages = append_suffix(asked.turns(), suffix, "the set")
     if asked.begun:

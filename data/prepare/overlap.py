@@ -137,7 +137,7 @@ def duplicates(name: str, examples: Sequence[Example], options: OverlapOptions) 
             found.append(_match(kind, one, earlier, name, 1.0))
     if "near" in options.kinds:
         unique = list(firsts.values())
-        index = Alike([_shingles(text, options.shingle) for text in firsts], options.threshold)
+        index = SimilarityIndex([_shingles(text, options.shingle) for text in firsts], options.threshold)
         for number, one in enumerate(unique):
             if (near := index.nearest(index.sets[number])) is None:
                 index.add(number)
@@ -152,7 +152,7 @@ def overlaps(
     """Find training prompts that match the test set `against`. Each is reported once, with its strongest match."""
     theirs = [normalized(one.prompt) for one in against]
     exact = {text: number for number, text in reversed(list(enumerate(theirs)))}
-    index = Alike([_shingles(text, options.shingle) for text in theirs], options.threshold)
+    index = SimilarityIndex([_shingles(text, options.shingle) for text in theirs], options.threshold)
     for number in range(len(theirs)):
         index.add(number)
     contaminated = _Contamination(theirs, options.ngram)
@@ -170,7 +170,7 @@ def overlaps(
     return [_match(match[0], one, against[match[2]], name, match[1]) for one, match in matches if match is not None]
 
 
-class Alike:
+class SimilarityIndex:
     """An index for finding the most similar text by the Jaccard similarity of n-grams, stored as 64-bit hashes.
 
     It uses prefix filtering (Bayardo et al. 2007): two sets that reach the threshold must share one of their rarest

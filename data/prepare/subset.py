@@ -18,14 +18,14 @@ from quorum.data.answer_forms import accepted_answers
 from quorum.data.prepare.write import (
     Example,
     PreparedSet,
-    check_apart,
+    check_no_overwrite,
     prepared_paths,
     read_prepared,
     rows_hash,
     write_prepared,
     write_rows,
 )
-from quorum.data.references import is_drawn, next_other, read_label_rows
+from quorum.data.references import is_in_random_fraction, next_different_answer, read_label_rows
 from quorum.errors import ConfigError, DataError
 from quorum.types import prompt_id_of
 
@@ -109,7 +109,7 @@ def make_subset(train: Path, out: Path, options: SubsetOptions, table: Path | No
         raise ConfigError(problems)
     if (options.by is None) != (table is None):
         raise ConfigError("--by and --table must be used together: --by names a column of the --table file")
-    check_apart([*prepared_paths(out), labels_path(out)], [train, table] if table else [train])
+    check_no_overwrite([*prepared_paths(out), labels_path(out)], [train, table] if table else [train])
     ours = read_prepared(train)
     examples = ours.examples
     provenance: dict[str, Any] = {
@@ -129,7 +129,11 @@ def make_subset(train: Path, out: Path, options: SubsetOptions, table: Path | No
         provenance["num_without_figure"] = len(examples) - len(known)
         examples = choose(examples, known, options)
     if options.share < 1 or options.invert:
-        drawn = {one.key for one in examples if is_drawn(id_of(ours, one), options.share, options.seed, "subset")}
+        drawn = {
+            one.key
+            for one in examples
+            if is_in_random_fraction(id_of(ours, one), options.share, options.seed, "subset")
+        }
         examples = [one for one in examples if (one.key in drawn) is not options.invert]
     if options.has_labels:
         provenance |= _write_labels(labels_path(out), ours, examples, options)
@@ -181,13 +185,13 @@ def make_labels(ours: PreparedSet, examples: Sequence[Example], options: SubsetO
     labels: dict[str, str] = {}
     for place, key in enumerate(ring):
         prompt_id, answer = prompt_id_of(ours.name, key), answers[place]
-        if not is_drawn(prompt_id, options.labelled, options.seed, "labelled"):
+        if not is_in_random_fraction(prompt_id, options.labelled, options.seed, "labelled"):
             continue
-        if not is_drawn(prompt_id, options.noise, options.seed, "noise"):
+        if not is_in_random_fraction(prompt_id, options.noise, options.seed, "noise"):
             labels[key] = answer
         elif options.noise_kind == "plus_one":
             labels[key] = _plus_one(answer, key)
-        elif (other := next_other(answers, place)) is None:
+        elif (other := next_different_answer(answers, place)) is None:
             raise DataError("--noise: all references are equal, so swapping cannot produce a wrong label")
         else:
             labels[key] = other

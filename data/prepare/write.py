@@ -14,7 +14,7 @@ from quorum.data.columns import DATA_SOURCE_COLUMN
 from quorum.data.identity import ANSWER_COLUMN, ID_COLUMN, METADATA_KEY, PROMPT_COLUMN, PreparedNote, read_note
 from quorum.errors import ConfigError, DataError, StorageError
 from quorum.storage import replacing, write_atomic
-from quorum.terminal import as_word
+from quorum.terminal import shell_quote
 
 MANIFEST_SCHEMA = 1
 
@@ -63,7 +63,7 @@ def prepared_paths(path: Path) -> tuple[Path, Path, Path]:
     return path, path.with_suffix(".references.parquet"), path.with_suffix(".manifest.json")
 
 
-def check_apart(outputs: Iterable[Path], inputs: Iterable[Path]) -> None:
+def check_no_overwrite(outputs: Iterable[Path], inputs: Iterable[Path]) -> None:
     """Raise ConfigError if an output would overwrite an input or one of its companion files."""
     read: set[Path] = set()
     for path in inputs:
@@ -153,7 +153,7 @@ def read_prepared(path: Path) -> PreparedSet:
     if note is None:
         raise DataError(
             f"{path}: this file was not written by `quorum data`. Convert it with: quorum data prepare NAME --from "
-            f"{as_word(path)}"
+            f"{shell_quote(path)}"
         )
 
     def read(file: Path, *names: str) -> list[list[Any]]:

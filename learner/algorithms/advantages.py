@@ -51,7 +51,9 @@ def _estimate_if_rewards_differ(
     return advantages
 
 
-def above_mean(rewards: NDArray[np.float64], train_mask: NDArray[np.bool_], options: Options) -> NDArray[np.float64]:
+def mean_centered_advantages(
+    rewards: NDArray[np.float64], train_mask: NDArray[np.bool_], options: Options
+) -> NDArray[np.float64]:
     """Compute Dr. GRPO advantages, A_i = r_i - mean (arXiv 2503.20783, section 3.2).
 
     This is GRPO without division by the group's standard deviation, and equals RLOO times (n - 1) / n. Dr. GRPO also
@@ -67,7 +69,7 @@ class GRPOOptions(Options):
     """Added to the standard deviation to avoid division by zero. TRL uses 1e-4."""
 
 
-def group_standardized(
+def grpo_advantages(
     rewards: NDArray[np.float64], train_mask: NDArray[np.bool_], options: GRPOOptions
 ) -> NDArray[np.float64]:
     """Compute GRPO advantages, A_i = (r_i - mean) / (std + epsilon) (arXiv 2402.03300, equation 4 and section 4.1.2).
@@ -82,7 +84,9 @@ def group_standardized(
     return _estimate_if_rewards_differ(rewards, train_mask, standardized)
 
 
-def leave_one_out(rewards: NDArray[np.float64], train_mask: NDArray[np.bool_], options: Options) -> NDArray[np.float64]:
+def rloo_advantages(
+    rewards: NDArray[np.float64], train_mask: NDArray[np.bool_], options: Options
+) -> NDArray[np.float64]:
     """Compute RLOO advantages: each reward minus the mean reward of the other completions (arXiv 2402.14740).
 
     With n trained completions, this equals A_i = n / (n - 1) * (r_i - mean).
@@ -95,7 +99,9 @@ def leave_one_out(rewards: NDArray[np.float64], train_mask: NDArray[np.bool_], o
     return _estimate_if_rewards_differ(rewards, train_mask, over_others)
 
 
-def plain(rewards: NDArray[np.float64], train_mask: NDArray[np.bool_], options: Options) -> NDArray[np.float64]:
+def reinforce_advantages(
+    rewards: NDArray[np.float64], train_mask: NDArray[np.bool_], options: Options
+) -> NDArray[np.float64]:
     """Compute REINFORCE advantages without a baseline, A_i = r_i (Williams 1992).
 
     The estimate is unbiased but has high variance. Unlike group-relative estimators, it trains on unanimous groups too.
@@ -112,7 +118,9 @@ class GAEOptions(Options):
     """GAE lambda. A value of 1 uses Monte Carlo returns, and 0 uses only the critic's value of the next token."""
 
 
-def generalized(rewards: NDArray[np.float64], values: NDArray[np.float64], options: GAEOptions) -> NDArray[np.float64]:
+def gae_advantages(
+    rewards: NDArray[np.float64], values: NDArray[np.float64], options: GAEOptions
+) -> NDArray[np.float64]:
     """Compute per-token advantages by generalized advantage estimation, as in PPO (arXiv 1506.02438, 1707.06347).
 
     Here delta_t = r_t + gamma V_(t+1) - V_t and A_t = delta_t + gamma lambda A_(t+1), with V = 0 after the last token.
@@ -140,17 +148,17 @@ def returns_to_go(rewards: NDArray[np.float64], values: None, options: ReturnOpt
     A_t is the sum of gamma^(i - t) r_i over i >= t, with no critic. The caller then standardizes the advantages over
     all tokens of the batch (equation 9).
     """
-    return generalized(rewards, np.zeros(len(rewards)), GAEOptions(discount=options.discount))
+    return gae_advantages(rewards, np.zeros(len(rewards)), GAEOptions(discount=options.discount))
 
 
 _GLOBAL: dict[str, Any] = {"is_relative": False, "is_standardized": True}
 ALGORITHMS: Registry = {
-    "rloo": Entry(Algorithm(leave_one_out)),
-    "grpo": Entry(Algorithm(group_standardized), GRPOOptions),
-    "dr_grpo": Entry(Algorithm(above_mean)),
-    "reinforce": Entry(Algorithm(plain, is_relative=False)),
+    "rloo": Entry(Algorithm(rloo_advantages)),
+    "grpo": Entry(Algorithm(grpo_advantages), GRPOOptions),
+    "dr_grpo": Entry(Algorithm(mean_centered_advantages)),
+    "reinforce": Entry(Algorithm(reinforce_advantages, is_relative=False)),
     "reinforce_pp": Entry(Algorithm(returns_to_go, level="token", **_GLOBAL), ReturnOptions),
-    "reinforce_pp_baseline": Entry(Algorithm(above_mean, **_GLOBAL)),
-    "ppo": Entry(Algorithm(generalized, level="token", needs_critic=True, **_GLOBAL), GAEOptions),
+    "reinforce_pp_baseline": Entry(Algorithm(mean_centered_advantages, **_GLOBAL)),
+    "ppo": Entry(Algorithm(gae_advantages, level="token", needs_critic=True, **_GLOBAL), GAEOptions),
 }
 """Advantage estimators by name. Each entry's target is an `Algorithm`."""

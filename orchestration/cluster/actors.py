@@ -17,7 +17,7 @@ from typing import Any
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import QuorumError, ResourceError
-from quorum.learner.rank_group import LearnerRanks, read_seconds
+from quorum.learner.rank_group import LearnerRanks, checkpoint_read_timeout
 from quorum.orchestration.cluster.cluster import Cluster
 from quorum.orchestration.cluster.downloads import fetch_models, hub_models
 from quorum.orchestration.cluster.fleet import (
@@ -30,7 +30,7 @@ from quorum.orchestration.cluster.fleet import (
 )
 from quorum.orchestration.cluster.nodes import check_cluster, check_new_nodes, prepare_learner_nodes
 from quorum.orchestration.cluster.resources import ResourcePlan, Teacher, make_plan
-from quorum.orchestration.cluster.running_cluster import in_all, nodes_at
+from quorum.orchestration.cluster.running_cluster import nodes_at, total_resources
 from quorum.orchestration.records.start_times import ACTORS, MODELS, NODES, RAY, StartTimes
 from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.pool import SamplerPool
@@ -47,7 +47,7 @@ OWN_DEADLINE_MARGIN = 30.0
 
 
 @dataclass(frozen=True, slots=True)
-class StackRequest:
+class ActorsRequest:
     """A description of the actors that one run needs."""
 
     config: RunConfig
@@ -66,7 +66,7 @@ class StackRequest:
 
 
 @dataclass
-class Stack:
+class RunActors:
     """A run's actors. `learner` is None if nothing is trained, and `pool` is None if nothing is generated."""
 
     config: RunConfig
@@ -80,7 +80,7 @@ class Stack:
     """Starts the ranks in their reserved placement, given a configuration, a namespace and a checkpoint."""
 
     @classmethod
-    def start(cls, request: StackRequest) -> Stack:
+    def start(cls, request: ActorsRequest) -> RunActors:
         """Start Ray, then all actors in parallel.
 
         Raises:
@@ -118,7 +118,11 @@ class Stack:
             for name, future in parts.items():
                 future.add_done_callback(partial(_record_seconds, times.parts, name, began))
             turns = 2 if plan.colocate and plan.num_ranks else 1  # Each turn may take deadlines.start_seconds.
-            loading = config.deadlines.save_seconds + read_seconds(request.checkpoint) if request.checkpoint else 0.0
+            loading = (
+                config.deadlines.save_seconds + checkpoint_read_timeout(request.checkpoint)
+                if request.checkpoint
+                else 0.0
+            )
             started = _all_or_first_error(parts, turns * config.deadlines.start_seconds + loading)
         except BaseException as error:
             if isinstance(error, QuorumError) and parts and cluster.logs:
@@ -207,7 +211,9 @@ class Stack:
 
 
 @contextmanager
-def ranks_alone(config: RunConfig, purpose: str) -> Iterator[Callable[[], AbstractContextManager[LearnerRanks]]]:
+def reserve_learner_only(
+    config: RunConfig, purpose: str
+) -> Iterator[Callable[[], AbstractContextManager[LearnerRanks]]]:
     """Start Ray with resources for a run's learner ranks only.
 
     Args:
@@ -221,7 +227,9 @@ def ranks_alone(config: RunConfig, purpose: str) -> Iterator[Callable[[], Abstra
         ResourceError: the ranks cannot be scheduled.
     """
     config = with_absolute_model(config)
-    plan = make_plan(config, with_samplers=False, with_voters=False, cluster=in_all(nodes_at(config.cluster.address)))
+    plan = make_plan(
+        config, with_samplers=False, with_voters=False, cluster=total_resources(nodes_at(config.cluster.address))
+    )
     cluster = Cluster.start(config, plan, f"quorum-{purpose}-{uuid.uuid4().hex[:12]}")
     try:
         options = _reserve(config, plan, cluster, None, StartTimes.over()).ranks
@@ -344,22 +352,22 @@ def _all_or_first_error(parts: dict[str, Future[Any]], deadline: float) -> dict[
     return {name: future.result(timeout=0) for name, future in parts.items()}
 
 
-OpenStack = Callable[[StackRequest, StopSignals], AbstractContextManager[Stack]]
+OpenActors = Callable[[ActorsRequest, StopSignals], AbstractContextManager[RunActors]]
 """A function whose context manager provides a run's actors and releases them when the run ends."""
 
 
 @contextmanager
-def own_stack(request: StackRequest, signals: StopSignals) -> Iterator[Stack]:
+def open_run_actors(request: ActorsRequest, signals: StopSignals) -> Iterator[RunActors]:
     """Start actors for one run and always stop them afterwards. A shutdown error never hides an earlier error."""
-    stack = Stack.start(request)
+    actors = RunActors.start(request)
     try:
-        yield stack
+        yield actors
     except BaseException:
         with signals.ignored():
             try:
-                stack.stop()
+                actors.stop()
             except QuorumError as exc:
                 sys.stderr.write(f"quorum: while stopping: {exc}\n")
         raise
     with signals.ignored():
-        stack.stop()
+        actors.stop()

@@ -19,11 +19,11 @@ from quorum.configs.node_labels import matches
 from quorum.configs.schema import RunConfig
 from quorum.deadline import run_within
 from quorum.errors import Interrupted, ResourceError, first_line
-from quorum.machine import KEPT_MEMORY, sleep_where_busy
-from quorum.orchestration.cluster.resources import Demand, NodeRoom, ResourcePlan, least_used, most_used, shortfall
+from quorum.machine import KEPT_MEMORY, disable_spinning_if_busy
+from quorum.orchestration.cluster.resources import Demand, NodeResources, ResourcePlan, least_used, most_used, shortfall
 from quorum.ray_job import without_job_config
 from quorum.rollout import watchdog
-from quorum.signals import HANDLED, deaf_children, held_back
+from quorum.signals import HANDLED, signals_blocked_in_children, signals_postponed
 
 _LOG = logging.getLogger(__name__)
 
@@ -116,13 +116,16 @@ class Cluster:
         common = {"namespace": namespace, "log_to_driver": False, "logging_level": "ERROR"}
         cluster = cls(plan, namespace, is_local, config.deadlines.start_seconds)
         try:
-            with deaf_children(), _preserve_signal_handlers():  # Defer signals until our handlers are restored.
+            with (
+                signals_blocked_in_children(),
+                _preserve_signal_handlers(),
+            ):  # Defer signals until our handlers are restored.
                 if is_local:
                     cluster._start_local(common)
                 else:
                     ray.init(address=config.cluster.address, **common)
                 cluster.address = ray.get_runtime_context().gcs_address
-            hush()
+            silence_death_messages()
         except BaseException as exc:
             cluster.stop()
             if isinstance(exc, Interrupted) or not isinstance(exc, Exception):
@@ -163,7 +166,7 @@ class Cluster:
             return self.reserve_on(name, None, bundle)
         # An autoscaler releases only empty nodes, so pack samplers there. On a fixed cluster, spread them.
         choose = most_used if self.plan.can_grow else least_used
-        target = choose(bundle, self.eligible(_kind(name), nodes_of_cluster()), self.used_by(_kind(name)))
+        target = choose(bundle, self.eligible(_kind(name), nodes_of_cluster()), self.count_groups_by_node(_kind(name)))
         return self.reserve_on(name, None if target is None else target.node_id, bundle)
 
     def reserve_on(self, name: str, node_id: str | None, bundle: Mapping[str, float], count: int = 1) -> Any:
@@ -194,7 +197,7 @@ class Cluster:
         avoided = {_NODE_ID_LABEL: f"!in({','.join(sorted(self.rejected_nodes))})"} if self.rejected_nodes else {}
         return avoided | dict(self.plan.labels_for(kind))
 
-    def eligible(self, kind: str, nodes: Sequence[NodeRoom]) -> list[NodeRoom]:
+    def eligible(self, kind: str, nodes: Sequence[NodeResources]) -> list[NodeResources]:
         """Return the nodes that may receive a new placement group of this kind, such as "sampler" or "rank"."""
         selector, draining = self._selector(kind), self.draining_nodes()
         return [node for node in nodes if matches(selector, node.labels) and node.node_id not in draining]
@@ -230,7 +233,7 @@ class Cluster:
 
         if not (draining := self.draining_nodes()):
             return False
-        affected = draining & {*self.used_by(self.plan.rank_kind), ray.get_runtime_context().get_node_id()}
+        affected = draining & {*self.count_groups_by_node(self.plan.rank_kind), ray.get_runtime_context().get_node_id()}
         for node_id in sorted(affected - self._announced):
             _LOG.info(
                 f"Node {node_id[:8]} is draining and holds a learner rank or the driver. "
@@ -257,7 +260,7 @@ class Cluster:
         alive = actors(actor_state_name="ALIVE").values()
         return nodes | {actor["Address"]["NodeID"] for actor in alive if actor["Name"].startswith("voter-")}
 
-    def used_by(self, kind: str) -> Counter[str]:
+    def count_groups_by_node(self, kind: str) -> Counter[str]:
         """Count this run's placement groups of one kind by node ID. A pending group counts for its preferred node."""
         import ray
 
@@ -330,7 +333,7 @@ class Cluster:
             return f"Could not request nodes from Ray's autoscaler: {first_line(exc)}"
         return ""
 
-    def in_order(self, groups: Sequence[Any]) -> list[Any]:
+    def sort_by_node(self, groups: Sequence[Any]) -> list[Any]:
         """Sort placed placement groups so that the groups of each node are consecutive."""
         import ray
 
@@ -370,7 +373,7 @@ def set_environment() -> None:
     """Set the defaults of `ENVIRONMENT` and the thread wait policy in this process."""
     for name, value in ENVIRONMENT.items():
         os.environ.setdefault(name, value)
-    sleep_where_busy(os.environ)
+    disable_spinning_if_busy(os.environ)
 
 
 def start_ray(mark: str, **options: Any) -> None:
@@ -391,7 +394,7 @@ def start_ray(mark: str, **options: Any) -> None:
     for attempt in range(1, START_ATTEMPTS + 1):
         try:
             environment = watchdog.marking(mark, defaults=LOCAL_RAY_ENVIRONMENT)
-            with environment, deaf_children(), _private_token(), without_job_config():
+            with environment, signals_blocked_in_children(), _private_token(), without_job_config():
                 ray.init(address="local", _node_ip_address="127.0.0.1", include_dashboard=False, **options)
             _kill_on_shutdown(mark)
             return
@@ -433,7 +436,7 @@ def _kill_on_shutdown(mark: str) -> None:
         node.kill_all_processes = end
 
 
-def hush() -> None:
+def silence_death_messages() -> None:
     """Suppress Ray's long message for each dead worker. The run logs such failures and their recovery itself."""
     import ray._private.worker
 
@@ -449,7 +452,7 @@ def _preserve_signal_handlers() -> Iterator[None]:
     Ray's handler exits on a signal anyway, the exit is converted to `Interrupted`.
     """
     try:
-        with held_back():
+        with signals_postponed():
             yield
     except SystemExit as exc:
         if exc.code not in HANDLED:
@@ -461,14 +464,16 @@ def _kind(name: str) -> str:
     return name.rpartition("-")[0]
 
 
-def nodes_of_cluster() -> list[NodeRoom]:
+def nodes_of_cluster() -> list[NodeResources]:
     """Return the live nodes of the connected cluster, with their total and free resources and their labels."""
     import ray
     from ray._private.state import available_resources_per_node  # Ray has no public API for this.
 
     free = available_resources_per_node()
     return [
-        NodeRoom(node["NodeID"], node["NodeManagerAddress"], node["Resources"], free[node["NodeID"]], node["Labels"])
+        NodeResources(
+            node["NodeID"], node["NodeManagerAddress"], node["Resources"], free[node["NodeID"]], node["Labels"]
+        )
         for node in ray.nodes()
         if node["Alive"] and node["NodeID"] in free
     ]

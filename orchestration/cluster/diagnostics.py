@@ -79,7 +79,7 @@ def check_machine(address: str | None = None) -> Iterator[Check]:
     yield from check_packages()
     yield from (check_package(name) for name in DATA_PACKAGES)
     yield check_devices()
-    yield from check_host(device_here())
+    yield from check_host(detect_device())
     yield from check_amounts()
     yield check_cluster(address) if address else describe_local_cluster()
 
@@ -115,7 +115,7 @@ def missing(checks: Iterable[Check]) -> list[Check]:
     return [check for check in checks if check.status == "missing"]
 
 
-def what_stops(device: Device, without: Collection[str] = ()) -> list[Check]:
+def blocking_problems(device: Device, without: Collection[str] = ()) -> list[Check]:
     """Check this machine and return the failures that would prevent a run.
 
     Args:
@@ -125,7 +125,7 @@ def what_stops(device: Device, without: Collection[str] = ()) -> list[Check]:
     return missing(check for check in (*check_packages(), *check_host(device)) if check.name not in without)
 
 
-def device_here() -> Device:
+def detect_device() -> Device:
     """Return "cuda" if this machine has a GPU and no CPU-only torch is installed, otherwise "cpu"."""
     return "cuda" if cuda_devices() and not _is_cpu_build(_version("torch")) else "cpu"
 
@@ -278,7 +278,7 @@ def _query_nvidia_smi(*fields: str) -> list[list[str]]:
 def check_devices() -> Check:
     devices = cuda_devices()
     told = "; ".join(f"{device.name}, {device.memory}" for device in devices)
-    if devices and device_here() == "cpu":
+    if devices and detect_device() == "cpu":
         fix = "run `quorum install cuda` in a separate environment"
         return Check("devices", "warn", f"{told}; the installed torch is CPU-only, so runs use the CPU", fix)
     if devices or not Path("/proc/driver/nvidia").exists():

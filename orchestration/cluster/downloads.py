@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from quorum.configs.schema import RunConfig
-from quorum.data.model_files import ask_hub
+from quorum.data.model_files import ping_hub
 from quorum.errors import DataError, ResourceError, translate
 from quorum.learner.algorithms import ALGORITHMS
 from quorum.learner.batching import needs_reference
@@ -55,7 +55,12 @@ def fetch_models(wanted: Mapping[str, Sequence[Model]], cluster: Cluster) -> Non
         ResourceError: a node's disk is too small.
         DataError: a download failed, or no data arrived for `STALLED_SECONDS`.
     """
-    jobs = {(node, model) for kind, models in wanted.items() for node in cluster.used_by(kind) for model in models}
+    jobs = {
+        (node, model)
+        for kind, models in wanted.items()
+        for node in cluster.count_groups_by_node(kind)
+        for model in models
+    }
     Downloads.start(jobs - cluster.downloaded).finish()
     cluster.downloaded |= jobs
 
@@ -158,7 +163,7 @@ def fetch(name: str, revision: str | None) -> Iterator[tuple[int, int]]:
 
     found: list[Any] = []
     with suppress(OSError):
-        ask_hub()
+        ping_hub()
         found = snapshot_download(name, revision=revision, allow_patterns=["*.safetensors", "*.bin"], dry_run=True)
     files = [file for file in found if "/" not in file.filename]
     files = [file for file in files if file.filename.endswith(".safetensors")] or files

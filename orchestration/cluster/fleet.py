@@ -16,14 +16,14 @@ from quorum.orchestration.cluster.cluster import Cluster, nodes_of_cluster
 from quorum.orchestration.cluster.downloads import hub_models
 from quorum.orchestration.cluster.nodes import NodePreparer
 from quorum.orchestration.cluster.resources import (
-    NodeRoom,
+    NodeResources,
     ResourcePlan,
     SamplerPlan,
     Teacher,
+    assign_best_fit,
+    assign_to_fewest_nodes,
     bundle_of,
     shortfall,
-    together,
-    whole,
 )
 from quorum.rollout.engine import NO_VERSION, SamplerSettings
 from quorum.rollout.engines.vllm_options import can_draft
@@ -66,23 +66,25 @@ def reserve_places(cluster: Cluster, plan: ResourcePlan) -> Places:
     """
     wide = {name: bundle for name, bundle in _dedicated_bundles(plan).items() if bundle.get("GPU", 0) > 1}
     live = {node.node_id: node for node in _wait_for_resource_updates(cluster, plan)}
-    targets, left = whole(wide, cluster.eligible("sampler", list(live.values())))
+    targets, left = assign_best_fit(wide, cluster.eligible("sampler", list(live.values())))
     live |= {node.node_id: node for node in left}
     rooms = cluster.eligible(plan.rank_kind, list(live.values()))
     widest_first = sorted(wide, key=lambda name: wide[name]["GPU"], reverse=True)
     samplers = {name: Place(cluster.reserve_on(name, targets.get(name), wide[name])) for name in widest_first}
 
-    count, kind, bundle, num_places = plan.together, plan.rank_kind, plan.rank_bundle, plan.num_ranks
+    count, kind, bundle, num_places = plan.ranks_per_block, plan.rank_kind, plan.rank_bundle, plan.num_ranks
     if plan.colocate:
         bundle = bundle_of(plan.cpus_per_shared_gpu, 1)
         num_places = plan.num_shared_gpus(plan.num_samplers)
     num_groups = num_places // count
-    nodes: list[str | None] = [*together({name: count * need for name, need in bundle.items()}, num_groups, rooms)]
+    nodes: list[str | None] = [
+        *assign_to_fewest_nodes({name: count * need for name, need in bundle.items()}, num_groups, rooms)
+    ]
     nodes += [None] * (num_groups - len(nodes))
     groups = [cluster.reserve_on(f"{kind}-{i * count}", node, bundle, count) for i, node in enumerate(nodes)]
     cluster.await_placed(groups)
 
-    places = [Place(group, index) for group in cluster.in_order(groups) for index in range(count)]
+    places = [Place(group, index) for group in cluster.sort_by_node(groups) for index in range(count)]
     if plan.colocate:
         firsts = places[:: plan.samplers[0].tensor_parallel_size]
         samplers |= {f"sampler-{slot}": place for slot, place in enumerate(firsts)}
@@ -108,7 +110,7 @@ def _dedicated_bundles(plan: ResourcePlan) -> dict[str, dict[str, float]]:
     return own | {f"teacher-{slot}": one.bundle for slot, one in enumerate(plan.teachers)}
 
 
-def _wait_for_resource_updates(cluster: Cluster, plan: ResourcePlan) -> list[NodeRoom]:
+def _wait_for_resource_updates(cluster: Cluster, plan: ResourcePlan) -> list[NodeResources]:
     """Return the live nodes, once Ray has registered the resources that earlier runs released.
 
     Nodes report this up to a few seconds after a run ends. Ranks placed before then would stay spread over more nodes
@@ -230,7 +232,7 @@ class Fleet:
             self._preparer.cancel(node_id)
 
 
-def drafts(config: RunConfig, plan: ResourcePlan) -> bool:
+def uses_speculative_decoding(config: RunConfig, plan: ResourcePlan) -> bool:
     """Return whether the policy's samplers use speculative decoding, with earlier answers as drafts."""
     is_wanted = config.rollout.speculate is True and config.rollout.engine.name == "vllm"
     return is_wanted and plan.device == "cpu" and can_draft()
@@ -240,7 +242,7 @@ def sampler_fleet(
     config: RunConfig, plan: ResourcePlan, cluster: Cluster, initial_version: int, places: Places
 ) -> Fleet:
     """Create the fleet of the policy's samplers. `initial_version` is the policy version that they start with."""
-    is_drafting = drafts(config, plan)
+    is_drafting = uses_speculative_decoding(config, plan)
 
     def settings(slot: int, size: SamplerPlan) -> SamplerSettings:
         made = _sampler_settings(config, size, slot, initial_version)

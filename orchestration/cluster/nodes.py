@@ -20,9 +20,9 @@ from quorum.configs.schema import RunConfig
 from quorum.deadline import poll
 from quorum.errors import DataError, ResourceError, reason
 from quorum.orchestration.cluster.cluster import Cluster, nodes_of_cluster
-from quorum.orchestration.cluster.diagnostics import what_stops
+from quorum.orchestration.cluster.diagnostics import blocking_problems
 from quorum.orchestration.cluster.downloads import Downloads, Model, fetch_models, hub_models
-from quorum.orchestration.cluster.resources import NodeRoom, ResourcePlan
+from quorum.orchestration.cluster.resources import NodeResources, ResourcePlan
 from quorum.types import Device
 
 CHECK_SECONDS = 90.0
@@ -32,7 +32,7 @@ CONNECT_SECONDS = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Needs:
+class NodeRequirements:
     """The requirements that one node must meet."""
 
     model: str | None
@@ -47,9 +47,9 @@ class Needs:
     """Names of packages that the actors do not need."""
 
 
-def look(needs: Needs) -> list[str]:
+def find_node_problems(needs: NodeRequirements) -> list[str]:
     """Check this machine against `needs`, and return one clause for each problem found."""
-    problems = [str(check) for check in what_stops(needs.device, needs.without)]
+    problems = [str(check) for check in blocking_problems(needs.device, needs.without)]
     if needs.model is not None and not (Path(needs.model) / "config.json").is_file():
         problems.append(f"model.path {needs.model} is missing")
     if needs.run is not None:
@@ -66,18 +66,18 @@ def look(needs: Needs) -> list[str]:
     return problems
 
 
-def needless(config: RunConfig, *, draws: bool, learns: bool) -> frozenset[str]:
+def unneeded_packages(config: RunConfig, *, draws: bool, learns: bool) -> frozenset[str]:
     """Return the packages that a run does not need, given whether it generates (`draws`) and trains (`learns`)."""
     draws = draws and config.rollout.engine.name == "vllm"
     needed = {"vLLM": draws, "deepspeed": learns, "torch": draws or learns}
     return frozenset(name for name, is_needed in needed.items() if not is_needed)
 
 
-def needs_by_node(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeRoom]) -> dict[str, Needs]:
+def needs_by_node(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeResources]) -> dict[str, NodeRequirements]:
     """Return the requirements of each node whose size and labels allow it to host a sampler or a rank, by node ID."""
     model, info = Path(config.model.path), config.run_path.absolute() / "run.json"
     run_id = json.loads(info.read_text(encoding="utf-8"))["run_id"] if info.is_file() else ""
-    without = needless(config, draws=bool(plan.samplers), learns=bool(plan.num_ranks))
+    without = unneeded_packages(config, draws=bool(plan.samplers), learns=bool(plan.num_ranks))
     found = {}
     for node in nodes:
         for_ranks = matches(plan.labels_for("rank"), node.labels)
@@ -87,7 +87,7 @@ def needs_by_node(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeRoo
         )
         teachers = plan.teachers if matches(plan.labels_for("teacher"), node.labels) else ()
         if holds_rank or any(node.could_hold(one.bundle) for one in {*samplers, *teachers}):
-            found[node.node_id] = Needs(
+            found[node.node_id] = NodeRequirements(
                 model=str(model.absolute()) if model.is_dir() else None,
                 run=str(info.parent) if run_id and holds_rank else None,
                 run_id=run_id,
@@ -118,7 +118,7 @@ def check_new_nodes(config: RunConfig, cluster: Cluster, kinds: Sequence[str]) -
     """
     if cluster.is_local:
         return
-    if new := {node_id for kind in kinds for node_id in cluster.used_by(kind)} - cluster.checked_nodes:
+    if new := {node_id for kind in kinds for node_id in cluster.count_groups_by_node(kind)} - cluster.checked_nodes:
         check_nodes(config, cluster.plan, [node for node in nodes_of_cluster() if node.node_id in new])
         cluster.checked_nodes |= new
 
@@ -135,7 +135,12 @@ def prepare_learner_nodes(config: RunConfig, cluster: Cluster) -> None:
     kind = cluster.plan.rank_kind
     # Ranks fail some seconds before Ray declares their node dead and moves their placement groups.
     with suppress(TimeoutError):
-        poll(partial(_are_reachable_or_dead, cluster.used_by(kind)), CHECK_SECONDS, "detecting dead nodes", every=1.0)
+        poll(
+            partial(_are_reachable_or_dead, cluster.count_groups_by_node(kind)),
+            CHECK_SECONDS,
+            "detecting dead nodes",
+            every=1.0,
+        )
     cluster.await_placed(cluster.groups_of(kind))
     check_new_nodes(config, cluster, [kind])
     fetch_models({kind: hub_models(config, None)[kind]}, cluster)
@@ -155,7 +160,7 @@ def _are_reachable_or_dead(node_ids: Collection[str]) -> bool:
     return True
 
 
-def check_nodes(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeRoom]) -> None:
+def check_nodes(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeResources]) -> None:
     """Check the Quorum version, packages, model and run directory on each node that could host a sampler or a rank.
 
     Raises:
@@ -177,7 +182,7 @@ def check_nodes(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeRoom]
     )
 
 
-def _ask(wanted: Mapping[str, Needs]) -> dict[str, list[str]]:
+def _ask(wanted: Mapping[str, NodeRequirements]) -> dict[str, list[str]]:
     """Run the check on the given nodes and return the problems of each, by node ID."""
     import ray
 
@@ -189,7 +194,7 @@ def _ask(wanted: Mapping[str, Needs]) -> dict[str, list[str]]:
     return {node_id: silent if check in late else _read_check(check) for node_id, check in checks.items()}
 
 
-def _start_check(node_id: str, needs: Needs) -> Any:
+def _start_check(node_id: str, needs: NodeRequirements) -> Any:
     """Start the check on one node and return the reference to its result."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -205,7 +210,7 @@ def _start_check(node_id: str, needs: Needs) -> Any:
 
     strategy = NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)
     task = ray.remote(num_cpus=0, max_retries=0, scheduling_strategy=strategy)(check)
-    return task.remote(__version__, pickle.dumps(partial(look, needs)))
+    return task.remote(__version__, pickle.dumps(partial(find_node_problems, needs)))
 
 
 def _read_check(check: Any) -> list[str]:

@@ -88,7 +88,7 @@ class ResourcePlan:
     """Number of GPUs to give a local Ray instance."""
     offloads_learner: bool = True
     """Whether colocated ranks move their optimizer state to host memory while the samplers generate."""
-    ranks_together: int = 1
+    sequence_parallel_size: int = 1
     """Number of consecutive ranks in a sequence-parallel group, which must stay on one node."""
     selectors: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     """Node label selectors by the name of their setting. Empty for a local Ray instance."""
@@ -119,13 +119,13 @@ class ResourcePlan:
         return bundle_of(self.cpus_per_rank, self.gpus_per_rank)
 
     @property
-    def together(self) -> int:
+    def ranks_per_block(self) -> int:
         """Number of consecutive ranks that must be on one node.
 
         Such a block holds whole sequence-parallel groups. When colocated, it also holds all GPUs of each of its
         samplers.
         """
-        return math.lcm(self.ranks_together, self.samplers[0].tensor_parallel_size if self.colocate else 1)
+        return math.lcm(self.sequence_parallel_size, self.samplers[0].tensor_parallel_size if self.colocate else 1)
 
     @property
     def cpus_per_shared_gpu(self) -> int:
@@ -142,7 +142,7 @@ class ResourcePlan:
         Args:
             num_samplers: the number of samplers to plan for. None means the initial number.
         """
-        wanted, count = self.num_samplers if num_samplers is None else num_samplers, self.together
+        wanted, count = self.num_samplers if num_samplers is None else num_samplers, self.ranks_per_block
         if self.colocate:
             shared = bundle_of(count * self.cpus_per_shared_gpu, count)
             needs = [("pair", shared)] * (self.num_shared_gpus(wanted) // count)
@@ -211,7 +211,7 @@ class ResourcePlan:
                 f"{have}. Lower rollout.tensor_parallel_size, rollout.num_samplers or learner.num_ranks. {_CAN_GROW}"
             )
 
-    def check_labels(self, nodes: Sequence[NodeRoom]) -> None:
+    def check_labels(self, nodes: Sequence[NodeResources]) -> None:
         """Raise ResourceError if the nodes that match a label selector are too small for the actors pinned to them."""
         for setting, selector in self.selectors.items():
             matching = [node for node in nodes if matches(selector, node.labels)]
@@ -262,7 +262,9 @@ class ResourcePlan:
         if self.colocate:
             gpus = self.num_shared_gpus(self.num_samplers)
             return f"{gpus} GPUs, each shared by a rank and a sampler worker; ranks are numbered by node"
-        together = f", in sequence-parallel groups of {self.ranks_together}" if self.ranks_together > 1 else ""
+        together = (
+            f", in sequence-parallel groups of {self.sequence_parallel_size}" if self.sequence_parallel_size > 1 else ""
+        )
         return f"each sampler on a single node; ranks on as few nodes as possible{together}"
 
 
@@ -335,7 +337,7 @@ def make_plan(
         num_replicas=max(service.num_replicas, service.max_replicas or 0) if with_voters else 0,
         colocate=colocate,
         local_gpus=local_gpus,
-        ranks_together=config.learner.sequence_parallel_size if with_learner else 1,
+        sequence_parallel_size=config.learner.sequence_parallel_size if with_learner else 1,
         selectors=_selectors(config),
         can_grow=config.cluster.can_grow,
         available_gpus=local_gpus if cluster is None else int(cluster.get("GPU", 0)),
@@ -403,7 +405,7 @@ KINDS = ("CPU", "GPU")
 
 
 @dataclass(frozen=True, slots=True)
-class NodeRoom:
+class NodeResources:
     """A live node of the cluster, with its total and free resources under Ray's names."""
 
     node_id: str
@@ -425,7 +427,7 @@ class NodeRoom:
         """Return whether the bundle would fit if the node were empty."""
         return _holds(self.total, bundle)
 
-    def without(self, bundle: Mapping[str, float]) -> NodeRoom:
+    def without(self, bundle: Mapping[str, float]) -> NodeResources:
         """Return a copy of the node with the bundle subtracted from its free resources."""
         return replace(self, free={kind: have - bundle.get(kind, 0) for kind, have in self.free.items()})
 
@@ -443,19 +445,23 @@ def _size(resources: Mapping[str, float]) -> tuple[float, ...]:
     return tuple(resources.get(kind, 0) for kind in reversed(KINDS))
 
 
-def least_used(bundle: Mapping[str, float], nodes: Sequence[NodeRoom], used: Mapping[str, int]) -> NodeRoom | None:
+def least_used(
+    bundle: Mapping[str, float], nodes: Sequence[NodeResources], used: Mapping[str, int]
+) -> NodeResources | None:
     """Return the node with room for `bundle` that holds the fewest such bundles, or None if no node has room.
 
     `used` counts bundles by node ID. Ties go to the node with the most free resources.
     """
 
-    def rank(node: NodeRoom) -> tuple[Any, ...]:
+    def rank(node: NodeResources) -> tuple[Any, ...]:
         return -used.get(node.node_id, 0), _num_fitting(node.free, bundle), _size(node.free)
 
     return max((node for node in nodes if node.fits(bundle)), key=rank, default=None)
 
 
-def most_used(bundle: Mapping[str, float], nodes: Sequence[NodeRoom], used: Mapping[str, int]) -> NodeRoom | None:
+def most_used(
+    bundle: Mapping[str, float], nodes: Sequence[NodeResources], used: Mapping[str, int]
+) -> NodeResources | None:
     """Return the node with room for `bundle` that already holds the most such bundles, or None if no node has room.
 
     `used` counts bundles by node ID. It also limits the room, because Ray reports free resources with a delay.
@@ -468,7 +474,9 @@ def most_used(bundle: Mapping[str, float], nodes: Sequence[NodeRoom], used: Mapp
     return max(roomy, key=lambda node: (used.get(node.node_id, 0), _num_fitting(node.free, bundle)), default=None)
 
 
-def whole(wide: Mapping[str, Mapping[str, float]], nodes: Sequence[NodeRoom]) -> tuple[dict[str, str], list[NodeRoom]]:
+def assign_best_fit(
+    wide: Mapping[str, Mapping[str, float]], nodes: Sequence[NodeResources]
+) -> tuple[dict[str, str], list[NodeResources]]:
     """Assign multi-GPU bundles to nodes by best fit, starting with the largest bundle.
 
     Returns:
@@ -483,7 +491,7 @@ def whole(wide: Mapping[str, Mapping[str, float]], nodes: Sequence[NodeRoom]) ->
     return found, list(rooms.values())
 
 
-def together(bundle: Mapping[str, float], count: int, nodes: Sequence[NodeRoom]) -> list[str]:
+def assign_to_fewest_nodes(bundle: Mapping[str, float], count: int, nodes: Sequence[NodeResources]) -> list[str]:
     """Assign `count` equal bundles to as few nodes as possible, and return one node ID for each bundle.
 
     Bundles on the same node are consecutive. The list is shorter than `count` if the nodes are too small.
@@ -516,7 +524,9 @@ def never_fits(pieces: Sequence[float], nodes: Sequence[float]) -> bool:
     return False
 
 
-def shortfall(bundle: Mapping[str, float], nodes: Sequence[NodeRoom], labels: Mapping[str, str] | None = None) -> str:
+def shortfall(
+    bundle: Mapping[str, float], nodes: Sequence[NodeResources], labels: Mapping[str, str] | None = None
+) -> str:
     """Explain why a bundle cannot be placed, as a clause for an error message.
 
     The clause gives the bundle's size and the best node's free resources, and says if no node is large enough. Only

@@ -52,7 +52,7 @@ def nodes_at(address: str) -> list[dict[str, float]] | None:
     return found
 
 
-def in_all(nodes: Sequence[Mapping[str, float]] | None) -> dict[str, float] | None:
+def total_resources(nodes: Sequence[Mapping[str, float]] | None) -> dict[str, float] | None:
     """Sum the CPUs and GPUs of the nodes from `nodes_at`. Return None if `nodes` is None."""
     return None if nodes is None else {kind: sum(node.get(kind, 0) for node in nodes) for kind in ("CPU", "GPU")}
 

@@ -18,12 +18,12 @@ from quorum.configs.rollout_sections import AutoscaleSection
 from quorum.configs.schema import RolloutSection, RunConfig
 from quorum.deadline import run_within
 from quorum.errors import ConfigError, ResourceError, first_line
-from quorum.orchestration.cluster.actors import Stack
+from quorum.orchestration.cluster.actors import RunActors
 from quorum.orchestration.records.group_log import on_this_node
-from quorum.orchestration.records.run_dir import RunInfo, is_driven, read_info
+from quorum.orchestration.records.run_dir import RunInfo, is_locked, read_info
 from quorum.rollout.inbox import Inbox
 from quorum.rollout.pool import SamplerPool
-from quorum.terminal import as_word
+from quorum.terminal import shell_quote
 
 REACH_SECONDS, CONNECT_SECONDS = 5.0, 30.0
 """Timeouts for opening a connection to Ray's port and for joining the cluster as a client."""
@@ -151,7 +151,7 @@ def connected(run: Path) -> Iterator[RunControl]:
         ResourceError: its Ray cluster or its control actor cannot be reached.
     """
     info = read_info(run)
-    if info.state != "running" or not is_driven(run):
+    if info.state != "running" or not is_locked(run):
         raise ConfigError(f"Run {run} cannot be scaled: {_describe_state(run)}")
     _check_reachable(run, info)
     use_token()
@@ -167,7 +167,7 @@ def connected(run: Path) -> Iterator[RunControl]:
         except ValueError as exc:
             raise ResourceError(
                 f"Run {run} cannot be scaled now, because it is still starting or about to end. Check its state with "
-                f"`quorum top {as_word(run)} --once`, and try again in a minute."
+                f"`quorum top {shell_quote(run)} --once`, and try again in a minute."
             ) from exc
         yield RunControl(run, actor)
     finally:
@@ -177,10 +177,10 @@ def connected(run: Path) -> Iterator[RunControl]:
 def _describe_state(run: Path) -> str:
     """Describe a run's state and what the user can do, as a clause for an error message."""
     info = read_info(run)
-    if info.state == "running" and is_driven(run):
+    if info.state == "running" and is_locked(run):
         return "its driver is alive but slow to answer. Try again, or check its output."
     ended = f"it is {info.state}" if info.state != "running" else "its driver is gone (killed)"
-    more = "" if info.state == "done" else f". Resume it with `{info.way_on(run)} rollout.num_samplers=N`."
+    more = "" if info.state == "done" else f". Resume it with `{info.resume_command(run)} rollout.num_samplers=N`."
     return ended + more
 
 
@@ -237,7 +237,7 @@ class Scaling:
 
     def __init__(
         self,
-        stack: Stack,
+        actors: RunActors,
         pool: SamplerPool,
         control: Any,
         phase: Callable[[], str] = lambda: "",
@@ -247,16 +247,16 @@ class Scaling:
 
         `control` is the control actor, and `phase` returns a description of what the driver is doing.
         """
-        self._stack, self._pool, self.control, self._phase, self._policy = stack, pool, control, phase, policy
+        self._actors, self._pool, self.control, self._phase, self._policy = actors, pool, control, phase, policy
         self.step = 0
         self._inbox, self._next_look, self._is_asking = Inbox(), 0.0, False
         self._capacity = 0, 0.0
         """The number of samplers that fit when the cluster was last full, and the time at which that limit expires."""
 
     @classmethod
-    def open(cls, config: RunConfig, stack: Stack, namespace: str, phase: Callable[[], str]) -> Scaling | None:
+    def open(cls, config: RunConfig, actors: RunActors, namespace: str, phase: Callable[[], str]) -> Scaling | None:
         """Start the control actor and return the run's scaler. Return None if the run has no samplers."""
-        if stack.pool is None:
+        if actors.pool is None:
             return None
         import ray
 
@@ -265,9 +265,11 @@ class Scaling:
             policy = Autoscaler(section.model_copy(update={"min_samplers": minimum_samplers(config.rollout)}))
         beside = {"num_cpus": 0, "max_restarts": -1, "scheduling_strategy": on_this_node()}
         control = ray.remote(Control).options(name=ACTOR_NAME, namespace=namespace, **beside)
-        return cls(stack, stack.pool, control.remote(config.rollout, is_colocated=stack.plan.colocate), phase, policy)
+        return cls(
+            actors, actors.pool, control.remote(config.rollout, is_colocated=actors.plan.colocate), phase, policy
+        )
 
-    def attend(self) -> None:
+    def poll(self) -> None:
         """Apply a pending request and post the status, at most once every `POLL_SECONDS`.
 
         The driver calls this whenever it waits. No requests arrive while the control actor is down.
@@ -275,7 +277,7 @@ class Scaling:
         if (now := time.monotonic()) < self._next_look:
             return
         self._next_look = now + POLL_SECONDS
-        self._inbox.take_in(0.0)
+        self._inbox.process_replies(0.0)
         if not self._is_asking:
             self._is_asking = True
             self._inbox.expect(self.control.exchange.remote(self._status()), self._apply_request)
@@ -287,13 +289,13 @@ class Scaling:
 
     def _status(self) -> dict[str, Any]:
         """Return the status that `quorum scale` and `quorum top` show."""
-        pool, roster = self._pool, self._pool.roster
+        pool, supervisor = self._pool, self._pool.supervisor
         return {
             "phase": self._phase(),
             "step": self.step,
-            "num_wanted": roster.num_wanted,
+            "num_wanted": supervisor.num_wanted,
             "num_ready": pool.num_ready,
-            "num_lost": roster.num_lost,
+            "num_lost": supervisor.num_lost,
             "num_requeued": pool.num_requeued,
             "samplers": {one.sampler_id: one.state.value for one in pool.samplers},
             "details": {
@@ -304,7 +306,7 @@ class Scaling:
                 }
                 for one in pool.samplers
             },
-            "events": list(roster.history),
+            "events": list(supervisor.history),
         }
 
     def after_step(self, step: int, wait: StepWait) -> None:
@@ -312,10 +314,14 @@ class Scaling:
         self.step = step
         if self._policy is None:
             return
-        wanted, num_stranded, now = self._pool.roster.num_wanted, self._pool.roster.num_stranded, time.monotonic()
-        if num_stranded:
-            self._capacity = wanted - num_stranded, now + CLUSTER_FULL_SECONDS
-            self._resize(wanted - num_stranded, "no node has room for more")
+        wanted, num_unschedulable, now = (
+            self._pool.supervisor.num_wanted,
+            self._pool.supervisor.num_unschedulable,
+            time.monotonic(),
+        )
+        if num_unschedulable:
+            self._capacity = wanted - num_unschedulable, now + CLUSTER_FULL_SECONDS
+            self._resize(wanted - num_unschedulable, "no node has room for more")
             return
         num = self._policy.observe(wait, num_wanted=wanted, num_ready=self._pool.num_ready)
         if now < self._capacity[1]:
@@ -330,10 +336,10 @@ class Scaling:
         ray.kill(self.control)
 
     def _resize(self, num_samplers: int, why: str) -> None:
-        before = self._pool.roster.num_wanted
+        before = self._pool.supervisor.num_wanted
         if num_samplers == before:
             return
-        if trouble := self._stack.cluster.request_nodes(self._stack.plan.demands(num_samplers)):
+        if trouble := self._actors.cluster.request_nodes(self._actors.plan.demands(num_samplers)):
             _LOG.info(trouble)
         try:
             self._pool.resize(num_samplers)

@@ -13,9 +13,9 @@ from functools import partial
 from quorum.configs.schema import RunConfig
 from quorum.orchestration.driver.rollout_manager import RolloutManager
 from quorum.orchestration.driver.sampling import evaluation_sampling
-from quorum.orchestration.guard.probe_set import Answered, ProbeBook, answered, consistency, probe_metrics
-from quorum.orchestration.records.log_client import DurableLog, RecoveredGroup
-from quorum.orchestration.records.run_dir import note_evaluation
+from quorum.orchestration.guard.probe_set import Answered, EvaluationAnswerLog, answered, consistency, probe_metrics
+from quorum.orchestration.records.log_client import RecoveredGroup, WriteAheadLog
+from quorum.orchestration.records.run_dir import record_evaluation_settings
 from quorum.types import GroupKey, Prompt, Role, Tally
 
 
@@ -26,7 +26,7 @@ class Evaluator:
         self,
         config: RunConfig,
         rollout: RolloutManager,
-        log: DurableLog,
+        log: WriteAheadLog,
         prompts: Sequence[Prompt],
         branch: int,
         incarnation: int = 0,
@@ -48,8 +48,8 @@ class Evaluator:
         self._book = None
         if is_compared and prompts:
             second = section.second_temperature
-            note_evaluation(config.run_path, incarnation, prompts, [asdict(self._draws[Role.EVAL]), second])
-            self._book = ProbeBook(config.run_path)
+            record_evaluation_settings(config.run_path, incarnation, prompts, [asdict(self._draws[Role.EVAL]), second])
+            self._book = EvaluationAnswerLog(config.run_path)
             if second is not None:
                 self._draws[Role.PROBE] = how(section.model_copy(update={"temperature": second}))
 
@@ -106,5 +106,5 @@ class Evaluator:
         ]
         groups = self._rollout.run(requests, step, recovered, show_progress)
         self._log.close_step(step, self._branch, role, groups)
-        self._log.settle()
+        self._log.flush()
         return {group.key.group_id: group.collected_tally for group in groups}

@@ -8,13 +8,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from quorum.configs.schema import RunConfig
-from quorum.data.model_files import keep_manners
+from quorum.data.model_files import write_prompt_format
 from quorum.errors import ConfigError, DataError
 from quorum.learner.rank_group import LearnerRanks
-from quorum.orchestration.cluster.actors import ranks_alone
+from quorum.orchestration.cluster.actors import reserve_learner_only
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.records.checkpoint import LoopState, checkpoint_of_step, latest_checkpoint
-from quorum.orchestration.records.run_dir import as_begun, resolve_run, suffix_reader
+from quorum.orchestration.records.run_dir import resolve_run, suffix_reader, with_legacy_components
 from quorum.signals import StopSignals
 from quorum.storage import fsync_dir, storage_errors
 
@@ -30,7 +30,7 @@ def write_model(learner: LearnerRanks, final: Path, config: RunConfig) -> None:
         shutil.rmtree(beside, ignore_errors=True)
     learner.export(str(beside))
     with storage_errors(final):
-        keep_manners(beside, config, final, suffix_reader(config))
+        write_prompt_format(beside, config, final, suffix_reader(config))
         shutil.rmtree(final, ignore_errors=True)
         os.replace(beside, final)
         fsync_dir(final.parent)
@@ -63,7 +63,7 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
     checkpoint, state = found
     with storage_errors(final):
         final.parent.mkdir(parents=True, exist_ok=True)
-    with StopSignals(), ranks_alone(config, "export") as open_learner, open_learner() as learner:
+    with StopSignals(), reserve_learner_only(config, "export") as open_learner, open_learner() as learner:
         learner.load(str(checkpoint))
-        write_model(learner, final, as_begun(path, config))
+        write_model(learner, final, with_legacy_components(path, config))
     return state

@@ -23,10 +23,10 @@ from quorum.orchestration.guard.guard import (
     health_of_run,
     rows_of_run,
 )
-from quorum.orchestration.records.checkpoint import checkpoint_steps, set_back
+from quorum.orchestration.records.checkpoint import checkpoint_steps, roll_back_checkpoints
 from quorum.orchestration.records.guard_record import GuardRecord, Intervention
 from quorum.orchestration.records.jsonl import is_evaluation
-from quorum.terminal import as_word
+from quorum.terminal import shell_quote
 
 _LOG = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ class RollbackOrdered(Exception):  # noqa: N818
         self.step = step
 
 
-class Guarding:
+class GuardActions:
     """Runs the collapse detectors during one attempt and applies the configured actions."""
 
     def __init__(
@@ -98,7 +98,7 @@ class Guarding:
             self._has_jumped = reading is not None and reading.level >= 1.0
         return self._verdict.score
 
-    def recall(self, step: int) -> None:
+    def replay_evaluation(self, step: int) -> None:
         """Feed the detectors the evaluation that an earlier attempt ran at `step`, if there is one.
 
         Call this at an attempt's first step if that evaluation is not repeated, for example when a finished run is
@@ -107,7 +107,7 @@ class Guarding:
         if self._evaluation_here is not None:
             self.see(step, self._evaluation_here)
 
-    def suspects(self, step: int) -> bool:
+    def needs_evaluation(self, step: int) -> bool:
         """Return whether the guard wants an extra evaluation after `step` steps.
 
         It does if a warning is active or the KL has just jumped, and the last evaluation is at least `patience_steps`
@@ -124,12 +124,12 @@ class Guarding:
         return self._record.factors(self._section, self._branch, step)
 
     @property
-    def learns_alike_since(self) -> int:
+    def first_reusable_attempt(self) -> int:
         """The last attempt in which the guard changed the learning rate or the KL coefficient, or 0.
 
         Groups from earlier attempts may come from a differently trained policy and must not be reused.
         """
-        return self._record.learns_alike_since(self._branch)
+        return self._record.first_reusable_attempt(self._branch)
 
     def act(self, step: int) -> None:
         """Log, record and carry out the actions for any warning or alarm that is due after `step` steps.
@@ -248,7 +248,7 @@ class Guarding:
         return max(kept, key=rank)
 
     def _stop_message(self, step: int, due: Sequence[str], row: Intervention, best: int) -> str:
-        model = f"`quorum export {as_word(self._run_path)} OUT --step {best}`" if best else "the base model"
+        model = f"`quorum export {shell_quote(self._run_path)} OUT --step {best}`" if best else "the base model"
         emptied = " ".join(
             f"guard.on_{kind}=[]"
             for kind in due
@@ -260,7 +260,7 @@ class Guarding:
         )
 
 
-def settle_rollback(run_path: Path) -> None:
+def complete_rollback(run_path: Path) -> None:
     """Complete a recorded rollback: remove the checkpoints after its target and point `latest` at the target.
 
     The call does nothing if there is no rollback, or if the run has saved a checkpoint since. It may raise
@@ -269,7 +269,7 @@ def settle_rollback(run_path: Path) -> None:
     record = GuardRecord(run_path)
     last = record.last_rollback
     if last is not None and last.rollback_to is not None:
-        set_back(run_path, last.rollback_to, record.branch)
+        roll_back_checkpoints(run_path, last.rollback_to, record.branch)
 
 
 def with_safe_labels(config: RunConfig, run_path: Path) -> RunConfig:

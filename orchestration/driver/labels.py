@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from quorum.configs.schema import Plugin, RunConfig
 from quorum.data.prompts import PromptSet
-from quorum.data.references import REVEAL, Dispenser, is_drawn, load_label_table, load_references
+from quorum.data.references import REVEAL, Dispenser, is_in_random_fraction, load_label_table, load_references
 from quorum.errors import ConfigError, DataError
 from quorum.types import Prompt
 from quorum.voting.sources import GroundTruthOptions, TableOptions, make_source
@@ -51,7 +51,7 @@ def check_label_table(labels: Plugin) -> None:
         load_label_table(options.path, options.min_agreement)
 
 
-def make_dispenser(config: RunConfig, prompts: PromptSet | Sequence[Prompt]) -> Dispenser | None:
+def make_label_provider(config: RunConfig, prompts: PromptSet | Sequence[Prompt]) -> Dispenser | None:
     """Create the provider of ground-truth or table labels for training, or return None if the run uses neither.
 
     Ground truth is read only if the label source is `ground_truth`.
@@ -70,7 +70,7 @@ def make_dispenser(config: RunConfig, prompts: PromptSet | Sequence[Prompt]) -> 
         ids = [
             prompt_id
             for prompt_id, data_source in known.identities()
-            if is_drawn(prompt_id, options.share.greatest, options.seed, REVEAL)
+            if is_in_random_fraction(prompt_id, options.share.greatest, options.seed, REVEAL)
             and (not options.data_sources or data_source in options.data_sources)
         ]
         references = load_references(config.data.train)

@@ -15,7 +15,7 @@ from functools import partial
 from quorum.errors import StageError
 from quorum.orchestration.driver.buffer import Buffer
 from quorum.orchestration.driver.evaluation import Evaluator
-from quorum.orchestration.driver.guard_actions import Guarding
+from quorum.orchestration.driver.guard_actions import GuardActions
 from quorum.orchestration.driver.labels import needs_pairs
 from quorum.orchestration.driver.prompt_scheduler import PromptScheduler
 from quorum.orchestration.driver.resume import restore
@@ -23,17 +23,24 @@ from quorum.orchestration.driver.rollout_manager import RolloutManager
 from quorum.orchestration.driver.run import Run
 from quorum.orchestration.driver.step_report import StepClock, StepReporter, write_step
 from quorum.orchestration.driver.stored_groups import with_stored_groups
-from quorum.orchestration.driver.votes import StepVote, is_unread, kept_states, pasts_of, unread, why_empty
+from quorum.orchestration.driver.votes import (
+    StepVote,
+    explain_empty_step,
+    has_too_few_answers,
+    kept_states,
+    prompt_histories,
+    unread,
+)
 from quorum.orchestration.driver.weight_sync import Weights
 from quorum.orchestration.monitoring.trace import Tracer
 from quorum.orchestration.records.checkpoint import Checkpoints
 from quorum.orchestration.records.group_state import Group, Visit
 from quorum.orchestration.records.jsonl import Ledger
-from quorum.orchestration.records.log_client import DurableLog, RecoveredGroup
-from quorum.orchestration.records.run_dir import alike_since
+from quorum.orchestration.records.log_client import RecoveredGroup, WriteAheadLog
+from quorum.orchestration.records.run_dir import first_comparable_attempt
 from quorum.orchestration.records.start_times import EVALUATION, FILES, GROUPS, WEIGHTS
 from quorum.types import GroupKey, TrainingBatch, UpdateStats
-from quorum.voting.resolve import StepContext, recalled, recalls, resolve
+from quorum.voting.resolve import StepContext, add_past_votes, resolve, uses_past_votes
 
 
 class TrainingLoop:
@@ -41,13 +48,13 @@ class TrainingLoop:
 
     def __init__(self, run: Run, cleanup: ExitStack) -> None:
         """Restore the driver's state from the latest checkpoint. Resources that need closing are added to `cleanup`."""
-        config, run_dir, stack, checked = run.config, run.run_dir, run.stack, run.checked
+        config, run_dir, actors, checked = run.config, run.run_dir, run.actors, run.checked
         incarnation = run_dir.info.incarnation
-        self.run, self.config, self.run_dir, self.stack = run, config, run_dir, stack
-        self.log = DurableLog.start(run_dir.path, incarnation, config.deadlines.save_seconds)
+        self.run, self.config, self.run_dir, self.actors = run, config, run_dir, actors
+        self.log = WriteAheadLog.start(run_dir.path, incarnation, config.deadlines.save_seconds)
         cleanup.callback(self.log.close)
         self.ledger = Ledger(run_dir.path, incarnation)
-        self.state, self.history, recovered = restore(config, run_dir, stack, self.log)
+        self.state, self.history, recovered = restore(config, run_dir, actors, self.log)
         """`history` holds each prompt's latest pseudo-label, and its earlier votes if the voting settings need them."""
         branch, self._first_step = self.state.branch, self.state.step
         run.display.steps_done = self._first_step
@@ -56,7 +63,7 @@ class TrainingLoop:
         tracer = Tracer(run_dir.path, config.report.trace) if config.report.trace else None
         self.rollout = RolloutManager(
             config,
-            stack,
+            actors,
             self.log,
             run.signals.check,
             checked.dispenser,
@@ -66,8 +73,10 @@ class TrainingLoop:
         prompts = checked.evaluation.prompts if checked.evaluation else ()
         self.evaluator = Evaluator(config, self.rollout, self.log, prompts, branch, incarnation, is_compared=True)
         # Create these after the evaluator. They use its record of the evaluation setup to find comparable results.
-        self.checkpoints = Checkpoints(run_dir.path, config.checkpoint, stack.learner)
-        self.guard = Guarding(config.guard, run_dir.path, branch, self.state.step, self.checkpoints.settle, incarnation)
+        self.checkpoints = Checkpoints(run_dir.path, config.checkpoint, actors.learner)
+        self.guard = GuardActions(
+            config.guard, run_dir.path, branch, self.state.step, self.checkpoints.finish_pending, incarnation
+        )
         self.reporter = StepReporter(run, self.state, self.guard, self.rollout, tracer)
         cleanup.push(self.reporter.close)
         cleanup.callback(self.rollout.flush_finished_groups)
@@ -113,13 +122,13 @@ class TrainingLoop:
                 self._evaluate_if_due()
                 self._apply_guard_actions()
                 is_last = self.state.step == self.config.run.num_steps
-                if self.stack.cluster.is_learner_draining():
+                if self.actors.cluster.is_learner_draining():
                     self._begin_save()
-                    self.checkpoints.settle()  # The node may vanish during the next step.
+                    self.checkpoints.finish_pending()  # The node may vanish during the next step.
                 elif is_last or self.checkpoints.is_due(self.state.step, self._eval_metrics):
                     self._begin_save()
-            self.log.settle()
-            self.checkpoints.settle()
+            self.log.flush()
+            self.checkpoints.finish_pending()
 
     def _record_startup_times(self, *, has_updated: bool) -> None:
         """Add this step's phases to the startup timings. Startup ends with the first policy update."""
@@ -142,7 +151,7 @@ class TrainingLoop:
 
         Dropped groups are replaced with further prompts, for up to `voting.batch.max_rounds` rounds.
         """
-        step, pool, vote = self.state.step, self.stack.pool, StepVote()
+        step, pool, vote = self.state.step, self.actors.pool, StepVote()
         if pool is not None:
             pool.take_idle_share()  # Reset the counter, so that time between steps is not included.
         while vote.num_rounds < self.config.voting.batch.max_rounds:
@@ -174,12 +183,12 @@ class TrainingLoop:
         """
         if not groups:
             return
-        step, section, voting = self.state.step, self.config.voting, self.stack.voting
+        step, section, voting = self.state.step, self.config.voting, self.actors.voting
         tallies = self.rollout.collect_tallies(groups, step)
         prompt_ids = [group.prompt.prompt_id for group in groups]
-        pasts = pasts_of(prompt_ids, section, self.history, self.run.checked.base_agreements)
-        if recalls(section):
-            tallies = [recalled(tally, past) for tally, past in zip(tallies, pasts, strict=True)]
+        pasts = prompt_histories(prompt_ids, section, self.history, self.run.checked.base_agreements)
+        if uses_past_votes(section):
+            tallies = [add_past_votes(tally, past) for tally, past in zip(tallies, pasts, strict=True)]
         resolutions = resolve(tallies, section, StepContext(step, pasts))
         kept, decided = [], []
         for group, tally, resolution in zip(groups, tallies, resolutions, strict=True):
@@ -190,7 +199,7 @@ class TrainingLoop:
         rewards = [receipt for ticket in voting.reward(decided) for receipt in voting.fetch(ticket)]
         for group, receipt in zip(kept, rewards, strict=True):
             group.rewards = receipt
-        self.log.settle()  # Tallies must be on disk before the policy is trained on them.
+        self.log.flush()  # Tallies must be on disk before the policy is trained on them.
 
     def _abort_if_answers_unparsed(self, vote: StepVote) -> None:
         """Save the first step's groups and raise `NothingToLearn` if almost none of their answers could be extracted.
@@ -200,9 +209,9 @@ class TrainingLoop:
         """
         is_first = self.state.step == self.run_dir.info.incarnation == 0
         may_end = self.config.run.max_empty_steps <= self.config.run.num_steps
-        if is_first and may_end and is_unread(self.config, vote):
+        if is_first and may_end and has_too_few_answers(self.config, vote):
             self._write_step(vote, has_learner=False)
-            self.log.settle()
+            self.log.flush()
             raise unread(self.config, vote, self.log)
 
     def _learn(self, vote: StepVote) -> UpdateStats:
@@ -217,20 +226,20 @@ class TrainingLoop:
         empty = self._num_empty_steps(stats, vote)
         if empty >= self.config.run.max_empty_steps:
             self.can_checkpoint = True  # There was no update, so the weights still match `state`.
-            if is_unread(self.config, vote):
+            if has_too_few_answers(self.config, vote):
                 raise unread(self.config, vote, self.log)
             raise StageError(
-                f"{empty} steps in a row {why_empty(vote, stats)} To tolerate more, raise run.max_empty_steps."
+                f"{empty} steps in a row {explain_empty_step(vote, stats)} To tolerate more, raise run.max_empty_steps."
             )
         return stats
 
     def _update(self, batch: TrainingBatch) -> UpdateStats:
-        learner = self.stack.learner
+        learner = self.actors.learner
         if learner is None:
             return UpdateStats(step=batch.step, version=self.weights.version)
         with self.weights.overwritten():
-            stats = learner.update(batch, None if self.stack.plan.colocate else self.scheduler.poll_during_update)
-        if self.stack.give_gpus_to_samplers() and not stats.num_updates:
+            stats = learner.update(batch, None if self.actors.plan.colocate else self.scheduler.poll_during_update)
+        if self.actors.give_gpus_to_samplers() and not stats.num_updates:
             self.weights.publish(self.weights.version)  # Sleeping discards the weights, and no new version follows.
         return stats
 
@@ -238,7 +247,7 @@ class TrainingLoop:
         """Wait for weight transfers to new samplers, then put colocated engines to sleep."""
         for sync in self.weights.syncs:
             sync.finish_joining()
-        self.stack.give_gpus_to_learner(check)
+        self.actors.give_gpus_to_learner(check)
 
     def _sync_weights(self, stats: UpdateStats) -> dict[str, float]:
         """Send the new weights to the samplers if the step changed them. Return the sync metrics."""
@@ -254,7 +263,7 @@ class TrainingLoop:
             For each group, how its vote compares with the earlier votes on the same prompt.
         """
         step, buffer = self.state.step, self.scheduler.buffer
-        self._write_step(vote, has_learner=self.stack.learner is not None, left_out=stats.left_out)
+        self._write_step(vote, has_learner=self.actors.learner is not None, left_out=stats.left_out)
         buffer.release([group.key for group in vote.kept])
         self._eval_metrics = {}
         self.state = replace(
@@ -277,7 +286,7 @@ class TrainingLoop:
         write_step(self.log, self.ledger, self.state, vote, ends)
 
     def _num_empty_steps(self, stats: UpdateStats, vote: StepVote) -> int:
-        is_full = vote.kept if self.stack.learner is None else stats.num_updates
+        is_full = vote.kept if self.actors.learner is None else stats.num_updates
         return 0 if is_full else self.state.num_empty_steps + 1
 
     def _show_rollout(self, step: int, count: int, num_pending: int) -> None:
@@ -288,7 +297,7 @@ class TrainingLoop:
     def publish_start(self) -> None:
         """Send the initial weights to every sampler."""
         self.run.display.phase("sync", "sending the initial weights to the samplers")
-        self.stack.give_gpus_to_samplers()
+        self.actors.give_gpus_to_samplers()
         self.run.times.mark(FILES)
         self.weights.publish(self.state.version)
         self.run.times.mark(WEIGHTS)
@@ -297,23 +306,23 @@ class TrainingLoop:
         """Evaluate the current policy and log the results, if the schedule or the guard calls for an evaluation."""
         step = self.state.step
         is_same_again = self.config.run.mode == "rollout_only" and step > 0
-        if is_same_again or not self.evaluator.is_due(step, is_suspect=self.guard.suspects(step)):
+        if is_same_again or not self.evaluator.is_due(step, is_suspect=self.guard.needs_evaluation(step)):
             if step == self._first_step:
-                self.guard.recall(step)
+                self.guard.replay_evaluation(step)
             return
 
         def show(done: int) -> None:
             self.run.display.phase("evaluate", f"after {step} steps: {done} groups")
 
         show(0)
-        self.log.settle()
+        self.log.flush()
         with self.clock.between("time/evaluation_seconds"):
             values = self.evaluator.run(step, self.weights.version, self._recover_evaluation_groups(), show)
         self._eval_metrics = self.reporter.report_evaluation(step, values)
 
     def _recover_evaluation_groups(self) -> Mapping[GroupKey, RecoveredGroup | None]:
         """Return the groups of this evaluation that an earlier attempt finished with the same policy."""
-        since = max(alike_since(self.run_dir.path), self.guard.learns_alike_since)
+        since = max(first_comparable_attempt(self.run_dir.path), self.guard.first_reusable_attempt)
         # With deferred groups, a repeated step may train on other groups and so produce a different policy.
         is_other_policy = self.config.rollout.carried_groups > 0 and self.state.step != self._first_step
         if since == self.run_dir.info.incarnation or is_other_policy:
@@ -323,10 +332,10 @@ class TrainingLoop:
     def _apply_guard_actions(self) -> None:
         """Apply the collapse guard's actions between two steps. May raise `RollbackOrdered` or `StoppedByGuard`."""
         self.guard.act(self.state.step)
-        if self.guard.learns_alike_since == self.run_dir.info.incarnation and self.config.data.groups is None:
+        if self.guard.first_reusable_attempt == self.run_dir.info.incarnation and self.config.data.groups is None:
             self.scheduler.recovered = {}  # They came from policies trained with other settings.
-        if self.stack.learner is not None:
-            self.stack.learner.factors = self.guard.factors(self.state.step)
+        if self.actors.learner is not None:
+            self.actors.learner.factors = self.guard.factors(self.state.step)
 
     def save(self) -> None:
         """Checkpoint the completed steps of a run that is stopping, and wait until the checkpoint is complete.
@@ -334,21 +343,21 @@ class TrainingLoop:
         The finished groups of an incomplete step are already in the write-ahead log.
         """
         if self.state.step:
-            if self._saving_needs_gpus and self.stack.pool is not None:
+            if self._saving_needs_gpus and self.actors.pool is not None:
                 self.rollout.flush_finished_groups()
-                self.stack.pool.abandon()
-                self.stack.pool.cancel_starts()
+                self.actors.pool.abandon()
+                self.actors.pool.cancel_starts()
             self._begin_save()
-        self.checkpoints.settle()
+        self.checkpoints.finish_pending()
 
     @property
     def _saving_needs_gpus(self) -> bool:
         """Whether the ranks must bring offloaded state back onto GPUs that they share with the engines."""
-        return self.stack.plan.colocate and self.stack.plan.offloads_learner
+        return self.actors.plan.colocate and self.actors.plan.offloads_learner
 
     def _begin_save(self) -> None:
         """Have the ranks write a checkpoint. Its files are hashed and flushed during the next steps."""
-        self.log.settle()
+        self.log.flush()
         self.run.display.phase("checkpoint", f"after {self.state.step} steps")
         state = replace(self.state, alarms=self.reporter.alarms.raised, first_gaps=self.reporter.gaps.first)
         with self.clock.between("time/save_seconds"):
@@ -358,7 +367,7 @@ class TrainingLoop:
 
     def _wake_samplers_after_save(self) -> None:
         """Wake engines that slept during a checkpoint, and send them the current weights again."""
-        if self.stack.pool is not None and self.stack.pool.is_asleep:
+        if self.actors.pool is not None and self.actors.pool.is_asleep:
             with self.clock.between("time/save_seconds"):
-                self.stack.give_gpus_to_samplers()
+                self.actors.give_gpus_to_samplers()
                 self.weights.publish(self.weights.version)

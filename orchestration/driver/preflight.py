@@ -13,7 +13,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from quorum.configs.schema import DataSource, ModelSection, RunConfig, VotingSection
 from quorum.configs.secrets import refuse_secrets
-from quorum.data.answer_forms import ANY_FORM, AskedForm, asked_forms
+from quorum.data.answer_forms import AUTO_EXTRACTOR, RequestedFormat, requested_formats
 from quorum.data.columns import ANSWER_COLUMNS, describe, fold, top_level
 from quorum.data.identity import resolved
 from quorum.data.model_files import ModelFacts, check_model_dir, check_trainable, load_tokenizer
@@ -21,11 +21,11 @@ from quorum.data.prompts import (
     FOLDER,
     PromptSample,
     PromptSet,
-    asked_shown,
-    ends_shown,
+    describe_requested_format,
+    format_stop_conditions,
+    format_tokens,
     load_prompts,
-    sample_of,
-    tokens_shown,
+    preview_first_prompt,
 )
 from quorum.data.references import Dispenser
 from quorum.data.render import Remark
@@ -33,26 +33,26 @@ from quorum.data.rows import read_rows
 from quorum.errors import ConfigError, DataError, QuorumError, ResourceError
 from quorum.learner.batching import needs_reference
 from quorum.learner.lora_lag import rounding_warning
-from quorum.orchestration.cluster.diagnostics import Gpu, cluster_gpus, cuda_devices, device_here, what_stops
-from quorum.orchestration.cluster.nodes import needless
+from quorum.orchestration.cluster.diagnostics import Gpu, blocking_problems, cluster_gpus, cuda_devices, detect_device
+from quorum.orchestration.cluster.nodes import unneeded_packages
 from quorum.orchestration.cluster.resources import ResourcePlan, Teacher, make_plan, teacher_of
-from quorum.orchestration.cluster.running_cluster import in_all, nodes_at
+from quorum.orchestration.cluster.running_cluster import nodes_at, total_resources
 from quorum.orchestration.driver.guard_actions import switched
-from quorum.orchestration.driver.labels import check_pairs, make_dispenser, needs_pairs
+from quorum.orchestration.driver.labels import check_pairs, make_label_provider, needs_pairs
 from quorum.orchestration.driver.stored_groups import GroupSource, find_groups
 from quorum.orchestration.driver.votes import load_base_agreements
 from quorum.orchestration.guard.guard import make_detectors
-from quorum.orchestration.monitoring.trackers.registry import SINKS, lost_stores
+from quorum.orchestration.monitoring.trackers.registry import SINKS, temporary_store_problems
 from quorum.orchestration.planning.capacity import (
+    check_disk_space,
     check_gpu_dtypes,
     check_memory,
-    check_room,
     disk_lines,
     with_gpu_budget,
 )
 from quorum.orchestration.records.guard_record import GuardRecord
-from quorum.orchestration.records.run_dir import cannot_be_made, is_taken, suffix_reader
-from quorum.terminal import inert
+from quorum.orchestration.records.run_dir import already_exists_error, cannot_create_error, suffix_reader
+from quorum.terminal import escape_control_characters
 from quorum.types import Tally
 from quorum.voting.api import Voting
 from quorum.voting.resolve import check as check_voting
@@ -120,7 +120,7 @@ def check_fit(config: RunConfig, model: ModelFacts) -> None:
 
 _REASONING = "3 + 4"
 """The reasoning text in the example completions. An extracted answer that contains it is wrong."""
-_FREE_FORM_EXAMPLE = AskedForm("", f"{_REASONING} = 7.", "7")
+_FREE_FORM_EXAMPLE = RequestedFormat("", f"{_REASONING} = 7.", "7")
 """An example completion for a prompt that requests no answer format."""
 
 
@@ -140,7 +140,7 @@ def asked_answers(
     found, notes = [], []
     with Voting(VotingSection(extractor=config.voting.extractor), plugins=config.run.plugins) as voting:
         for index, place in firsts:
-            forms, own = asked_forms(prompts.prompts[place].text), sources[index].extractor
+            forms, own = requested_formats(prompts.prompts[place].text), sources[index].extractor
             setting = f"{section}.{index}.extractor" if own else "voting.extractor"
             examples = forms or (_FREE_FORM_EXAMPLE,)
             tallies = voting.tally([[form.example] for form in examples], extractors=[own] * len(examples))
@@ -150,12 +150,12 @@ def asked_answers(
             if names and not is_read:
                 notes.append(
                     f"The prompts ask for an answer as {' or '.join(names)}, which "
-                    f"{setting}={own or config.voting.extractor.name} cannot extract. Set {setting}={ANY_FORM}."
+                    f"{setting}={own or config.voting.extractor.name} cannot extract. Set {setting}={AUTO_EXTRACTOR}."
                 )
     return *found[0], notes
 
 
-def _is_read(form: AskedForm, tally: Tally) -> bool:
+def _is_read(form: RequestedFormat, tally: Tally) -> bool:
     answer = tally.answers[0]
     return answer is not None and form.answer in answer and _REASONING not in answer
 
@@ -274,14 +274,14 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True) ->
             train, source = attempt(_training_prompts, config, tokenizer) or (train, None)
             teacher = attempt(_with_teacher_prompts, config, teacher)
         if train.prompts:
-            dispenser = attempt(make_dispenser, config, train)
+            dispenser = attempt(make_label_provider, config, train)
             base = attempt(load_base_agreements, config, train) or {}
         if config.evaluation.data and mode != "train_only":
             evaluation = attempt(_load, config, config.evaluation.data, tokenizer)
         attempt(check_tokens, [train, evaluation], model, tokenizer)
     notes = prompt_notes(train, evaluation) + setting_notes(config, len(train.prompts))
     notes += attempt(answer_notes, config.data.train, config.evaluation.data) or []
-    notes += attempt(check_room, config, None if mode == "rollout_only" else model) or []
+    notes += attempt(check_disk_space, config, None if mode == "rollout_only" else model) or []
     memory: list[str] = []
     if plan is not None and model is not None:
         prompts = train if train.prompts else evaluation
@@ -308,7 +308,7 @@ def _sample(
         ("evaluation.data", evaluation, config.evaluation.data),
     ):
         if prompts is not None and prompts.prompts:
-            sample = sample_of(prompts, sources, config.model, tokenizer, config.rollout.stop)
+            sample = preview_first_prompt(prompts, sources, config.model, tokenizer, config.rollout.stop)
             forms, is_read, notes = asked_answers(config, prompts, sources, name)
             return replace(sample, asks_for=forms, is_read=is_read), notes
     return None, []
@@ -333,8 +333,8 @@ def _find_machine_problems(config: RunConfig, plan: ResourcePlan | None, mode: s
     """Return an error for each requirement of a local run that this machine lacks. Cluster nodes are checked later."""
     if config.cluster.address != "local":
         return []
-    without = needless(config, draws=mode != "train_only", learns=mode != "rollout_only")
-    found = what_stops(device_here() if plan is None else plan.device, without)
+    without = unneeded_packages(config, draws=mode != "train_only", learns=mode != "rollout_only")
+    found = blocking_problems(detect_device() if plan is None else plan.device, without)
     return [ResourceError(f"This machine cannot run this configuration: {check}") for check in found]
 
 
@@ -346,9 +346,9 @@ def _check_run_dir(config: RunConfig) -> None:
         )
     path = config.run_path.absolute()
     if path.exists():
-        raise is_taken(path)
+        raise already_exists_error(path)
     if path.parent.is_dir() and not os.access(path.parent, os.W_OK | os.X_OK):
-        raise cannot_be_made(path, f"{path.parent} is not writable")
+        raise cannot_create_error(path, f"{path.parent} is not writable")
 
 
 def _plan(config: RunConfig, mode: str, num_teachers: int) -> tuple[ResourcePlan, list[Gpu]]:
@@ -357,7 +357,7 @@ def _plan(config: RunConfig, mode: str, num_teachers: int) -> tuple[ResourcePlan
         config,
         with_learner=mode != "rollout_only",
         with_samplers=mode != "train_only",
-        cluster=in_all(nodes),
+        cluster=total_resources(nodes),
         num_teachers=num_teachers,
     )
     if nodes is not None and not config.cluster.can_grow:
@@ -464,7 +464,7 @@ def _check_sinks(config: RunConfig) -> None:
     problems = [
         f"report.sinks: {name} is not installed. Run `pip install {name}` or remove the sink." for name in missing
     ]
-    if problems := problems + lost_stores(config.report.sinks, Path.cwd()):
+    if problems := problems + temporary_store_problems(config.report.sinks, Path.cwd()):
         raise ConfigError(problems)
 
 
@@ -621,9 +621,11 @@ def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
 def sample_lines(sample: PromptSample, most_tokens: int) -> Iterator[str]:
     """Yield the plan's lines about the prompt sources, the first prompt and the stop conditions."""
     if len(sample.sources) > 1:
-        yield "by source        " + ", ".join(f"{count:,} from {inert(path)}" for path, count in sample.sources)
+        yield "by source        " + ", ".join(
+            f"{count:,} from {escape_control_characters(path)}" for path, count in sample.sources
+        )
     yield f"first prompt     {sample.num_tokens:,} tokens, exactly as the model receives them:"
-    yield from (f"  | {line}" for line in inert(sample.text).split("\n"))
-    yield f"answer format    {asked_shown(sample)}"
-    yield f"last tokens      {tokens_shown(sample.last_tokens)}"
-    yield f"generation stops with {ends_shown(sample)}, or after {most_tokens:,} tokens"
+    yield from (f"  | {line}" for line in escape_control_characters(sample.text).split("\n"))
+    yield f"answer format    {describe_requested_format(sample)}"
+    yield f"last tokens      {format_tokens(sample.last_tokens)}"
+    yield f"generation stops with {format_stop_conditions(sample)}, or after {most_tokens:,} tokens"

@@ -18,8 +18,8 @@ from quorum.orchestration.records.log_client import RecoveredGroup
 from quorum.types import (
     GroupKey,
     GroupRequest,
-    Receipt,
     Role,
+    RolloutMetadata,
 )
 from quorum.voting.subset import vote_only_indices
 
@@ -86,7 +86,7 @@ class PromptScheduler:
     def teacher_groups(self, groups: Iterable[Group]) -> list[Group]:
         """Return the finished teacher groups that supplied the votes for the given training groups."""
         judges = (self.buffer.groups.get(group.key._replace(role=Role.TEACHER)) for group in groups)
-        return [group for group in judges if group is not None and group.is_drawn]
+        return [group for group in judges if group is not None and group.is_generated]
 
     def poll_during_update(self, seconds: float) -> None:
         """Poll rollouts for up to `seconds` during a learner update.
@@ -96,7 +96,7 @@ class PromptScheduler:
         if self._failure is not None:
             return
         try:
-            self.rollout.pump(seconds)
+            self.rollout.poll(seconds)
         except RolloutError:  # The pool raises this error again at the next poll.
             return
         except VotingError as error:
@@ -128,7 +128,7 @@ class PromptScheduler:
             requests.append(self.rollout.request(judge, asked, self.teacher.sampling, held))
         return [replace(request, allows_newer=self.is_async) for request in requests]
 
-    def _staleness(self, receipt: Receipt) -> int:
+    def _staleness(self, receipt: RolloutMetadata) -> int:
         """Return the number of policy versions between a group's oldest token and the current policy."""
         return max(0, self.weights.version - min(receipt.versions, default=self.weights.version))
 

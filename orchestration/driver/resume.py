@@ -9,26 +9,26 @@ from dataclasses import replace
 from pathlib import Path
 
 from quorum.configs.identity import bit_differences, config_identity_hash, identity_differences
-from quorum.configs.legacy import READERS
+from quorum.configs.legacy import EXTRACTION_VERSION
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError, DataError, LearnerOutOfMemory
 from quorum.learner.batching import micro_batch_tokens
 from quorum.learner.checkpoint import read_manifest
-from quorum.orchestration.cluster.actors import Stack
+from quorum.orchestration.cluster.actors import RunActors
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.driver.guard_actions import settle_rollback
+from quorum.orchestration.driver.guard_actions import complete_rollback
 from quorum.orchestration.driver.preflight import Preflight
 from quorum.orchestration.driver.votes import label_history
-from quorum.orchestration.planning.auto_defaults import settled, settled_as
+from quorum.orchestration.planning.auto_defaults import with_auto_defaults, with_defaults_of_run
 from quorum.orchestration.records.checkpoint import LoopState, latest_checkpoint, read_labels
 from quorum.orchestration.records.group_state import LabelHistory
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.jsonl import quarantined_groups
-from quorum.orchestration.records.log_client import DurableLog, RecoveredGroup
-from quorum.orchestration.records.remote_copy import fetched, is_url
-from quorum.orchestration.records.run_dir import RunDir, as_begun, read_config, read_info, resolve_run
+from quorum.orchestration.records.log_client import RecoveredGroup, WriteAheadLog
+from quorum.orchestration.records.remote_copy import fetch_run, is_url
+from quorum.orchestration.records.run_dir import RunDir, read_config, read_info, resolve_run, with_legacy_components
 from quorum.storage import write_atomic
-from quorum.terminal import as_word
+from quorum.terminal import shell_quote
 from quorum.types import GroupKey, Role
 
 _LOG = logging.getLogger(__name__)
@@ -41,9 +41,9 @@ def config_of_run(
     if resume is None:
         if config is None and not overrides:
             raise ConfigError("Nothing to train. Give a preset or a YAML file, or continue a run with --resume RUN.")
-        return settled(load_run_config(config, overrides)), None
+        return with_auto_defaults(load_run_config(config, overrides)), None
     if is_url(str(resume)):
-        resume, overrides = fetched(str(resume), overrides)
+        resume, overrides = fetch_run(str(resume), overrides)
     path = resolve_run(str(resume))
     old = read_config(path)
     if config is None:
@@ -51,7 +51,7 @@ def config_of_run(
     else:  # The original command was repeated. Overrides from earlier commands still apply.
         given = load_run_config(config, [*read_info(path).overrides, *overrides])
     _refuse_another_place(path, given, overrides)
-    new = settled_as(as_begun(path, given), old)
+    new = with_defaults_of_run(with_legacy_components(path, given), old)
     different = identity_differences(old, new)
     if different:
         way_out = "remove those overrides" if config is None else f"omit {config} to use the run's saved settings"
@@ -92,7 +92,7 @@ def resume_notes(path: Path, new: RunConfig, checked: Preflight) -> list[str]:
         )
     found = latest_checkpoint(path)
     notes = _refuse_to_train_nothing(path, found[1].step, new.run.num_steps) if found is not None else []
-    if read_info(path).readers < READERS:
+    if read_info(path).readers < EXTRACTION_VERSION:
         notes.append(
             "This run keeps the prompt rendering, stop conditions and answer extraction of its original release."
         )
@@ -117,20 +117,20 @@ def _refuse_to_train_nothing(path: Path, step: int, num_steps: int) -> list[str]
         raise ConfigError(
             f"Run {path} has completed {step} steps and run.num_steps is {num_steps}, so there is nothing to train. "
             f"To continue, set run.num_steps to more than {step}. To rebuild the report, run "
-            f"`quorum report {as_word(path)}`. To export a checkpoint, run `quorum export {as_word(path)} OUT`."
+            f"`quorum report {shell_quote(path)}`. To export a checkpoint, run `quorum export {shell_quote(path)} OUT`."
         )
     return [f"All {step} steps are complete. Only model/ and the report remain to be written."]
 
 
 def checkpoint_to_load(run_dir: RunDir) -> Path | None:
     """Complete any interrupted rollback, then return the checkpoint to start from, or None for the base model."""
-    settle_rollback(run_dir.path)
+    complete_rollback(run_dir.path)
     found = latest_checkpoint(run_dir.path) if run_dir.info.incarnation else None
     return None if found is None else found[0]
 
 
 def restore(
-    config: RunConfig, run_dir: RunDir, stack: Stack, log: DurableLog
+    config: RunConfig, run_dir: RunDir, actors: RunActors, log: WriteAheadLog
 ) -> tuple[LoopState, LabelHistory, Mapping[GroupKey, RecoveredGroup | None]]:
     """Return the loop state and label history of the latest checkpoint, and the groups that were finished after it."""
     made_of = config_identity_hash(config)
@@ -145,9 +145,9 @@ def restore(
         history = label_history(config.voting, read_labels(path))
     record = GuardRecord(run_dir.path)
     state = replace(state, branch=record.branch)
-    roles = [Role.TRAIN] if stack.teachers is None else [Role.TRAIN, Role.TEACHER]
+    roles = [Role.TRAIN] if actors.teachers is None else [Role.TRAIN, Role.TEACHER]
     given_up = quarantined_groups(run_dir.path, state.branch, config.rollout.prompts_per_step)
-    recovered = log.recover(state.branch, roles, state.step, record.learns_alike_since(state.branch), given_up)
+    recovered = log.recover(state.branch, roles, state.step, record.first_reusable_attempt(state.branch), given_up)
     num_own = sum(key.role is Role.TRAIN for key in recovered.keys() - set(given_up))
     _LOG.info(f"Resumed after step {state.step}, with {num_own} finished groups recovered from the log.")
     return state, history, recovered

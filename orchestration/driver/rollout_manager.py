@@ -3,8 +3,8 @@
 A group passes through these methods of `RolloutManager`, in order:
 
 1. `submit` sends its request to a sampler pool.
-2. `pump` receives the generated group and passes it to `_queue_for_log`.
-3. `_on_log_write` runs inside a later `pump`, when the log writer replies.
+2. `poll` receives the generated group and passes it to `_queue_for_log`.
+3. `_on_log_write` runs inside a later `poll`, when the log writer replies.
 4. `_finish_and_start_vote` marks it as finished and hands it to the `VoteScheduler`.
 5. `prepare_votes` and `collect_tallies` complete its tally once a step or an evaluation has taken it.
 """
@@ -21,14 +21,14 @@ from typing import Any
 
 from quorum.configs.schema import RunConfig
 from quorum.data.references import Dispenser
-from quorum.errors import QuorumError, StageError, listed, storage_error
-from quorum.orchestration.cluster.actors import Stack
-from quorum.orchestration.cluster.fleet import drafts
+from quorum.errors import QuorumError, StageError, join_names, storage_error
+from quorum.orchestration.cluster.actors import RunActors
+from quorum.orchestration.cluster.fleet import uses_speculative_decoding
 from quorum.orchestration.driver.vote_scheduler import VoteScheduler
 from quorum.orchestration.driver.weight_sync import Weights
 from quorum.orchestration.monitoring.trace import Tracer
 from quorum.orchestration.records.group_state import Group, Groups, GroupState
-from quorum.orchestration.records.log_client import AppendLane, DurableLog, RecoveredGroup, is_lost
+from quorum.orchestration.records.log_client import GroupWriteQueue, RecoveredGroup, WriteAheadLog, is_lost
 from quorum.rollout.inbox import Inbox
 from quorum.rollout.pool import FinishedGroup
 from quorum.types import (
@@ -54,15 +54,15 @@ STALL_SECONDS = 60.0
 class RolloutManager:
     """Generates groups, writes them to the write-ahead log and starts their tallies, for training and evaluation.
 
-    Groups advance only while the driver calls `pump` or `wait`. The manager holds each group's metadata and a Ray
+    Groups advance only while the driver calls `poll` or `wait`. The manager holds each group's metadata and a Ray
     reference to its tokens, but never reads the tokens.
     """
 
     def __init__(
         self,
         config: RunConfig,
-        stack: Stack,
-        log: DurableLog,
+        actors: RunActors,
+        log: WriteAheadLog,
         check_signals: Callable[[], None],
         dispenser: Dispenser | None = None,
         *,
@@ -74,16 +74,16 @@ class RolloutManager:
         Args:
             check_signals: raises if a stop signal has arrived. It is called during waits.
             dispenser: provides the ground-truth or table labels that the configuration allows in training.
-            weights: polled by `pump`, so that new samplers receive weights and scaling requests are handled.
+            weights: polled by `poll`, so that new samplers receive weights and scaling requests are handled.
             tracer: records the arrival of each group from its sampler.
         """
-        self._config, self._stack, self._log = config, stack, log
+        self._config, self._actors, self._log = config, actors, log
         self._check_signals, self._weights, self._tracer = check_signals, weights, tracer
         self.groups = Groups()
-        self._votes = VoteScheduler(config, stack.voting, dispenser, self.groups)
-        self._drafts = DraftCache(is_enabled=drafts(config, stack.plan))
+        self._votes = VoteScheduler(config, actors.voting, dispenser, self.groups)
+        self._drafts = DraftCache(is_enabled=uses_speculative_decoding(config, actors.plan))
         self._inbox = Inbox()
-        self._log_queue = AppendLane(
+        self._log_queue = GroupWriteQueue(
             log.writer,
             self._inbox,
             self._on_log_write,
@@ -103,7 +103,7 @@ class RolloutManager:
 
     def voter(self) -> Any:
         """Return a voting worker that samplers can ask whether a vote is decided, or None if none is ready."""
-        return self._stack.voting.any_replica()
+        return self._actors.voting.any_replica()
 
     def submit(
         self,
@@ -167,7 +167,7 @@ class RolloutManager:
         self.prepare_votes(finished)
         self.groups.forget([group.key for group in groups])
         self.collect_tallies(finished, step)
-        self._log.settle()
+        self._log.flush()
         return finished
 
     def wait(
@@ -175,7 +175,7 @@ class RolloutManager:
         list_pending: Callable[[], Sequence[GroupKey]],
         show_progress: Callable[[int], None] = lambda num_pending: None,
     ) -> None:
-        """Call `pump` until `list_pending` returns no groups. Log the pending groups if none finishes for a long time.
+        """Call `poll` until `list_pending` returns no groups. Log the pending groups if none finishes for a long time.
 
         `show_progress` is called with the number of pending groups whenever that number changes.
 
@@ -192,41 +192,41 @@ class RolloutManager:
                 show_progress(num_pending)
             if not missing:
                 return
-            self.pump(POLL_SECONDS)
+            self.poll(POLL_SECONDS)
             if time.monotonic() - max(self._last_finished, self._last_stall_log) > STALL_SECONDS:
                 self._log_stall(missing)
             self._check_signals()
 
     def _log_stall(self, missing: Sequence[GroupKey]) -> None:
         self._last_stall_log = time.monotonic()
-        ids = listed([f"{key.role.value} {key.group_id}" for key in missing])
-        activity = [line for pool in self._stack.pools for line in pool.describe()]
+        ids = join_names([f"{key.role.value} {key.group_id}" for key in missing])
+        activity = [line for pool in self._actors.pools for line in pool.describe()]
         if self._log_queue:
             activity.insert(0, f"{len(self._log_queue)} generated groups are waiting to be written to the log")
         since = self._last_stall_log - self._last_finished
         _LOG.info(f"No group has finished for {since:.0f} s. Pending groups: {ids}. Status: {'; '.join(activity)}")
 
-    def pump(self, seconds: float) -> None:
+    def poll(self, seconds: float) -> None:
         """Poll the sampler pools, the log writer, the voting workers and the weight sync once.
 
         The call blocks until a group finishes, for at most `seconds`. It raises the same errors as `wait`.
         """
-        busy = [pool for pool in self._stack.pools if pool.num_unfinished]
+        busy = [pool for pool in self._actors.pools if pool.num_unfinished]
         is_alone = len(busy) == 1 and not self._log_queue
         share = seconds if is_alone else min(seconds, SHARED_POLL_SECONDS)
-        for pool in self._stack.pools:
-            for done in pool.pump(share if pool in busy else 0.0):
+        for pool in self._actors.pools:
+            for done in pool.poll(share if pool in busy else 0.0):
                 self._queue_for_log(done)
-        self._inbox.take_in(0.0 if busy or not self._log_queue else min(seconds, POLL_SECONDS))
+        self._inbox.process_replies(0.0 if busy or not self._log_queue else min(seconds, POLL_SECONDS))
         self._log_queue.check()
-        self._stack.voting.pump()
+        self._actors.voting.poll()
         if self._weights is not None:
-            self._weights.attend()
+            self._weights.poll_membership()
 
     @property
     def num_on_the_way(self) -> int:
         """The number of groups that are queued, being generated or being written to the log."""
-        return len(self._log_queue) + sum(pool.num_unfinished for pool in self._stack.pools)
+        return len(self._log_queue) + sum(pool.num_unfinished for pool in self._actors.pools)
 
     def prepare_votes(self, groups: Sequence[Group]) -> None:
         """Start the tally of every given group that has none yet, without waiting any longer for external votes.
@@ -238,9 +238,9 @@ class RolloutManager:
         """
         unscored = sorted(filter(self._votes.lacks_scores, groups), key=lambda group: group.key)
         if unscored:
-            assert self._stack.learner is not None
+            assert self._actors.learner is not None
             began = time.monotonic()
-            scores = self._stack.learner.score([group.ref for group in unscored])
+            scores = self._actors.learner.score([group.ref for group in unscored])
             self._scoring_seconds += time.monotonic() - began
             for group, one in zip(unscored, scores, strict=True):
                 group.scores = one
@@ -264,7 +264,7 @@ class RolloutManager:
         fresh = []
         for group in groups:
             if group.tally is None:
-                group.tally = self._stack.voting.fetch(group.tally_future)
+                group.tally = self._actors.voting.fetch(group.tally_future)
                 group.tally_future = None
                 fresh.append((group.key, group.tally))
         if fresh:
@@ -280,20 +280,20 @@ class RolloutManager:
         deadline = time.monotonic() + self._config.deadlines.save_seconds
         self._retries_lost_groups = False  # The next attempt requests every group that is missing from the log.
         with suppress(QuorumError):
-            for done in [done for pool in self._stack.pools for done in pool.take_finished()]:
+            for done in [done for pool in self._actors.pools for done in pool.take_finished()]:
                 self._queue_for_log(done)
             while self._log_queue and time.monotonic() < deadline:
-                self._inbox.take_in(POLL_SECONDS)
+                self._inbox.process_replies(POLL_SECONDS)
                 self._log_queue.check()
 
     def _submit_to_pool(self, role: Role, requests: Iterable[GroupRequest]) -> None:
-        if not self._stack.pools:
+        if not self._actors.pools:
             raise StageError(
                 f"All stored groups in data.groups={self._config.data.groups} have been used, because "
                 "voting.batch.max_rounds replaces filtered groups with further ones. Lower run.num_steps or set "
                 "voting.batch.max_rounds=1."
             )
-        self._stack.pool_of(role).submit(*requests)
+        self._actors.pool_of(role).submit(*requests)
 
     def _queue_for_log(self, done: FinishedGroup) -> None:
         """Queue a generated group for the write-ahead log, or mark the group as dropped if the pool gave up on it."""

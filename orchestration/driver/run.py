@@ -15,7 +15,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from quorum.configs.schema import RunConfig
-from quorum.orchestration.cluster.actors import Stack
+from quorum.orchestration.cluster.actors import RunActors
 from quorum.orchestration.cluster.resources import Teacher, teacher_of
 from quorum.orchestration.cluster.scaling import Scaling
 from quorum.orchestration.driver.preflight import Preflight
@@ -37,7 +37,7 @@ class Run:
     checked: Preflight
     display: Display
     signals: StopSignals
-    stack: Stack
+    actors: RunActors
     audit: AuditProcess | None
     scaling: Scaling | None
     """Handles requests to change the number of samplers. It is None if the run has no samplers."""

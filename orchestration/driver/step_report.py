@@ -13,15 +13,15 @@ import numpy as np
 
 from quorum.configs.schema import RunConfig
 from quorum.learner.batching import StepTable, needs_reference
-from quorum.orchestration.cluster.actors import Stack
+from quorum.orchestration.cluster.actors import RunActors
 from quorum.orchestration.cluster.diagnostics import ACCELERATOR
 from quorum.orchestration.cluster.resources import ResourcePlan
 from quorum.orchestration.cluster.scaling import StepWait
-from quorum.orchestration.driver.guard_actions import Guarding
+from quorum.orchestration.driver.guard_actions import GuardActions
 from quorum.orchestration.driver.rollout_manager import RolloutManager
 from quorum.orchestration.driver.run import Run
 from quorum.orchestration.driver.votes import StepVote
-from quorum.orchestration.monitoring.metrics import GAP, MOST_GAP, Alarms, GapLimit, alarm_limits, vote_metrics
+from quorum.orchestration.monitoring.metrics import GAP, MAX_GAP_LIMIT, Alarms, GapLimit, alarm_limits, vote_metrics
 from quorum.orchestration.monitoring.trace import Span, StepSpan, Tracer
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.monitoring.trackers.sink import StepFacts
@@ -30,8 +30,8 @@ from quorum.orchestration.records.checkpoint import LoopState
 from quorum.orchestration.records.group_log import RECOVERED
 from quorum.orchestration.records.group_state import Group, Visit
 from quorum.orchestration.records.jsonl import Ledger, LedgerRow
-from quorum.orchestration.records.log_client import DurableLog
-from quorum.types import EndState, Receipt, Role, ScoreReceipt, UpdateStats
+from quorum.orchestration.records.log_client import WriteAheadLog
+from quorum.types import EndState, Role, RolloutMetadata, ScoreReceipt, UpdateStats
 from quorum.voting.tally import MAX_COMPARED
 
 _LOG = logging.getLogger(__name__)
@@ -84,7 +84,7 @@ class StepReporter:
     """Computes, writes and displays the metrics of steps and evaluations, from one start or restart to the next."""
 
     def __init__(
-        self, run: Run, state: LoopState, guard: Guarding, rollout: RolloutManager, tracer: Tracer | None
+        self, run: Run, state: LoopState, guard: GuardActions, rollout: RolloutManager, tracer: Tracer | None
     ) -> None:
         """Prepare to report the steps from `state` onwards.
 
@@ -95,13 +95,13 @@ class StepReporter:
         self._branch, self._incarnation = state.branch, run.run_dir.info.incarnation
         self._metrics = MetricsWriter(run.run_dir.path, run.config, run.run_dir.info.run_id)
         self._num_done = self._next_audited = state.step
-        pool = run.stack.pool
-        self._num_lost, self._num_requeued = (0, 0) if pool is None else (pool.roster.num_lost, pool.num_requeued)
+        pool = run.actors.pool
+        self._num_lost, self._num_requeued = (0, 0) if pool is None else (pool.supervisor.num_lost, pool.num_requeued)
         self._completions = self._tokens = 0
         """The completions and completion tokens of all steps reported so far."""
         self._has_warned = False
-        self._peak_seconds_per_token = peak_seconds_per_token(run.config, find_rank_accelerators(run.stack))
-        self.alarms = Alarms({**alarm_limits(run.config.voting.alarms), GAP: MOST_GAP}, state.alarms)
+        self._peak_seconds_per_token = peak_seconds_per_token(run.config, find_rank_accelerators(run.actors))
+        self.alarms = Alarms({**alarm_limits(run.config.voting.alarms), GAP: MAX_GAP_LIMIT}, state.alarms)
         self.gaps = GapLimit(state.first_gaps, has_usual=not run.config.rollout.max_off_policy_steps)
 
     def close(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -151,13 +151,13 @@ class StepReporter:
         needed = self._peak_seconds_per_token and self._peak_seconds_per_token * trained_tokens(
             self._config, vote.receipts
         )
-        values |= utilization_metrics(self._run.stack.plan, values, needed) | synced
-        values |= device_throughput(self._run.stack.plan, values, generating)
-        self.alarms.move_limit(GAP, self.gaps.see(values.get(GAP)))
+        values |= utilization_metrics(self._run.actors.plan, values, needed) | synced
+        values |= device_throughput(self._run.actors.plan, values, generating)
+        self.alarms.move_limit(GAP, self.gaps.update(values.get(GAP)))
         sentences = self.alarms.check(values)
         values["vote/num_alarms"] = float(len(sentences))
         values["vote/num_rounds"] = float(vote.num_rounds)
-        values["vote/num_replicas"] = float(self._run.stack.voting.num_replicas)
+        values["vote/num_replicas"] = float(self._run.actors.voting.num_replicas)
         for sentence in sentences:
             _LOG.info(f"alarm: {sentence}")
         self._warn_of_many_answers(step, vote)
@@ -201,16 +201,16 @@ class StepReporter:
         return newest
 
     def _sampler_metrics(
-        self, step: int, vote: StepVote, drawn: Sequence[Receipt], times: Mapping[str, float]
+        self, step: int, vote: StepVote, drawn: Sequence[RolloutMetadata], times: Mapping[str, float]
     ) -> dict[str, float]:
         """Return the samplers' metrics for a step, and pass the step's waiting times to the autoscaler."""
-        pool, scaling = self._run.stack.pool, self._run.scaling
+        pool, scaling = self._run.actors.pool, self._run.scaling
         if pool is None:
             return {}
         wait = StepWait(times["time/rollout_seconds"] / times["time/step_seconds"], pool.take_idle_share())
         if scaling is not None:
             scaling.after_step(step + 1, wait)
-        lost, requeued = pool.roster.num_lost, pool.num_requeued
+        lost, requeued = pool.supervisor.num_lost, pool.num_requeued
         values = {
             "rollout/num_samplers": float(pool.num_ready),
             "rollout/num_lost": float(lost - self._num_lost),
@@ -245,7 +245,7 @@ class StepReporter:
         self, step: int, vote: StepVote, rates: Mapping[str, float], transfer: float | None, clock: StepClock
     ) -> None:
         """Send per-sampler values to the experiment trackers, and write the step's timeline."""
-        pool = self._run.stack.pool
+        pool = self._run.actors.pool
         samplers = [] if pool is None else pool.samplers
         running = {sampler.sampler_id: len(sampler.calls) for sampler in samplers}
         facts = StepFacts(
@@ -264,11 +264,11 @@ class StepReporter:
             self._tracer.end_step(name, span, self._rollout.num_on_the_way)
 
 
-def _num_completions(drawn: Iterable[Receipt]) -> int:
+def _num_completions(drawn: Iterable[RolloutMetadata]) -> int:
     return sum(sum(receipt.finish_counts.values()) for receipt in drawn)
 
 
-def rollout_metrics(drawn: Sequence[Receipt], seconds: float) -> dict[str, float]:
+def rollout_metrics(drawn: Sequence[RolloutMetadata], seconds: float) -> dict[str, float]:
     """Compute the `rollout/` metrics of a step's groups, including dropped ones, generated in `seconds`."""
     if not drawn:
         return {"rollout/num_groups": 0.0}
@@ -285,7 +285,7 @@ def rollout_metrics(drawn: Sequence[Receipt], seconds: float) -> dict[str, float
     }
 
 
-def tokens_per_second(drawn: Iterable[Receipt], seconds: float) -> dict[str, float]:
+def tokens_per_second(drawn: Iterable[RolloutMetadata], seconds: float) -> dict[str, float]:
     """Return the completion tokens per second of each sampler."""
     tokens: Counter[str] = Counter()
     for receipt in drawn:
@@ -343,14 +343,14 @@ def training_flops(config: RunConfig) -> int:
     return FORWARD_FLOPS * (2 if config.learner.lora.rank else 3)
 
 
-def find_rank_accelerators(stack: Stack) -> list[str]:
+def find_rank_accelerators(actors: RunActors) -> list[str]:
     """Return Ray's accelerator type for the node of each learner rank, or nothing on CPUs or if a rank is silent."""
-    if stack.plan.device != "cuda" or stack.learner is None:
+    if actors.plan.device != "cuda" or actors.learner is None:
         return []
     import ray
 
     calls = [
-        actor.__ray_call__.remote(lambda _: ray.get_runtime_context().get_node_id()) for actor in stack.learner.actors
+        actor.__ray_call__.remote(lambda _: ray.get_runtime_context().get_node_id()) for actor in actors.learner.actors
     ]
     try:
         node_ids = ray.get(calls, timeout=NODE_QUERY_SECONDS)
@@ -424,14 +424,14 @@ def trained_tokens(config: RunConfig, receipts: Sequence[ScoreReceipt]) -> float
     Groups without a gradient only need a forward pass, so their tokens are weighted by its share of the FLOP.
     """
     table = StepTable.of(receipts, config.learner.overlong, config.rollout.max_completion_tokens)
-    shares = np.where(table.moving_groups(config.learner), 1.0, FORWARD_FLOPS / training_flops(config))
+    shares = np.where(table.groups_with_gradient(config.learner), 1.0, FORWARD_FLOPS / training_flops(config))
     return float(sum(shares[row.group] * row.num_tokens for row in table.rows(table.trained_groups())))
 
 
 # ---- The records of a finished step on disk
 
 
-def write_step(log: DurableLog, ledger: Ledger, state: LoopState, vote: StepVote, kept: Iterable[EndState]) -> None:
+def write_step(log: WriteAheadLog, ledger: Ledger, state: LoopState, vote: StepVote, kept: Iterable[EndState]) -> None:
     """Write a step's groups with their votes, and add a ledger row for each group.
 
     The group files are written in the background and are complete once `log` has been flushed.
@@ -440,7 +440,7 @@ def write_step(log: DurableLog, ledger: Ledger, state: LoopState, vote: StepVote
         state: The state of the loop before the step.
         kept: The outcome of each group that stayed in the batch.
     """
-    log.settle()
+    log.flush()
     for group, end in zip(vote.kept, kept, strict=True):
         group.end_state = end
     ended = sorted(vote.groups + vote.quarantined, key=lambda group: group.key.group_id)

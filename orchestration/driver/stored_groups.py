@@ -25,7 +25,7 @@ from quorum.orchestration.records.group_log import RECOVERED, on_this_node
 from quorum.orchestration.records.group_table import closed_files, group_at, read_file
 from quorum.orchestration.records.log_client import RecoveredGroup, RecoveredGroups
 from quorum.orchestration.records.run_dir import read_config
-from quorum.types import GroupKey, Prompt, Receipt, Role, RolloutGroup
+from quorum.types import GroupKey, Prompt, Role, RolloutGroup, RolloutMetadata
 
 _COLUMNS = ("prompt_id", "data_source", "prompt_text", "prompt_token_ids")
 
@@ -119,7 +119,7 @@ class StoredGroupReader:
         self._places = places
         self._last: tuple[str, pa.Table] | None = None
 
-    def fetch(self, key: GroupKey) -> tuple[Receipt, RolloutGroup, None]:
+    def fetch(self, key: GroupKey) -> tuple[RolloutMetadata, RolloutGroup, None]:
         """Return the metadata and the stored group for `key`, renumbered for this run.
 
         The third value, the tally, is always None because the group is voted on again.
@@ -132,7 +132,7 @@ class StoredGroupReader:
             self._last = (path, read_file(Path(path)))
         held = group_at(self._last[1], row)
         group = replace(held, group_id=key.group_id, branch=key.branch, role=key.role)
-        return Receipt.of(group, sampler_id=RECOVERED, num_prefilled_tokens=0, seconds=0.0), group, None
+        return RolloutMetadata.of(group, sampler_id=RECOVERED, num_prefilled_tokens=0, seconds=0.0), group, None
 
 
 def with_stored_groups(

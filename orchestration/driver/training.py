@@ -30,11 +30,11 @@ from quorum.errors import (
     StoppedByGuard,
     StorageError,
 )
-from quorum.orchestration.cluster.actors import OpenStack, StackRequest, own_stack
+from quorum.orchestration.cluster.actors import ActorsRequest, OpenActors, open_run_actors
 from quorum.orchestration.cluster.diagnostics import has_bfloat16_units
 from quorum.orchestration.cluster.scaling import Scaling
 from quorum.orchestration.driver.export_model import write_model
-from quorum.orchestration.driver.guard_actions import RollbackOrdered, settle_rollback, with_safe_labels
+from quorum.orchestration.driver.guard_actions import RollbackOrdered, complete_rollback, with_safe_labels
 from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.orchestration.driver.preflight import Preflight, preflight
 from quorum.orchestration.driver.resume import (
@@ -51,7 +51,7 @@ from quorum.orchestration.driver.run import Run
 from quorum.orchestration.monitoring.audit.audit import AuditProcess
 from quorum.orchestration.monitoring.display import Display
 from quorum.orchestration.records.checkpoint import checkpoint_steps
-from quorum.orchestration.records.copy_process import copying
+from quorum.orchestration.records.copy_process import background_copy
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.remote_copy import check_copy_to
 from quorum.orchestration.records.run_dir import SAMPLE_FILE, RunDir
@@ -80,7 +80,7 @@ def run_training(
     resume: str | Path | None,
     live: bool | None,
     times: StartTimes | None,
-    open_stack: OpenStack,
+    open_stack: OpenActors,
 ) -> Iterator[FinishedRun]:
     """Train to the last step, then yield the finished run. `quorum.train` documents the arguments and errors.
 
@@ -98,8 +98,11 @@ def run_training(
             if path is None
             else RunDir.resume(path, resolved, overrides)
         )
-        with Display(resolved, run_dir.path, live=live) as display, copying(resolved, run_dir.path, display.phase):
-            with run_dir.recording_end(), signals.told():
+        with (
+            Display(resolved, run_dir.path, live=live) as display,
+            background_copy(resolved, run_dir.path, display.phase),
+        ):
+            with run_dir.recording_end(), signals.translate_errors():
                 found = [*checked.notes, *mode_notes(resolved, checked)]
                 found += dtype_notes(resolved, checked.plan.device, has_units=has_bfloat16_units())
                 for note in notes + found:
@@ -137,7 +140,7 @@ def _attempt(attempts: Attempts) -> int:
             if isinstance(end, (LearnerError, StorageError)):  # Saving needs working ranks and a working disk.
                 raise
             if isinstance(end, StoppedByGuard):
-                loop.checkpoints.spare(end.best_step)
+                loop.checkpoints.protect_from_pruning(end.best_step)
             with signals.deferred():  # A second signal aborts the save. The previous checkpoint is kept.
                 if loop.can_checkpoint:
                     loop.save()
@@ -145,9 +148,9 @@ def _attempt(attempts: Attempts) -> int:
                     _LOG.info("Stopped during an update. The last checkpoint and all logged groups are kept.")
             raise
         with signals.ignored():
-            if loop.stack.learner is not None:
+            if loop.actors.learner is not None:
                 attempts.display.phase("export", "model/")
-                write_model(loop.stack.learner, loop.run_dir.path / "model", loop.config)
+                write_model(loop.actors.learner, loop.run_dir.path / "model", loop.config)
             loop.reporter.write_audited(loop.config.deadlines.vote_seconds)
         return loop.state.step
 
@@ -184,16 +187,16 @@ class Attempts(Run):
                 yield loop
             except (*RESTARTABLE, RollbackOrdered) as end:
                 if isinstance(end, RollbackOrdered):
-                    loop.checkpoints.spare(end.step)
-                loop.checkpoints.keep_what_is_whole(wait=isinstance(end, RollbackOrdered))
+                    loop.checkpoints.protect_from_pruning(end.step)
+                loop.checkpoints.finish_pending_after_failure(wait=isinstance(end, RollbackOrdered))
                 loop.rollout.flush_finished_groups()
-                for pool in self.stack.pools:
+                for pool in self.actors.pools:
                     pool.abandon()
                 for sync in loop.weights.syncs:
                     sync.settle()
                 raise
             except QuorumError:
-                loop.checkpoints.keep_what_is_whole(wait=True)
+                loop.checkpoints.finish_pending_after_failure(wait=True)
                 raise
 
     def roll_back(self, order: RollbackOrdered) -> None:
@@ -206,14 +209,14 @@ class Attempts(Run):
         """
         self.signals.check()
         self.display.phase("roll back", f"restoring the policy from step {order.step}")
-        settle_rollback(self.run_dir.path)
+        complete_rollback(self.run_dir.path)
         self.run_dir.begin_branch(GuardRecord(self.run_dir.path).branch)
         config = with_safe_labels(self.config, self.run_dir.path)
         if config.voting != self.config.voting:
             self.config = config
-            self.stack.restart_voting(config, self.run_dir.info.rank_namespace)
+            self.actors.restart_voting(config, self.run_dir.info.rank_namespace)
         try:
-            self.stack.restart_learner(self.config, self.run_dir.info.rank_namespace, checkpoint_to_load(self.run_dir))
+            self.actors.restart_learner(self.config, self.run_dir.info.rank_namespace, checkpoint_to_load(self.run_dir))
         except RESTARTABLE as error:
             self.restart(error)
 
@@ -243,7 +246,7 @@ class Attempts(Run):
             self.run_dir.begin_incarnation()
             try:
                 namespace = self.run_dir.info.rank_namespace
-                self.stack.restart_learner(self.config, namespace, checkpoint_to_load(self.run_dir))
+                self.actors.restart_learner(self.config, namespace, checkpoint_to_load(self.run_dir))
                 return
             except RESTARTABLE as another:
                 error = another
@@ -257,7 +260,7 @@ def open_attempts(
     display: Display,
     signals: StopSignals,
     times: StartTimes | None = None,
-    open_stack: OpenStack = own_stack,
+    open_stack: OpenActors = open_run_actors,
 ) -> Iterator[Attempts]:
     """Start all of the run's actors and stop them on exit. The duration of each startup phase is added to `times`."""
     times, plan = times or StartTimes(), checked.plan
@@ -271,19 +274,19 @@ def open_attempts(
     config = with_safe_labels(with_learned_budgets(config, run_dir.path), run_dir.path)
     with ExitStack() as cleanup:
         namespace, checkpoint = run_dir.info.namespace, checkpoint_to_load(run_dir)
-        request = StackRequest(config, plan, namespace, None, checked.teacher, checkpoint, times)
-        stack = cleanup.enter_context(open_stack(request, signals))
-        run_dir.set_address(stack.cluster.address)
+        request = ActorsRequest(config, plan, namespace, None, checked.teacher, checkpoint, times)
+        actors = cleanup.enter_context(open_stack(request, signals))
+        run_dir.set_address(actors.cluster.address)
         if run_dir.info.incarnation:
-            stack.cluster.inherit_request()
+            actors.cluster.inherit_request()
         _LOG.info("started: " + ", ".join(f"{k} {v:.0f} s" for k, v in sorted(times.parts.items())))
         audit = AuditProcess.start(run_dir.path) if config.report.audit else None
         if audit is not None:
             cleanup.callback(_end_audit, audit, config.deadlines.stop_seconds)
-        scaling = Scaling.open(config, stack, run_dir.info.namespace, display.describe_phase)
+        scaling = Scaling.open(config, actors, run_dir.info.namespace, display.describe_phase)
         if scaling is not None:
             cleanup.callback(scaling.close)
-        yield Attempts(config, run_dir, checked, display, signals, stack, audit, scaling, times)
+        yield Attempts(config, run_dir, checked, display, signals, actors, audit, scaling, times)
 
 
 def _end_audit(audit: AuditProcess, seconds: float) -> None:

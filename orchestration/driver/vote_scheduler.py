@@ -73,7 +73,7 @@ class VoteScheduler:
         group, judge = self._groups.get(key), self._groups.get(jury)
         if group is None or judge is None or group.has_tally_started:
             return
-        if all(one.is_drawn and not self.lacks_scores(one) for one in (group, judge)):
+        if all(one.is_generated and not self.lacks_scores(one) for one in (group, judge)):
             self._start(group, self._config.voting.labels.name, jury_refs=(judge.ref,))
 
     def _start(self, group: Group, provenance: str = "", **jury: Any) -> None:

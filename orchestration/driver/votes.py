@@ -14,10 +14,10 @@ from quorum.errors import DataError, NothingToLearn, StorageError
 from quorum.learner.batching import StepTable
 from quorum.orchestration.monitoring.metrics import ADVICE, OUTCOME_METRICS
 from quorum.orchestration.records.group_state import Group, LabelHistory
-from quorum.orchestration.records.log_client import DurableLog
-from quorum.terminal import inert
+from quorum.orchestration.records.log_client import WriteAheadLog
+from quorum.terminal import escape_control_characters
 from quorum.types import EndState, Outcome, Prompt, Resolution, ScoreReceipt, Tally, UpdateStats
-from quorum.voting.resolve import PromptPast, recalls
+from quorum.voting.resolve import PromptPast, uses_past_votes
 
 
 @dataclass(slots=True)
@@ -77,7 +77,7 @@ def label_history(section: VotingSection, state: Mapping[str, Any] | None = None
     Beyond each prompt's latest label, it keeps only what the voting settings need.
     """
     memory = 0 if section.prompts.flips is None else section.prompts.flips.memory
-    return LabelHistory.from_state(state or {}, memory, keeps_votes=recalls(section))
+    return LabelHistory.from_state(state or {}, memory, keeps_votes=uses_past_votes(section))
 
 
 def load_base_agreements(config: RunConfig, prompts: PromptSet | Sequence[Prompt] | None = None) -> Mapping[str, float]:
@@ -99,14 +99,14 @@ def load_base_agreements(config: RunConfig, prompts: PromptSet | Sequence[Prompt
     return agreements
 
 
-def pasts_of(
+def prompt_histories(
     prompt_ids: Sequence[str], section: VotingSection, history: LabelHistory, base: Mapping[str, float]
 ) -> tuple[PromptPast, ...]:
     """Return each prompt's voting history, or an empty tuple if the voting settings use no history.
 
     `base` is the result of `load_base_agreements`.
     """
-    if section.prompts.flips is None and section.prompts.table is None and not recalls(section):
+    if section.prompts.flips is None and section.prompts.table is None and not uses_past_votes(section):
         return ()
     return tuple(replace(history.past(one), base_agreement=base.get(one)) for one in prompt_ids)
 
@@ -122,13 +122,13 @@ NUM_EXAMPLES, HEAD, TAIL = 3, 60, 140
 _FINE = (Outcome.ANSWERED, Outcome.STOPPED)
 
 
-def is_unread(config: RunConfig, vote: StepVote) -> bool:
+def has_too_few_answers(config: RunConfig, vote: StepVote) -> bool:
     """Return whether almost no completion has a usable answer. Masked truncated completions are unusable."""
     num_read, num_drawn = _count_usable_answers(config, vote)
     return len(vote.groups) >= MIN_GROUPS and num_drawn >= MIN_COMPLETIONS and num_read * ONE_IN < num_drawn
 
 
-def unread(config: RunConfig, vote: StepVote, log: DurableLog) -> NothingToLearn:
+def unread(config: RunConfig, vote: StepVote, log: WriteAheadLog) -> NothingToLearn:
     """Build the error for a step with too few answers, with the count, examples and a setting to change."""
     num_read, num_drawn = _count_usable_answers(config, vote)
     why = Counter({"rollout/truncated_share": sum(map(_num_truncated, vote.groups))})
@@ -156,7 +156,7 @@ def _num_truncated(group: Group) -> int:
     return 0 if group.receipt is None else group.receipt.finish_counts.get("length", 0)
 
 
-def _examples(vote: StepVote, log: DurableLog) -> list[str]:
+def _examples(vote: StepVote, log: WriteAheadLog) -> list[str]:
     """Return one shortened completion from each of the groups with the fewest answers, preferring one that has none."""
     worst = sorted(vote.groups, key=lambda group: group.collected_tally.outcomes.count(Outcome.ANSWERED))[:NUM_EXAMPLES]
     try:
@@ -172,10 +172,13 @@ def _examples(vote: StepVote, log: DurableLog) -> list[str]:
 def _short(text: str) -> str:
     """Shorten a text to its start and end on a single line, with control characters escaped."""
     flat = " ".join(text.split())
-    return inert(flat if len(flat) <= HEAD + TAIL else f"{flat[:HEAD]} ... {flat[-TAIL:]}") or "(nothing)"
+    return (
+        escape_control_characters(flat if len(flat) <= HEAD + TAIL else f"{flat[:HEAD]} ... {flat[-TAIL:]}")
+        or "(nothing)"
+    )
 
 
-def why_empty(vote: StepVote, stats: UpdateStats) -> str:
+def explain_empty_step(vote: StepVote, stats: UpdateStats) -> str:
     """Explain why a step made no update and how to fix it. The text continues the phrase "N steps in a row"."""
     if stats.extra.get("learn/num_skipped_updates"):
         return (

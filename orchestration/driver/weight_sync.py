@@ -20,7 +20,7 @@ from quorum.configs.schema import RunConfig
 from quorum.errors import WeightSyncError, reason
 from quorum.learner.rank import WeightsOf
 from quorum.learner.rank_group import LearnerRanks
-from quorum.learner.transfer import REPLY_SECONDS, Delivery, Member, Sending
+from quorum.learner.transfer import REPLY_SECONDS, Member, TransferRequest, TransferResult
 from quorum.orchestration.driver.run import Run
 from quorum.rollout.handle import SamplerHandle, SamplerState
 from quorum.rollout.pool import SamplerPool
@@ -67,7 +67,7 @@ class WeightSync:
         """Version that every sampler holds that works; -1 before the first publish."""
         self._num_published = 0
         self._manifest: WeightManifest | None = None
-        self._under_way: tuple[Sequence[SamplerHandle], Callable[[float], Delivery | None]] | None = None
+        self._under_way: tuple[Sequence[SamplerHandle], Callable[[float], TransferResult | None]] | None = None
         """Who is being given the current version, and what waits for it."""
         for sampler in pool.alive:
             pool.mark_stale(sampler)
@@ -91,7 +91,7 @@ class WeightSync:
             self._begin(behind)
             while self._under_way is not None:
                 receipts += self._move_on(_POLL_SECONDS)
-        self._pool.roster.excuse()
+        self._pool.supervisor.reset_health_timers()
         values = {
             "sync/seconds": time.monotonic() - started,
             "sync/bytes": float(manifest.num_bytes),
@@ -118,7 +118,7 @@ class WeightSync:
         if self._under_way is not None:
             self._move_on(0.0)
         elif may_begin and self._manifest is not None:
-            if stale := self._pool.roster.in_state(SamplerState.STALE):
+            if stale := self._pool.supervisor.in_state(SamplerState.STALE):
                 self._begin(stale)
 
     def finish_joining(self) -> None:
@@ -139,7 +139,7 @@ class WeightSync:
             try:
                 ray.get(ref, timeout=0.1)
             except ray.exceptions.RayError as error:
-                self._pool.roster.lose(member, f"it waits for a learner that ended: {reason(error)}")
+                self._pool.supervisor.handle_failure(member, f"it waits for a learner that ended: {reason(error)}")
 
     @property
     def _is_verified(self) -> bool:
@@ -161,7 +161,7 @@ class WeightSync:
             kv_cache=config.sync.kv_cache,
         )
         port = config.sync.port if self._of == "policy" else 0
-        sending = Sending(
+        sending = TransferRequest(
             members=tuple(
                 Member(s.sampler_id, s.info.pid, s.num_workers, s.actor, _shared_ranks(s)) for s in members if s.info
             ),
@@ -188,13 +188,13 @@ class WeightSync:
         self._give_up_on(members, delivery.failed)
         return list(delivery.receipts.values())
 
-    def _conclude(self, member: SamplerHandle, delivery: Delivery) -> None:
+    def _conclude(self, member: SamplerHandle, delivery: TransferResult) -> None:
         assert self._manifest is not None
         if receipt := delivery.receipts.get(member.sampler_id):
             check_receipt(receipt, self._manifest, delivery.checksums)
             self._pool.mark_ready(member, self._manifest.version)
         elif why := delivery.lost.get(member.sampler_id):
-            self._pool.roster.lose(member, f"in the transfer of version {self.version}: {why}")
+            self._pool.supervisor.handle_failure(member, f"in the transfer of version {self.version}: {why}")
         else:
             self._pool.mark_stale(member)
             # A lost sampler explains the others' errors. A sampler that was only interrupted is not in `failed`.
@@ -212,7 +212,7 @@ class WeightSync:
             raise WeightSyncError(f"no sampler could take version {self.version}, {len(hopeless)} tried: {causes}")
         for member in hopeless:
             why = failed.get(member.sampler_id, "")
-            self._pool.roster.lose(member, f"it failed {member.failed_transfers} transfers: {why}")
+            self._pool.supervisor.handle_failure(member, f"it failed {member.failed_transfers} transfers: {why}")
 
 
 class Weights:
@@ -224,15 +224,15 @@ class Weights:
 
     def __init__(self, run: Run) -> None:
         """Nobody holds a version yet. Where learner or samplers are missing, versions count and no weights travel."""
-        stack, incarnation, teacher = run.stack, run.run_dir.info.incarnation, run.teacher
+        actors, incarnation, teacher = run.actors, run.run_dir.info.incarnation, run.teacher
         self.version, self._scaling, self._is_overwritten = -1, run.scaling, False
         self.syncs: list[WeightSync] = []
         """To the policy's samplers, then to those of a teacher that follows the policy; the learner sends to one group
         of them at a time."""
-        if stack.learner is not None and stack.pool is not None:
-            self.syncs.append(WeightSync(run.config, stack.learner, stack.pool, incarnation))
-        if teacher is not None and teacher.is_average and stack.teachers is not None and stack.learner is not None:
-            self.syncs.append(WeightSync(run.config, stack.learner, stack.teachers, incarnation, "average"))
+        if actors.learner is not None and actors.pool is not None:
+            self.syncs.append(WeightSync(run.config, actors.learner, actors.pool, incarnation))
+        if teacher is not None and teacher.is_average and actors.teachers is not None and actors.learner is not None:
+            self.syncs.append(WeightSync(run.config, actors.learner, actors.teachers, incarnation, "average"))
 
     def publish(self, version: int) -> dict[str, float]:
         """Give all samplers the learner's current weights. Returns the metrics of the policy's; none without any."""
@@ -252,9 +252,9 @@ class Weights:
         finally:
             self._is_overwritten = False
 
-    def attend(self) -> None:
+    def poll_membership(self) -> None:
         """The driver waits for something else: bring newcomers up to date, take orders."""
         for sync in self.syncs:
             sync.catch_up(may_begin=not (self._is_overwritten or any(other.is_joining for other in self.syncs)))
         if self._scaling is not None:
-            self._scaling.attend()
+            self._scaling.poll()

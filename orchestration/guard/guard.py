@@ -20,8 +20,14 @@ from pydantic import Field, create_model
 from quorum.configs.schema import Plugin
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.monitoring.metrics import METRICS, check_names, format_value
-from quorum.orchestration.records.jsonl import current_rows, is_evaluation, needs_reference, place_of, stream_rows
-from quorum.orchestration.records.run_dir import incomparable
+from quorum.orchestration.records.jsonl import (
+    current_rows,
+    is_evaluation,
+    needs_reference,
+    stream_rows,
+    supersession_fields,
+)
+from quorum.orchestration.records.run_dir import incomparable_attempts
 from quorum.orchestration.records.run_reader import METRICS_FILE
 from quorum.registry import Entry, Options, Registry
 
@@ -576,11 +582,11 @@ def rows_of_run(path: Path, branch: int | None = None, names: Sequence[str] | No
         names: the metrics to read. None reads all metrics.
     """
     rows = [
-        row if names is None else place_of(row) | {name: row[name] for name in names if name in row}
+        row if names is None else supersession_fields(row) | {name: row[name] for name in names if name in row}
         for row in stream_rows(path / METRICS_FILE)
         if branch is None or row.get("branch", 0) <= branch
     ]
-    left_out = incomparable(path)
+    left_out = incomparable_attempts(path)
     return in_order([row for row in rows if row.get("incarnation", 0) not in left_out or not is_evaluation(row)])
 
 

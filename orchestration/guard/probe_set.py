@@ -18,8 +18,8 @@ from pathlib import Path
 import numpy as np
 
 from quorum.orchestration.monitoring.metrics import fraction_standard_error, modal_answers
-from quorum.orchestration.records.jsonl import append_rows, current_rows, place_of, stream_rows
-from quorum.orchestration.records.run_dir import on_other_prompts
+from quorum.orchestration.records.jsonl import append_rows, current_rows, stream_rows, supersession_fields
+from quorum.orchestration.records.run_dir import attempts_with_other_prompts
 from quorum.types import Outcome, Tally
 from quorum.voting.resolve import largest_cluster
 
@@ -169,14 +169,14 @@ def _health_noise(known: Sequence[tuple[Tally, frozenset[str]]]) -> float:
     return float(health.std() / len(known))
 
 
-class ProbeBook:
+class EvaluationAnswerLog:
     """Stores each evaluation's answers in `probe.jsonl`, and caches the baseline and the latest evaluation.
 
     Evaluations on an earlier set of prompts are ignored.
     """
 
     def __init__(self, run_path: Path) -> None:
-        self._path, self._outdated_attempts = run_path / FILE_NAME, on_other_prompts(run_path)
+        self._path, self._outdated_attempts = run_path / FILE_NAME, attempts_with_other_prompts(run_path)
         self._anchor: Answered | None = None
         self._last: tuple[int, Answers] | None = None
         """The step and the majority answers of the latest evaluation."""
@@ -214,7 +214,7 @@ class ProbeBook:
             if row["incarnation"] not in self._outdated_attempts:
                 if anchor is None or "given" in row:
                     anchor = row
-                places.append(place_of(row) | {"number": number})
+                places.append(supersession_fields(row) | {"number": number})
         if anchor is not None:
             given = _as_sets(anchor.get("given", anchor["answers"]))
             self._anchor = Answered(_as_sets(anchor["answers"]), given, anchor.get("share", 1.0))

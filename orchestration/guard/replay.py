@@ -18,11 +18,11 @@ import numpy as np
 
 from quorum.configs.schema import GuardSection, Plugin
 from quorum.data.rows import csv_rows, text_of
-from quorum.errors import ConfigError, DataError, listed
+from quorum.errors import ConfigError, DataError, join_names
 from quorum.orchestration.guard.guard import DETECTORS, Guard, Rows, in_order, rows_of_run
 from quorum.orchestration.monitoring.metrics import METRICS, check_names, fraction_standard_error
 from quorum.orchestration.records.jsonl import current_rows, read_rows
-from quorum.orchestration.records.run_dir import incomparable, read_config
+from quorum.orchestration.records.run_dir import incomparable_attempts, read_config
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, METRICS_FILE
 from quorum.text_files import read_text
 
@@ -123,7 +123,7 @@ def replay(
     accuracy = sorted((step, row[ACCURACY]) for step, row in rows if ACCURACY in row)
     peak_step = max(accuracy, key=lambda point: (point[1], -point[0]), default=(None,))[0]
     num_steps = max((step + _has_training_metric(row) for step, row in rows), default=0)
-    return Replay(num_steps, alarm_step, reason, first, lost_at(accuracy), peak_step, guard.abstained())
+    return Replay(num_steps, alarm_step, reason, first, accuracy_loss_step(accuracy), peak_step, guard.abstained())
 
 
 def _has_training_metric(row: Mapping[str, Any]) -> bool:
@@ -131,7 +131,7 @@ def _has_training_metric(row: Mapping[str, Any]) -> bool:
     return not all(name.startswith(("eval/", "guard/")) for name in row)
 
 
-def lost_at(accuracy: Sequence[tuple[int, float]]) -> float | None:
+def accuracy_loss_step(accuracy: Sequence[tuple[int, float]]) -> float | None:
     """Return the first step at which accuracy is 10% below its best value so far and is still that low at the next
     point.
 
@@ -139,7 +139,7 @@ def lost_at(accuracy: Sequence[tuple[int, float]]) -> float | None:
     later recovery does not change the result. The result is None if there is no such step.
 
     Example:
-        >>> lost_at([(0, 0.5), (10, 1.0), (20, 0.8)])
+        >>> accuracy_loss_step([(0, 0.5), (10, 1.0), (20, 0.8)])
         15.0
     """
     bound = 0.0
@@ -220,7 +220,8 @@ def _parse_curves(
                 curves.setdefault(metric, {})[step] = found
     if not curves:
         raise DataError(
-            f"{source} has no column named after a Quorum metric (columns: {listed(column_names)}). Map a column with "
+            f"{source} has no column named after a Quorum metric (columns: {join_names(column_names)}). "
+            "Map a column with "
             "--column METRIC=COLUMN, for example --column vote/reward_mean=reward."
         )
     return curves
@@ -250,7 +251,7 @@ def _read_run_rows(path: Path) -> Rows:
     rows = rows_of_run(path)
     if not rows:
         raise DataError(f"{path} has no rows in {METRICS_FILE}. Pass a run that has completed at least one step.")
-    left_out = incomparable(path)
+    left_out = incomparable_attempts(path)
     scored = current_rows(row for row in read_rows(path / EVALUATIONS_FILE) if row["incarnation"] not in left_out)
     known = {step for step, row in rows if ACCURACY in row}
     late = {step: found[-1] for step, found in scored.items() if step not in known}

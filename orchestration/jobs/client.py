@@ -28,7 +28,7 @@ from quorum.errors import ConfigError, DataError, QuorumError, ResourceError, fi
 from quorum.orchestration.cluster.scaling import use_token
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.jobs.runtime_env import merge_runtime_envs
-from quorum.orchestration.jobs.supervisor import overrides_of
+from quorum.orchestration.jobs.supervisor import resume_overrides
 from quorum.orchestration.jobs.upload_checks import HOW_TO_EXCLUDE, NOT_UPLOADED, check_needed_files, check_upload
 from quorum.orchestration.records.run_dir import COMMIT, commit, resolve_run
 
@@ -105,7 +105,7 @@ class Submission:
     @property
     def changes(self) -> tuple[str, ...]:
         """The overrides that this submission adds to an existing run's stored configuration."""
-        return (*(overrides_of(self.words) if self.resume else ()), *self.overrides)
+        return (*(resume_overrides(self.words) if self.resume else ()), *self.overrides)
 
     @property
     def entrypoint(self) -> str:
@@ -196,7 +196,7 @@ class Jobs:
         before = self.all()
         for job in before:
             if job.name == wanted.name or job.run == wanted.run:
-                self.require_over(job)
+                self.require_ended(job)
         number = 1 + max((job.number for job in before if job.name == wanted.name), default=0)
         metadata = {NAME: wanted.name, RUN: wanted.run, WORDS: json.dumps(wanted.words), NUMBER: str(number)}
         metadata |= {DEADLINES: json.dumps(dict(wanted.deadlines)), CHANGES: json.dumps(wanted.changes)}
@@ -210,7 +210,7 @@ class Jobs:
             cpus=wanted.driver_cpus,
         )
 
-    def require_over(self, job: Job) -> None:
+    def require_ended(self, job: Job) -> None:
         """Raise ConfigError if the job is still pending or running."""
         if job.is_live:
             raise ConfigError(
@@ -276,7 +276,7 @@ class Jobs:
         found = [_parse_job(details) for details in self._request(self._client.list_jobs)]
         return sorted((job for job in found if job.name), key=lambda job: (job.started, job.number))
 
-    def of_name(self, name: str) -> list[Job]:
+    def submissions_named(self, name: str) -> list[Job]:
         """Return one run's submissions, oldest first. Raise ConfigError with similar names if there are none."""
         every = self.all()
         found = sorted((job for job in every if job.name == name), key=lambda job: job.number)
@@ -413,7 +413,7 @@ STOP_SPARE_SECONDS = 60
 """Extra time on top of those timeouts before Ray kills the driver."""
 
 
-def of_config(
+def submission_from_config(
     config: str,
     overrides: Sequence[str],
     *,
@@ -461,7 +461,7 @@ def of_config(
     )
 
 
-def of_job(
+def submission_from_job(
     job: Job,
     overrides: Sequence[str],
     *,
@@ -470,7 +470,7 @@ def of_job(
     driver_cpus: float,
     runtime_env: Mapping[str, Any] | None = None,
 ) -> Submission:
-    """Build the submission that resumes the run of an earlier job. The arguments are those of `of_config`.
+    """Build the submission that resumes the run of an earlier job. The arguments are those of `submission_from_config`.
 
     `runtime_env` is merged into the earlier job's. The overrides are checked only against the schema here, because the
     client may not see the run directory. The driver checks them against the stored configuration.
@@ -600,7 +600,7 @@ SILENT_SECONDS = 300.0
 Write = Callable[[str], None]
 
 
-class Line:
+class OutageTolerantCaller:
     """Sends repeated requests to a cluster and tolerates outages of up to `SILENT_SECONDS`."""
 
     def __init__(self, advice: str) -> None:
@@ -677,7 +677,9 @@ def _resubmit(jobs: Jobs, lost: Job, wanted: Submission) -> Job:
     If the run already has a later submission, return that one. Another client may have sent it, or the response to an
     earlier attempt may have been lost. Raise ResourceError if the cluster stays unreachable.
     """
-    line = Line(f"job {lost.id} was lost ({_loss_reason(lost)}). Continue with `quorum resume {lost.name}`.")
+    line = OutageTolerantCaller(
+        f"job {lost.id} was lost ({_loss_reason(lost)}). Continue with `quorum resume {lost.name}`."
+    )
 
     def later() -> Job:
         known = [job for job in jobs.all() if job.name == lost.name and job.number > lost.number]
@@ -691,7 +693,7 @@ def _resubmit(jobs: Jobs, lost: Job, wanted: Submission) -> Job:
 def _stream_log(jobs: Jobs, job: Job, write: Write) -> Job:
     """Pass new log text to `write` until the job ends, and return the job's final state."""
     command = f"quorum logs {job.name}" if job.name else f"ray job logs {job.id}"
-    line = Line(f"job {job.id} may still be running. Check it with `{command} --follow`.")
+    line = OutageTolerantCaller(f"job {job.id} may still be running. Check it with `{command} --follow`.")
     num_seen, next_look = 0, 0.0
     while True:
         now = line.ask(lambda: jobs.job(job.id))
@@ -742,6 +744,6 @@ def submitted_run(run: str, address: str | None) -> tuple[Jobs, Job] | None:
             return None
     jobs = Jobs(address)
     try:
-        return jobs, jobs.of_name(run)[-1]
+        return jobs, jobs.submissions_named(run)[-1]
     except ConfigError as exc:
         raise ConfigError(f"{exc} This machine has no run directory with that name either.") from exc

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from quorum.errors import QuorumError
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.records.remote_copy import fetched, holds_run
+from quorum.orchestration.records.remote_copy import fetch_run, holds_run
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -24,7 +24,7 @@ def main(arguments: Sequence[str]) -> int:
     try:
         url = load_run_config(config, words).run.copy_to
         if url and holds_run(url):
-            fetched(url, [f"run.dir={run_dir}"])
+            fetch_run(url, [f"run.dir={run_dir}"])
     except QuorumError as error:
         sys.stderr.write(f"quorum: error: {error}\n")
         return error.exit_code

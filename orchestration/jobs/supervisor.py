@@ -25,7 +25,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from quorum.machine import SUBMITTED_AS
-from quorum.terminal import as_word
+from quorum.terminal import shell_quote
 
 RETRIED = (1, 5)
 """Driver exit codes that a resume may fix: an unexpected error and a failed stage."""
@@ -63,7 +63,7 @@ def exit_code(code: int) -> int:
     return 128 - code if code < 0 else code
 
 
-def overrides_of(arguments: Sequence[str]) -> list[str]:
+def resume_overrides(arguments: Sequence[str]) -> list[str]:
     """Return the overrides among the arguments of `quorum train` that apply to a resumed run: all except run.dir."""
     return [word for word in arguments[1:] if word.partition("=")[0].strip() != "run.dir"]
 
@@ -110,7 +110,7 @@ class Supervisor:
         if (resume or again) and (code := self._fetch_copy(arguments)):
             return code
         was_started = (resume or again) and self._is_started()
-        kept = overrides_of(arguments) if resume else []
+        kept = resume_overrides(arguments) if resume else []
         if was_started and resume and arguments:
             _log(f"Resuming {self._run} with its stored configuration and the overrides. {arguments[0]} is ignored.")
         attempt, is_first, reached, missing_since = 0, True, self._latest_checkpoint(), None
@@ -157,7 +157,7 @@ class Supervisor:
                 return 128 + signal.SIGTERM
 
     def _resume_command(self) -> str:
-        return f"`quorum resume {self._name}`" if self._name else f"`quorum train --resume {as_word(self._run)}`"
+        return f"`quorum resume {self._name}`" if self._name else f"`quorum train --resume {shell_quote(self._run)}`"
 
     def _latest_checkpoint(self) -> str:
         """Return the name of the newest checkpoint, or an empty string if there is none."""

@@ -9,11 +9,11 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from quorum.configs.identity import _is_path
+from quorum.configs.identity import is_path_setting
 from quorum.configs.load import find_file, preset_names, read_tree
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import flattened
-from quorum.errors import ConfigError, listed
+from quorum.errors import ConfigError, join_names
 
 NOT_UPLOADED = ("/runs/", "*.env", ".env.*", ".netrc", ".aws/", "*.pem", "*.key")
 """Patterns that are never uploaded: run directories and files that usually hold secrets. Ray also leaves out whatever
@@ -96,7 +96,7 @@ def check_needed_files(config: RunConfig, source: str, working_dir: Path, exclud
                 )
         elif missing := sorted(str(file) for file in files - uploaded):
             problems.append(
-                f"{setting} needs {listed(missing, most=3)}, which the upload leaves out. The upload skips runs/, "
+                f"{setting} needs {join_names(missing, most=3)}, which the upload leaves out. The upload skips runs/, "
                 "files that usually hold secrets, and whatever .gitignore, .rayignore or the runtime environment's "
                 "excludes list. Move the file or remove that rule, or give an absolute path on shared storage."
             )
@@ -118,7 +118,7 @@ def _config_files(source: str, working_dir: Path) -> Iterator[tuple[str, str]]:
 def _input_paths(config: RunConfig, working_dir: Path) -> Iterator[tuple[str, str]]:
     """Yield the setting's name and the path of every model, data file, template and plug-in that may be local."""
     for setting, value in flattened(config.model_dump(mode="json")):
-        if isinstance(value, str) and value and _is_path(setting) and not _is_keyword(setting, value):
+        if isinstance(value, str) and value and is_path_setting(setting) and not _is_keyword(setting, value):
             yield setting, value
     template = config.data.chat_template
     if any(os.path.isfile(folder / template) for folder in (working_dir, Path())):

@@ -17,7 +17,7 @@ from typing import IO, TYPE_CHECKING, Any
 from quorum.configs.schema import RunConfig
 from quorum.errors import Interrupted, StoppedByGuard, first_line
 from quorum.orchestration.monitoring.metrics import TIME_PARTS, format_value
-from quorum.terminal import inert
+from quorum.terminal import escape_control_characters
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -137,8 +137,8 @@ class Display:
         if name != self._phase[0]:
             self._phase_began = time.monotonic()
             if not self._is_live and name not in TIME_PARTS:
-                self._write_line(inert(f"{name}: {detail}" if detail else name))
-        self._phase = (name, inert(detail))
+                self._write_line(escape_control_characters(f"{name}: {detail}" if detail else name))
+        self._phase = (name, escape_control_characters(detail))
 
     def describe_phase(self) -> str:
         """Return the name of the current phase, followed by its progress text."""
@@ -155,7 +155,7 @@ class Display:
 
     def event(self, text: str) -> None:
         """Show a one-time message, such as an alarm or a saved checkpoint."""
-        text = inert(text)
+        text = escape_control_characters(text)
         self._events.append(f"{_format_elapsed(time.monotonic() - self._began)}  {text}")
         if not self._is_live:
             self._write_line(text)
@@ -197,7 +197,10 @@ class Display:
         if self._events:
             parts.append(Text("\n".join(self._events), style="dim"))
         return Panel(
-            Group(*parts), title=Text(inert(f"quorum  {self._run_path}")), title_align="left", border_style="dim"
+            Group(*parts),
+            title=Text(escape_control_characters(f"quorum  {self._run_path}")),
+            title_align="left",
+            border_style="dim",
         )
 
     def _table(self) -> RenderableType:

@@ -360,7 +360,7 @@ def modal_answers(tallies: Sequence[Tally], prompts: Sequence[object]) -> Counte
 # ---- Alarms: one message, with advice, for each metric above its limit. They do not use ground truth.
 
 GAP = "sync/logprob_gap_mean"
-MOST_GAP = 0.1
+MAX_GAP_LIMIT = 0.1
 """The highest limit, in nats, on the mismatch between sampler and learner log-probabilities.
 
 A larger mismatch always raises an alarm, because the update no longer fits the sampled data.
@@ -485,7 +485,7 @@ class GapLimit:
 
     Precision and kernel differences cause a steady mismatch that differs between setups. After the first
     NUM_CALIBRATION_STEPS measurements, the limit is GAP_FACTOR times their median, clamped to
-    [MIN_GAP_LIMIT, MOST_GAP].
+    [MIN_GAP_LIMIT, MAX_GAP_LIMIT].
     """
 
     def __init__(self, first: Sequence[float], *, has_usual: bool) -> None:
@@ -493,15 +493,15 @@ class GapLimit:
 
         Args:
             first: the mismatches measured in the run's first steps. Empty for a new run.
-            has_usual: whether training is on-policy. If not, the limit stays at MOST_GAP, because the mismatch then
-                mostly reflects updates made since sampling and grows with the learning rate.
+            has_usual: whether training is on-policy. If not, the limit stays at MAX_GAP_LIMIT, because the mismatch
+                then mostly reflects updates made since sampling and grows with the learning rate.
         """
         self.first, self._is_on_policy = tuple(first), has_usual
 
-    def see(self, gap: float | None) -> float:
+    def update(self, gap: float | None) -> float:
         """Record a step's mismatch and return the limit for that step. `gap` is None if the step made no update."""
         if self._is_on_policy and len(self.first) == NUM_CALIBRATION_STEPS:
-            return min(MOST_GAP, max(MIN_GAP_LIMIT, GAP_FACTOR * median(self.first)))
+            return min(MAX_GAP_LIMIT, max(MIN_GAP_LIMIT, GAP_FACTOR * median(self.first)))
         if gap is not None:
             self.first = (*self.first, gap)[:NUM_CALIBRATION_STEPS]
-        return MOST_GAP
+        return MAX_GAP_LIMIT

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from quorum.storage import storage_errors, write_atomic
-from quorum.types import GroupKey, Receipt, Role
+from quorum.types import GroupKey, Role, RolloutMetadata
 
 DIRECTORY = "trace"
 SAMPLER_WAITS = {
@@ -76,7 +76,7 @@ class Tracer:
     """The finished groups that a timeline may still need, as (sampler ID, interval) pairs."""
     _pending: list[tuple[Path, StepSpan]] = field(default_factory=list)
 
-    def note_receipt(self, key: GroupKey, receipt: Receipt) -> None:
+    def note_receipt(self, key: GroupKey, receipt: RolloutMetadata) -> None:
         """Record that a group has just arrived from its sampler."""
         now = time.monotonic()
         name = f"{'' if key.role is Role.TRAIN else f'{key.role.value} '}group {key.group_id}"

@@ -15,14 +15,14 @@ from quorum.configs.sections import changed
 from quorum.errors import ConfigError, ResourceError
 from quorum.orchestration.cluster.diagnostics import has_bfloat16_units, usable_cores
 from quorum.orchestration.cluster.resources import resolve_device, started_teacher
-from quorum.orchestration.cluster.running_cluster import in_all, nodes_at, processors_of
+from quorum.orchestration.cluster.running_cluster import nodes_at, processors_of, total_resources
 from quorum.ray_job import is_ray_job, refuse_run_dir_in_upload
 
 _TYPES = ("rollout.dtype", "learner.precision")
 _CORES = ("cluster.cpus_per_sampler", "cluster.cpus_per_rank")
 _NUMBERS = ("rollout.num_samplers", "rollout.fleet", "learner.num_ranks")
 _LAYOUT = (*_NUMBERS, "rollout.tensor_parallel_size", "cluster.colocate")
-MOST_GPUS = 8
+MAX_AUTO_GPUS = 8
 """The most GPUs that a run takes by default, so that it leaves the rest of a shared cluster to others."""
 SAMPLERS_SHARE = 1 / 4
 """The samplers' fraction of the GPUs when they are not colocated. An update takes about three times as long as
@@ -38,10 +38,10 @@ _CPU_DEFAULTS = {
 _NAMES = (*_TYPES, *_CORES, *_CPU_DEFAULTS)
 
 
-def settled(config: RunConfig, *, with_learner: bool = True) -> RunConfig:
+def with_auto_defaults(config: RunConfig, *, with_learner: bool = True) -> RunConfig:
     """Return the configuration of a new run with its unset, hardware-dependent settings filled in.
 
-    Inside a Ray job, `cluster.address` defaults to the job's cluster. On GPUs, `laid_out` chooses the numbers of
+    Inside a Ray job, `cluster.address` defaults to the job's cluster. On GPUs, `with_gpu_layout` chooses the numbers of
     samplers and ranks. On CPUs, the dtypes become float32 if any node lacks native bfloat16. Steps become small unless
     that contradicts other settings. In a local synchronous run, the samplers and the learner each use all cores.
 
@@ -54,10 +54,10 @@ def settled(config: RunConfig, *, with_learner: bool = True) -> RunConfig:
     """
     refuse_run_dir_in_upload(config.run_path)
     config = _on_job_cluster(config)
-    return settled_as(config, _choose_defaults(config, with_learner=with_learner))
+    return with_defaults_of_run(config, _choose_defaults(config, with_learner=with_learner))
 
 
-def settled_as(config: RunConfig, run: RunConfig) -> RunConfig:
+def with_defaults_of_run(config: RunConfig, run: RunConfig) -> RunConfig:
     """Fill the unset, hardware-dependent settings of `config` with the values from the configuration `run`.
 
     Inside a Ray job, an unset `cluster.address` becomes the job's cluster.
@@ -79,7 +79,7 @@ def _on_job_cluster(config: RunConfig) -> RunConfig:
     return config
 
 
-def laid_out(config: RunConfig, num_gpus: int) -> RunConfig:
+def with_gpu_layout(config: RunConfig, num_gpus: int) -> RunConfig:
     """Return the configuration with samplers and ranks for `num_gpus` GPUs, unless it already sets either number."""
     if _is_laid_out(config):
         return config
@@ -87,14 +87,14 @@ def laid_out(config: RunConfig, num_gpus: int) -> RunConfig:
 
 
 def layout_for(config: RunConfig, num_gpus: int, *, may_share: bool = True) -> dict[str, Any]:
-    """Return the settings with which a run uses `num_gpus` GPUs, up to `MOST_GPUS`.
+    """Return the settings with which a run uses `num_gpus` GPUs, up to `MAX_AUTO_GPUS`.
 
     Samplers and ranks are colocated on all GPUs if the schedule and the weight transfer allow it. Otherwise the
     samplers get a quarter of the GPUs. With `may_share=False`, `cluster.colocate` keeps its configured value.
     """
     rollout, width, part = config.rollout, config.rollout.tensor_parallel_size, config.learner.sequence_parallel_size
     generates, learns = config.run.mode != "train_only", config.run.mode != "rollout_only"
-    num_gpus = max(1, min(num_gpus, MOST_GPUS) - teacher_gpus(config))
+    num_gpus = max(1, min(num_gpus, MAX_AUTO_GPUS) - teacher_gpus(config))
     shares = config.cluster.colocate
     if may_share and generates and learns:
         shares = not (rollout.max_off_policy_steps or rollout.autoscale or config.sync.backend == "nccl")
@@ -137,7 +137,7 @@ def _choose_defaults(config: RunConfig, *, with_learner: bool) -> RunConfig:
         return config  # The preflight checks report the problem.
     if not num_gpus:
         return _with_cpu_defaults(config)
-    return laid_out(config if with_learner else changed(config, {"run.mode": "rollout_only"}), num_gpus)
+    return with_gpu_layout(config if with_learner else changed(config, {"run.mode": "rollout_only"}), num_gpus)
 
 
 def _is_laid_out(config: RunConfig) -> bool:
@@ -150,8 +150,8 @@ def _num_gpus(config: RunConfig) -> int:
     if cluster.device == "cpu":
         return 0
     if cluster.can_grow:
-        return MOST_GPUS
-    there = in_all(nodes_at(cluster.address))
+        return MAX_AUTO_GPUS
+    there = total_resources(nodes_at(cluster.address))
     device, num_here = resolve_device(config, there)
     if device == "cpu":
         return 0

@@ -14,19 +14,19 @@ from quorum.errors import DataError, ResourceError
 from quorum.machine import memory_bytes
 from quorum.orchestration.cluster.diagnostics import BFLOAT16_CAPABILITY, Gpu
 from quorum.orchestration.cluster.resources import ResourcePlan, SamplerPlan, started_teacher
-from quorum.orchestration.planning.auto_defaults import MOST_GPUS
+from quorum.orchestration.planning.auto_defaults import MAX_AUTO_GPUS
 from quorum.orchestration.planning.estimate import Planner, faster_layout, fp8_note
-from quorum.orchestration.planning.fit_suggestions import GB, HOST_HEADROOM, Hardware, refusal
+from quorum.orchestration.planning.fit_suggestions import GB, HOST_HEADROOM, Hardware, explain_memory_shortfall
 from quorum.orchestration.planning.gpu_budget import learner_gpu_bytes, offloaded_bytes, sampler_memory
 from quorum.orchestration.planning.memory import (
     FLOAT,
     GIB,
     HALF,
-    Load,
+    MicroBatchSize,
     checkpoint_bytes,
-    full_load,
+    largest_micro_batch,
     learner_memory,
-    most_checkpoints,
+    max_checkpoints_on_disk,
 )
 from quorum.orchestration.planning.shape import ModelShape, count_parameters, known_device, read_shape
 from quorum.storage import nearest_folder
@@ -34,7 +34,7 @@ from quorum.storage import nearest_folder
 # ---- Checkpoints on disk
 
 
-def check_room(config: RunConfig, model: ModelFacts | None) -> list[str]:
+def check_disk_space(config: RunConfig, model: ModelFacts | None) -> list[str]:
     """Check that the run directory's disk has space for the checkpoints of `model`.
 
     Returns:
@@ -52,7 +52,7 @@ def check_room(config: RunConfig, model: ModelFacts | None) -> list[str]:
     # Unfinished checkpoints count as free space, because they are deleted before the next one is written.
     left = [file for file in path.glob("checkpoints/.step-*.tmp/**/*") if file.is_file()]
     free = shutil.disk_usage(there).free + sum(file.stat().st_size for file in left)
-    one, most = checkpoint_bytes(config, num_parameters), most_checkpoints(config)
+    one, most = checkpoint_bytes(config, num_parameters), max_checkpoints_on_disk(config)
     lie_there = len(list(path.glob("checkpoints/step-*")))
     if free < one and not path.exists():  # A resumed run may not need to write another checkpoint.
         raise ResourceError(
@@ -74,7 +74,9 @@ def disk_lines(config: RunConfig, model: ModelFacts) -> list[str]:
         return []
     there = nearest_folder(config.run_path.absolute())
     one, free = checkpoint_bytes(config, num_parameters) / GB, shutil.disk_usage(there).free / GB
-    return [f"checkpoints of {one:.2g} GB, up to {most_checkpoints(config)} at once; {free:.1f} GB free in {there}"]
+    return [
+        f"checkpoints of {one:.2g} GB, up to {max_checkpoints_on_disk(config)} at once; {free:.1f} GB free in {there}"
+    ]
 
 
 # ---- Memory
@@ -100,7 +102,7 @@ def check_memory(
     if config.rollout.engine.name != "vllm" or plan.device == "cuda" or config.cluster.address != "local":
         return [], []
     shape = None if is_small else read_shape(config.model)
-    found, there = holders(config, plan, shape, longest_prompt), memory_bytes()[0]
+    found, there = estimate_process_memory(config, plan, shape, longest_prompt), memory_bytes()[0]
     needed = total_bytes(found)
     lines = [*(one.describe() for one in found), f"total {needed / GB:.1f} GB of {there / GB:.1f} GB"]
     if needed <= HOST_HEADROOM * there:
@@ -117,7 +119,7 @@ def _check_gpus(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> t
     if known is None:
         return [], []
     config, (shape, room) = _with_mode_of(config, plan), known
-    if too_large := refusal(config, shape, room):
+    if too_large := explain_memory_shortfall(config, shape, room):
         raise ResourceError(f"The run does not fit on GPUs of {room.gpu_bytes / GB:.1f} GB. {too_large}")
     lines = [f"GPUs of {room.gpu_bytes / GB:.1f} GB"]
     if plan.num_ranks:
@@ -149,7 +151,7 @@ def _largest(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> tupl
     return shape, Hardware(
         gpus=len(usable),
         gpu_bytes=smallest,
-        gpus_per_node=max(gpu.gpus_on_host or MOST_GPUS for gpu in usable),
+        gpus_per_node=max(gpu.gpus_on_host or MAX_AUTO_GPUS for gpu in usable),
         device=known_device(by_size[plan.total_gpus - 1].name),
         host_bytes=max(gpu.host_bytes or math.inf for gpu in usable),
     )
@@ -218,7 +220,7 @@ LESS_MEMORY = (
 
 
 @dataclass(frozen=True, slots=True)
-class Holder:
+class ProcessMemory:
     """The estimated memory of all processes of one kind, such as the samplers."""
 
     name: str
@@ -233,37 +235,41 @@ class Holder:
         return f"{self.count} x {self.name} {self.num_bytes / GB:.1f} GB" + (f" ({', '.join(parts)})" if parts else "")
 
 
-def holders(config: RunConfig, plan: ResourcePlan, shape: ModelShape | None, longest_prompt: int) -> list[Holder]:
+def estimate_process_memory(
+    config: RunConfig, plan: ResourcePlan, shape: ModelShape | None, longest_prompt: int
+) -> list[ProcessMemory]:
     """Estimate the peak memory of each kind of process. Pass `shape=None` for a model of negligible size."""
     found = []
     if num_samplers := len(plan.samplers) + len(plan.teachers):
         parts = (("weights", _engine_weights(config, shape)), ("KV cache", config.cluster.kv_cache_gib * GIB))
-        found.append(Holder("sampler", num_samplers, ENGINE_BYTES + sum(size for _, size in parts), parts))
+        found.append(ProcessMemory("sampler", num_samplers, ENGINE_BYTES + sum(size for _, size in parts), parts))
     if plan.num_ranks and shape is None:
-        found.append(Holder("learner rank", plan.num_ranks, RANK_BYTES))
+        found.append(ProcessMemory("learner rank", plan.num_ranks, RANK_BYTES))
     elif plan.num_ranks and shape is not None:
-        memory = learner_memory(config, shape, on_gpu=False, load=step_load(config, longest_prompt))
+        memory = learner_memory(config, shape, on_gpu=False, load=largest_step_micro_batch(config, longest_prompt))
         largest = sorted(((part.name, part.num_bytes) for part in memory.parts), key=lambda part: -part[1])
         found.append(
-            Holder("learner rank", plan.num_ranks, RANK_BYTES + memory.peak("device", "host"), tuple(largest[:3]))
+            ProcessMemory(
+                "learner rank", plan.num_ranks, RANK_BYTES + memory.peak("device", "host"), tuple(largest[:3])
+            )
         )
-    return [*found, Holder("Ray, driver, voters", 1, REST_BYTES)]
+    return [*found, ProcessMemory("Ray, driver, voters", 1, REST_BYTES)]
 
 
-def total_bytes(found: list[Holder]) -> float:
+def total_bytes(found: list[ProcessMemory]) -> float:
     """Return the memory of all processes together."""
     return sum(one.count * one.num_bytes for one in found)
 
 
-def step_load(config: RunConfig, longest_prompt: int) -> Load:
+def largest_step_micro_batch(config: RunConfig, longest_prompt: int) -> MicroBatchSize:
     """Return the largest CPU micro-batch for prompts of this length, limited to one rank's part of a step."""
     prompt, rollout = max(1, min(longest_prompt, config.data.max_prompt_tokens)), config.rollout
-    load = full_load(changed(config, {"data.max_prompt_tokens": prompt}), "cpu")
+    load = largest_micro_batch(changed(config, {"data.max_prompt_tokens": prompt}), "cpu")
     rows = -(-rollout.prompts_per_step * rollout.completions_per_prompt // config.learner.num_ranks)
     whole = rows * (rollout.max_completion_tokens + prompt / rollout.completions_per_prompt)
     share = min(1.0, whole / load.num_tokens)
     counts = load.num_tokens, load.num_completion_tokens, load.num_repeated_tokens
-    return Load(*(math.ceil(share * count) for count in counts))
+    return MicroBatchSize(*(math.ceil(share * count) for count in counts))
 
 
 def _engine_weights(config: RunConfig, shape: ModelShape | None) -> float:

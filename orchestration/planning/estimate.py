@@ -22,10 +22,10 @@ from quorum.orchestration.planning.fit_suggestions import (
     ENGINE_OPTIONS,
     GB,
     Hardware,
+    explain_memory_shortfall,
+    format_overrides,
     layouts,
-    named,
-    refusal,
-    what_is_too_large,
+    memory_shortfalls,
 )
 from quorum.orchestration.planning.gpu_budget import (
     HEADROOM,
@@ -36,7 +36,14 @@ from quorum.orchestration.planning.gpu_budget import (
     offloaded_bytes,
     sampler_memory,
 )
-from quorum.orchestration.planning.memory import FLOAT, HALF, Memory, checkpoint_bytes, learner_memory, most_checkpoints
+from quorum.orchestration.planning.memory import (
+    FLOAT,
+    HALF,
+    Memory,
+    checkpoint_bytes,
+    learner_memory,
+    max_checkpoints_on_disk,
+)
 from quorum.orchestration.planning.shape import ModelShape
 
 DECODE_EFFICIENCY = 0.6
@@ -72,7 +79,7 @@ class Rates(Section):
 # ---- Rates estimated from a data sheet: a hardware limit times an assumed efficiency. Nothing here is measured.
 
 
-def estimated(config: RunConfig, shape: ModelShape, hardware: Hardware, mean: float) -> Rates:
+def estimate_rates(config: RunConfig, shape: ModelShape, hardware: Hardware, mean: float) -> Rates:
     """Estimate the rates from the GPU's data sheet, for completions of `mean` tokens on average.
 
     A decoding pass reads the weights once, plus the KV cache of every running completion. An update takes 6 FLOPs per
@@ -294,7 +301,7 @@ class Planner:
                 self.given, {"mean_completion_tokens": self.mean_tokens or self.given.mean_completion_tokens}
             )
         mean = self.mean_tokens or MEAN_SHARE * config.rollout.max_completion_tokens
-        return estimated(config, self.shape, self.hardware, mean)
+        return estimate_rates(config, self.shape, self.hardware, mean)
 
     def step(self, config: RunConfig) -> Step:
         """Estimate a step of exactly this configuration."""
@@ -309,7 +316,7 @@ class Planner:
             if ranks <= most
         ]
         # More ranks need less memory each, so a binary search finds the first split that fits.
-        fits = bisect_left(candidates, True, key=lambda one: not what_is_too_large(one, self.shape, self.hardware))
+        fits = bisect_left(candidates, True, key=lambda one: not memory_shortfalls(one, self.shape, self.hardware))
         return min(map(self.step, candidates[fits:]), key=lambda one: (one.seconds, one.num_ranks), default=None)
 
     def fastest_layout(self, config: RunConfig) -> Layout | None:
@@ -322,7 +329,7 @@ class Planner:
             other = changed(config, values)
             is_known = self.given is None or other.rollout.tensor_parallel_size == width
             has_gpus = num_gpus(other) <= self.hardware.gpus
-            if is_known and has_gpus and not what_is_too_large(other, self.shape, self.hardware):
+            if is_known and has_gpus and not memory_shortfalls(other, self.shape, self.hardware):
                 found.append((values, self.step(other)))
         return min(found, key=lambda one: one[1].seconds, default=None)
 
@@ -343,7 +350,8 @@ def faster_layout(config: RunConfig, shape: ModelShape, hardware: Hardware) -> s
     if best is None or now < MIN_SUGGESTED_SPEEDUP * best[1].seconds:
         return None
     return (
-        f"`quorum plan` estimates {now:.0f} s per step, but only {best[1].seconds:.0f} s with {named(config, best[0])}"
+        f"`quorum plan` estimates {now:.0f} s per step, "
+        f"but only {best[1].seconds:.0f} s with {format_overrides(config, best[0])}"
     )
 
 
@@ -403,7 +411,7 @@ def make_estimate(config: RunConfig, planner: Planner) -> Estimate:
     """Estimate the memory and step time of a run, and search for faster layouts."""
     shape, hardware = planner.shape, planner.hardware
     rates, configured, recommended = planner.rates(config), planner.step(config), planner.best_split(config)
-    problems = [refusal(config, shape, hardware)]
+    problems = [explain_memory_shortfall(config, shape, hardware)]
     if configured.gpus > hardware.gpus:
         problems.append(
             f"The configuration needs {configured.gpus} GPUs, but only {hardware.gpus} are available. Use the "
@@ -428,7 +436,9 @@ def make_estimate(config: RunConfig, planner: Planner) -> Estimate:
         configured=configured,
         recommended=recommended,
         problems=tuple(problem for problem in problems if problem),
-        alternatives=tuple((named(config, values), step) for values, step in others if step.seconds < longest),
+        alternatives=tuple(
+            (format_overrides(config, values), step) for values, step in others if step.seconds < longest
+        ),
         fp8_note=fp8_note(config, planner),
     )
 
@@ -481,7 +491,7 @@ def _learner(plan: Estimate) -> Iterator[str]:
     yield _size("peak on the host, all ranks of a node", plan.host_bytes_per_node)
     if not section.lora.rank:
         one = checkpoint_bytes(plan.config, plan.shape.num_parameters)
-        yield _size("a checkpoint on disk", one, f"up to {most_checkpoints(plan.config)} on disk at once")
+        yield _size("a checkpoint on disk", one, f"up to {max_checkpoints_on_disk(plan.config)} on disk at once")
 
 
 def _sampler(plan: Estimate) -> Iterator[str]:

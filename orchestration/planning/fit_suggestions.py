@@ -51,7 +51,7 @@ class Hardware:
         return HEADROOM * self.gpu_bytes
 
 
-def what_is_too_large(config: RunConfig, shape: ModelShape, room: Hardware) -> list[str]:
+def memory_shortfalls(config: RunConfig, shape: ModelShape, room: Hardware) -> list[str]:
     """Return one sentence for each phase of the run that does not fit in GPU or host memory."""
     problems = list(_learner_problems(config, shape, room)) if config.run.mode != "rollout_only" else []
     if config.run.mode != "train_only":
@@ -90,8 +90,9 @@ def _sampler_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> I
     requested = max(sampler.limit_bytes, sampler.gpu_share * room.gpu_bytes)
     if not sampler.fits:
         yield (
-            f"A sampler has {sampler.memory.named('KV cache') / GB:.1f} GB per GPU for its KV cache beside "
-            f"{sampler.memory.named('weights') / GB:.1f} GB of weights, but one sequence of {config.max_model_len:,} "
+            f"A sampler has {sampler.memory.bytes_of_part('KV cache') / GB:.1f} GB per GPU for its KV cache beside "
+            f"{sampler.memory.bytes_of_part('weights') / GB:.1f} GB of weights, "
+            f"but one sequence of {config.max_model_len:,} "
             f"tokens needs {config.max_model_len * sampler.kv_bytes_per_token / GB:.2f} GB."
         )
     # A dedicated GPU has one CUDA context and no learner, so a user's limit may reach into the headroom.
@@ -106,17 +107,17 @@ def _sampler_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> I
 # ---- Suggested settings
 
 
-def refusal(config: RunConfig, shape: ModelShape, room: Hardware) -> str | None:
+def explain_memory_shortfall(config: RunConfig, shape: ModelShape, room: Hardware) -> str | None:
     """Return a message that explains what does not fit and ends with the settings to change. None if the run fits."""
-    problems = " ".join(what_is_too_large(config, shape, room))
+    problems = " ".join(memory_shortfalls(config, shape, room))
     if not problems:
         return None
     if (found := _find_overrides(config, shape, room)) is not None:
-        return f"{problems} To make it fit, set {named(config, found)}"
+        return f"{problems} To make it fit, set {format_overrides(config, found)}"
     if (found := _find_overrides(config, shape, replace(room, host_bytes=math.inf))) is None:
         return f"{problems} No setting makes it fit. Use LoRA (learner.lora.rank), a smaller model or more GPUs."
     needed = math.ceil(_host_bytes(changed(config, found), shape, room) / GB)
-    settings = f", and set {words}" if (words := named(config, found)) else "."
+    settings = f", and set {words}" if (words := format_overrides(config, found)) else "."
     return f"{problems} To make it fit, use nodes with at least {needed} GB of host memory{settings}"
 
 
@@ -132,7 +133,7 @@ def _find_overrides(config: RunConfig, shape: ModelShape, room: Hardware) -> dic
 
     def fits(values: dict[str, Any]) -> bool:
         after = changed(config, values)
-        return num_gpus(after) <= most and not what_is_too_large(after, shape, room)
+        return num_gpus(after) <= most and not memory_shortfalls(after, shape, room)
 
     stage = max(1, config.learner.zero_stage)
     on_host = ({"learner.zero_stage": at, "learner.offload": what} for what, at in (("optimizer", stage), ("all", 3)))
@@ -191,7 +192,7 @@ def _rank_overrides(config: RunConfig) -> Iterator[dict[str, Any]]:
         yield from ({"learner.num_ranks": config.learner.num_ranks * factor} for factor in (2, 4, 8, 16, 32))
 
 
-def named(config: RunConfig, values: Mapping[str, Any]) -> str:
+def format_overrides(config: RunConfig, values: Mapping[str, Any]) -> str:
     """Format `values` as command-line overrides, leaving out those that would not change `config`."""
     settings = {}
     for name, value in values.items():

@@ -80,7 +80,7 @@ class Memory:
         """Return the bytes on the device that are allocated for this phase only."""
         return _total(part for part in self.parts if part.place == "device" and part.phase == phase)
 
-    def named(self, name: str) -> float:
+    def bytes_of_part(self, name: str) -> float:
         """Return the total bytes of the parts with this name."""
         return _total(part for part in self.parts if part.name == name)
 
@@ -96,7 +96,7 @@ def _total(parts: Iterable[Part]) -> float:
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
+class MicroBatchSize:
     """The token counts of a rank's largest micro-batch."""
 
     num_tokens: int
@@ -107,7 +107,7 @@ class Load:
     """Prompt tokens that are shared between completions. Only their keys and values are copied."""
 
 
-def full_load(config: RunConfig, device: str) -> Load:
+def largest_micro_batch(config: RunConfig, device: str) -> MicroBatchSize:
     """Return the largest micro-batch that the configuration allows, with prompts and completions of maximum length."""
     section = config.learner
     prompt, completion = config.data.max_prompt_tokens, config.rollout.max_completion_tokens
@@ -116,8 +116,8 @@ def full_load(config: RunConfig, device: str) -> Load:
     once = prompt / config.rollout.completions_per_prompt
     if part == 1 and prompt - once > MIN_REPEATED_SHARE * longest:
         num_rows = tokens / (completion + once + (prompt - once) / REPEATED_WEIGHT)
-        return Load(*(math.ceil(num_rows * each) for each in (completion + once, completion, prompt)))
-    return Load(-(-tokens // part), -(-(tokens * completion // longest) // part))
+        return MicroBatchSize(*(math.ceil(num_rows * each) for each in (completion + once, completion, prompt)))
+    return MicroBatchSize(-(-tokens // part), -(-(tokens * completion // longest) // part))
 
 
 def _precision_mode(section: LearnerSection) -> str:
@@ -149,7 +149,7 @@ def _layer_bytes(shape: ModelShape, kind: str, on_gpu: bool) -> float:
     return norms * shape.hidden + attention + size * 4 * shape.intermediate
 
 
-def activations(section: LearnerSection, shape: ModelShape, load: Load, *, on_gpu: bool) -> Iterator[Part]:
+def activations(section: LearnerSection, shape: ModelShape, load: MicroBatchSize, *, on_gpu: bool) -> Iterator[Part]:
     """Yield the activation memory of one micro-batch: saved tensors, and the temporary peak of each pass."""
     kind, tokens = _precision_mode(section), load.num_tokens
     size, inner = HALF if kind == "bfloat16" else FLOAT, FLOAT if kind == "float32" else HALF
@@ -243,16 +243,16 @@ def _policy(section: LearnerSection, shape: ModelShape) -> _Sharded:
     return _Sharded(section, adapters, shape.num_parameters) if adapters else _Sharded(section, shape.num_parameters)
 
 
-def learner_memory(config: RunConfig, shape: ModelShape, *, on_gpu: bool, load: Load | None = None) -> Memory:
+def learner_memory(config: RunConfig, shape: ModelShape, *, on_gpu: bool, load: MicroBatchSize | None = None) -> Memory:
     """Estimate the memory of the rank that needs the most.
 
-    `load` is the micro-batch and defaults to `full_load`. The reference model, the critic and the moving average are
-    assumed to have the policy's shape.
+    `load` is the micro-batch and defaults to `largest_micro_batch`. The reference model, the critic and the moving
+    average are assumed to have the policy's shape.
     """
     section, whole = config.learner, shape.num_parameters
     policy = _policy(section, shape)
     parts = [*policy.state(), *_buckets(policy, shape, on_gpu), *policy.gathered()]
-    load = load or full_load(config, "cuda" if on_gpu else "cpu")
+    load = load or largest_micro_batch(config, "cuda" if on_gpu else "cpu")
     parts += activations(section, shape, load, on_gpu=on_gpu)
     if _precision_mode(section) == "autocast":
         parts.append(Part("bfloat16 copies of the weights", HALF * (policy.trained + policy.frozen), phase="passes"))
@@ -263,7 +263,7 @@ def learner_memory(config: RunConfig, shape: ModelShape, *, on_gpu: bool, load: 
     return Memory.of([*parts, *_other_models(config, policy, whole)])
 
 
-def _scoring_bytes(policy: _Sharded, shape: ModelShape, load: Load, on_gpu: bool) -> float:
+def _scoring_bytes(policy: _Sharded, shape: ModelShape, load: MicroBatchSize, on_gpu: bool) -> float:
     """Return the peak of a forward pass without gradients, which holds one layer's activations at a time."""
     kind = _precision_mode(policy.section)
     layer = _layer_bytes(shape, kind, on_gpu) * load.num_tokens
@@ -358,6 +358,6 @@ def checkpoint_shard_bytes(config: RunConfig, shape: ModelShape) -> float:
     return sum(part.num_bytes for part in _policy(config.learner, shape).state() if "gradients" not in part.name)
 
 
-def most_checkpoints(config: RunConfig) -> int:
+def max_checkpoints_on_disk(config: RunConfig) -> int:
     """Return the most checkpoints on disk at once: those kept, plus a new one before the oldest is deleted."""
     return config.checkpoint.keep + config.checkpoint.keep_best + 1

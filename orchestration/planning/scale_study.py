@@ -18,7 +18,7 @@ from quorum.orchestration.planning.estimate import NETWORK, Planner
 from quorum.orchestration.planning.fit_suggestions import GB, Hardware
 from quorum.orchestration.planning.memory import HALF
 from quorum.orchestration.planning.shape import DEVICES, PUBLISHED, ModelShape, make_shape
-from quorum.orchestration.records.group_log import MOST_GROUPS
+from quorum.orchestration.records.group_log import MAX_GROUPS_PER_RECORD
 
 SIZES = (8, 64, 256, 1000)
 """The numbers of GPUs in the study."""
@@ -31,7 +31,7 @@ LOG_BYTES_PER_TOKEN = 12.3
 LOG_BYTES_PER_SECOND = 4e8
 """The assumed disk throughput of one log writer with fsync. Real disks vary widely."""
 FSYNC_SECONDS = 5e-3
-"""The assumed time of one fsync on an SSD. Up to `MOST_GROUPS` waiting groups share one fsync."""
+"""The assumed time of one fsync on an SSD. Up to `MAX_GROUPS_PER_RECORD` waiting groups share one fsync."""
 RECORD_SECONDS = 0.7e-3
 """The log writer's measured CPU time per group of COMPLETIONS x MEAN_COMPLETION tokens."""
 CALL_SECONDS = 0.2e-3
@@ -123,7 +123,10 @@ def _resources(
     yield "driver", groups * cost.at(num_samplers) / 1e3
     yield "driver calls for weight sync", 2 * num_samplers * CALL_SECONDS
     yield "voting (one worker per 8 GPUs)", groups * COMPLETIONS / ANSWERS_PER_WORKER / max(1, gpus // 8)
-    yield "log writer", groups * (FSYNC_SECONDS / MOST_GROUPS + RECORD_SECONDS) + logged / LOG_BYTES_PER_SECOND
+    yield (
+        "log writer",
+        groups * (FSYNC_SECONDS / MAX_GROUPS_PER_RECORD + RECORD_SECONDS) + logged / LOG_BYTES_PER_SECOND,
+    )
     yield "weight transfer", HALF * shape.num_parameters / NETWORK
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from quorum.configs.learner_sections import LoraSection
 from quorum.configs.schema import ModelSection
-from quorum.data.model_files import require_hub, require_there
+from quorum.data.model_files import require_hub, require_model_path
 from quorum.errors import ConfigError, DataError
 
 KV_CACHE_LAYER_TYPES = ("full_attention", "sliding_attention", "chunked_attention")
@@ -92,7 +92,7 @@ def read_shape(model: ModelSection) -> ModelShape:
     """
     from transformers import AutoConfig
 
-    require_there(model)
+    require_model_path(model)
     try:
         require_hub(model)
         config = AutoConfig.from_pretrained(

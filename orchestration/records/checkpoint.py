@@ -18,10 +18,10 @@ from typing import Any
 from quorum.configs.schema import CheckpointSection
 from quorum.errors import DataError, QuorumError
 from quorum.learner.checkpoint import DIRECTORY, MANIFEST, OLDER, hash_file
-from quorum.learner.rank_group import LearnerRanks, Saving
+from quorum.learner.rank_group import LearnerRanks, PendingSave
 from quorum.orchestration.records.jsonl import as_fields
-from quorum.orchestration.records.run_dir import evaluation_now
-from quorum.signals import held_back
+from quorum.orchestration.records.run_dir import current_evaluation_hash
+from quorum.signals import signals_postponed
 from quorum.storage import fsync_dir, storage_errors, write_atomic
 
 FILE_NAME = "best"
@@ -65,7 +65,7 @@ def _read_state(checkpoint: Path) -> LoopState:
 class _PendingCheckpoint:
     """A pending checkpoint, whose files have been written but not yet hashed and moved to their final path."""
 
-    saving: Saving | None
+    saving: PendingSave | None
     """Handle for the learner's save operation, or None if the run has no learner."""
     final: Path
     value: float | None
@@ -80,16 +80,16 @@ class Checkpoints:
     """Saves a run's checkpoints, one at a time, and deletes old ones.
 
     Training waits only while the learner ranks write their files. The ranks hash and fsync the files in the background.
-    `poll`, `settle` or the next `save` then completes the checkpoint and points `checkpoints/latest` at it.
+    `poll`, `finish_pending` or the next `save` then completes the checkpoint and points `checkpoints/latest` at it.
     """
 
     def __init__(self, run_path: Path, section: CheckpointSection, learner: LearnerRanks | None) -> None:
         self._folder, self._section, self._learner = run_path / "checkpoints", section, learner
-        self._best = _BestCheckpoints(self._folder, section, evaluation_now(run_path))
+        self._best = _BestCheckpoints(self._folder, section, current_evaluation_hash(run_path))
         self._pending: _PendingCheckpoint | None = None
         self._protected: set[str] = set()
 
-    def spare(self, step: int) -> None:
+    def protect_from_pruning(self, step: int) -> None:
         """Protect the checkpoint saved after `step` steps from pruning for the lifetime of this object."""
         self._protected.add(f"step-{step:06d}")
 
@@ -106,8 +106,8 @@ class Checkpoints:
     def save(self, state: LoopState, labels: Mapping[str, Any], values: Mapping[str, float]) -> None:
         """Start saving a checkpoint of the learner, the loop state and the label history.
 
-        The checkpoint becomes valid at the next `settle`, or at a `poll` that finds the ranks finished. Until then, a
-        resume uses the previous checkpoint.
+        The checkpoint becomes valid at the next `finish_pending`, or at a `poll` that finds the ranks finished. Until
+        then, a resume uses the previous checkpoint.
 
         Args:
             state: the loop state after `state.step` steps.
@@ -118,7 +118,7 @@ class Checkpoints:
             StorageError, LearnerError: this checkpoint could not be written, or the previous one could not be
                 completed.
         """
-        self.settle()
+        self.finish_pending()
         final = self._folder / f"step-{state.step:06d}"
         if final.exists() and _latest_name(self._folder) == final.name:
             self._best.note(final.name, values.get(self._section.best_metric))
@@ -128,7 +128,7 @@ class Checkpoints:
             shutil.rmtree(leftover, ignore_errors=True)
         staging_path = final.with_name(f".{final.name}.tmp")
         # Defer stop signals until the ranks have finished writing.
-        with held_back(), _removed_on_failure(staging_path):
+        with signals_postponed(), _removed_on_failure(staging_path):
             with storage_errors(staging_path):
                 staging_path.mkdir(parents=True)
             write_atomic(staging_path / STATE_FILE, json.dumps(asdict(state), indent=2) + "\n")
@@ -139,20 +139,21 @@ class Checkpoints:
             self._pending = _PendingCheckpoint(saving, final, values.get(self._section.best_metric))
 
     def poll(self) -> None:
-        """Complete the pending checkpoint if the ranks have finished hashing it. Raises the same errors as `settle`."""
+        """Complete the pending checkpoint if the ranks have finished hashing it. Raises the same errors
+        as `finish_pending`."""
         saving = None if self._pending is None else self._pending.saving
         if self._learner is None or saving is None or self._learner.has_hashed(saving):
-            self.settle()
+            self.finish_pending()
 
-    def keep_what_is_whole(self, *, wait: bool) -> None:
+    def finish_pending_after_failure(self, *, wait: bool) -> None:
         """Try to complete the pending checkpoint after the run has failed, ignoring further errors.
 
         Set `wait` if the ranks are still alive, to wait for them to finish hashing.
         """
         with contextlib.suppress(QuorumError):  # The caller reports the original failure instead.
-            self.settle() if wait else self.poll()
+            self.finish_pending() if wait else self.poll()
 
-    def settle(self) -> None:
+    def finish_pending(self) -> None:
         """Wait for the pending checkpoint, if any, move it to its final path and delete old checkpoints.
 
         Raises:
@@ -256,7 +257,7 @@ def _by_step(folder: Path) -> dict[int, Path]:
     return {int(path.name.removeprefix("step-")): path for path in sorted(folder.glob("step-*"))}
 
 
-def set_back(run_path: Path, step: int, branch: int) -> None:
+def roll_back_checkpoints(run_path: Path, step: int, branch: int) -> None:
     """Roll the run's checkpoints back to the one saved after `step` steps. Step 0 stands for the base model.
 
     This points `latest` at that checkpoint and deletes later checkpoints whose rollback number is below `branch`. The

@@ -23,10 +23,10 @@ from pathlib import Path
 import quorum
 from quorum.configs.schema import RunConfig
 from quorum.errors import StorageError, first_line
-from quorum.orchestration.records.remote_copy import Mirror, Store
-from quorum.signals import deaf_children
+from quorum.orchestration.records.remote_copy import RemoteCopy, Store
+from quorum.signals import signals_blocked_in_children
 from quorum.storage import storage_errors
-from quorum.terminal import as_word
+from quorum.terminal import shell_quote
 
 _LOG = logging.getLogger(__name__)
 
@@ -70,7 +70,7 @@ class CopyProcess:
         root = str(Path(quorum.__file__).parents[1])
         paths = os.pathsep.join([root, *filter(None, [os.environ.get("PYTHONPATH")])])
         file = self._run / LOG_FILE
-        with deaf_children(), storage_errors(file), open(file, "ab") as log:
+        with signals_blocked_in_children(), storage_errors(file), open(file, "ab") as log:
             return subprocess.Popen(
                 [sys.executable, "-P", *COMMAND.split()[1:], *self._words, "--follow"],
                 stdin=subprocess.PIPE,
@@ -166,7 +166,7 @@ class CopyProcess:
 
 
 @contextmanager
-def copying(config: RunConfig, run: Path, phase: Callable[[str, str], None]) -> Iterator[None]:
+def background_copy(config: RunConfig, run: Path, phase: Callable[[str, str], None]) -> Iterator[None]:
     """Copy a run to `run.copy_to` in the background while the body runs, and upload the rest afterwards.
 
     The final upload is abandoned after `deadlines.save_seconds` without progress. `phase` is called with a name and a
@@ -198,13 +198,13 @@ def copying(config: RunConfig, run: Path, phase: Callable[[str, str], None]) -> 
         yield
     except BaseException:
         if not finish():
-            _LOG.warning(f"{problem} `{COMMAND} {as_word(run)} {url}`.")
+            _LOG.warning(f"{problem} `{COMMAND} {shell_quote(run)} {url}`.")
         raise
     if not finish():
-        raise StorageError(f"{problem} `quorum train --resume {as_word(run)}`.")
+        raise StorageError(f"{problem} `quorum train --resume {shell_quote(run)}`.")
 
 
-def follow(mirror: Mirror, url: str, finish: threading.Event) -> None:
+def follow(mirror: RemoteCopy, url: str, finish: threading.Event) -> None:
     """Copy repeatedly, until a round that started after `finish` was set succeeds. Report each outage and recovery."""
     wait, is_failing = RETRY_SECONDS, False
     while True:
@@ -245,7 +245,7 @@ class _ProgressReporter:
             self._unreported, self._due = 0, time.monotonic() + PROGRESS_SECONDS
 
 
-def _watch_stdin(finish: threading.Event, mirror: Mirror) -> None:
+def _watch_stdin(finish: threading.Event, mirror: RemoteCopy) -> None:
     """Set `finish` when the driver requests it. Exit if the driver dies, because its successor will copy too."""
     while os.read(sys.stdin.fileno(), len(FINISH)):  # Unbuffered, because a buffer's lock would be held at exit.
         mirror.forget_failures()
@@ -261,10 +261,10 @@ def main(arguments: list[str]) -> int:
         return 2
     run, store = Path(words[0]).absolute(), Store(words[1])
     if not flags:
-        Mirror(run, store).copy()
+        RemoteCopy(run, store).copy()
         (run / PENDING_FILE).unlink(missing_ok=True)
         return 0
-    mirror, finish = Mirror(run, store, _ProgressReporter().add), threading.Event()
+    mirror, finish = RemoteCopy(run, store, _ProgressReporter().add), threading.Event()
     threading.Thread(target=_watch_stdin, args=[finish, mirror], name="orders", daemon=True).start()
     follow(mirror, words[1], finish)
     return 0

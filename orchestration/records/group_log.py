@@ -25,19 +25,19 @@ from quorum.orchestration.records.group_table import (
     StepRecord,
     file_stem,
     group_at,
-    in_records,
     keys_of,
     list_group_files,
     read_file,
+    record_slices,
     tally_at,
     tally_batch,
     to_batch,
     with_columns,
 )
 from quorum.storage import append, fsync_dir, replacing, storage_errors
-from quorum.types import GroupKey, Receipt, Role, RolloutGroup, Tally
+from quorum.types import GroupKey, Role, RolloutGroup, RolloutMetadata, Tally
 
-MOST_GROUPS = 16
+MAX_GROUPS_PER_RECORD = 16
 """Maximum number of groups per log record. Each record costs one fsync and one Arrow conversion, and larger batches
 save little more."""
 ROWS_PER_ROW_GROUP = 32
@@ -59,7 +59,7 @@ def on_this_node() -> Any:
     return NodeAffinitySchedulingStrategy(node_id=ray.get_runtime_context().get_node_id(), soft=False)
 
 
-def read_running(path: Path) -> list[pa.RecordBatch]:
+def read_log_stream(path: Path) -> list[pa.RecordBatch]:
     """Memory-map a log stream and return its complete record batches, ignoring a partly written last record.
 
     Columns that an older release did not write are filled with nulls.
@@ -98,7 +98,7 @@ class _RecoveryIndex:
             keys = keys_of(read_file(file.path, ("branch", "role", "group_id")))
             self.places |= {key: (file.path, row) for row, key in enumerate(keys)}
             return
-        for batch in read_running(file.path):
+        for batch in read_log_stream(file.path):
             for row, key in enumerate(keys_of(batch)):
                 if not batch.column("completions")[row].is_valid:
                     self.tallies[key] = file.incarnation, tally_at(batch, row)
@@ -132,7 +132,7 @@ class GroupLogWriter:
         self._opened: dict[GroupFile, FileIO] = {}
         """The open log streams that this writer appends to."""
         self._unclosed = {
-            file: {key for batch in read_running(file.path) for key in keys_of(batch)}
+            file: {key for batch in read_log_stream(file.path) for key in keys_of(batch)}
             for file in list_group_files(run_dir)
             if not file.is_closed
         }
@@ -146,7 +146,7 @@ class GroupLogWriter:
         Raises:
             StorageError: the write failed. Earlier groups are preserved and the writer remains usable.
         """
-        for part in in_records(groups, len(groups)):
+        for part in record_slices(groups, len(groups)):
             self._append(step, [group.key for group in groups[part]], to_batch(step, self._incarnation, groups[part]))
 
     def keep_all(self, step: int, *groups: RolloutGroup) -> tuple[RolloutGroup | None, ...]:
@@ -214,7 +214,7 @@ class GroupLogWriter:
             replacing(path) as temporary,
             pq.ParquetWriter(temporary, GROUP_SCHEMA, compression="zstd", **options) as writer,
         ):
-            for part in in_records(groups, ROWS_PER_ROW_GROUP):
+            for part in record_slices(groups, ROWS_PER_ROW_GROUP):
                 writer.write_batch(to_batch(step, self._incarnation, groups[part], records[part]))
         closed = {record.key for record in records}
         for file in [file for file in self._unclosed if file.role is role]:
@@ -246,7 +246,7 @@ class GroupLogWriter:
                 found.add(file)
         return sorted(found.places)
 
-    def fetch(self, key: GroupKey) -> tuple[Receipt, RolloutGroup, Tally | None]:
+    def fetch(self, key: GroupKey) -> tuple[RolloutMetadata, RolloutGroup, Tally | None]:
         """Load a recovered group exactly as it was logged, with its metadata and its vote tally (or None).
 
         The three values are separate Ray results, so the driver can read the metadata without loading any tokens.
@@ -264,7 +264,7 @@ class GroupLogWriter:
             group, tally = group_at(rows, row), tally_at(rows, row)
         else:
             group, tally = group_at(held, row), found.tallies.get(key, (0, None))[1]
-        return Receipt.of(group, sampler_id=RECOVERED, num_prefilled_tokens=0, seconds=0.0), group, tally
+        return RolloutMetadata.of(group, sampler_id=RECOVERED, num_prefilled_tokens=0, seconds=0.0), group, tally
 
     def close(self) -> None:
         """Close the open log streams. Their files stay on disk for the next run attempt to recover."""

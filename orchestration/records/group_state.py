@@ -17,13 +17,20 @@ from quorum.types import (
     GroupRequest,
     GroupScores,
     Prompt,
-    Receipt,
     Resolution,
     Role,
+    RolloutMetadata,
     ScoreReceipt,
     Tally,
 )
-from quorum.voting.resolve import PromptPast, answer_key, has_flipped, largest_cluster, votes_with, winning_answers
+from quorum.voting.resolve import (
+    PromptPast,
+    answer_key,
+    has_flipped,
+    largest_cluster,
+    update_vote_counts,
+    winning_answers,
+)
 
 
 class GroupState(StrEnum):
@@ -49,7 +56,7 @@ class Group:
     """The generation request, or None until the group is submitted."""
     log_step: int = 0
     """The step number under which the group is written to the log."""
-    receipt: Receipt | None = None
+    receipt: RolloutMetadata | None = None
     ref: Any = None
     """Ray object reference to the `RolloutGroup`, or None until it has been generated."""
     scores: GroupScores | None = None
@@ -89,7 +96,7 @@ class Group:
         return self.tally
 
     @property
-    def is_drawn(self) -> bool:
+    def is_generated(self) -> bool:
         """Whether the group's completions have been generated and written to the log."""
         return self.state in (GroupState.FINISHED, GroupState.TAKEN)
 
@@ -206,7 +213,7 @@ class LabelHistory:
             visits.append(Visit(flipped, self._is_supported(prompt_id, tally)))
             if self._keeps_votes:
                 past = self.past(prompt_id)
-                self._pasts[prompt_id] = replace(past, votes=votes_with(past.votes, tally))
+                self._pasts[prompt_id] = replace(past, votes=update_vote_counts(past.votes, tally))
         return visits
 
     def _is_supported(self, prompt_id: str, tally: Tally) -> bool | None:

@@ -173,7 +173,7 @@ class ClosedFiles:
         self._newest: dict[tuple[Role, int], GroupFile] = {}
         self._begins: dict[Role, dict[int, int]] = {}
 
-    def look(self) -> list[GroupFile]:
+    def find_new(self) -> list[GroupFile]:
         """Return the files that have appeared since the previous call, in sorted order."""
         names = os.listdir(self._folder) if self._folder.is_dir() else []
         new = [name for name in names if name not in self._seen and name.endswith(".parquet")]
@@ -185,7 +185,7 @@ class ClosedFiles:
             self._newest[file.role, file.step] = max(file, self._newest.get((file.role, file.step), file))
         return found
 
-    def counts(self, file: GroupFile) -> bool:
+    def is_current(self, file: GroupFile) -> bool:
         """Return whether a file is current, meaning that no file seen so far supersedes it.
 
         A file is superseded by a later attempt at the same step, or by a rollback to that step or an earlier one.
@@ -197,7 +197,7 @@ class ClosedFiles:
 def closed_files(run_dir: str | Path, role: Role = Role.TRAIN) -> dict[int, GroupFile]:
     """Return each completed step's Parquet file in step order, skipping files superseded by a restart or rollback."""
     files = ClosedFiles(run_dir)
-    return {file.step: file for file in files.look() if file.role is role and files.counts(file)}
+    return {file.step: file for file in files.find_new() if file.role is role and files.is_current(file)}
 
 
 def row_groups(path: Path, columns: Sequence[str] = (), row: int | None = None) -> Iterator[pa.Table]:
@@ -311,7 +311,7 @@ def _row(step: int, incarnation: int, record: StepRecord) -> dict[str, Any]:
     return row if record.receipt is None else row | {"train_mask": record.receipt.trained}
 
 
-def in_records(groups: Sequence[RolloutGroup], most: int) -> Iterator[slice]:
+def record_slices(groups: Sequence[RolloutGroup], most: int) -> Iterator[slice]:
     """Yield consecutive slices of `groups` that each fit in one record batch.
 
     A slice has at most `most` groups and, unless it is a single group, at most RECORD_BYTES of text or tokens.

@@ -101,7 +101,7 @@ class GuardRecord:
                 left.append(row)
         return left
 
-    def learns_alike_since(self, branch: int) -> int:
+    def first_reusable_attempt(self, branch: int) -> int:
         """Return the last attempt on `branch` in which the guard changed the learning rate or KL coefficient, or 0.
 
         Groups logged by earlier attempts may come from a differently trained policy and must not be reused.

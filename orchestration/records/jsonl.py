@@ -102,7 +102,7 @@ def is_evaluation(row: Row) -> bool:
     return _EVALUATION_MARKER in row
 
 
-def place_of(row: Row) -> dict[str, Any]:
+def supersession_fields(row: Row) -> dict[str, Any]:
     """Reduce a row to the fields that `current_rows` needs to decide whether it is superseded."""
     return {key: row[key] for key in (*PLACE, _EVALUATION_MARKER) if key in row}
 

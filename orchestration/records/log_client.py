@@ -11,31 +11,31 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from quorum.errors import StorageError, storage_error
-from quorum.orchestration.records.group_log import MOST_GROUPS, GroupLogWriter, on_this_node
+from quorum.orchestration.records.group_log import MAX_GROUPS_PER_RECORD, GroupLogWriter, on_this_node
 from quorum.orchestration.records.group_state import Group
 from quorum.orchestration.records.group_table import StepRecord
 from quorum.rollout.inbox import Inbox
 from quorum.types import GroupKey, Role, Tally
 
 
-class DurableLog:
+class WriteAheadLog:
     """Client for the `GroupLogWriter` actor, which runs on the driver's node and executes calls in order.
 
-    The write methods return immediately. `settle` waits until their data is on disk or the timeout expires.
+    The write methods return immediately. `flush` waits until their data is on disk or the timeout expires.
     """
 
     def __init__(self, writer: Any, seconds: float) -> None:
         """Wrap a running log writer.
 
         Args:
-            writer: actor handle of a `GroupLogWriter`. `AppendLane` sends finished groups to it directly.
+            writer: actor handle of a `GroupLogWriter`. `GroupWriteQueue` sends finished groups to it directly.
             seconds: the timeout for waiting on the writer, from `deadlines.save_seconds`.
         """
         self.writer, self._seconds = writer, seconds
         self._in_flight: list[Any] = []
 
     @classmethod
-    def start(cls, run_path: Path, incarnation: int, seconds: float) -> DurableLog:
+    def start(cls, run_path: Path, incarnation: int, seconds: float) -> WriteAheadLog:
         """Start the writer actor and return a client for it, without waiting for the actor to be ready."""
         import ray
 
@@ -43,17 +43,17 @@ class DurableLog:
         return cls(actor.remote(str(run_path), incarnation), seconds)
 
     def append_tallies(self, tallies: Sequence[tuple[GroupKey, Tally]], step: int) -> None:
-        """Start logging the vote tallies of groups with one step, branch and role. They are on disk after `settle`."""
+        """Start logging the vote tallies of groups with one step, branch and role. They are on disk after `flush`."""
         self._in_flight.append(self.writer.append_tallies.remote(tallies, step))
 
     def close_step(self, step: int, branch: int, role: Role, groups: Sequence[Group]) -> None:
         """Start writing a step's Parquet file with its groups, votes and outcomes. The file is complete after
-        `settle`."""
+        `flush`."""
         records = [StepRecord(one.key, one.tally, one.resolution, one.end_state, one.rewards) for one in groups]
         refs = [group.ref for group in groups]
         self._in_flight.append(self.writer.close_step.remote(step, branch, role, records, *refs))
 
-    def settle(self) -> None:
+    def flush(self) -> None:
         """Wait until all pending writes are on disk. Raises StorageError if a write fails or times out."""
         self.values(self._in_flight, "write to the group log")
         self._in_flight.clear()
@@ -101,7 +101,7 @@ class DurableLog:
         ray.kill(self.writer)
 
 
-class AppendLane:
+class GroupWriteQueue:
     """Queues finished groups and sends them to the log writer in batches, with one call in flight at a time.
 
     It never blocks. A callback is invoked once for each group, when the group is on disk or its write has failed.
@@ -183,12 +183,12 @@ class AppendLane:
         self._inbox.expect(answer, on_reply)
 
     def _next_batch(self) -> list[Group]:
-        """Dequeue the next batch, which is one group to retry or up to MOST_GROUPS with the same step, branch and
-        role."""
+        """Dequeue the next batch, which is one group to retry or up to MAX_GROUPS_PER_RECORD with the same step, branch
+        and role."""
         if self._retries:
             return [self._retries.popleft()]
         groups: list[Group] = []
-        while self._waiting and len(groups) < MOST_GROUPS:
+        while self._waiting and len(groups) < MAX_GROUPS_PER_RECORD:
             if groups and _file_of(self._waiting[0]) != _file_of(groups[0]):
                 break
             groups.append(self._waiting.popleft())

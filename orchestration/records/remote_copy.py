@@ -21,7 +21,7 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import refuse_secrets
 from quorum.errors import ConfigError, DataError, QuorumError, ResourceError, one_line
 from quorum.learner.checkpoint import MANIFEST
-from quorum.orchestration.records.run_dir import SUBDIRECTORIES, is_taken, read_info
+from quorum.orchestration.records.run_dir import SUBDIRECTORIES, already_exists_error, read_info
 from quorum.ray_job import refuse_run_dir_in_upload
 from quorum.storage import storage_errors
 
@@ -168,7 +168,7 @@ def whole_checkpoints(names: Iterable[str]) -> set[str]:
     return {name.split("/")[1] for name in names if PurePosixPath(name).match(f"checkpoints/*/{MANIFEST}")}
 
 
-class Mirror:
+class RemoteCopy:
     """Copies a run directory to a store in repeated rounds, while other processes write to it.
 
     Each round first uploads the exported model and the run's records. It then uploads the newest checkpoint, the
@@ -387,7 +387,7 @@ def holds_run(url: str) -> bool:
         return _read_remote_info(store) is not None
 
 
-def fetched(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
+def fetch_run(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
     """Restore a run from its remote copy into a local directory, unless that directory already contains the run.
 
     Args:
@@ -418,7 +418,7 @@ def fetched(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
         )
     if path.exists():
         if not (path / "run.json").is_file() or read_info(path).run_id != held["run_id"]:
-            raise is_taken(path)
+            raise already_exists_error(path)
         _LOG.info(f"{path} already contains the run, so nothing is fetched.")
         return path, words
     _LOG.warning(f"Fetching {store.url} into {path}.")  # Only warnings are visible before the display starts.

@@ -19,7 +19,7 @@ from typing import IO, Any
 
 from quorum import __version__
 from quorum.configs import legacy
-from quorum.configs.legacy import ONE_FORM, READERS
+from quorum.configs.legacy import EXTRACTION_VERSION, SINGLE_FORMAT_VERSION
 from quorum.configs.load import dump_config, load_config
 from quorum.configs.schema import RunConfig
 from quorum.data.prompts import PromptSet
@@ -36,7 +36,7 @@ from quorum.errors import (
 from quorum.machine import SUBMITTED_AS
 from quorum.orchestration.records.jsonl import append_rows, as_fields, read_rows
 from quorum.storage import storage_errors, write_atomic
-from quorum.terminal import as_word
+from quorum.terminal import shell_quote
 from quorum.types import Prompt
 
 END = 10**9
@@ -81,9 +81,11 @@ class RunInfo:
     """All command-line overrides given so far. They still apply if the run is resumed with its original
     configuration."""
 
-    def way_on(self, path: Path) -> str:
+    def resume_command(self, path: Path) -> str:
         """Return the shell command that resumes the run stored in `path`."""
-        return f"quorum resume {self.submitted_as}" if self.submitted_as else f"quorum train --resume {as_word(path)}"
+        return (
+            f"quorum resume {self.submitted_as}" if self.submitted_as else f"quorum train --resume {shell_quote(path)}"
+        )
 
     @property
     def rank_namespace(self) -> str:
@@ -108,10 +110,12 @@ class RunDir:
         """
         path = config.run_path.absolute()
         if path.exists():
-            raise is_taken(path)
+            raise already_exists_error(path)
         run_id = uuid.uuid4().hex[:12]
         words, ours = tuple(overrides), _driver_fields(run_id, 0, config)
-        info = RunInfo(run_id=run_id, branch=0, prompts_hash=prompts_hash, readers=READERS, overrides=words, **ours)
+        info = RunInfo(
+            run_id=run_id, branch=0, prompts_hash=prompts_hash, readers=EXTRACTION_VERSION, overrides=words, **ours
+        )
         beside = path.with_name(f".{path.name}.{info.run_id}.tmp")
         try:
             for name in SUBDIRECTORIES:
@@ -122,9 +126,9 @@ class RunDir:
             beside.rename(path)  # The lock moves with the directory. The rename fails if another run took the path.
         except (OSError, StorageError) as exc:
             if path.exists():
-                raise is_taken(path) from exc
+                raise already_exists_error(path) from exc
             cause = exc.__cause__ or exc
-            raise cannot_be_made(path, getattr(cause, "strerror", None) or cause) from exc
+            raise cannot_create_error(path, getattr(cause, "strerror", None) or cause) from exc
         finally:
             shutil.rmtree(beside, ignore_errors=True)  # The temporary directory exists only after a failure.
         run.path = path
@@ -176,7 +180,7 @@ class RunDir:
         except Interrupted as exc:
             is_training = bool(self.info.prompts_hash)
             has_saved = not is_training or (self.path / "checkpoints" / "latest").is_file()
-            way_on = self.info.way_on(self.path) if is_training else None
+            way_on = self.info.resume_command(self.path) if is_training else None
             named = Interrupted(exc.signum, way_on, has_saved=has_saved)
             self._record_failure("interrupted", str(named))
             raise named from exc
@@ -186,7 +190,7 @@ class RunDir:
         except BaseException as exc:
             self._record_failure("failed", f"{type(exc).__name__}: {' '.join(str(exc).split())}")
             if isinstance(exc, (StageError, NothingToLearn)) and self.info.prompts_hash:
-                exc.add_note(f"Finished work has been saved. Resume with `{self.info.way_on(self.path)}`")
+                exc.add_note(f"Finished work has been saved. Resume with `{self.info.resume_command(self.path)}`")
             raise
         finally:
             self.close()
@@ -200,7 +204,7 @@ class RunDir:
         self._lock.close()
 
 
-def cannot_be_made(path: Path, why: object) -> ResourceError:
+def cannot_create_error(path: Path, why: object) -> ResourceError:
     """Return the error to raise when a run directory cannot be created."""
     return ResourceError(
         f"Cannot create run directory {path} ({why}). Nothing was started. Choose another directory with run.dir=..., "
@@ -208,10 +212,10 @@ def cannot_be_made(path: Path, why: object) -> ResourceError:
     )
 
 
-def is_taken(path: Path) -> ConfigError:
+def already_exists_error(path: Path) -> ConfigError:
     """Return the error to raise when a run directory already exists. For a training run, it suggests resuming."""
     is_training = (path / "run.json").is_file() and read_info(path).prompts_hash
-    way_on = f", or continue that run with `quorum train --resume {as_word(path)}`" if is_training else ""
+    way_on = f", or continue that run with `quorum train --resume {shell_quote(path)}`" if is_training else ""
     return ConfigError(f"Run directory {path} already exists. Choose another with run.dir=...{way_on}")
 
 
@@ -228,7 +232,7 @@ def resolve_run(run: str) -> Path:
     )
 
 
-def is_driven(path: Path) -> bool:
+def is_locked(path: Path) -> bool:
     """Return whether a driver currently holds the run's lock, on any machine that shares the directory."""
     try:
         with open(path / "lock", encoding="utf-8") as file:
@@ -245,26 +249,27 @@ def read_config(path: Path) -> RunConfig:
     file = path / "config.yaml"
     if not file.is_file():
         raise DataError(f"Run directory {path} has no config.yaml. Give a directory that `quorum train` created.")
-    return as_begun(path, load_config(file))
+    return with_legacy_components(path, load_config(file))
 
 
-def as_begun(path: Path, config: RunConfig, overrides: Sequence[str] = ()) -> RunConfig:
+def with_legacy_components(path: Path, config: RunConfig, overrides: Sequence[str] = ()) -> RunConfig:
     """Adapt a configuration to the answer extraction and prompt rendering that the run in `path` started with.
 
     Settings named in `overrides` are left unchanged.
     """
-    return legacy.as_begun(config, readers_of(path), overrides)
+    return legacy.with_legacy_names(config, readers_of(path), overrides)
 
 
 def as_stored(path: Path, config: RunConfig) -> RunConfig:
-    """Undo the legacy adaptations of `as_begun`, giving the configuration to write to the run's `config.yaml`."""
-    return legacy.as_written(config, readers_of(path))
+    """Undo the legacy adaptations of `with_legacy_components`, giving the configuration to write to the
+    run's `config.yaml`."""
+    return legacy.without_legacy_names(config, readers_of(path))
 
 
 def suffix_reader(config: RunConfig) -> str | None:
     """Return the name of the extractor that `data.prompt_suffix` must match, or None for older runs without this
     rule."""
-    return config.voting.extractor.name if readers_of(config.run_path) >= ONE_FORM else None
+    return config.voting.extractor.name if readers_of(config.run_path) >= SINGLE_FORMAT_VERSION else None
 
 
 def readers_of(path: Path) -> int:
@@ -275,7 +280,7 @@ def readers_of(path: Path) -> int:
     try:
         return int(json.loads((path / "run.json").read_text(encoding="utf-8")).get("readers", 1))
     except (OSError, ValueError, AttributeError, TypeError):
-        return READERS  # This is an ordinary directory that holds a configuration file.
+        return EXTRACTION_VERSION  # This is an ordinary directory that holds a configuration file.
 
 
 def read_info(path: Path) -> RunInfo:
@@ -369,7 +374,7 @@ EVALUATED_ON = "evaluations.jsonl"
 """File in the run directory with one row per attempt, holding hashes of its evaluation prompts and settings."""
 
 
-def note_evaluation(run_path: Path, incarnation: int, prompts: Sequence[Prompt], how: Any) -> None:
+def record_evaluation_settings(run_path: Path, incarnation: int, prompts: Sequence[Prompt], how: Any) -> None:
     """Record hashes of an attempt's evaluation prompts and of its settings `how`, which must be JSON-serializable.
 
     Raises:
@@ -382,22 +387,22 @@ def note_evaluation(run_path: Path, incarnation: int, prompts: Sequence[Prompt],
         append_rows(run_path / EVALUATED_ON, [row])
 
 
-def alike_since(run_path: Path) -> int:
+def first_comparable_attempt(run_path: Path) -> int:
     """Return the first attempt since which the evaluation prompts and settings have not changed."""
-    return max(incomparable(run_path), default=-1) + 1
+    return max(incomparable_attempts(run_path), default=-1) + 1
 
 
-def incomparable(run_path: Path) -> frozenset[int]:
+def incomparable_attempts(run_path: Path) -> frozenset[int]:
     """Return the attempts whose evaluation prompts or settings differ from those of the latest attempt."""
     return _attempts_differing_in(run_path, "evaluation")
 
 
-def on_other_prompts(run_path: Path) -> frozenset[int]:
+def attempts_with_other_prompts(run_path: Path) -> frozenset[int]:
     """Return the attempts whose evaluation prompts differ from those of the latest attempt."""
     return _attempts_differing_in(run_path, "prompts")
 
 
-def evaluation_now(run_path: Path) -> str:
+def current_evaluation_hash(run_path: Path) -> str:
     """Return the hash of the most recent evaluation prompts and settings, or an empty string if none were recorded."""
     rows = read_rows(run_path / EVALUATED_ON)
     return str(rows[-1]["evaluation"]) if rows else ""

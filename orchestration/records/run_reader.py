@@ -14,8 +14,15 @@ import pyarrow as pa
 
 from quorum.configs.schema import RunConfig
 from quorum.orchestration.records.group_table import GroupFile, closed_files, row_groups
-from quorum.orchestration.records.jsonl import PLACE, Row, current_rows, needs_reference, place_of, stream_rows
-from quorum.orchestration.records.run_dir import on_other_prompts, read_config
+from quorum.orchestration.records.jsonl import (
+    PLACE,
+    Row,
+    current_rows,
+    needs_reference,
+    stream_rows,
+    supersession_fields,
+)
+from quorum.orchestration.records.run_dir import attempts_with_other_prompts, read_config
 from quorum.types import Role
 
 METRICS_FILE, EVALUATIONS_FILE = "metrics.jsonl", "audit/eval.jsonl"
@@ -77,7 +84,7 @@ class RunReader:
             rows = (row for row in rows if row.get("role") == role.value)
         if steps is None:
             return current_rows(rows)
-        found = current_rows(row if row["step"] in steps else place_of(row) for row in rows)
+        found = current_rows(row if row["step"] in steps else supersession_fields(row) for row in rows)
         return {step: held for step, held in found.items() if step in steps}
 
     @cached_property
@@ -86,7 +93,7 @@ class RunReader:
 
         Evaluations that used different prompts than the latest attempt are omitted.
         """
-        left_out = on_other_prompts(self.path)
+        left_out = attempts_with_other_prompts(self.path)
         last = [rows[-1] for rows in self.rows(EVALUATIONS_FILE).values()]
         return [row for row in last if "sources" in row and row["incarnation"] not in left_out]
 
@@ -119,7 +126,7 @@ class RunReader:
         """Return the step, branch and attempt of each current row, by row number. Full rows would need far more
         memory."""
         rows = enumerate(stream_rows(self.path / name))
-        current = current_rows(place_of(row) | {"number": number} for number, row in rows)
+        current = current_rows(supersession_fields(row) | {"number": number} for number, row in rows)
         return {row["number"]: row for held in current.values() for row in held}
 
     def series(self, name: str) -> dict[int, float]:

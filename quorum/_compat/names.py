@@ -75,7 +75,7 @@ CURRENT_LOCATIONS = {
 RENAMED = {"RolloutPhase": "RolloutManager", "SamplerProbe": "EngineProbe"}
 """Released name -> current name."""
 
-RENAMED_METHODS: dict[str, dict[str, str]] = {}
+RENAMED_METHODS = {"RolloutPhase": {"pump": "poll"}}
 """Released class name -> {released method name: current method name}."""
 
 REMOVED_FIELDS: dict[str, dict[str, object]] = {

@@ -13,7 +13,7 @@ import typer
 
 from quorum.cli.submit import Env, RuntimeEnvOption
 from quorum.errors import ConfigError
-from quorum.terminal import say, tell
+from quorum.terminal import print_escaped, print_status
 
 if TYPE_CHECKING:
     from quorum.benchmarks.results import BenchResult
@@ -175,8 +175,8 @@ def _measure_fixed(
         report_progress(f"preparing the benchmark `{mode}`")
         run = import_module(f"quorum.benchmarks.{BENCHES[mode][0]}").run
         result = BenchResult(stored_name, run(root, repeats, seed, **options), seed, repeats, described)
-    tell(result.table())
-    tell(result, flush=True)
+    print_escaped(result.table())
+    print_escaped(result, flush=True)
     return result
 
 
@@ -209,24 +209,24 @@ def _measure_run(options: Mapping[str, Any], seed: int, keep: Path | None, job: 
         with showing_activity():
             figures = measure(**options, keep=keep)
         result = BenchResult(RUN, figures, seed, options["steps"], options)
-        tell(format_summary(figures))
-        tell(result, flush=True)
+        print_escaped(format_summary(figures))
+        print_escaped(result, flush=True)
     if chart != NO_CHART:
         page = format_chart_page(result.figures, f"Benchmark of {options['config']}", result.machine)
         Path(chart).write_text(page, encoding="utf-8")
-        say(f"wrote the chart to {chart}")
+        print_status(f"wrote the chart to {chart}")
     return result
 
 
 def _run_as_job(options: Mapping[str, Any], keep: Path | None, job: JobOptions) -> str:
     """Run the benchmark as a Ray job, print its log as it grows, and return the log. Exit if the job fails."""
-    from quorum.cli.submit import show, uploaded
+    from quorum.cli.submit import parse_working_dir, show
     from quorum.configs.secrets import refuse_secrets
     from quorum.orchestration.config_loader import load_run_config
     from quorum.orchestration.jobs.client import Jobs, check_run_dir, config_on_cluster, run_command_as_job
     from quorum.orchestration.jobs.runtime_env import user_runtime_env
 
-    config, overrides, working_dir = options["config"], options["overrides"], uploaded(job.working_dir or ".")
+    config, overrides, working_dir = options["config"], options["overrides"], parse_working_dir(job.working_dir or ".")
     check_run_dir(load_run_config(config, overrides).run.dir)
     refuse_secrets({"command line": overrides})
     if keep is not None and not keep.is_absolute():
@@ -246,7 +246,7 @@ def _run_as_job(options: Mapping[str, Any], keep: Path | None, job: JobOptions) 
         Jobs(job.address), words, write, label="bench", working_dir=working_dir, runtime_env=runtime_env
     )
     if ended.exit_code:
-        say(f"the benchmark's job {ended.id} {ended.end} with exit code {ended.exit_code}")
+        print_status(f"the benchmark's job {ended.id} {ended.end} with exit code {ended.exit_code}")
         raise typer.Exit(ended.exit_code)
     return "".join(log)
 
@@ -262,10 +262,10 @@ def _store_and_compare(
     is_worse = False
     for file, baseline in baselines.items():
         text, worse = compare(baseline, result.document(), percent / 100)
-        tell(f"against {file}, tolerance {percent:g}%:\n{text}")
+        print_escaped(f"against {file}, tolerance {percent:g}%:\n{text}")
         if worse:
             is_worse = True
-            say(f"worse than {file} by more than {percent:g}%: {', '.join(worse)}")
+            print_status(f"worse than {file} by more than {percent:g}%: {', '.join(worse)}")
     if is_worse:
         raise typer.Exit(WORSE_EXIT)
 

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from quorum.errors import ConfigError, DataError
-from quorum.terminal import say, tell
+from quorum.terminal import print_escaped, print_status
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -54,10 +54,10 @@ def list_sets() -> None:
             where = f"generated, {recipe.generated.size:,} from seed {recipe.generated.seed:,}"
         else:
             where = " or ".join(map(str, recipe.origins))
-        tell(f"{recipe.name:{width}}  {recipe.role:5}  {rows:>6}  {recipe.what}: {where}")
+        print_escaped(f"{recipe.name:{width}}  {recipe.role:5}  {rows:>6}  {recipe.what}: {where}")
         for origin in recipe.origins:
             if origin.note:
-                tell(f"{'':{width}}                 {origin.hub}: {origin.note}")
+                print_escaped(f"{'':{width}}                 {origin.hub}: {origin.note}")
 
 
 @app.command("prepare")
@@ -125,16 +125,16 @@ def prepare(
                 revision=revision,
                 suffix=SUFFIX if suffix == "paper" else suffix,
                 size=size,
-                say=say,
+                say=print_status,
             )
         except DataError as error:
             failures.append(error)
             continue
-        tell(
+        print_escaped(
             f"{path}: {manifest['num_prompts']:,} prompts, {manifest['num_references']:,} references in a separate file"
         )
         if recipe.rows not in (None, manifest["num_prompts"]):
-            tell(f"note: the paper states {recipe.rows:,} prompts; this copy differs")
+            print_escaped(f"note: the paper states {recipe.rows:,} prompts; this copy differs")
     if len(chosen) == 1 and failures:
         raise failures[0]
     if failures:
@@ -177,27 +177,31 @@ def report(
       quorum data report prepared/math12k.parquet --against prepared/math500.parquet --drop prepared/clean.parquet
     """
     from quorum.data.prepare.overlap import KINDS, OverlapOptions, make_report, write_clean
-    from quorum.data.prepare.write import check_apart, prepared_paths
+    from quorum.data.prepare.write import check_no_overwrite, prepared_paths
     from quorum.storage import write_atomic
 
     wanted = tuple(kind for kind in KINDS if kind in kinds.split(","))
     if not wanted or set(kinds.split(",")) - set(KINDS):
         raise ConfigError(f"--kinds {kinds}: expected a comma-separated list of {', '.join(KINDS)}")
     where = out or train.with_suffix(".overlap.json")
-    check_apart([where, *(prepared_paths(drop) if drop else ())], [train, *(against or [])])
+    check_no_overwrite([where, *(prepared_paths(drop) if drop else ())], [train, *(against or [])])
     made = make_report(train, against or [], OverlapOptions(kinds=wanted, threshold=threshold, ngram=ngram))
     write_atomic(where, json.dumps(made.as_json(), indent=2, ensure_ascii=False) + "\n")
-    tell(f"{train}: {len(made.train.examples):,} prompts")
+    print_escaped(f"{train}: {len(made.train.examples):,} prompts")
     for name, matches in {"inside the set": made.inside, **made.between}.items():
         counts = {kind: sum(one.kind == kind for one in matches) for kind in wanted}
-        tell(f"  {name}: " + (", ".join(f"{count:,} {kind}" for kind, count in counts.items() if count) or "none"))
+        print_escaped(
+            f"  {name}: " + (", ".join(f"{count:,} {kind}" for kind, count in counts.items() if count) or "none")
+        )
         for kind in wanted:
             for one in [one for one in matches if one.kind == kind][:show]:
-                tell(f"    {kind} {one.similarity:.2f}  {_short(one.prompt)!r}  |  {_short(one.other_prompt)!r}")
-    tell(f"report: {where}")
+                print_escaped(
+                    f"    {kind} {one.similarity:.2f}  {_short(one.prompt)!r}  |  {_short(one.other_prompt)!r}"
+                )
+    print_escaped(f"report: {where}")
     if drop is not None:
         manifest = write_clean(made, drop)
-        tell(f"{drop}: {manifest['num_prompts']:,} prompts, {len(made.dropped):,} left out")
+        print_escaped(f"{drop}: {manifest['num_prompts']:,} prompts, {len(made.dropped):,} left out")
 
 
 @app.command("subset")
@@ -268,12 +272,14 @@ def subset(
         seed=seed,
     )
     manifest = make_subset(train, out, options, table)
-    tell(f"{out}: {manifest['num_prompts']:,} prompts, {manifest['num_references']:,} references in a separate file")
+    print_escaped(
+        f"{out}: {manifest['num_prompts']:,} prompts, {manifest['num_references']:,} references in a separate file"
+    )
     if options.has_labels:
         counts = f"{manifest['num_labels']:,} labels, {manifest['num_wrong_labels']:,} of them wrong on purpose"
-        tell(f"{labels_path(out)}: {counts}")
+        print_escaped(f"{labels_path(out)}: {counts}")
     if manifest.get("num_without_figure"):
-        tell(f"{manifest['num_without_figure']:,} prompts have no {by} and were left out")
+        print_escaped(f"{manifest['num_without_figure']:,} prompts have no {by} and were left out")
 
 
 def _pairs(text: str | None) -> dict[str, str]:

@@ -10,8 +10,8 @@ import typer
 from quorum.cli.common import Run
 from quorum.errors import ConfigError
 from quorum.orchestration.records.run_dir import parse_steps
-from quorum.result_line import tell_result
-from quorum.terminal import say, tell
+from quorum.result_line import print_result_line
+from quorum.terminal import print_escaped, print_status
 
 _Out = Annotated[Path, typer.Option(help="Directory to create for the trained Hugging Face model.")]
 _Model = Annotated[
@@ -116,21 +116,21 @@ def _distill(run: str, out: Path, **given: Any) -> None:
     if given["method"] not in METHODS:
         raise ConfigError(f"Unknown --method {given['method']}. Choose one of: {', '.join(METHODS)}.")
     options = DistillOptions(**given)
-    made = run_distill(resolve_run(run), out, options, say=say)
+    made = run_distill(resolve_run(run), out, options, say=print_status)
     for reason, count in sorted(made.left_out.items()):
-        tell(f"Skipped {count:,} of {made.num_groups:,} groups: {describe_skip_reason(reason)}")
+        print_escaped(f"Skipped {count:,} of {made.num_groups:,} groups: {describe_skip_reason(reason)}")
     for provenance, count in sorted(made.provenances.items()):
         if provenance != "majority":
-            tell(
+            print_escaped(
                 f"{count:,} groups have a label that did not come from their own majority vote. Label source: "
                 f"{provenance}"
             )
-    tell(
+    print_escaped(
         f"{made.method}: {made.num_examples:,} {'completions' if made.method == 'sft' else 'pairs'}, "
         f"{made.num_updates:,} updates, {made.num_tokens:,} tokens; "
         f"loss went from {made.first_loss:.4g} to {made.last_loss:.4g}"
     )
-    tell(f"Saved the model to {made.path}")
+    print_escaped(f"Saved the model to {made.path}")
     shown = ("method", "num_groups", "num_examples", "mean_weight", "num_updates", "num_tokens")
     figures = {name: getattr(made, name) for name in (*shown, "first_loss", "last_loss", "seconds")}
-    tell_result("distill", figures, seed=options.seed)
+    print_result_line("distill", figures, seed=options.seed)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorum.errors import ConfigError
-from quorum.terminal import tell
+from quorum.terminal import print_escaped
 
 if TYPE_CHECKING:
     from quorum.orchestration.cluster.diagnostics import Check
@@ -63,9 +63,9 @@ def doctor(
 
 def first_run_command() -> str:
     """Return the demo command for this machine. It uses float32 if a GPU does not support bfloat16."""
-    from quorum.orchestration.cluster.diagnostics import FLOAT32_SETTINGS, cuda_devices, device_here
+    from quorum.orchestration.cluster.diagnostics import FLOAT32_SETTINGS, cuda_devices, detect_device
 
-    command = FIRST_RUN[device_here()]
+    command = FIRST_RUN[detect_device()]
     if any(gpu.lacks_bfloat16 for gpu in cuda_devices()):
         return command.replace("rollout.dtype=bfloat16", FLOAT32_SETTINGS)
     return command
@@ -75,15 +75,17 @@ def report(checks: Iterable[Check], first_run: str = FIRST_RUN["cpu"]) -> bool:
     """Print each check and its fix as it completes. Return whether the machine has everything that a run needs."""
     missing = warned = 0
     for check in checks:
-        tell(f"{_MARKS[check.status]:8} {check.name:16} {check.detail}")
+        print_escaped(f"{_MARKS[check.status]:8} {check.name:16} {check.detail}")
         if check.status != "ok":
-            tell(f"{'':8} {'':16} fix: {check.fix}")
+            print_escaped(f"{'':8} {'':16} fix: {check.fix}")
         missing += check.status == "missing"
         warned += check.status == "warn"
     if missing:
-        tell(f"\nTraining cannot run here until you apply the fixes above (missing: {missing}, warnings: {warned}).")
+        print_escaped(
+            f"\nTraining cannot run here until you apply the fixes above (missing: {missing}, warnings: {warned})."
+        )
     else:
-        tell(f"\nReady: `{first_run}` runs here{f' (warnings: {warned})' if warned else ''}.")
+        print_escaped(f"\nReady: `{first_run}` runs here{f' (warnings: {warned})' if warned else ''}.")
     return missing == 0
 
 
@@ -92,9 +94,9 @@ def _report_determinism(model: str, dtype: str) -> None:
 
     if dtype not in DTYPES:
         raise ConfigError(f"--dtype must be one of {', '.join(DTYPES)}, got {dtype}.")
-    verdict = check(model, dtype=dtype, say=lambda line: tell(line, flush=True))
+    verdict = check(model, dtype=dtype, say=lambda line: print_escaped(line, flush=True))
     for line in verdict.details:
-        tell(line)
-    tell(verdict.text)
+        print_escaped(line)
+    print_escaped(verdict.text)
     if not verdict.is_reproducible:
         raise typer.Exit(STAGE_EXIT)

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorum.errors import ConfigError, QuorumError
-from quorum.result_line import tell_result
-from quorum.terminal import say, tell
+from quorum.result_line import print_result_line
+from quorum.terminal import print_escaped, print_status
 
 if TYPE_CHECKING:
     from quorum.configs.experiment import ExperimentConfig
@@ -125,9 +125,13 @@ def experiment(
     if address is not None:
         outcomes = _on_cluster(found, loaded, left, address, at_once, working_dir)
     else:
-        outcomes = run_all(left, say, lambda: incremental and _results(found, loaded, runs, root, [], publish=True))
+        outcomes = run_all(
+            left, print_status, lambda: incremental and _results(found, loaded, runs, root, [], publish=True)
+        )
     if arm and not publish:
-        say("When all arms have finished, run the command again without --arm to write the plots and the table.")
+        print_status(
+            "When all arms have finished, run the command again without --arm to write the plots and the table."
+        )
     else:
         may_publish = incremental or all(outcome.error is None for outcome in outcomes)
         _finish_and_report(found, loaded, runs, root, is_here=address is None, publish=publish and may_publish)
@@ -140,16 +144,16 @@ def _unpublished(name: str, runs: list[ArmRun]) -> list[ArmRun]:
 
     path = RESULTS / f"{name}.parquet"
     if earlier := stored_runs(path, runs):
-        say(f"Skipping {len(earlier)} of {len(runs)} runs, which are already published in {path}.")
+        print_status(f"Skipping {len(earlier)} of {len(runs)} runs, which are already published in {path}.")
     return [run for run in runs if (run.arm, run.seed) not in earlier]
 
 
 def _check_needs(loaded: ExperimentConfig, runs: list[ArmRun], root: Path, *, is_here: bool) -> None:
-    from quorum.experiments.runner import check_needs, check_offline
+    from quorum.experiments.runner import check_inputs_exist, check_offline
 
     check_offline(loaded, runs)
     if is_here:
-        check_needs(runs)
+        check_inputs_exist(runs)
     elif not root.is_absolute():
         raise ConfigError(
             "With --address, the runs must be in a directory that is mounted on all nodes. Give its absolute path, "
@@ -177,12 +181,12 @@ def _finish_and_report(
 
     If either stage fails, the results so far are written, but not published, before the error is raised.
     """
-    from quorum.experiments.runner import finish_offline, measure_others
+    from quorum.experiments.runner import evaluate_other_temperatures, finish_offline
 
-    done = [run for run in runs if run.standing() == "done"] if is_here else []
+    done = [run for run in runs if run.status() == "done"] if is_here else []
     try:
-        finish_offline(loaded, done, say)
-        others = measure_others(loaded, done, root, say)
+        finish_offline(loaded, done, print_status)
+        others = evaluate_other_temperatures(loaded, done, root, print_status)
     except QuorumError:
         _write(name, loaded, runs, root, [], publish=False)
         raise
@@ -195,7 +199,9 @@ def _list() -> None:
 
     for name in experiment_names():
         _, loaded = load_experiment(name, FIGURES)
-        tell(f"{name:20} {loaded.title} ({', '.join(loaded.arms)}; metrics: {', '.join(loaded.figures) or 'none'})")
+        print_escaped(
+            f"{name:20} {loaded.title} ({', '.join(loaded.arms)}; metrics: {', '.join(loaded.figures) or 'none'})"
+        )
 
 
 def _of_arms(runs: list[ArmRun], arms: list[str]) -> list[ArmRun]:
@@ -208,11 +214,11 @@ def _of_arms(runs: list[ArmRun], arms: list[str]) -> list[ArmRun]:
 def _print_runs(loaded: ExperimentConfig, runs: list[ArmRun]) -> None:
     from quorum.orchestration.records.run_reader import RunReader
 
-    tell(loaded.title)
+    print_escaped(loaded.title)
     total = 0
     seconds: list[float] = []
     for run in runs:
-        standing, steps = run.standing(), run.config.run.num_steps
+        standing, steps = run.status(), run.config.run.num_steps
         made = 0
         if standing != "new":
             view = RunReader(run.path)
@@ -220,23 +226,25 @@ def _print_runs(loaded: ExperimentConfig, runs: list[ArmRun]) -> None:
             seconds += view.series("time/step_seconds").values()
         left = max(0, steps - made)
         total += left
-        tell(f"  {run.arm:16} seed {run.seed}  {steps:6,} steps, {left:6,} left  {standing:7} {run.path}")
+        print_escaped(f"  {run.arm:16} seed {run.seed}  {steps:6,} steps, {left:6,} left  {standing:7} {run.path}")
     if seconds:
         left_seconds = total * sum(seconds) / len(seconds)
-        tell(f"Estimated time left: {left_seconds:,.0f} s for sequential runs, based on the step times so far.")
+        print_escaped(
+            f"Estimated time left: {left_seconds:,.0f} s for sequential runs, based on the step times so far."
+        )
     else:
-        tell("Estimated time left: unknown, because no run has completed a step yet.")
+        print_escaped("Estimated time left: unknown, because no run has completed a step yet.")
 
 
 def _on_cluster(
     name: str, loaded: ExperimentConfig, runs: list[ArmRun], address: str, at_once: int, working_dir: str
 ) -> list[Outcome]:
-    from quorum.cli.submit import uploaded
+    from quorum.cli.submit import parse_working_dir
     from quorum.experiments.runner import run_on_cluster
     from quorum.orchestration.jobs.client import Jobs
 
-    where = uploaded(working_dir)
-    return run_on_cluster(name, loaded, runs, Jobs(address), say, at_once=at_once, working_dir=where)
+    where = parse_working_dir(working_dir)
+    return run_on_cluster(name, loaded, runs, Jobs(address), print_status, at_once=at_once, working_dir=where)
 
 
 def _results(
@@ -245,13 +253,15 @@ def _results(
     """Collect the results of the finished runs and write the report. Return the results and the written paths."""
     from quorum.experiments import report
     from quorum.experiments.stored_runs import stored_runs
-    from quorum.result_line import machine
+    from quorum.result_line import describe_machine
 
     words = [word for word in sys.argv[1:] if word not in ("--publish", "--traceback")]
     words = [word for before, word in pairwise(["", *words]) if "--arm" not in (before, word.partition("=")[0])]
     command = shlex.join(["quorum", *words])
     earlier = stored_runs(report.RESULTS / f"{name}.parquet", runs) if publish and not loaded.needs_models else None
-    results = report.gather(name, loaded, runs, command=command, machine=machine(), others=others, earlier=earlier)
+    results = report.gather(
+        name, loaded, runs, command=command, machine=describe_machine(), others=others, earlier=earlier
+    )
     written = report.write(results, root)
     if publish and results.num_runs:
         written += report.publish(results, len(runs) if loaded.needs_models else 1)
@@ -264,18 +274,18 @@ def _write(
     from quorum.experiments.report import markdown
 
     results, written = _results(name, loaded, runs, root, others, publish=publish)
-    tell(markdown(results))
-    tell("\n".join(f"wrote {path}" for path in written))
+    print_escaped(markdown(results))
+    print_escaped("\n".join(f"wrote {path}" for path in written))
     origin = {"experiment": name, "config_hash": results.origin.config_hash, "commit": results.origin.commit}
     values = {**origin, **results.figures}
-    tell_result("experiment", values, seed=loaded.first_seed, repeats=loaded.seeds)
+    print_result_line("experiment", values, seed=loaded.first_seed, repeats=loaded.seeds)
 
 
 def _exit_on_failure(outcomes: list[Outcome]) -> None:
     # A run that was locked by another process may have finished since then.
-    failed = [outcome for outcome in outcomes if outcome.error is not None and outcome.run.standing() != "done"]
+    failed = [outcome for outcome in outcomes if outcome.error is not None and outcome.run.status() != "done"]
     for outcome in failed:
-        say(f"failed: {outcome.run.name}: {outcome.error}")
+        print_status(f"failed: {outcome.run.name}: {outcome.error}")
     if failed and failed[0].error is not None:
         raise typer.Exit(failed[0].error.exit_code)
 
@@ -300,6 +310,6 @@ def _check(run: str, preset: str | None, variant: str | None) -> None:
         )
     checks = check_targets(read_run_rows(resolve_run(run)), targets, variant=variant)
     for one in checks:
-        tell(one.sentence)
+        print_escaped(one.sentence)
     if any(one.status != "met" for one in checks):
         raise typer.Exit(1)

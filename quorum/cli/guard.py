@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorum.errors import ConfigError
-from quorum.result_line import tell_result
-from quorum.terminal import as_word, tell
+from quorum.result_line import print_result_line
+from quorum.terminal import print_escaped, shell_quote
 
 if TYPE_CHECKING:
     from quorum.configs.schema import GuardSection, RunConfig
@@ -82,8 +82,8 @@ def _replay(source: str, columns: list[str], config: str | None) -> None:
     rows = read_source(path, dict(map(_parse_column_option, columns)))
     is_run = path.is_dir() or path.name == METRICS_FILE
     found = replay(rows, section.detectors, section.alarm_at, counts_from_0=is_run)
-    tell(found.table())
-    tell_result("guard", found.figures())
+    print_escaped(found.table())
+    print_result_line("guard", found.figures())
 
 
 def _load_guard_settings(run: RunConfig) -> GuardSection:
@@ -114,15 +114,15 @@ def _pick(run: str) -> None:
     path = resolve_run(run)
     ranked = pick(path)
     kept = set(checkpoint_steps(path))
-    tell("steps done  eval/health  checkpoint")
+    print_escaped("steps done  eval/health  checkpoint")
     for step, health in [*ranked[:10], *(pair for pair in ranked[10:] if pair[0] in kept)]:
-        tell(f"{step:10,}  {health:11.4f}  {'kept' if step in kept else ''}")
+        print_escaped(f"{step:10,}  {health:11.4f}  {'kept' if step in kept else ''}")
     best = next((step for step, health in ranked if step in kept and health >= NEAR_BEST * ranked[0][1]), None)
-    tell(
+    print_escaped(
         f"No saved checkpoint reaches {NEAR_BEST:.0%} of the best eval/health. To keep the best checkpoints in the "
         "next run, set checkpoint.keep_best=2 checkpoint.best_metric=eval/health"
         if best is None
-        else f"quorum export {as_word(path)} OUT --step {best}"
+        else f"quorum export {shell_quote(path)} OUT --step {best}"
     )
     figures = {"best_step": ranked[0][0], "best_kept_step": best, "health": ranked[0][1]}
-    tell_result("guard_pick", figures)
+    print_result_line("guard_pick", figures)

@@ -14,7 +14,7 @@ from quorum import stack_install
 from quorum.errors import ConfigError, ResourceError
 from quorum.orchestration.cluster.diagnostics import check_host, missing
 from quorum.stack_install import GIGABYTES, LOCKS, Change, InstallError, changes, pins
-from quorum.terminal import tell
+from quorum.terminal import print_escaped
 
 
 def install(
@@ -41,7 +41,7 @@ def install(
             "`pip install '.[client]'` in Quorum's source tree instead."
         )
     found = changes(device)
-    tell("\n".join([*described(device, found), *stopping(device)]))
+    print_escaped("\n".join([*describe_changes(device, found), *stopping(device)]))
     if not found:
         return
     if not yes:
@@ -50,15 +50,15 @@ def install(
         typer.confirm("Continue?", abort=True)
     try:
         for step in stack_install.install(device):
-            tell(step, flush=True)
+            print_escaped(step, flush=True)
     except InstallError as error:
         raise ResourceError(
             f"{error}. Check that the package index is reachable, then run the command again."
         ) from error
-    tell("Done. Run `quorum doctor` to check this machine.")
+    print_escaped("Done. Run `quorum doctor` to check this machine.")
 
 
-def described(device: str, found: list[Change]) -> list[str]:
+def describe_changes(device: str, found: list[Change]) -> list[str]:
     """Return lines that describe the disk space and the package changes that the installation needs."""
     if not found:
         return [f"The {device} stack is already installed in the pinned versions."]

@@ -20,8 +20,8 @@ from typer.core import TyperCommand, TyperGroup
 
 from quorum import __version__
 from quorum.errors import ConfigError, Interrupted, QuorumError
-from quorum.signals import HANDLED, nothing_begun
-from quorum.terminal import say
+from quorum.signals import HANDLED, exit_on_signal
+from quorum.terminal import print_status
 
 COMMANDS = {
     "train": ("train:train", "Train a model on unlabeled prompts, or resume a run."),
@@ -123,16 +123,16 @@ def _refuse_settings(words: list[str]) -> None:
     """Raise ConfigError if any of these arguments is a setting written with leading dashes."""
     typed = [word for word in words[: (*words, "--").index("--")] if word.startswith("--")]
     if typed:
-        from quorum.configs.validation import way_to_write
+        from quorum.configs.validation import suggest_override_syntax
 
-        if said := [f"{word}: {instead}" for word in typed if (instead := way_to_write(word))]:
+        if said := [f"{word}: {instead}" for word in typed if (instead := suggest_override_syntax(word))]:
             raise ConfigError(said)
 
 
 def load_command(name: str) -> Any:
     """Import one entry of `COMMANDS` and return its click command, wrapped in `one_line_errors`."""
     module, _, function = COMMANDS[name][0].partition(":")
-    with nothing_begun(), _report_errors():
+    with exit_on_signal(), _report_errors():
         target = getattr(importlib.import_module(f"{__package__}.{module}"), function)
     plain: Any = {"add_completion": False, "rich_markup_mode": None, "pretty_exceptions_enable": False}
     if isinstance(target, typer.Typer):
@@ -169,18 +169,18 @@ def _exit_with_error(error: BaseException) -> NoReturn:
     if isinstance(error, BrokenPipeError) and _discard_output_if_pipe_closed():
         raise typer.Exit(128 + signal.SIGPIPE) from None
     if isinstance(error, KeyboardInterrupt):
-        say("interrupted")
+        print_status("interrupted")
         code = 130
     elif isinstance(error, QuorumError):
         notes = "".join(f"; {note}" for note in getattr(error, "__notes__", ()))
         prefix = "" if isinstance(error, Interrupted) else "error: "  # a requested stop is not a failure
-        say(f"{prefix}{'configuration: ' if isinstance(error, ConfigError) else ''}{error}{notes}")
+        print_status(f"{prefix}{'configuration: ' if isinstance(error, ConfigError) else ''}{error}{notes}")
         if "`quorum " in f"{error}{notes}" and sys.stderr.isatty() and shutil.which("quorum") is None:
             here = Path(sys.executable).parent
-            say(f"`quorum` is not on your PATH. Use {here / 'quorum'}, or run `source {here / 'activate'}`.")
+            print_status(f"`quorum` is not on your PATH. Use {here / 'quorum'}, or run `source {here / 'activate'}`.")
         code = error.exit_code
     else:
-        say(f"error: {_unforeseen(error)}")
+        print_status(f"error: {_unforeseen(error)}")
         code = 1
     raise typer.Exit(code) from None
 

@@ -10,8 +10,8 @@ import typer
 
 from quorum.cli.common import Overrides, Prompts
 from quorum.errors import ConfigError
-from quorum.result_line import tell_result
-from quorum.terminal import tell
+from quorum.result_line import print_result_line
+from quorum.terminal import print_escaped
 
 MANY_UNANSWERED = 0.1
 """`quorum eval` warns that its scores are unreliable if at least this fraction of completions has no answer."""
@@ -63,27 +63,29 @@ def evaluate(
     temperatures = temperature or []
     if wrong := [value for value in temperatures if not 0 <= value <= 2]:
         raise ConfigError(f"--temperature must be between 0 (greedy) and 2, got {wrong[0]:g}.")
-    from quorum.data.model_files import asks_as_trained
+    from quorum.data.model_files import has_training_template
     from quorum.offline.evaluate_model import evaluate as run_evaluation
     from quorum.orchestration.monitoring.audit.audit_scores import score_table
 
-    if asks_as_trained(model):
-        tell("The model is prompted as in training: its chat template contains the prompt suffix and system prompt.")
+    if has_training_template(model):
+        print_escaped(
+            "The model is prompted as in training: its chat template contains the prompt suffix and system prompt."
+        )
     result = run_evaluation(
         model, data, temperatures=temperatures, num_completions=n, out=out, preset=preset, overrides=overrides or ()
     )
     for value, row in result.scores.items():
-        tell(f"temperature {value:g}" if value else "greedy")
-        tell(score_table(row))
+        print_escaped(f"temperature {value:g}" if value else "greedy")
+        print_escaped(score_table(row))
         if (unanswered := row.get("eval/abstain_share", 0.0)) >= MANY_UNANSWERED:
-            tell(
+            print_escaped(
                 f"{unanswered:.0%} of the completions have no extractable answer and count as wrong. If they were "
                 "truncated, raise rollout.max_completion_tokens. To use a training run's prompt suffix and length "
                 "limits, pass its config.yaml to --preset."
             )
-    tell(f"Saved the completions and scores to {result.path}")
+    print_escaped(f"Saved the completions and scores to {result.path}")
     figures = {f"temperature_{value:g}": row for value, row in result.scores.items()}
-    tell_result("eval", figures, seed=result.seed)
+    print_result_line("eval", figures, seed=result.seed)
 
 
 def label(
@@ -126,15 +128,15 @@ def label(
     result = run_labelling(
         model, data, num_completions=n, temperature=temperature, out=where, preset=preset, overrides=overrides or ()
     )
-    tell(f"Labeled {result.num_labels:,} of {result.num_prompts:,} prompts: {result.path}")
+    print_escaped(f"Labeled {result.num_labels:,} of {result.num_prompts:,} prompts: {result.path}")
     if result.pass_rates is not None:
-        tell(f"Pass rates against the ground truth (not used for the labels): {result.pass_rates}")
+        print_escaped(f"Pass rates against the ground truth (not used for the labels): {result.pass_rates}")
     figures = {
         "num_prompts": result.num_prompts,
         "num_labels": result.num_labels,
         "agreement_mean": result.agreement_mean,
     }
-    tell_result("label", figures, seed=result.seed)
+    print_result_line("label", figures, seed=result.seed)
 
 
 def probe(
@@ -159,12 +161,12 @@ def probe(
     answers, the report also shows single-sample and majority-vote accuracy by level of agreement. The last line of
     output is RESULT followed by a JSON summary.
     """
-    from quorum.offline.probe import try_out
+    from quorum.offline.probe import run_trial
 
     where = out or Path("runs") / time.strftime("probe-%Y%m%d-%H%M%S")
-    found = try_out(
+    found = run_trial(
         model, data, num_steps=steps, num_prompts=prompts, out=where, preset=preset, overrides=overrides or ()
     )
-    tell(found.text())
-    tell(f"Saved the trial run to {where}")
-    tell_result("probe", found.figures())
+    print_escaped(found.text())
+    print_escaped(f"Saved the trial run to {where}")
+    print_result_line("probe", found.figures())

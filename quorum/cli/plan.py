@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorum.errors import ConfigError
-from quorum.terminal import tell
+from quorum.terminal import print_escaped
 
 if TYPE_CHECKING:
     from quorum.configs.schema import RunConfig
@@ -79,12 +79,12 @@ def plan(
     if check:
         from quorum.benchmarks.memory import run_check
 
-        tell(run_check(seed or 0))
+        print_escaped(run_check(seed or 0))
         return
     if scale_study:
         from quorum.orchestration.planning.scale_study import MEASURED, fit_of_file, study
 
-        tell(study(fit_of_file(fit) if fit else MEASURED))
+        print_escaped(study(fit_of_file(fit) if fit else MEASURED))
         return
     if config is None:
         raise ConfigError("There is nothing to plan. Name a preset or a YAML file, or pass --check or --scale-study.")
@@ -109,11 +109,11 @@ def plan(
         host_bytes=1e9 * (host_memory or math.inf),
     )
     made = _estimate(loaded, hardware, rates, mean_tokens)
-    tell(json.dumps(json_of(made), indent=2) if as_json else render(made))
+    print_escaped(json.dumps(json_of(made), indent=2) if as_json else render(made))
 
 
 def _estimate(config: RunConfig, hardware: Hardware, rates: str | None, mean_tokens: float | None) -> Estimate:
-    from quorum.orchestration.planning.auto_defaults import laid_out
+    from quorum.orchestration.planning.auto_defaults import with_gpu_layout
     from quorum.orchestration.planning.estimate import Planner, make_estimate
     from quorum.orchestration.planning.shape import read_shape
 
@@ -123,7 +123,7 @@ def _estimate(config: RunConfig, hardware: Hardware, rates: str | None, mean_tok
             "rollout.fleet=[] and its rollout.tensor_parallel_size, or list the fleet with `quorum train --dry-run`."
         )
     planner = Planner(read_shape(config.model), hardware, _load_rates(rates) if rates else None, mean_tokens)
-    return make_estimate(laid_out(config, hardware.gpus), planner)
+    return make_estimate(with_gpu_layout(config, hardware.gpus), planner)
 
 
 def _load_rates(source: str) -> Rates:
@@ -148,7 +148,7 @@ def _print_machine(config: str, overrides: Sequence[str]) -> None:
 
     resolved, _ = config_of_run(config, overrides, None)
     for line in plan_lines(resolved, preflight(resolved, new_run=False)):
-        tell(line)
+        print_escaped(line)
 
 
 def _given_options(values: Mapping[str, object]) -> Set[str]:

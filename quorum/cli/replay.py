@@ -10,8 +10,8 @@ import typer
 from quorum.cli.common import Run
 from quorum.errors import ConfigError
 from quorum.orchestration.records.run_dir import END, parse_steps
-from quorum.result_line import tell_result
-from quorum.terminal import say, table, tell
+from quorum.result_line import print_result_line
+from quorum.terminal import format_table, print_escaped, print_status
 
 if TYPE_CHECKING:
     from quorum.offline.replay import Replay, StepReplay
@@ -77,20 +77,20 @@ def replay(
     config, changed = replay_config(path, words)
     span = find_span(path, chosen.start, None if chosen.stop == END else chosen.stop)
     with StopSignals():
-        made = run_replay(path, config, changed, span, say=say)
-    tell(_table(made))
-    tell(_verdict(made))
-    tell_result("replay", _figures(made), seed=config.run.seed)
+        made = run_replay(path, config, changed, span, say=print_status)
+    print_escaped(_table(made))
+    print_escaped(_verdict(made))
+    print_result_line("replay", _figures(made), seed=config.run.seed)
     if not made.changed and not made.is_equal:
         raise typer.Exit(DIFFERENT_EXIT)
 
 
 def _algorithm(text: str) -> str:
     """Convert an --algorithm value such as `grpo,option=value` into an override of `learner.algorithm`."""
-    from quorum.offline.revote import named_options
+    from quorum.offline.revote import parse_name_and_options
 
     try:
-        name, options = named_options(text)
+        name, options = parse_name_and_options(text)
     except ConfigError as error:
         raise ConfigError([f"--algorithm {text}: {problem}" for problem in error.problems]) from error
     return f"learner.algorithm={json.dumps({'name': name, 'options': options})}"
@@ -102,7 +102,7 @@ def _table(made: Replay) -> str:
         votes = ", ".join(f"{count} {part}" for part, count in step.votes.differing.items() if count) or "none"
         counts = (str(step.step), str(step.votes.num_groups), str(step.votes.num_kept))
         rows.append((*counts, votes, *(_pair(step, f"learn/{name}") for name in _SHOWN)))
-    return table(rows, of_numbers=True)
+    return format_table(rows, of_numbers=True)
 
 
 def _pair(step: StepReplay, name: str) -> str:

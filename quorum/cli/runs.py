@@ -8,7 +8,7 @@ import typer
 
 from quorum.cli.common import AnyRun, Run
 from quorum.errors import ConfigError, ResourceError, StorageError
-from quorum.terminal import tell
+from quorum.terminal import print_escaped
 
 
 def report(
@@ -31,8 +31,8 @@ def report(
     from quorum.orchestration.jobs.client import run_directory
 
     path = run_directory(run)
-    tell(story(path, between))  # Print the summary first, in case the page cannot be written.
-    tell(f"report: {write_report(path, between)}")
+    print_escaped(story(path, between))  # Print the summary first, in case the page cannot be written.
+    print_escaped(f"report: {write_report(path, between)}")
 
 
 def inspect(
@@ -56,13 +56,13 @@ def inspect(
         server = InspectServer(*paths, port=port)
     except OSError as error:
         raise ResourceError(f"Cannot listen on 127.0.0.1:{port} ({error}). Choose another port with --port.") from error
-    tell(f"{server.url} (press Ctrl-C to stop)", flush=True)
+    print_escaped(f"{server.url} (press Ctrl-C to stop)", flush=True)
     if browser:
         webbrowser.open(server.url)
     try:
         server.serve_forever()
     except KeyboardInterrupt:
-        tell("Server stopped.")
+        print_escaped("Server stopped.")
     finally:
         server.server_close()
 
@@ -93,7 +93,7 @@ def export(
     from quorum.orchestration.driver.export_model import export as run_export
 
     state = run_export(run, target, step=step, overrides=words)
-    tell(f"Exported the policy after {state.step} step{'s' * (state.step != 1)}: {target}")
+    print_escaped(f"Exported the policy after {state.step} step{'s' * (state.step != 1)}: {target}")
 
 
 def trust(run: Run) -> None:
@@ -108,13 +108,13 @@ def trust(run: Run) -> None:
     path = resolve_run(run)
     wanted = trust.missing(trust.needs(read_config(path), path))
     if not wanted:
-        tell(f"{path}: this run needs no approval.")
+        print_escaped(f"{path}: this run needs no approval.")
         return
     for need in wanted:
-        tell(f"Approved: the run {need.text}")
+        print_escaped(f"Approved: the run {need.text}")
     if not trust.agree(wanted):
         raise StorageError(
             f"Cannot save the approval because {trust.consent_file()} is not writable. Instead, set "
             f'{trust.TRUSTED}="{trust.consents()}" in the environment.'
         )
-    tell(f"Saved the approval in {trust.consent_file()}")
+    print_escaped(f"Saved the approval in {trust.consent_file()}")

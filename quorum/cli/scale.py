@@ -11,7 +11,7 @@ import typer
 
 from quorum.cli.common import Address
 from quorum.errors import ConfigError, ResourceError
-from quorum.terminal import tell
+from quorum.terminal import print_escaped
 
 if TYPE_CHECKING:
     from quorum.orchestration.cluster.scaling import RunControl
@@ -56,7 +56,7 @@ def scale(
         if wait is None and not no_wait:
             wait = read_config(path).deadlines.start_seconds
         seen: list[str] = control.status().get("events", [])
-        tell(f"run {path.name}: {control.scale(samplers)}", flush=True)
+        print_escaped(f"run {path.name}: {control.scale(samplers)}", flush=True)
         if wait is not None and not no_wait:
             _wait_until_scaled(control, path, samplers, wait, seen)
 
@@ -68,12 +68,12 @@ def _scale_through_job(jobs: Jobs, job: Job, num_samplers: int, wait: float | No
             f"Run {job.name} {job.end} (exit code {job.exit_code}), so it has no samplers. Continue it with "
             f"`quorum resume {job.name} rollout.num_samplers={num_samplers}`."
         )
-    from quorum.cli.submit import followed
+    from quorum.cli.submit import follow_and_report
 
     words = ["scale", job.run, "--samplers", str(num_samplers), *([] if wait is None else ["--wait", f"{wait:g}"])]
     command = ["python", "-m", "quorum", *words, *(["--no-wait"] if no_wait else [])]
     order = jobs.run_command(job, shlex.join(command), "scale")
-    return followed(jobs, order, order=f"the request for {num_samplers} samplers")
+    return follow_and_report(jobs, order, order=f"the request for {num_samplers} samplers")
 
 
 def _wait_until_scaled(control: RunControl, path: Path, num_samplers: int, seconds: float, seen: list[str]) -> None:
@@ -85,14 +85,16 @@ def _wait_until_scaled(control: RunControl, path: Path, num_samplers: int, secon
         status = control.status()
         events: list[str] = status.get("events", [])
         for event in new_events(seen, events):
-            tell(f"  {event}", flush=True)
+            print_escaped(f"  {event}", flush=True)
         seen = events
-        line = standing(status)
+        line = describe_samplers(status)
         if line != shown:
-            tell(f"  {time.monotonic() - began:5.1f} s  {line}", flush=True)
+            print_escaped(f"  {time.monotonic() - began:5.1f} s  {line}", flush=True)
             shown = line
         if is_reached(status, num_samplers):
-            tell(f"run {path.name}: {sampler_count(num_samplers)} READY after {time.monotonic() - began:.1f} s")
+            print_escaped(
+                f"run {path.name}: {sampler_count(num_samplers)} READY after {time.monotonic() - began:.1f} s"
+            )
             return
         if time.monotonic() - began > seconds:
             raise ResourceError(
@@ -109,7 +111,7 @@ def is_reached(status: dict[str, Any], num_samplers: int) -> bool:
     return wanted == num_samplers and ready == num_samplers and len(here) == num_samplers
 
 
-def standing(status: dict[str, Any]) -> str:
+def describe_samplers(status: dict[str, Any]) -> str:
     """Summarize the samplers' states, for example "2 of 3 READY (sampler-2 STARTING), step 12"."""
     if not status:
         return "no status from the driver yet"

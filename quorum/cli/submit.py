@@ -11,7 +11,7 @@ import typer
 
 from quorum.cli.common import Address
 from quorum.errors import ConfigError, ResourceError
-from quorum.terminal import table, tell
+from quorum.terminal import format_table, print_escaped
 
 if TYPE_CHECKING:
     from quorum.orchestration.jobs.client import Job, Jobs, Submission
@@ -78,17 +78,19 @@ def submit(
     per checkpoint. If the job's node is lost while this command waits, the job is submitted again, also at most
     --retries times. Ray's token comes from your environment. Set all other secrets on the cluster's nodes.
     """
-    from quorum.orchestration.jobs.client import Jobs, of_config, require_ray
+    from quorum.orchestration.jobs.client import Jobs, require_ray, submission_from_config
     from quorum.orchestration.jobs.runtime_env import user_runtime_env
 
     require_ray()
     environment = user_runtime_env(runtime_env, env or [])
-    wanted = of_config(
+    wanted = submission_from_config(
         config,
         overrides or [],
         name=name,
         retries=retries,
-        working_dir=uploaded(_pop_working_dir(environment, None if working_dir == "." else working_dir) or "."),
+        working_dir=parse_working_dir(
+            _pop_working_dir(environment, None if working_dir == "." else working_dir) or "."
+        ),
         driver_cpus=driver_cpus,
         resume=resume,
         runtime_env=environment,
@@ -99,11 +101,11 @@ def submit(
 def _submit(jobs: Jobs, wanted: Submission, what: str, *, no_wait: bool) -> None:
     """Submit a run. Unless `no_wait` is set, follow its log and exit with its exit code."""
     job = jobs.submit(wanted)
-    tell(f"Submitted job {job.id}; {what} {job.run}", flush=True)
+    print_escaped(f"Submitted job {job.id}; {what} {job.run}", flush=True)
     if no_wait:
-        tell(next_steps(job))
+        print_escaped(next_steps(job))
         return
-    raise typer.Exit(followed(jobs, job, wanted))
+    raise typer.Exit(follow_and_report(jobs, job, wanted))
 
 
 def _pop_working_dir(runtime_env: dict[str, Any], option: str | None) -> str | None:
@@ -114,7 +116,7 @@ def _pop_working_dir(runtime_env: dict[str, Any], option: str | None) -> str | N
     return option or in_file
 
 
-def uploaded(working_dir: str) -> Path | None:
+def parse_working_dir(working_dir: str) -> Path | None:
     """Convert the value of --working-dir to a directory, or to None if nothing should be uploaded."""
     if working_dir == NO_UPLOAD:
         return None
@@ -125,7 +127,7 @@ def uploaded(working_dir: str) -> Path | None:
     return Path(working_dir)
 
 
-def followed(jobs: Jobs, job: Job, resubmit: Submission | None = None, *, order: str = "") -> int:
+def follow_and_report(jobs: Jobs, job: Job, resubmit: Submission | None = None, *, order: str = "") -> int:
     """Print a job's log until it ends. Return its exit code, or 130 if the user detaches with Ctrl-C.
 
     Args:
@@ -142,14 +144,14 @@ def followed(jobs: Jobs, job: Job, resubmit: Submission | None = None, *, order:
         told = f" is still running.\n{next_steps(job)}"
         if order:
             told = f": {order} remains in effect. Check it with `quorum logs {job.name} --follow`."
-        tell(f"\nRun {job.name}{told}", file=sys.stderr)
+        print_escaped(f"\nRun {job.name}{told}", file=sys.stderr)
         return 130
     if not order:
-        tell(f"Run {ended.name} {ended.end} (exit code {ended.exit_code}).", flush=True)
+        print_escaped(f"Run {ended.name} {ended.end} (exit code {ended.exit_code}).", flush=True)
     elif ended.exit_code:
-        tell(f"Run {job.name}: {order} ended with exit code {ended.exit_code}.", flush=True)
+        print_escaped(f"Run {job.name}: {order} ended with exit code {ended.exit_code}.", flush=True)
     if ended.state == "failed" and ended.code is None:
-        tell(ended.message, file=sys.stderr)
+        print_escaped(ended.message, file=sys.stderr)
     return ended.exit_code
 
 
@@ -176,9 +178,9 @@ def logs(
     from quorum.orchestration.jobs.client import Jobs
 
     jobs = Jobs(address)
-    job = jobs.of_name(name)[-1]
+    job = jobs.submissions_named(name)[-1]
     if follow:
-        raise typer.Exit(followed(jobs, job))
+        raise typer.Exit(follow_and_report(jobs, job))
     sys.stdout.write(jobs.log(job.id))
 
 
@@ -197,9 +199,9 @@ def stop(
     from quorum.orchestration.jobs.client import Jobs
 
     jobs = Jobs(address)
-    job = jobs.of_name(name)[-1]
+    job = jobs.submissions_named(name)[-1]
     if not job.is_live:
-        tell(f"Nothing to stop: run {name} {job.end} (exit code {job.exit_code}).")
+        print_escaped(f"Nothing to stop: run {name} {job.end} (exit code {job.exit_code}).")
         return
     jobs.stop(job.id)
     began = time.monotonic()
@@ -210,7 +212,9 @@ def stop(
                 f"`quorum logs {name}`."
             )
         time.sleep(LOOK_SECONDS)
-    tell(f"Run {name} {job.end} after {time.monotonic() - began:.1f} s. Continue it with `quorum resume {name}`.")
+    print_escaped(
+        f"Run {name} {job.end} after {time.monotonic() - began:.1f} s. Continue it with `quorum resume {name}`."
+    )
 
 
 def status(
@@ -223,12 +227,12 @@ def status(
     jobs = Jobs(address)
     if name is None:
         latest = sorted({job.name: job for job in jobs.all()}.values(), key=lambda job: job.name)
-        tell(submissions(latest) if latest else f"No runs have been submitted to {jobs.address}.")
+        print_escaped(submissions(latest) if latest else f"No runs have been submitted to {jobs.address}.")
         return
-    found = jobs.of_name(name)
-    tell(submissions(found))
+    found = jobs.submissions_named(name)
+    print_escaped(submissions(found))
     for line in details(found[-1]):
-        tell(line)
+        print_escaped(line)
 
 
 def submissions(jobs: list[Job]) -> str:
@@ -240,7 +244,7 @@ def submissions(jobs: list[Job]) -> str:
         done = steps_done(job.run) if job.number == last[job.name] else None
         steps = "-" if done is None else str(done)
         rows.append((job.name, job.state, format_age(job), str(job.number), code, steps, job.run))
-    return table(rows)
+    return format_table(rows)
 
 
 def format_age(job: Job) -> str:
@@ -299,17 +303,17 @@ def resume(
 
     A new cluster knows no run names. There, use `quorum submit CONFIG run.dir=... --resume`.
     """
-    from quorum.orchestration.jobs.client import Jobs, directory_to_upload, of_job
+    from quorum.orchestration.jobs.client import Jobs, directory_to_upload, submission_from_job
     from quorum.orchestration.jobs.runtime_env import user_runtime_env
 
     jobs = Jobs(address)
     environment = user_runtime_env(runtime_env, env or [])
     working_dir = _pop_working_dir(environment, working_dir)
-    before = jobs.of_name(name)[-1]
-    jobs.require_over(before)
-    chosen = uploaded(working_dir) if working_dir is not None else directory_to_upload(before)
-    wanted = of_job(
+    before = jobs.submissions_named(name)[-1]
+    jobs.require_ended(before)
+    chosen = parse_working_dir(working_dir) if working_dir is not None else directory_to_upload(before)
+    wanted = submission_from_job(
         before, overrides or [], retries=retries, working_dir=chosen, driver_cpus=driver_cpus, runtime_env=environment
     )
-    tell(f"Uploading {chosen.resolve()}" if chosen is not None else "Uploading nothing.", flush=True)
+    print_escaped(f"Uploading {chosen.resolve()}" if chosen is not None else "Uploading nothing.", flush=True)
     _submit(jobs, wanted, "resuming", no_wait=no_wait)

@@ -14,9 +14,9 @@ from quorum.errors import QuorumError
 from quorum.orchestration.monitoring.display import SHOWN, two_columns
 from quorum.orchestration.monitoring.metrics import METRICS, alarm_limits, alarms, format_value
 from quorum.orchestration.records.jsonl import current_rows, read_last_rows, supersession
-from quorum.orchestration.records.run_dir import is_driven, read_config, read_info
+from quorum.orchestration.records.run_dir import is_locked, read_config, read_info
 from quorum.orchestration.records.run_reader import METRICS_FILE
-from quorum.terminal import inert
+from quorum.terminal import escape_control_characters
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -96,7 +96,7 @@ EVENTS_SHOWN = 5
 
 def is_live(path: Path) -> bool:
     """Return whether the run is marked as running and its driver process is alive."""
-    return read_info(path).state == "running" and is_driven(path)
+    return read_info(path).state == "running" and is_locked(path)
 
 
 def last_values(path: Path) -> tuple[int | None, dict[str, float]]:
@@ -132,19 +132,19 @@ def frame(path: Path, status: Mapping[str, Any], note: str) -> RenderableType:
     state = "running" if is_live(path) else ("killed" if info.state == "running" else info.state)
     done = 0 if step is None else step + 1
     head = f"{state}  step {done}/{config.run.num_steps}  restarts {info.incarnation}  {info.message}"
-    parts: list[RenderableType] = [Text(inert(head.rstrip()), style="bold")]
+    parts: list[RenderableType] = [Text(escape_control_characters(head.rstrip()), style="bold")]
     if status.get("phase"):
         parts.append(Text(f"current phase: {status['phase']}"))
     if note:
-        parts.append(Text(inert(note), style="yellow"))
+        parts.append(Text(escape_control_characters(note), style="yellow"))
     if status.get("samplers"):
         parts.append(_samplers(status))
     if values:
         shown = {name: title for name, title in {**SHOWN, **MORE}.items() if name in values}
         parts.append(two_columns([(title, format_value(name, values[name])) for name, title in shown.items()]))
     parts += [Text(f"alarm: {line}", style="red") for line in alarms(values, alarm_limits(config.voting.alarms))]
-    parts += [Text(inert(event), style="dim") for event in status.get("events", [])[-EVENTS_SHOWN:]]
-    return Panel(Group(*parts), title=Text(inert(f"quorum top  {path.name}")), title_align="left")
+    parts += [Text(escape_control_characters(event), style="dim") for event in status.get("events", [])[-EVENTS_SHOWN:]]
+    return Panel(Group(*parts), title=Text(escape_control_characters(f"quorum top  {path.name}")), title_align="left")
 
 
 def _samplers(status: Mapping[str, Any]) -> RenderableType:

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorum.ray_job import is_ray_job, refuse_run_dir_in_upload
-from quorum.result_line import tell_result
-from quorum.signals import nothing_begun
-from quorum.terminal import say, tell
+from quorum.result_line import print_result_line
+from quorum.signals import exit_on_signal
+from quorum.terminal import print_escaped, print_status
 
 if TYPE_CHECKING:
     from quorum.api import RunResult
@@ -58,23 +58,23 @@ def train(
         # CONFIG is optional, so the first positional argument may already be an override.
         words, config = [config, *words], None
     if resume is not None:
-        with nothing_begun():
+        with exit_on_signal():
             words = [*_job_overrides(resume, has_config=config is not None), *words]
     if dry_run:
-        with nothing_begun():
+        with exit_on_signal():
             _print_plan(config, words, resume)
         return
     if sys.stderr.isatty():  # The imports and checks delay the run's first output.
-        say("checking configuration, model and data")
-    with nothing_begun():
+        print_status("checking configuration, model and data")
+    with exit_on_signal():
         from quorum.analysis.report.report import story
         from quorum.api import train as run_training
         from quorum.orchestration.records.start_times import StartTimes
 
     uploaded = None if resume is None else _finish_upload(config, words, resume)
     result = uploaded or run_training(config, words, resume=resume, times=StartTimes.of_process())
-    tell(story(result.path))
-    tell_result("train", result.figures(), seed=result.seed)
+    print_escaped(story(result.path))
+    print_result_line("train", result.figures(), seed=result.seed)
 
 
 def _finish_upload(config: str | None, overrides: list[str], resume: str) -> RunResult | None:
@@ -87,7 +87,7 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
     from quorum.analysis.report.report import write_report
     from quorum.api import RunResult
     from quorum.orchestration.driver.resume import config_of_run
-    from quorum.orchestration.records.copy_process import PENDING_FILE, copying
+    from quorum.orchestration.records.copy_process import PENDING_FILE, background_copy
     from quorum.orchestration.records.remote_copy import check_copy_to, is_url
     from quorum.orchestration.records.run_dir import read_config, read_info, resolve_run
 
@@ -101,7 +101,9 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
     if not resolved.run.copy_to or resolved.run.num_steps != read_config(path).run.num_steps:
         return None
     check_copy_to(resolved, new_run=False)
-    with copying(resolved, path, lambda name, detail: say(f"Training has already finished; {detail}.")):
+    with background_copy(
+        resolved, path, lambda name, detail: print_status(f"Training has already finished; {detail}.")
+    ):
         report = write_report(path)
     return RunResult(path, resolved.run.num_steps, path / "model", report, time.monotonic() - began, resolved.run.seed)
 
@@ -140,9 +142,9 @@ def _print_plan(config: str | None, overrides: list[str], resume: str | None) ->
     checked = preflight(resolved, new_run=path is None)
     check_copy_to(resolved, new_run=path is None)
     notes = resume_notes(path, resolved, checked) if path is not None else []
-    tell(dump_config(resolved if path is None else as_stored(path, resolved)))
-    tell("# resource plan")
+    print_escaped(dump_config(resolved if path is None else as_stored(path, resolved)))
+    print_escaped("# resource plan")
     for line in plan_lines(resolved, checked):
-        tell(f"#   {line}")
+        print_escaped(f"#   {line}")
     for note in notes:
-        tell(f"#   note             {note}")
+        print_escaped(f"#   note             {note}")

@@ -10,8 +10,8 @@ from typing import Annotated, Any
 import typer
 
 from quorum.errors import ConfigError, DataError
-from quorum.result_line import tell_result
-from quorum.terminal import table, tell
+from quorum.result_line import print_result_line
+from quorum.terminal import format_table, print_escaped
 
 _COLUMNS = {
     "num_groups": ("groups", "{:,}"),
@@ -138,29 +138,31 @@ def _vote(
             votes.add(part)
         if not votes.num_groups:
             raise DataError(f"{paths[0]} contains no groups to vote on. Pass a run or file that has completions.")
-        tell(_describe_input(paths, votes.num_groups, sorted(votes.sizes), base), flush=True)
+        print_escaped(_describe_input(paths, votes.num_groups, sorted(votes.sizes), base), flush=True)
         if stored.config is not None and stored.config.voting.labels.name != base.labels.name:
             name = stored.config.voting.labels.name
-            tell(f"Note: the run's label source ({name}) is not available offline, so each group uses its own vote.")
+            print_escaped(
+                f"Note: the run's label source ({name}) is not available offline, so each group uses its own vote."
+            )
         if out is not None:
             votes.write(out)
-            tell(f"Wrote the votes to {out}")
+            print_escaped(f"Wrote the votes to {out}")
         references, note = _load_ground_truth(stored, [*votes.asked], answers)
         by = (
             f" Accuracies use the {judged.equivalence.name} equivalence (change it with --grader)."
             if references
             else ""
         )
-        tell(note + by)
+        print_escaped(note + by)
         figures = votes.measure(references, judge)
-    tell(_format_table(figures))
+    print_escaped(_format_table(figures))
     values = {
         "num_groups": votes.num_groups,
         "num_references": 0 if references is None else len(references),
         "rules": {name: {key: _round_float(value) for key, value in row.items()} for name, row in figures.items()},
         "seconds": time.perf_counter() - began,
     }
-    tell_result("vote", values)
+    print_result_line("vote", values)
 
 
 def _load_ground_truth(stored: Any, groups: Sequence[Any], answers: Path | None) -> tuple[Any, str]:
@@ -202,7 +204,7 @@ def _format_table(figures: Mapping[str, Mapping[str, Any]]) -> str:
     for name, row in figures.items():
         cells = ("-" if row[key] is None else form.format(row[key]) for key, (_, form) in _COLUMNS.items())
         rows.append((name, *cells))
-    return table(rows, of_numbers=True)
+    return format_table(rows, of_numbers=True)
 
 
 def _round_float(value: Any) -> Any:

@@ -525,7 +525,7 @@ def gather(
 
 
 def _read_done(experiment: ExperimentConfig, run: ArmRun, machine: str, say: Callable[[str], None]) -> RunCurves | None:
-    if run.standing() != "done":
+    if run.status() != "done":
         return None
     if not is_scored(run.path):
         say(f"Skipping {run.name}, because its last evaluation is not scored. Score it with `{SCORE} {run.path}`.")

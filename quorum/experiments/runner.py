@@ -22,7 +22,7 @@ from quorum.configs.identity import result_differences, result_hash
 from quorum.configs.schema import RunConfig
 from quorum.data.model_files import check_model_dir, check_trainable
 from quorum.data.references import load_agreements
-from quorum.data.rows import check_there
+from quorum.data.rows import check_source_exists
 from quorum.errors import ConfigError, DataError, Interrupted, QuorumError, ResourceError, StageError, StoppedByGuard
 from quorum.experiments.figures import RunCurves
 from quorum.offline.distill import FILE_NAME as DESCRIPTION
@@ -30,9 +30,9 @@ from quorum.offline.distill import DistillOptions, check_installed, distill
 from quorum.offline.evaluate_model import measure
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.driver.labels import check_label_table
-from quorum.orchestration.jobs.client import Job, Jobs, Line, of_config
-from quorum.orchestration.planning.auto_defaults import settled_as
-from quorum.orchestration.records.run_dir import is_driven, read_config, read_info
+from quorum.orchestration.jobs.client import Job, Jobs, OutageTolerantCaller, submission_from_config
+from quorum.orchestration.planning.auto_defaults import with_defaults_of_run
+from quorum.orchestration.records.run_dir import is_locked, read_config, read_info
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
 from quorum.signals import StopSignals
 
@@ -59,7 +59,7 @@ class ArmRun:
         """The run's name in progress messages."""
         return f"{self.arm} seed {self.seed}"
 
-    def standing(self) -> Standing:
+    def status(self) -> Standing:
         """Return the run's status: "new", "begun" (interrupted), "running" or "done".
 
         A run that the collapse guard stopped counts as done, because that is a valid result.
@@ -70,12 +70,12 @@ class ArmRun:
         if not (self.path / "run.json").is_file():
             return "new"
         held = read_config(self.path)
-        if different := result_differences(held, settled_as(self.config, held)):
+        if different := result_differences(held, with_defaults_of_run(self.config, held)):
             raise ConfigError(
                 f"{self.path} holds a run with a different configuration (changed: {', '.join(different)}). Move or "
                 "remove it, or choose another directory with --out."
             )
-        if is_driven(self.path):
+        if is_locked(self.path):
             return "running"
         return "done" if read_info(self.path).state in ("done", "stopped") else "begun"
 
@@ -100,7 +100,7 @@ def arm_runs(name: str, experiment: ExperimentConfig, out: Path | None = None) -
     return runs
 
 
-def check_needs(runs: Sequence[ArmRun]) -> None:
+def check_inputs_exist(runs: Sequence[ArmRun]) -> None:
     """Check that the models, datasets and label tables of all unfinished runs exist, before any run starts.
 
     Raises:
@@ -111,7 +111,7 @@ def check_needs(runs: Sequence[ArmRun]) -> None:
     problems: list[str] = []
     for run in runs:
         try:
-            left += [run.config] if run.standing() in ("new", "begun") else []
+            left += [run.config] if run.status() in ("new", "begun") else []
         except ConfigError as error:
             problems += error.problems
     if problems:
@@ -120,7 +120,7 @@ def check_needs(runs: Sequence[ArmRun]) -> None:
     checks: list[tuple[Callable[[Any], object], Iterable[Any]]] = [
         (check_model_dir, [config.model for config in left]),
         (check_trainable, [config.model for config in left if config.run.mode != "rollout_only"]),
-        (check_there, sources),
+        (check_source_exists, sources),
         (check_label_table, [config.voting.labels for config in left]),
         (load_agreements, [path for config in left if (path := config.voting.prompts.table)]),
     ]
@@ -167,7 +167,7 @@ def run_all(
     outcomes = []
     with StopSignals():
         for number, run in enumerate(runs, 1):
-            standing = run.standing()
+            standing = run.status()
             if standing == "done":
                 say(f"{run.name}: already done (run {number} of {len(runs)})")
                 outcomes.append(Outcome(run))
@@ -192,7 +192,7 @@ def _run(run: ArmRun, is_begun: bool, say: Callable[[str], None]) -> Outcome:
     except StoppedByGuard as stopped:
         say(f"{run.name}: {stopped}")
     except QuorumError as error:
-        if run.standing() == "running":  # Another process started the run after its status was checked.
+        if run.status() == "running":  # Another process started the run after its status was checked.
             return _report_in_use(run, say)
         say(f"{run.name}: failed: {error}")
         return Outcome(run, error, time.monotonic() - began)
@@ -233,11 +233,13 @@ def run_on_cluster(
     """
     outcomes: dict[int, Outcome] = {}
     waiting, active = deque(range(len(runs))), dict[int, tuple[Job, float]]()
-    line = Line("submitted jobs may still be running. Run the same command again to wait for them and submit the rest.")
+    line = OutageTolerantCaller(
+        "submitted jobs may still be running. Run the same command again to wait for them and submit the rest."
+    )
     while waiting or active:
         while waiting and len(active) < at_once:
             run = runs[waiting[0]]
-            if run.standing() == "done":  # It finished earlier, or in a job whose submission was never acknowledged.
+            if run.status() == "done":  # It finished earlier, or in a job whose submission was never acknowledged.
                 outcomes[waiting.popleft()] = Outcome(run)
                 continue
             job = line.ask(partial(submit, name, experiment, run, jobs, working_dir, say))
@@ -273,7 +275,7 @@ def submit(
         if job.is_live and job.run == str(run.path):
             say(f"{run.name}: already running as job {job.id}")
             return job
-    wanted = of_config(
+    wanted = submission_from_config(
         experiment.preset_of(run.arm),
         experiment.overrides_of(run.arm, run.seed, run.path),
         name=f"{name}-{run.arm}-seed-{run.seed}",
@@ -332,7 +334,7 @@ def cells_of(curves: Sequence[RunCurves], temperature: float, presets: Mapping[s
     return list(dict.fromkeys(cells))  # All arms with the same seed have identical base model scores.
 
 
-def measure_others(
+def evaluate_other_temperatures(
     experiment: ExperimentConfig, runs: Sequence[ArmRun], root: Path, say: Callable[[str], None]
 ) -> list[Cell]:
     """Evaluate the base and final models at the experiment's additional temperatures and return the table cells.
@@ -390,7 +392,7 @@ def is_measured(path: Path) -> bool:
     """
     if not path.exists():
         return False
-    if is_driven(path):
+    if is_locked(path):
         raise ConfigError(f"{path} is in use by another process. Run the command again when that process has finished.")
     if (path / "run.json").is_file() and read_info(path).state == "done":
         return True

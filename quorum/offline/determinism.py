@@ -141,14 +141,14 @@ async def _in_batches(sampler: Sampler, requests: Sequence[GroupRequest], size: 
 def _plan(model: str, dtype: str) -> tuple[SamplerSettings, list[GroupRequest]]:
     """Return sampler settings for this machine, and test requests that fit the model's context and vocabulary."""
     from quorum.data.model_files import check_model_dir
-    from quorum.orchestration.cluster.diagnostics import device_here, usable_cores
+    from quorum.orchestration.cluster.diagnostics import detect_device, usable_cores
     from quorum.rollout.engine import SamplerSettings
 
     facts = check_model_dir(ModelSection(path=model))
     longest = MAX_PROMPT_TOKENS + MAX_COMPLETION_TOKENS
     context = min(facts.max_positions or longest, longest)
     longest_prompt = min(MAX_PROMPT_TOKENS, context // 2)
-    device = device_here()
+    device = detect_device()
     settings = SamplerSettings(
         sampler_id="determinism",
         model=model,

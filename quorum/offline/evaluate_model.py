@@ -18,15 +18,15 @@ from quorum.configs.load import ONE_VIEW, load_config, source_like
 from quorum.configs.schema import RunConfig
 from quorum.data.references import load_references
 from quorum.errors import DataError, StageError
-from quorum.orchestration.cluster.actors import StackRequest, own_stack
+from quorum.orchestration.cluster.actors import ActorsRequest, open_run_actors
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.driver.evaluation import Evaluator
 from quorum.orchestration.driver.preflight import preflight
 from quorum.orchestration.driver.rollout_manager import RolloutManager
 from quorum.orchestration.monitoring.audit.audit import AuditProcess
 from quorum.orchestration.monitoring.display import Display
-from quorum.orchestration.planning.auto_defaults import settled
-from quorum.orchestration.records.log_client import DurableLog
+from quorum.orchestration.planning.auto_defaults import with_auto_defaults
+from quorum.orchestration.records.log_client import WriteAheadLog
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.signals import StopSignals
 from quorum.types import Prompt, Role
@@ -59,7 +59,7 @@ class ModelSession:
     prompts: Sequence[Prompt]
     """The prompts loaded from `evaluation.data`."""
     rollout: RolloutManager
-    log: DurableLog
+    log: WriteAheadLog
     display: Display
 
 
@@ -74,19 +74,19 @@ def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]
         StageError: generation or voting failed.
     """
     with StopSignals() as signals, ExitStack() as cleanup:
-        config = settled(config, with_learner=False)
+        config = with_auto_defaults(config, with_learner=False)
         checked = preflight(config, new_run=True, with_learner=False)
         run_dir = RunDir.create(config)
         cleanup.enter_context(run_dir.recording_end())
-        cleanup.enter_context(signals.told())
+        cleanup.enter_context(signals.translate_errors())
         display = cleanup.enter_context(Display(config, run_dir.path, live=live))
         for note in checked.notes:
             _LOG.info(note)
         display.phase("start", "samplers and voting workers")
-        request = StackRequest(config, checked.plan, run_dir.info.namespace)
-        stack = cleanup.enter_context(own_stack(request, signals))
-        log = DurableLog.start(run_dir.path, 0, config.deadlines.save_seconds)
-        rollout = RolloutManager(config, stack, log, signals.check)
+        request = ActorsRequest(config, checked.plan, run_dir.info.namespace)
+        actors = cleanup.enter_context(open_run_actors(request, signals))
+        log = WriteAheadLog.start(run_dir.path, 0, config.deadlines.save_seconds)
+        rollout = RolloutManager(config, actors, log, signals.check)
         assert checked.evaluation is not None
         yield ModelSession(run_dir.path, checked.evaluation.prompts, rollout, log, display)
 

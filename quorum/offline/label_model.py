@@ -126,7 +126,7 @@ def _label_batch(
             }
         )
     session.log.close_step(step, 0, Role.LABEL, groups)
-    session.log.settle()
+    session.log.flush()
     return rows
 
 

@@ -34,7 +34,7 @@ NOTHING_LEFT = 0.97
 
 
 @dataclass(frozen=True, slots=True)
-class Outlook:
+class TrialResult:
     """The measurements of a short training trial, and the resulting verdict on a full run."""
 
     answered: float
@@ -123,7 +123,7 @@ class Outlook:
         return "\n".join([*lines, *(f"no go: {why}" for why in self.objections)] + ["go"] * (not self.objections))
 
 
-def outlook(run: Path) -> Outlook:
+def outlook(run: Path) -> TrialResult:
     """Read a short run's evaluations and judge whether a full run is worthwhile.
 
     Raises:
@@ -140,7 +140,7 @@ def outlook(run: Path) -> Outlook:
     view = RunView(run)
     scored, curves = view.evaluations, view.threshold_curves(Role.EVAL)
     first = scored[0] if scored and scored[0]["step"] == 0 else None
-    return Outlook(
+    return TrialResult(
         answered=1.0 - before["eval/abstain_share"],
         agreement=before["eval/agreement_mean"],
         margin=before["eval/margin_mean"],
@@ -171,7 +171,7 @@ MAX_GENERATED = 100_000
 do not overlap with training seeds."""
 
 
-def try_out(
+def run_trial(
     model: str,
     data: str,
     *,
@@ -181,7 +181,7 @@ def try_out(
     preset: str,
     overrides: Sequence[str] = (),
     live: bool | None = None,
-) -> Outlook:
+) -> TrialResult:
     """Run a short training trial with frequent evaluations and return the verdict. A guard alarm ends it early.
 
     Args:

@@ -15,19 +15,19 @@ from typing import Any
 
 import pyarrow as pa
 
-from quorum.configs.aliases import own_name
+from quorum.configs.aliases import canonical_name
 from quorum.configs.identity import bit_differences, identity_differences
 from quorum.configs.schema import RunConfig, VotingSection
 from quorum.data.identity import extractors_by_prompt
 from quorum.data.model_files import check_model_dir
 from quorum.errors import ConfigError, DataError
 from quorum.learner.rank_group import LearnerRanks
-from quorum.offline.revote import record_of
-from quorum.orchestration.cluster.actors import ranks_alone
+from quorum.offline.revote import make_step_record
+from quorum.orchestration.cluster.actors import reserve_learner_only
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.resume import budget_note, with_learned_budgets
 from quorum.orchestration.driver.step_report import learn_metrics
-from quorum.orchestration.driver.votes import kept_states, label_history, load_base_agreements, pasts_of
+from quorum.orchestration.driver.votes import kept_states, label_history, load_base_agreements, prompt_histories
 from quorum.orchestration.records.checkpoint import checkpoint_of_step, checkpoint_steps, read_labels
 from quorum.orchestration.records.group_table import (
     VOTE_FIELDS,
@@ -39,12 +39,12 @@ from quorum.orchestration.records.group_table import (
 )
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.jsonl import LedgerRow, read_ledger
-from quorum.orchestration.records.run_dir import as_begun, read_config
+from quorum.orchestration.records.run_dir import read_config, with_legacy_components
 from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
 from quorum.types import EndState, GroupScores, RolloutGroup, Tally, TrainingBatch, UpdateStats
 from quorum.voting.api import VotedGroup, Voting
 from quorum.voting.resolve import PromptPast, StepContext, needs_scores
-from quorum.voting.rewards import receipt_of
+from quorum.voting.rewards import summarize_scores
 
 # ---- Voting again on a stored step's groups and comparing the results. No ground truth is read.
 
@@ -138,7 +138,7 @@ def batch_of(stored: StoredStep, votes: Sequence[VotedGroup]) -> TrainingBatch:
         step=stored.step,
         branch=stored.branch,
         groups=tuple(one.group for one in scored),
-        receipts=tuple(receipt_of(group) for group in scored),
+        receipts=tuple(summarize_scores(group) for group in scored),
     )
 
 
@@ -157,7 +157,7 @@ def compare_votes(
     """
     ends = iter(kept)
     records = [
-        record_of(group, vote, None if vote.end_state else next(ends))
+        make_step_record(group, vote, None if vote.end_state else next(ends))
         for group, vote in zip(stored.groups, votes, strict=True)
     ]
     again = pa.Table.from_batches([to_batch(stored.step, 0, stored.groups, records)])
@@ -260,7 +260,7 @@ def replay(
         say(f"{learned}. Earlier steps were packed differently, so their replay can differ by rounding.")
     # Weight checksums use the samplers' precision. Set it to float32, so that the comparison covers every bit.
     exact = config.model_copy(update={"rollout": config.rollout.model_copy(update={"dtype": "float32"})})
-    with ranks_alone(with_learned_budgets(exact, path), "replay") as open_learner:
+    with reserve_learner_only(with_learned_budgets(exact, path), "replay") as open_learner:
         expected: dict[str, str] | None = None
         if span.has_end and not changed and not span.first:
             with open_learner() as learner:  # Use a separate learner, because only a fresh one holds the base model.
@@ -306,7 +306,7 @@ def _replay_steps(
             say(f"Replaying step {step}: {len(held.groups)} groups, {num_tokens:,} tokens")
             scores = learner.score([ray.put(group) for group in held.groups]) if needs_scores(config) else ()
             prompt_ids = [group.prompt_id for group in held.groups]
-            pasts = pasts_of(prompt_ids, config.voting, history, base)
+            pasts = prompt_histories(prompt_ids, config.voting, history, base)
             votes = vote_on(held, voting, extractors, scores, pasts)
             history.visit_groups(prompt_ids, [vote.tally for vote in votes], [vote.resolution for vote in votes])
             batch = batch_of(held, votes)
@@ -361,14 +361,14 @@ def replay_config(path: Path, overrides: Sequence[str]) -> tuple[RunConfig, tupl
             f"Run {path} did not train (run.mode=rollout_only), so there is nothing to learn again. Use `quorum vote` "
             "to repeat its votes."
         )
-    names = {text: f"{own_name(text.partition('=')[0].strip())}." for text in overrides}
+    names = {text: f"{canonical_name(text.partition('=')[0].strip())}." for text in overrides}
     unsupported = [text for text, name in names.items() if not name.startswith(tuple(f"{root}." for root in SETTABLE))]
     if unsupported:
         raise ConfigError(
             f"A replay only votes and trains, so it cannot apply {', '.join(unsupported)}. It can override only these "
             f"settings: {', '.join(SETTABLE)}."
         )
-    new = as_begun(path, load_run_config(path / "config.yaml", overrides), overrides)
+    new = with_legacy_components(path, load_run_config(path / "config.yaml", overrides), overrides)
     _check_votes(old.voting, new.voting)
     return new, tuple(sorted({*identity_differences(old, new), *bit_differences(old, new)}))
 

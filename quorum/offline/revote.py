@@ -27,7 +27,7 @@ from quorum.data.identity import extractors_by_prompt, source_identities
 from quorum.data.references import References, load_references
 from quorum.data.rows import read_rows
 from quorum.errors import ConfigError, DataError, nearest
-from quorum.orchestration.monitoring.audit.audit_scores import Grader, right_payments, score_rows
+from quorum.orchestration.monitoring.audit.audit_scores import Grader, reward_matches_correctness, score_rows
 from quorum.orchestration.records.group_table import (
     GROUP_SCHEMA,
     StepRecord,
@@ -41,7 +41,7 @@ from quorum.storage import replacing, storage_errors
 from quorum.types import EndState, Outcome, Role, RolloutGroup, Tally, prompt_id_of
 from quorum.voting.api import READING, VotedGroup, Voting, check_tokens, default_section, group_of_texts, variant
 from quorum.voting.resolve import StepContext
-from quorum.voting.rewards import receipt_of
+from quorum.voting.rewards import summarize_scores
 from quorum.voting.rules import NoveltyOptions, VoteRule, make_rule
 from quorum.voting.rules import weigh as weigh_by_option
 
@@ -319,7 +319,7 @@ def parse_rules(texts: Sequence[str], base: VotingSection) -> list[RuleChoice]:
     return choices
 
 
-def named_options(text: str) -> tuple[str, dict[str, Any]]:
+def parse_name_and_options(text: str) -> tuple[str, dict[str, Any]]:
     """Split `NAME[,option=value ...]` into the name and a dictionary of options.
 
     Values are parsed as YAML. A comma inside brackets or quotes is part of the value.
@@ -349,7 +349,7 @@ def named_options(text: str) -> tuple[str, dict[str, Any]]:
 
 
 def _parse_rule(text: str, base: VotingSection) -> RuleChoice:
-    name, options = named_options(text)
+    name, options = parse_name_and_options(text)
     if any(key.partition(".")[0] == "labels" for key in options):
         raise ConfigError(
             "labels cannot be changed here because stored groups contain no external votes. Remove the labels option."
@@ -412,9 +412,9 @@ _SCORING_COLUMNS = ("data_source", "answers", "outcomes", "cluster", "sizes", "r
 _TEMPORARY_SCHEMA = pa.schema([GROUP_SCHEMA.field(name) for name in (*_OUT, *_SCORING_COLUMNS)])
 
 
-def record_of(group: RolloutGroup, vote: VotedGroup, kept: EndState | None = None) -> StepRecord:
+def make_step_record(group: RolloutGroup, vote: VotedGroup, kept: EndState | None = None) -> StepRecord:
     """Convert a vote to the record stored in group files. `kept` is the end state for a group that is not dropped."""
-    receipt = None if vote.scored is None else receipt_of(vote.scored)
+    receipt = None if vote.scored is None else summarize_scores(vote.scored)
     return StepRecord(group.key, vote.tally, vote.resolution, vote.end_state or kept, receipt)
 
 
@@ -480,7 +480,7 @@ class Votes:
         for start in range(0, len(part), ROWS_PER_BATCH):
             some = part[start : start + ROWS_PER_BATCH]
             groups = [replace(one.group, completions=(), prompt_text="") for one in some]
-            records = list(map(record_of, groups, votes[start : start + ROWS_PER_BATCH]))
+            records = list(map(make_step_record, groups, votes[start : start + ROWS_PER_BATCH]))
             rows = to_batch(0, 0, groups, records).set_column(0, "step", pa.array([one.step for one in some]))
             with storage_errors(self._paths[rule]):
                 self._writers[rule].write_batch(rows.select(_TEMPORARY_SCHEMA.names))
@@ -526,7 +526,7 @@ class Votes:
                 sums["agreement"] += row["agreement"]
                 sums["distinct_answers"] += sum(size > 0 for size in row["sizes"])
             for score in () if references is None else score_rows(rows, references, grader):
-                payments = right_payments(score)
+                payments = reward_matches_correctness(score)
                 sums["payments"] += len(payments)
                 sums["right_payments"] += sum(payments)
                 sums["labels"] += score.label is not None

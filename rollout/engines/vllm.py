@@ -27,7 +27,7 @@ import numpy as np
 from quorum.errors import EngineDied, EngineTimeout, ResourceError, RolloutError, WeightSyncError, first_line
 from quorum.registry import Options
 from quorum.rollout.engine import EngineProbe, SamplerSettings, group_of, version_spans
-from quorum.rollout.engines.vllm_completions import completion_text, past_of, sampling_params
+from quorum.rollout.engines.vllm_completions import completion_text, draft_arguments, sampling_params
 from quorum.rollout.engines.vllm_options import engine_arguments, set_environment
 from quorum.rollout.transfer import register
 from quorum.rollout.transfer.progress import ProgressFile
@@ -266,7 +266,7 @@ class VllmEngine:
         (_, index), params = self._running[name], copy.copy(shared)
         params.seed = request.seed + index
         if self._settings.speculates:
-            params.extra_args = past_of(request, index)
+            params.extra_args = draft_arguments(request, index)
         try:
             output = await self._run(request.prompt.token_ids.tolist(), params, name)
         finally:

@@ -105,7 +105,7 @@ def sampling_params(request: GroupRequest) -> Any:
     )
 
 
-def past_of(request: GroupRequest, index: int) -> dict[str, Any]:
+def draft_arguments(request: GroupRequest, index: int) -> dict[str, Any]:
     """Return the `extra_args` for speculative decoding. Only a group's first request carries earlier completions."""
     if not request.past:
         return {}

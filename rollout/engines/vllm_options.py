@@ -15,7 +15,7 @@ from pydantic import ConfigDict, TypeAdapter, ValidationError
 
 from quorum.configs.sections import merged
 from quorum.errors import nearest
-from quorum.machine import FRESH_MEMORY, KEPT_MEMORY, stay_awake
+from quorum.machine import FRESH_MEMORY, KEPT_MEMORY, enable_thread_spinning
 from quorum.registry import Options
 from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.transfer import ENGINE_NAMES
@@ -119,7 +119,7 @@ def set_environment(settings: SamplerSettings, environ: MutableMapping[str, str]
         environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")
         environ["VLLM_CPU_OMP_THREADS_BIND"] = settings.cpu_binding or "nobind"
         environ["OMP_NUM_THREADS"] = str(settings.num_threads)
-        stay_awake(environ)
+        enable_thread_spinning(environ)
         environ.pop("VLLM_CPU_KVCACHE_SPACE", None)  # It would override kv_cache_memory_bytes with whole GiB.
 
 

@@ -33,7 +33,7 @@ from vllm.model_executor.model_loader.mtp_validation import disable_mtp_complete
 from vllm.model_executor.model_loader.reload.layerwise import get_layerwise_info
 
 from quorum.errors import first_line
-from quorum.machine import give_back, one_thread, trim_heap
+from quorum.machine import one_thread, release_pages, trim_heap
 from quorum.nccl_group import NcclGroup
 from quorum.rollout.transfer import register
 from quorum.rollout.transfer.progress import ProgressFile
@@ -394,7 +394,7 @@ class ReceiptExtension:
         caches = [part for cache in self.model_runner.kv_caches for part in (cache if type(cache) is list else [cache])]
         storages = [cache.untyped_storage() for cache in caches if cache.device.type == "cpu"]
         for address, num_bytes in {storage.data_ptr(): storage.nbytes() for storage in storages}.items():
-            give_back(address, num_bytes)
+            release_pages(address, num_bytes)
 
     def quorum_draft(self) -> None:
         """Enable speculative decoding with draft tokens from earlier answers to the same prompt."""

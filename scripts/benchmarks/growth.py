@@ -144,7 +144,7 @@ def _short_run(root: Path) -> Path:
         with simulated_run(SimulatedLearner(0.0), *words, f"rollout.prompts_per_step={GROUPS}") as loop:
             for _ in range(STEPS):
                 loop.step()
-            loop.log.settle()
+            loop.log.flush()
     return run
 
 

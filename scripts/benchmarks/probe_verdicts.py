@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from quorum.experiments.figures import gains, rank_correlation, read_run
-from quorum.offline.probe import MIN_GAIN, Outlook, outlook, try_out
+from quorum.offline.probe import MIN_GAIN, TrialResult, outlook, run_trial
 from quorum.orchestration.records.run_dir import read_config, read_info
 from quorum.result_line import result_line
 
@@ -35,12 +35,12 @@ def long_gain(arm: Path) -> float:
     return math.fsum(gained) / len(gained)
 
 
-def probe(arm: Path, out: Path, num_steps: int) -> Outlook:
+def probe(arm: Path, out: Path, num_steps: int) -> TrialResult:
     """Probe an arm's setting, or reuse a finished probe in `out`, and return the verdict without ground truth."""
     if not out.exists():
         like = min(arm.glob("seed-*"))
         config = read_config(like)
-        try_out(
+        run_trial(
             config.model.path,
             str(config.data.train[0].path),
             num_steps=num_steps,

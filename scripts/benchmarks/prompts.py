@@ -15,7 +15,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from quorum.benchmarks.harness import Side, folder
+from quorum.benchmarks.harness import BenchProcess, folder
 from quorum.benchmarks.results import BenchResult
 from quorum.configs.schema import DataSection, DataSource
 from quorum.data.prompts import load_prompts
@@ -36,8 +36,10 @@ def main() -> None:
     tokenizer = AutoTokenizer.from_pretrained(options.model)
 
     def seconds(render: Callable[[Path, Any], None], file: Path) -> float:
-        with Side(render.__name__, serve, render, file, tokenizer, env={"TOKENIZERS_PARALLELISM": "true"}) as side:
-            return float(side.answer(LIMIT_SECONDS))
+        with BenchProcess(
+            render.__name__, serve, render, file, tokenizer, env={"TOKENIZERS_PARALLELISM": "true"}
+        ) as side:
+            return float(side.wait_for_reply(LIMIT_SECONDS))
 
     with folder() as root:
         many, few = (_write(root / f"{count}.jsonl", count) for count in (options.prompts, FEW))

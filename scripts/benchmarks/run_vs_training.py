@@ -20,7 +20,7 @@ from typing import Any
 
 from quorum.benchmarks.harness import folder
 from quorum.orchestration.records.jsonl import read_rows
-from quorum.result_line import tell_result
+from quorum.result_line import print_result_line
 
 TOLERANCE = 0.1
 TIMEOUT_SECONDS = 3600.0
@@ -42,7 +42,7 @@ def main() -> None:
         ratios.append(measured / trained)
         figures[f"bench_over_training_{count}"] = ratios[-1]
         figures |= {f"bench_step_seconds_{count}": measured, f"training_step_seconds_{count}": trained}
-    tell_result("run_vs_training", figures, seed=stored["workload"]["seed"], repeats=stored["repeats"])
+    print_result_line("run_vs_training", figures, seed=stored["workload"]["seed"], repeats=stored["repeats"])
     sys.exit(int(any(abs(ratio - 1) > TOLERANCE for ratio in ratios)))
 
 

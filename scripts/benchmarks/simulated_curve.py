@@ -16,7 +16,7 @@ from pathlib import Path
 
 from quorum.benchmarks.harness import folder
 from quorum.benchmarks.models import write_prompts
-from quorum.result_line import tell_result
+from quorum.result_line import print_result_line
 from tests.integration.cluster import let_in, ray_nodes
 
 MODEL = Path(__file__).parents[2] / "data/demo/base"
@@ -47,7 +47,7 @@ def main() -> None:
         for point in points
     }
     largest = max(map(abs, errors.values()))
-    tell_result("simulated_curve", {"largest_error": largest, **errors}, repeats=steps)
+    print_result_line("simulated_curve", {"largest_error": largest, **errors}, repeats=steps)
     sys.exit(int(largest > TOLERANCE))
 
 

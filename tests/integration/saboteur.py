@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from quorum.learner.algorithms import ALGORITHMS, Algorithm
-from quorum.learner.algorithms.advantages import leave_one_out
+from quorum.learner.algorithms.advantages import rloo_advantages
 from quorum.registry import Entry
 
 VARIABLE = "SABOTAGE"
@@ -22,14 +22,14 @@ VARIABLE = "SABOTAGE"
 def sabotaged(*arguments: Any) -> Any:
     """Return RLOO's advantages, or fail if this rank has been triggered. The driver also calls this function."""
     if "RANK" not in os.environ:
-        return leave_one_out(*arguments)
+        return rloo_advantages(*arguments)
     folder = Path(os.environ[VARIABLE])
     if _take(folder, "die") is not None:
         threading.Timer(float((folder / "taken-die").read_text()), os.kill, (os.getpid(), signal.SIGKILL)).start()
     for order in sorted(folder.glob("oom*")):
         if _take(folder, order.name) is not None:
             raise MemoryError(f"as {order.name} wants it")
-    return leave_one_out(*arguments)
+    return rloo_advantages(*arguments)
 
 
 def _take(folder: Path, name: str) -> Path | None:
@@ -40,6 +40,6 @@ def _take(folder: Path, name: str) -> Path | None:
         return None
 
 
-sabotaged.__module__ = leave_one_out.__module__
+sabotaged.__module__ = rloo_advantages.__module__
 """This makes the planner treat the plug-in as RLOO itself, so that runs are bitwise identical."""
 ALGORITHMS["sabotaged"] = Entry(Algorithm(sabotaged))

@@ -191,7 +191,7 @@ def test_only_the_rank_beside_a_replacement_shares_an_ipc_buffer(make_rig: MakeR
     rig = make_rig("ipc")
     samplers = [rig.add_sampler(0), rig.add_sampler(1)]
     rig.sync.publish(0)
-    rig.lose(samplers[slot], "killed")
+    rig.handle_failure(samplers[slot], "killed")
     replacement = rig.add_sampler(slot)
     rig.sync.publish(0)
     assert rig.has_weights(replacement)

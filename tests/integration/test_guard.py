@@ -13,7 +13,7 @@ import pytest
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.guard_record import FILE_NAME, GuardRecord
 from quorum.orchestration.records.jsonl import read_ledger, read_rows
-from quorum.orchestration.records.run_dir import evaluation_now, read_info
+from quorum.orchestration.records.run_dir import current_evaluation_hash, read_info
 from tests.integration.run_helpers import quorum
 
 pytestmark = [
@@ -51,7 +51,7 @@ def test_collapse_is_rolled_back_once_then_stops_the_run_even_after_a_resume(tmp
     info = read_info(run)
     assert (info.branch, info.state) == (1, "stopped")
     best = json.loads((run / "checkpoints" / "best").read_text())
-    assert best["evaluation"] == evaluation_now(run) and "others" not in best, "every attempt evaluates alike"
+    assert best["evaluation"] == current_evaluation_hash(run) and "others" not in best, "every attempt evaluates alike"
     rows = read_metrics(run).to_pylist()
     assert {row["branch"] for row in rows if row["step"] > back} == {1}, "the newer branch's rows win"
     assert {row.branch for row in read_ledger(run)} == {0, 1}

@@ -63,8 +63,8 @@ def start_pool(config: RunConfig, fleet: Fleet) -> SamplerPool:
 def pump_until(pool: SamplerPool, is_done: Callable[[], object]) -> None:
     deadline = time.monotonic() + WAIT_SECONDS
     while not is_done():
-        assert time.monotonic() < deadline, [*pool.describe(), *pool.roster.history]
-        pool.pump(0.25)
+        assert time.monotonic() < deadline, [*pool.describe(), *pool.supervisor.history]
+        pool.poll(0.25)
 
 
 def sampler_nodes(pool: SamplerPool) -> Counter[str]:
@@ -89,7 +89,9 @@ def test_scaling_from_16_samplers_to_4_releases_three_of_four_nodes(nodes: RayNo
     with connected(nodes, "many", "rollout.num_samplers=16") as (config, cluster, fleet):
         pool = start_pool(config, fleet)
         assert sampler_nodes(pool) == dict.fromkeys(added, 4)
-        assert cluster.used_by("rank") == {nodes.node_ids[1]: 2}, "unpinned ranks would take a smaller node"
+        assert cluster.count_groups_by_node("rank") == {nodes.node_ids[1]: 2}, (
+            "unpinned ranks would take a smaller node"
+        )
         pool.resize(4)
         pump_until(pool, lambda: len(idle()) == 3)
         assert sampler_nodes(pool) == dict.fromkeys(added - idle(), 4) and pool.num_ready == 4
@@ -102,14 +104,14 @@ def test_sampler_on_draining_node_works_until_its_replacement_is_ready(nodes: Ra
         pool = start_pool(config, fleet)
         drain(cluster, leaving)
         pump_until(pool, lambda: len(pool.samplers) == 2)
-        assert pool.roster.num_wanted == 1 and not cluster.is_learner_draining()
+        assert pool.supervisor.num_wanted == 1 and not cluster.is_learner_draining()
 
         pool.submit(make_request(1))
-        assert [group.receipt.sampler_id for group in pool.pump(WAIT_SECONDS)] == ["sampler-0"]
+        assert [group.receipt.sampler_id for group in pool.poll(WAIT_SECONDS)] == ["sampler-0"]
 
         joined = nodes.add_node(2, 2, {"role": "drained"})
         pump_until(pool, lambda: sampler_nodes(pool) == {joined: 1})
-        assert pool.num_ready == 1 and pool.roster.num_lost == 0
+        assert pool.num_ready == 1 and pool.supervisor.num_lost == 0
         assert joined in cluster.checked_nodes
         pool.stop(10)
 
@@ -131,11 +133,11 @@ def test_late_node_with_another_quorum_version_is_excluded(nodes: RayNodes, tmp_
         bad = nodes.add_node(8, 8, {"role": "late"}, outdated)
         pool.resize(2)
         pump_until(pool, lambda: cluster.rejected_nodes)
-        assert f"node {bad[:8]}" in pool.roster.history[-1] and "it has Quorum 0.0.0" in pool.roster.history[-1]
+        assert f"node {bad[:8]}" in pool.supervisor.history[-1] and "it has Quorum 0.0.0" in pool.supervisor.history[-1]
 
         good = nodes.add_node(1, 1, {"role": "late"})
         pump_until(pool, lambda: pool.num_ready == 2)
-        assert sampler_nodes(pool) == {first: 1, good: 1} and len(pool.roster.history) == 1
+        assert sampler_nodes(pool) == {first: 1, good: 1} and len(pool.supervisor.history) == 1
         pool.stop(10)
 
 
@@ -150,7 +152,7 @@ def test_download_on_a_late_node_may_outlast_the_start_timeout(nodes: RayNodes, 
     ):
         fleet._preparer = NodePreparer(config, cluster, [(NAME, None)])  # A simulated engine needs no weights.
         pool = start_pool(config, fleet)
-        pool.roster._deadlines = config.deadlines.model_copy(update={"start_seconds": start_seconds})
+        pool.supervisor._deadlines = config.deadlines.model_copy(update={"start_seconds": start_seconds})
         nodes.add_node(2, 2, {"role": "slow"}, hub.environment(tmp_path / "home"))
         pool.resize(3)
         pump_until(pool, lambda: pool.num_ready > 1)

@@ -150,7 +150,7 @@ def test_group_is_generated_without_drafts_that_were_lost_with_a_node(cluster: C
         found: dict[int, int] = {}
         deadline = time.monotonic() + 60
         while pool.num_unfinished and time.monotonic() < deadline:
-            found |= {one.request.key.group_id: one.request.attempt for one in pool.pump(1.0) if one.receipt}
+            found |= {one.request.key.group_id: one.request.attempt for one in pool.poll(1.0) if one.receipt}
         assert found == {1: 1, 2: 0}
         assert pool.num_ready == 1
     finally:

@@ -20,7 +20,7 @@ import torch
 
 from quorum.errors import DataError, LearnerError, ResourceError
 from quorum.learner.rank_group import LearnerRanks
-from quorum.learner.transfer import Sending
+from quorum.learner.transfer import TransferRequest
 from quorum.types import WeightUpdate
 from quorum.wire import checksum, raw_bytes
 from tests.integration.learner_processes import make_batch, make_config, make_model
@@ -108,7 +108,7 @@ def send(learner, members, **options):
     update = WeightUpdate(
         manifest=learner.describe_version(next(VERSIONS), 0), epoch=0, verify=True, timeout_seconds=DEADLINE
     )
-    wait = learner.send(Sending(tuple(members), "gloo", update, JOIN_SECONDS, **options))
+    wait = learner.send(TransferRequest(tuple(members), "gloo", update, JOIN_SECONDS, **options))
     ends = time.monotonic() + 120
     while (delivery := wait(0.5)) is None:
         assert time.monotonic() < ends

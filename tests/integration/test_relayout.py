@@ -97,7 +97,7 @@ class ManyConverters(Rank):
 
         # A Ray actor may start child processes, so allow that here too.
         multiprocessing.process.current_process()._config["daemon"] = False
-        zero.BYTES_PER_CONVERTER, zero.MOST_CONVERTERS = 1 << 16, 2
+        zero.BYTES_PER_CONVERTER, zero.MAX_CONVERTERS = 1 << 16, 2
         return super().load(path)
 
 

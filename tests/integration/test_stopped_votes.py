@@ -61,7 +61,7 @@ def _vote(pool: SamplerPool, service: VotingService, voter: Any) -> list[Vote]:
         vote_only = vote_only_indices(group_id, VOTES, VOTING.train) if voter is not None else ()
         pool.submit(replace(make_request(group_id, VOTES, seed=0), vote_only=vote_only, voter=voter))
     while len(refs) < GROUPS:
-        refs |= {done.request.key.group_id: done.group_ref for done in pool.pump(1.0)}
+        refs |= {done.request.key.group_id: done.group_ref for done in pool.poll(1.0)}
     ordered = [refs[group_id] for group_id in range(GROUPS)]
     tallies = [service.fetch(ticket) for ticket in [service.tally(ref) for ref in ordered]]
     resolutions = resolve(tallies, VOTING)

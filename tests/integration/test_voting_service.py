@@ -146,7 +146,7 @@ def test_excess_groups_queue_in_the_driver_and_a_worker_is_added(monkeypatch: An
         assert {service.fetch(ticket).sizes for ticket in tickets} == {(1,)}
         assert "Added voting replica voter-1" in told[0]
         while service.num_replicas < 2:  # The new worker's imports may take longer than all the votes.
-            service.pump()
+            service.poll()
             time.sleep(0.1)
     finally:
         service.stop(timeout=10)

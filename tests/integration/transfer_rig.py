@@ -22,7 +22,7 @@ import pytest
 import ray
 import torch
 
-from quorum.learner.transfer import Connection, Delivery, PolicyWeights, Sending
+from quorum.learner.transfer import Connection, PolicyWeights, TransferRequest, TransferResult
 from quorum.orchestration.driver.weight_sync import WeightSync
 from quorum.registry import Options
 from quorum.rollout.engine import NO_VERSION, SamplerSettings
@@ -186,7 +186,7 @@ class Ranks:
         self.connections = [Connection(rank, "127.0.0.1") for rank in range(NUM_RANKS)]
         self.num_gathers = [0] * NUM_RANKS
         self.before_gather: Callable[[], None] = lambda: None
-        self.transfers: list[tuple[Delivery, float]] = []
+        self.transfers: list[tuple[TransferResult, float]] = []
         """The outcome and the duration in seconds of each transfer."""
         self.meeting = threading.Barrier(NUM_RANKS)
         self._offers: list[Any] = [None] * NUM_RANKS
@@ -196,12 +196,12 @@ class Ranks:
             parameter.data.copy_(torch.arange(len(parameter)) + 1000 * number + version / 32)
         return self.weights[0].manifest(version, incarnation)
 
-    def send(self, sending: Sending) -> Callable[[float], Delivery | None]:
+    def send(self, sending: TransferRequest) -> Callable[[float], TransferResult | None]:
         began = time.monotonic()
         parts = zip(self.threads, self.connections, self.weights, strict=True)
         calls = [thread.submit(connection.send, sending, weights) for thread, connection, weights in parts]
 
-        def wait(seconds: float) -> Delivery | None:
+        def wait(seconds: float) -> TransferResult | None:
             done, pending = futures.wait(calls, seconds, futures.FIRST_EXCEPTION)
             for call in done:
                 call.result()  # An error here is a failure of the learner.
@@ -246,7 +246,7 @@ class Rig:
         self, monkeypatch: pytest.MonkeyPatch, backend: str, sync_seconds: float = 60, join_seconds: float = 10
     ) -> None:
         self.nccl, self.ipc = fake_cuda.install(monkeypatch)
-        self.ranks, self.roster, self._backend = Ranks(), self, backend
+        self.ranks, self.supervisor, self._backend = Ranks(), self, backend
         self.alive: list[Any] = []
         self.lost: dict[str, str] = {}
         self.ended = threading.Event()
@@ -329,14 +329,14 @@ class Rig:
     def mark_ready(self, handle: Any, version: int) -> None:
         handle.version, handle.failed_transfers = version, 0
 
-    def lose(self, handle: Any, why: str) -> None:
+    def handle_failure(self, handle: Any, why: str) -> None:
         self.alive = [one for one in self.alive if one is not handle]
         self.lost[handle.sampler_id] = why
 
     def retire_leaving(self) -> None:
         """Do nothing, because no sampler is being removed."""
 
-    def excuse(self) -> None:
+    def reset_health_timers(self) -> None:
         """Do nothing, because no health checks run."""
 
 

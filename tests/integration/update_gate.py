@@ -12,7 +12,7 @@ from typing import Any
 
 from quorum.deadline import poll
 from quorum.learner.algorithms import ALGORITHMS, Algorithm
-from quorum.learner.algorithms.advantages import leave_one_out
+from quorum.learner.algorithms.advantages import rloo_advantages
 from quorum.orchestration.records.jsonl import read_ledger
 from quorum.registry import Entry
 
@@ -27,8 +27,8 @@ def gated(*arguments: Any) -> Any:
         step = len({row.step for row in read_ledger(folder / "run")})
         (folder / f"reached-{step}").touch()
         poll((folder / f"open-{step}").exists, WAIT_SECONDS, f"the gate of step {step}", every=0.1)
-    return leave_one_out(*arguments)
+    return rloo_advantages(*arguments)
 
 
-gated.__module__ = leave_one_out.__module__  # The learner then plans micro-batches exactly as for RLOO.
+gated.__module__ = rloo_advantages.__module__  # The learner then plans micro-batches exactly as for RLOO.
 ALGORITHMS["gated"] = Entry(Algorithm(gated))

@@ -25,7 +25,7 @@ from quorum.configs.sections import changed
 from quorum.learner.batching import StepSums
 from quorum.learner.objective import SUMS
 from quorum.learner.rank import Rank
-from quorum.learner.transfer import Delivery
+from quorum.learner.transfer import TransferResult
 from quorum.orchestration.cluster import actors
 from quorum.orchestration.cluster.cluster import Cluster
 from quorum.orchestration.cluster.diagnostics import Gpu
@@ -102,8 +102,8 @@ class SimulatedVllm:
         total = self.gpus[0].total_bytes
         planned = sampler_memory(node.config, node.shape, device_bytes=total, mean_completion_tokens=1)
         self._requested = arguments.get("gpu_memory_utilization", VLLM_DEFAULT_SHARE) * total
-        self._working = planned.memory.named("activations of one pass") + planned.memory.named("logits")
-        weights = planned.memory.named("weights")
+        self._working = planned.memory.bytes_of_part("activations of one pass") + planned.memory.bytes_of_part("logits")
+        weights = planned.memory.bytes_of_part("weights")
         cache = arguments.get("kv_cache_memory_bytes") or self._requested - weights - self._working - RUNTIME_BYTES
         self._least_cache = settings.max_model_len * planned.kv_bytes_per_token
         self.sizes = {"weights": weights, "kv_cache": cache}
@@ -252,7 +252,7 @@ class SimulatedConnection:
         )
         ray.get([one.actor.join_transfer.remote(init) for one in sending.members], timeout=10)
         receipts = ray.get([one.actor.update_weights.remote(sending.update) for one in sending.members], timeout=10)
-        return Delivery({receipt.sampler_id: receipt for receipt in receipts}, {}, {}, {})
+        return TransferResult({receipt.sampler_id: receipt for receipt in receipts}, {}, {}, {})
 
 
 def score_groups(models, groups, *_):
@@ -369,14 +369,14 @@ class GpuNode:
             "torch.cuda.device_count": lambda: len(self.gpus),
             "torch.cuda.empty_cache": SimulatedRank.empty_cache,
             "quorum.orchestration.driver.preflight.cuda_devices": lambda: listed,
-            "quorum.orchestration.driver.preflight.what_stops": lambda *_: [],
+            "quorum.orchestration.driver.preflight.blocking_problems": lambda *_: [],
             "quorum.orchestration.planning.capacity.count_parameters": lambda model: None,  # Skips the disk check.
             "quorum.orchestration.planning.capacity.read_shape": lambda model: self.shape,
             "quorum.learner.memory.memory_bytes": lambda: (scaled_host, scaled_host),
             "quorum.learner.policy.score_groups": score_groups,
             "quorum.learner.rank.Connection": SimulatedConnection,
             "quorum.rollout.sampler.gpus_of": gpus_of,
-            "quorum.rollout.sampler.without_collecting": nullcontext,
+            "quorum.rollout.sampler.gc_paused": nullcontext,
             "quorum.rollout.sampler.tempfile": SimpleNamespace(mkdtemp=lambda prefix: ""),
             "quorum.rollout.pool.KILLED_ENGINE_SECONDS": 0.0,
         }

@@ -335,7 +335,7 @@ def favored_by_reward(rewards: Sequence[float]) -> list[bool]:
     return [reward > level for reward in rewards]
 
 
-def right_payments(score: PromptScore) -> list[bool]:
+def reward_matches_correctness(score: PromptScore) -> list[bool]:
     """Return whether each completion's reward matches its correctness. Empty if the group was not rewarded."""
     favored = favored_by_reward(score.rewards or ())
     return [is_favored == ok for is_favored, ok in zip(favored, score.correct, strict=True)] if favored else []
@@ -359,9 +359,16 @@ def label_metrics(scores: Sequence[PromptScore]) -> dict[str, float | None]:
     bins = Counter(5 if all(score.correct) else math.ceil(4 * score.accuracy) for score in scores)
     return {
         "audit/label_accuracy": _mean([score.label_correct for score in labelled]),
-        "audit/reward_accuracy": _mean([is_right for score in scores for is_right in right_payments(score)]),
+        "audit/reward_accuracy": _mean(
+            [is_right for score in scores for is_right in reward_matches_correctness(score)]
+        ),
         "audit/lucky_hit_share": _mean(
-            [is_right for score in labelled if not score.label_correct for is_right in right_payments(score)]
+            [
+                is_right
+                for score in labelled
+                if not score.label_correct
+                for is_right in reward_matches_correctness(score)
+            ]
         ),
         "audit/average_accuracy": average,
         "audit/majority_accuracy": majority,

@@ -88,7 +88,7 @@ class Auditor:
             if not self._waiting:
                 return
             file = heapq.heappop(self._waiting)[-1]
-            if self._files.counts(file) and (file.role, file.step, file.branch, file.incarnation) not in self._done:
+            if self._files.is_current(file) and (file.role, file.step, file.branch, file.incarnation) not in self._done:
                 self._score(file)
 
     def _scan_for_new_files(self) -> None:
@@ -100,7 +100,7 @@ class Auditor:
         # Otherwise another file could still appear with the same timestamp.
         if time.time_ns() - changed > _CLOCK_TICK_NS:
             self._scanned_mtime_ns = changed
-        for file in self._files.look():
+        for file in self._files.find_new():
             if file.role in FILES:
                 heapq.heappush(self._waiting, (file.role is not Role.EVAL, file))
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from quorum.errors import DataError
-from quorum.orchestration.records.run_dir import on_other_prompts
+from quorum.orchestration.records.run_dir import attempts_with_other_prompts
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.types import Role
 
@@ -113,7 +113,7 @@ def transitions(
             f"{run_dir}: no prompt was scored against ground truth (role {role.value}). The comparison needs prompts "
             "that have ground-truth answers."
         )
-    others = on_other_prompts(Path(run_dir)) if role is Role.EVAL else frozenset()
+    others = attempts_with_other_prompts(Path(run_dir)) if role is Role.EVAL else frozenset()
     alike = [step for step, found in rows.items() if next(iter(found.values()))["incarnation"] not in others] or [*rows]
     first = alike[0] if before is None else before
     last = alike[-1] if after is None else after

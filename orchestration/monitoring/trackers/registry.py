@@ -27,7 +27,7 @@ _UPLOADS = "working_dir_files"
 """The directory into which Ray unpacks a job's uploaded files. Ray deletes them when the job ends."""
 
 
-def lost_stores(sinks: Iterable[Plugin], folder: Path) -> list[str]:
+def temporary_store_problems(sinks: Iterable[Plugin], folder: Path) -> list[str]:
     """Return an error message for each sink that would write into Ray's temporary copy of an uploaded folder.
 
     Args:

@@ -29,7 +29,7 @@ from quorum.analysis.report.summary import clock, ending, list_outputs, sentence
 from quorum.configs.load import dump_config
 from quorum.configs.schema import Plugin
 from quorum.data.identity import extractors_by_prompt
-from quorum.data.prompts import asked_shown, ends_shown, tokens_shown
+from quorum.data.prompts import describe_requested_format, format_stop_conditions, format_tokens
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.monitoring.audit.audit_scores import PASS_RATE_BINS, figures_by_source, pooled
 from quorum.orchestration.monitoring.metrics import METRICS, TIME_PARTS, format_value
@@ -264,9 +264,9 @@ def _first_prompt(view: RunView) -> str:
     if sample is None:
         return ""
     rows = [["prompts from " + path, f"{count:,}"] for path, count in sample.sources]
-    rows.append(["requested answer format", asked_shown(sample)])
-    rows.append(["last tokens of this prompt", tokens_shown(sample.last_tokens)])
-    rows.append(["a completion ends with", ends_shown(sample)])
+    rows.append(["requested answer format", describe_requested_format(sample)])
+    rows.append(["last tokens of this prompt", format_tokens(sample.last_tokens)])
+    rows.append(["a completion ends with", format_stop_conditions(sample)])
     return f"<pre>{escape(cut(sample.text, CHARACTERS_SHOWN))}</pre>" + table(["", ""], rows, set())
 
 

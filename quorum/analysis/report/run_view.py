@@ -16,7 +16,7 @@ from quorum.orchestration.monitoring.audit.transitions import Rows, Transitions,
 from quorum.orchestration.monitoring.metrics import by_cluster, majority_of
 from quorum.orchestration.records.group_table import GroupFile, read_file
 from quorum.orchestration.records.jsonl import Row
-from quorum.orchestration.records.run_dir import SAMPLE_FILE, on_other_prompts
+from quorum.orchestration.records.run_dir import SAMPLE_FILE, attempts_with_other_prompts
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.types import Role
 
@@ -138,7 +138,7 @@ class RunView(RunReader):
     def threshold_curves(self, role: Role) -> list[Row]:
         """Return the curves in `audit/thresholds.jsonl` for a role in step order, except those on outdated prompts."""
         rows = [held[-1] for held in self.rows(f"audit/{THRESHOLDS_FILE}", role).values() if "threshold" in held[-1]]
-        others = on_other_prompts(self.path) if role is Role.EVAL else ()
+        others = attempts_with_other_prompts(self.path) if role is Role.EVAL else ()
         return [row for row in rows if row["incarnation"] not in others]
 
     @cached_property
@@ -157,7 +157,7 @@ class RunView(RunReader):
         The first and the last evaluation are compared. With fewer than two evaluations, the first and the last training
         step are used. The gain is measured in accuracy if there is ground truth, and in agreement otherwise.
         """
-        count, others = self.config.report.num_sample_prompts, on_other_prompts(self.path)
+        count, others = self.config.report.num_sample_prompts, attempts_with_other_prompts(self.path)
         files = {step: file for step, file in self.files(Role.EVAL).items() if file.incarnation not in others}
         files = files if len(files) > 1 else self.files(Role.TRAIN) or files
         if not files or count == 0:

@@ -9,8 +9,8 @@ from pathlib import Path
 from quorum.analysis.report.report_page import number, share
 from quorum.analysis.report.run_view import Between, RunView, SamplePrompt
 from quorum.orchestration.records.guard_record import GuardRecord
-from quorum.orchestration.records.run_dir import is_driven
-from quorum.terminal import as_word
+from quorum.orchestration.records.run_dir import is_locked
+from quorum.terminal import shell_quote
 
 COLLAPSE_SHARE = 0.5
 """The summary can warn of a collapse if more than this fraction of prompts share the same top answer."""
@@ -45,7 +45,7 @@ def ending(view: RunView) -> str:
     if state == "done":
         return "finished"
     if state == "running":
-        return f"still running {where}" if is_driven(view.path) else f"still running or killed {where}"
+        return f"still running {where}" if is_locked(view.path) else f"still running or killed {where}"
     return f"{state} {where}" + (f" ({message})" if message else "")
 
 
@@ -162,7 +162,7 @@ def _describe_warnings(view: RunView) -> list[str]:
     if alarms:
         signs.append(
             f"Warning: the collapse guard raised {len(alarms)} alarm{'s' * (len(alarms) > 1)}, most recently after "
-            f"{alarms[-1].step} steps: {alarms[-1].reason}. Run `quorum guard --pick {as_word(view.path)}` to find "
+            f"{alarms[-1].step} steps: {alarms[-1].reason}. Run `quorum guard --pick {shell_quote(view.path)}` to find "
             "the checkpoint with the best estimated accuracy."
         )
     modal = view.ends("vote/modal_answer_share")
@@ -197,11 +197,11 @@ def list_outputs(view: RunView) -> list[str]:
     }
     lines = [f"{what}: {view.path / name}" for what, name in places.items() if (view.path / name).exists()]
     if (view.path / "tensorboard").is_dir():
-        lines.append(f"plots: tensorboard --logdir {as_word(view.path)}")
+        lines.append(f"plots: tensorboard --logdir {shell_quote(view.path)}")
     state = view.info.get("state", "running")
-    if state != "done" and not (state == "running" and is_driven(view.path)):
+    if state != "done" and not (state == "running" and is_locked(view.path)):
         name = view.info.get("submitted_as")
-        lines.append(f"to resume: quorum {f'resume {name}' if name else f'train --resume {as_word(view.path)}'}")
+        lines.append(f"to resume: quorum {f'resume {name}' if name else f'train --resume {shell_quote(view.path)}'}")
     return lines
 
 

@@ -13,14 +13,14 @@ import pytest
 
 from quorum.benchmarks.elastic import lost_groups
 from quorum.benchmarks.learn import CASES
-from quorum.benchmarks.models import CHARACTERS, PROMPT_TOKENS, SHAPES, Work, make_request, save_shape
+from quorum.benchmarks.models import CHARACTERS, PROMPT_TOKENS, SHAPES, SyntheticBatch, make_request, save_shape
 from quorum.benchmarks.pipeline_trl import WORKLOADS, candidates, figures, quorum_overrides
 from quorum.benchmarks.rollout import figures as rollout_figures
 from quorum.benchmarks.scale import ENGINE, HostedSampler, SamplerHost, sampler_settings
 from quorum.benchmarks.startup import figures as startup_figures
 from quorum.benchmarks.trl_side import majority_rewards, padded_batch
 from quorum.errors import StageError
-from quorum.learner.algorithms.advantages import leave_one_out
+from quorum.learner.algorithms.advantages import rloo_advantages
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.planning.shape import make_shape
 from quorum.orchestration.records.jsonl import Ledger, LedgerRow
@@ -66,7 +66,7 @@ def test_learn_benchmark_has_the_documented_completion_lengths() -> None:
 
 
 def test_trl_gets_the_same_tokens_and_advantages_as_quorum() -> None:
-    work = Work(2, 4, 3, is_short=True)
+    work = SyntheticBatch(2, 4, 3, is_short=True)
     padded, batch = padded_batch(work), work.batch()
     rows = [completion.token_ids for group in batch.groups for completion in group.completions]
     assert padded["prompt_ids"].shape == (8, PROMPT_TOKENS)
@@ -75,7 +75,7 @@ def test_trl_gets_the_same_tokens_and_advantages_as_quorum() -> None:
     assert padded["num_items_in_batch"] == sum(map(len, rows))
     assert work.num_tokens() == batch.num_tokens + 4 * sum(one.prompt_tokens for one in batch.receipts)
     everyone = np.ones(4, dtype=bool)
-    ours = [leave_one_out(np.asarray(one.rewards), everyone, Options()) for one in batch.receipts]
+    ours = [rloo_advantages(np.asarray(one.rewards), everyone, Options()) for one in batch.receipts]
     assert padded["advantages"] == pytest.approx(np.concatenate(ours))
 
 

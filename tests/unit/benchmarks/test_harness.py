@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from quorum.benchmarks.harness import (
-    Side,
+    BenchProcess,
     report_progress,
     run_alternating,
     sample_memory,
@@ -38,23 +38,23 @@ def serve(pipe):
 
 
 @pytest.fixture
-def side(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Side]:
+def side(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[BenchProcess]:
     (tmp_path / "toy_side.py").write_text(TOY)
     monkeypatch.syspath_prepend(tmp_path)
     import toy_side
 
-    with Side("the toy", toy_side.serve, env={"PYTHONPATH": ":".join(sys.path)}) as made:
+    with BenchProcess("the toy", toy_side.serve, env={"PYTHONPATH": ":".join(sys.path)}) as made:
         yield made
     del sys.modules["toy_side"]
 
 
-def test_exit_ends_all_descendant_processes(side: Side) -> None:
+def test_exit_ends_all_descendant_processes(side: BenchProcess) -> None:
     pids = [side.ask("start one"), side.ask("start another")]
     side.__exit__()
     assert left_after(pids, 10) == []
 
 
-def test_memory_of_descendant_processes_is_included(side: Side, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_of_descendant_processes_is_included(side: BenchProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorum.benchmarks.harness.MEMORY_SAMPLE_SECONDS", 0.05)
     with sample_memory(side.pid) as held:
         side.ask("hold 200 MB")
@@ -64,13 +64,13 @@ def test_memory_of_descendant_processes_is_included(side: Side, monkeypatch: pyt
     assert 0.18 < max(held) < 0.4
 
 
-def test_timeout_error_names_the_implementation(side: Side) -> None:
-    side.tell("sleep")
+def test_timeout_error_names_the_implementation(side: BenchProcess) -> None:
+    side.send_request("sleep")
     with pytest.raises(StageError, match=r"the toy did not answer within 0\.1 s"):
-        side.answer(0.1)
+        side.wait_for_reply(0.1)
 
 
-def test_exit_error_quotes_the_last_output(side: Side) -> None:
+def test_exit_error_quotes_the_last_output(side: BenchProcess) -> None:
     with pytest.raises(StageError, match="the toy exited. Its last output was: no memory left"):
         side.ask("die")
 
@@ -85,7 +85,7 @@ def test_call_order_alternates_and_warm_up_is_discarded() -> None:
 def test_last_progress_message_is_repeated_during_a_long_silence(monkeypatch: pytest.MonkeyPatch) -> None:
     lines: queue.Queue[str] = queue.Queue()
     monkeypatch.setattr("quorum.benchmarks.harness.QUIET_SECONDS", 0.01)
-    monkeypatch.setattr("quorum.benchmarks.harness.say", lines.put)
+    monkeypatch.setattr("quorum.benchmarks.harness.print_status", lines.put)
     report_progress("loading")
     with showing_activity():
         assert lines.get(timeout=30) == "loading"
@@ -97,5 +97,5 @@ def test_dtype_follows_the_device_on_a_host_without_bfloat16(
     monkeypatch: pytest.MonkeyPatch, device: str, wanted: str
 ) -> None:
     monkeypatch.setattr("quorum.orchestration.cluster.diagnostics.has_bfloat16_units", lambda: False)
-    monkeypatch.setattr("quorum.benchmarks.harness.device_here", lambda: device)
+    monkeypatch.setattr("quorum.benchmarks.harness.detect_device", lambda: device)
     assert sampler_dtype() == sampler_dtype(device) == wanted

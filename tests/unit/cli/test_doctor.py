@@ -134,7 +134,7 @@ def test_gpu_runs_need_a_compiler_and_python_headers(tmp_path: Path, monkeypatch
 
 def test_cpu_only_torch_on_a_gpu_machine_gives_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     own_gpu(tmp_path, monkeypatch, driver="550.54.15", torch="2.13.0+cpu")
-    assert diagnostics.device_here() == "cpu"
+    assert diagnostics.detect_device() == "cpu"
     check = diagnostics.check_devices()
     assert check.status == "warn" and "quorum install cuda" in check.fix
 

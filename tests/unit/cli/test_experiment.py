@@ -22,7 +22,7 @@ def test_results_are_written_when_offline_training_fails(
         raise StageError("the measurement failed")
 
     monkeypatch.setattr(runner, "run_all", lambda runs, *_: [runner.Outcome(run) for run in runs])
-    monkeypatch.setattr(arms, "check_needs", lambda runs: None)
+    monkeypatch.setattr(arms, "check_inputs_exist", lambda runs: None)
     monkeypatch.setattr(offline, "check_offline", lambda loaded, runs: None)
     monkeypatch.setattr(offline, "finish_offline", fail)
     with pytest.raises(StageError, match="the measurement failed"):

@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from quorum.cli.main import app
-from quorum.cli.scale import is_reached, new_events, standing
+from quorum.cli.scale import describe_samplers, is_reached, new_events
 from quorum.orchestration.records.run_dir import RunDir
 from tests.builders import run_config
 
@@ -29,8 +29,8 @@ def test_target_is_reached_when_exactly_that_many_samplers_are_ready() -> None:
 
 
 def test_summary_names_samplers_that_are_not_ready() -> None:
-    assert standing(status(3, a="ready", b="starting", c="dead")) == "1 of 3 READY (b STARTING), step 3"
-    assert standing({}) == "no status from the driver yet"
+    assert describe_samplers(status(3, a="ready", b="starting", c="dead")) == "1 of 3 READY (b STARTING), step 3"
+    assert describe_samplers({}) == "no status from the driver yet"
 
 
 def test_events_are_shown_once_even_when_old_ones_drop_out() -> None:

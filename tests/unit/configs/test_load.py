@@ -10,7 +10,7 @@ import yaml
 from pydantic import Field
 
 import quorum
-from quorum.configs.aliases import ALIASES, own_name
+from quorum.configs.aliases import ALIASES, canonical_name
 from quorum.configs.load import (
     dump_config,
     import_plugins,
@@ -379,4 +379,4 @@ def test_every_alias_leads_to_a_setting_and_hides_none():
     for ours, alias in ALIASES.items():
         section, dot, _ = ours.rpartition(".")
         assert ours in settings and f"{section}{dot}{alias}" not in settings
-        assert own_name(f"{section}{dot}{alias}") == ours
+        assert canonical_name(f"{section}{dot}{alias}") == ours

@@ -162,7 +162,7 @@ def test_symlink_out_of_a_run_needs_approval(theirs, home):
 
 
 def test_a_password_in_a_url_is_not_kept():
-    trust.agree([trust.Need("u", "copies itself to s3://me:secret@bucket/x")])
+    trust.agree([trust.ApprovalRequest("u", "copies itself to s3://me:secret@bucket/x")])
     assert "s3://bucket/x" in trust.consent_file().read_text() and "secret" not in trust.consent_file().read_text()
 
 

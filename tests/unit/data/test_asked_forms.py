@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorum.configs.schema import DataSource
-from quorum.data.answer_forms import asked_forms, fitting_suffix
+from quorum.data.answer_forms import compatible_suffix, requested_formats
 from quorum.data.prompts import load_prompts
 from tests.unit.data.sample_data import ChatTokenizer, data_section, write_jsonl
 
@@ -40,7 +40,7 @@ DAPO = (
     ],
 )
 def test_requested_answer_format_is_detected(prompt, form, answer):
-    [asked] = asked_forms(prompt)
+    [asked] = requested_formats(prompt)
     assert (asked.name, asked.answer) == (form, answer) and answer in asked.example
 
 
@@ -57,19 +57,19 @@ def test_requested_answer_format_is_detected(prompt, form, answer):
     ],
 )
 def test_mentioning_a_format_is_not_a_request_for_it(prompt):
-    assert asked_forms(prompt) == ()
-    assert fitting_suffix(BOX, prompt, "auto") == BOX
+    assert requested_formats(prompt) == ()
+    assert compatible_suffix(BOX, prompt, "auto") == BOX
 
 
 def test_only_the_sentences_that_ask_for_a_form_are_left_out():
     ttrl = "\nPlease reason step by step, and put your final answer within \\boxed{}. /no_think"
-    assert fitting_suffix(ttrl, GSM8K, "auto") == " /no_think"
-    assert fitting_suffix(" Think hard.", GSM8K, "auto") == " Think hard."
+    assert compatible_suffix(ttrl, GSM8K, "auto") == " /no_think"
+    assert compatible_suffix(" Think hard.", GSM8K, "auto") == " Think hard."
 
 
 def test_an_extractor_of_one_form_keeps_the_suffix_that_asks_for_it():
-    assert fitting_suffix(BOX, GSM8K, "boxed") == BOX
-    assert fitting_suffix(BOX, "Box your answer: \\boxed{}. How many?", "boxed") == ""
+    assert compatible_suffix(BOX, GSM8K, "boxed") == BOX
+    assert compatible_suffix(BOX, "Box your answer: \\boxed{}. How many?", "boxed") == ""
 
 
 def texts(path, extractor=None, own=None, **section):

@@ -9,8 +9,8 @@ import pytest
 pytest.importorskip("transformers")
 
 from quorum.configs.load import load_config  # noqa: E402
-from quorum.data.conversation import Asked  # noqa: E402
-from quorum.data.model_files import keep_manners, load_tokenizer  # noqa: E402
+from quorum.data.conversation import ParsedPrompt  # noqa: E402
+from quorum.data.model_files import load_tokenizer, write_prompt_format  # noqa: E402
 from quorum.data.render import Renderer  # noqa: E402
 from tests.unit.data.renderings import made_up_tokenizer  # noqa: E402
 from tests.unit.data.test_template import CHATML  # noqa: E402
@@ -22,7 +22,7 @@ def ends(tmp_path, *overrides, template=CHATML, named=None):
     if named is not None:
         (tmp_path / "generation_config.json").write_text(json.dumps({"eos_token_id": named, "pad_token_id": 0}))
     config = load_config("srt", ["data.train.0.path=x.jsonl", "data.prompt_suffix=", *overrides])
-    keep_manners(tmp_path, config)
+    write_prompt_format(tmp_path, config)
     found = load_tokenizer(config.model.model_copy(update={"path": str(tmp_path)}))
     path = tmp_path / "generation_config.json"
     told = json.loads(path.read_text())["eos_token_id"] if path.is_file() else []
@@ -68,14 +68,14 @@ def test_exported_template_reproduces_the_training_prompts(tmp_path, data, quest
     tokenizer.save_pretrained(tmp_path)
     config = load_config("srt", ["data.train.0.path=x.jsonl", "data.prompt_suffix="])
     config = config.model_copy(update={"data": config.data.model_copy(update=data)})
-    asked = Renderer(tokenizer, config.data).render(Asked(question), "here", extractor).text
+    asked = Renderer(tokenizer, config.data).render(ParsedPrompt(question), "here", extractor).text
     assert ("boxed" in asked) is ("boxed" in data.get("prompt_suffix", "") and extractor != "auto")
-    keep_manners(tmp_path, config, extractor=extractor)
+    write_prompt_format(tmp_path, config, extractor=extractor)
     later = load_tokenizer(config.model.model_copy(update={"path": str(tmp_path)}))
     turns = [{"role": "user", "content": question}]
     assert later.apply_chat_template(turns, tokenize=False, add_generation_prompt=True) == asked
     again = Renderer(later, config.data.model_copy(update={"chat_template": "auto", "chat_template_kwargs": {}}))
-    assert again.render(Asked(question), "here", extractor).text == asked, (
+    assert again.render(ParsedPrompt(question), "here", extractor).text == asked, (
         "with the run's settings nothing is said twice"
     )
 

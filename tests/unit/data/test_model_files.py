@@ -9,7 +9,7 @@ import time
 import pytest
 
 from quorum.configs.schema import ModelSection
-from quorum.data.model_files import PLACEHOLDER, check_model_dir, check_trainable, load_tokenizer, precise_copy
+from quorum.data.model_files import PLACEHOLDER, bfloat16_copy, check_model_dir, check_trainable, load_tokenizer
 from quorum.errors import DataError
 from quorum.orchestration.planning.shape import read_shape
 
@@ -107,7 +107,7 @@ def test_quantized_base_model_is_rejected(directory):
     ],
 )
 def test_bfloat16_copy_of_a_quantized_model_is_suggested(path, copy):
-    assert precise_copy(path) == copy
+    assert bfloat16_copy(path) == copy
 
 
 @pytest.mark.parametrize("call", [check_model_dir, load_tokenizer])

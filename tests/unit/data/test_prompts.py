@@ -7,7 +7,7 @@ import json
 import pytest
 
 from quorum.configs.schema import ColumnNames, DataSource
-from quorum.data.conversation import Asked
+from quorum.data.conversation import ParsedPrompt
 from quorum.data.prompts import PromptSet, load_prompts
 from quorum.data.references import load_references
 from quorum.data.render import Renderer
@@ -166,7 +166,7 @@ def test_a_chat_template_that_prints_the_date_gives_the_same_prompt_every_day():
     words = tokenizers.Tokenizer(tokenizers.models.WordLevel({"?": 0}, unk_token="?"))
     tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, unk_token="?")
     tokenizer.chat_template = "{{ strftime_now('%d %b %Y') }}: {{ messages[0].content }}"
-    assert Renderer(tokenizer, data_section()).render(Asked("x"), "row").text == "26 Jul 2024: x"
+    assert Renderer(tokenizer, data_section()).render(ParsedPrompt("x"), "row").text == "26 Jul 2024: x"
 
 
 def test_a_chat_template_that_refuses_a_prompt_names_its_row(tmp_path):

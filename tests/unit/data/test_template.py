@@ -10,7 +10,7 @@ import pytest
 pytest.importorskip("transformers")
 
 from quorum.configs.schema import ModelSection  # noqa: E402
-from quorum.data.prompts import load_prompts, sample_of  # noqa: E402
+from quorum.data.prompts import load_prompts, preview_first_prompt  # noqa: E402
 from quorum.data.render import ChatTemplate  # noqa: E402
 from quorum.errors import DataError  # noqa: E402
 from tests.unit.data.renderings import made_up_tokenizer, renderings  # noqa: E402
@@ -156,7 +156,7 @@ def test_a_stop_string_that_the_tokenizer_does_not_know_is_shown(tmp_path, chatm
     chatml.save_pretrained(tmp_path)
     tokenizer = type(chatml).from_pretrained(tmp_path, unk_token=chatml.eos_token)
     prompts = load(tmp_path, tokenizer, "1 + 1?")
-    sample = sample_of(prompts, [], ModelSection(path=str(tmp_path)), tokenizer, ["\nQuestion:"])
+    sample = preview_first_prompt(prompts, [], ModelSection(path=str(tmp_path)), tokenizer, ["\nQuestion:"])
     assert sample.stop == ("\nQuestion:",)
 
 

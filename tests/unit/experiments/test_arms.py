@@ -43,13 +43,13 @@ def test_runs_are_ordered_by_seed_then_by_arm(tmp_path: Path) -> None:
 
 def test_a_run_is_new_then_begun_then_done(tmp_path: Path) -> None:
     run = runs_in(tmp_path)[0]
-    assert run.standing() == "new"
+    assert run.status() == "new"
     leave(run, "interrupted")
-    assert run.standing() == "begun"
+    assert run.status() == "begun"
     info = json.loads((run.path / "run.json").read_text())
     for state in ("done", "stopped"):  # "stopped" means that the guard ended the run.
         (run.path / "run.json").write_text(json.dumps(info | {"state": state}))
-        assert run.standing() == "done"
+        assert run.status() == "done"
 
 
 @pytest.mark.parametrize("word", ["learner.warmup_steps=9", "run.num_steps=3", "data.train.0.size=100"])
@@ -71,7 +71,7 @@ def first_of(folder: Path) -> tuple[ArmRun, list[ArmRun]]:
 def test_locked_run_is_skipped_without_blocking_the_others(tmp_path: Path) -> None:
     first, others = first_of(tmp_path)
     made = RunDir.create(first.config, "hash")
-    assert first.standing() == "running"
+    assert first.status() == "running"
     outcomes = run_all([first, *others], lambda text: None)
     assert "in use by another process" in str(outcomes[0].error)
     assert all(outcome.error is None for outcome in outcomes[1:])

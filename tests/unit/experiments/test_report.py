@@ -14,7 +14,7 @@ from quorum.errors import ConfigError, DataError
 from quorum.experiments.figures import RunCurves
 from quorum.experiments.report import Provenance, Results, markdown, publish, write
 from quorum.experiments.runner import cells_of, matrix_rows
-from quorum.orchestration.guard.replay import Replay, lost_at
+from quorum.orchestration.guard.replay import Replay, accuracy_loss_step
 
 EXPERIMENT = ExperimentConfig.model_validate(
     {"title": "Voting & gold", "base": {"preset": "demo"}, "arms": {"srt": [], "gold": []}, "seeds": 2}
@@ -44,7 +44,9 @@ def results(**changes: object) -> Results:
 
 
 def watched(arm: str, accuracy: dict[int, float], alarm: int | None, **trips: int) -> RunCurves:
-    guard = Replay(8, alarm, "", trips, lost_at(sorted(accuracy.items())), max(accuracy, key=accuracy.__getitem__))
+    guard = Replay(
+        8, alarm, "", trips, accuracy_loss_step(sorted(accuracy.items())), max(accuracy, key=accuracy.__getitem__)
+    )
     return RunCurves(arm, 0, {"eval/average_accuracy": accuracy}, guard=guard)
 
 

@@ -55,7 +55,7 @@ class Trainer:
 def trainer(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("mine.yaml").write_text(write_yaml(FILE))
-    monkeypatch.setattr(runner, "check_needs", lambda runs: None)
+    monkeypatch.setattr(runner, "check_inputs_exist", lambda runs: None)
     monkeypatch.setattr(runner, "train", made := Trainer())
     return made
 

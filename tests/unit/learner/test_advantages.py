@@ -64,7 +64,7 @@ def test_an_advantage_is_lowered_by_the_penalty_and_multiplied_by_the_weight(alg
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_default_weight_and_penalty_leave_advantages_bit_identical(algorithm: str) -> None:
     table = StepTable.of(receipts(), OverlongSection(), 10)
-    assert not table.is_weighed
+    assert not table.is_weighted
     plain = advantages(receipts(), algorithm)
     others = receipts()
     others[2] = replace(others[2], weight=0.5)

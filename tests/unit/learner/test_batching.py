@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from quorum.configs.schema import LearnerSection
 from quorum.learner.batching import (
-    FEWEST_ELEMENTS,
+    MIN_BUCKET_ELEMENTS,
     MIN_REPEATED_SHARE,
     REPEATED_WEIGHT,
     Row,
@@ -153,7 +153,7 @@ def shares_of(rewards, **learner):
     config = make_config(NO_MODEL, num_ranks=1, **learner)
     [orders] = plan_step(TrainingBatch(step=0, branch=0, groups=groups, receipts=receipts), config)
     [share] = orders.updates
-    parts = share.micro_batches[: share.num_still], share.micro_batches[share.num_still :]
+    parts = share.micro_batches[: share.num_without_gradient], share.micro_batches[share.num_without_gradient :]
     return [{row.group for micro_batch in part for row in micro_batch} for part in parts]
 
 
@@ -184,8 +184,8 @@ def test_empty_updates_are_not_planned():
     assert plan_step(batch_of([[False, False]]), make_config(NO_MODEL)) == []
 
 
-@pytest.mark.parametrize(("zero", "elements"), [({}, FEWEST_ELEMENTS), ({"reduce_bucket_size": 50}, 50)])
+@pytest.mark.parametrize(("zero", "elements"), [({}, MIN_BUCKET_ELEMENTS), ({"reduce_bucket_size": 50}, 50)])
 def test_bucket_size_follows_the_setting_and_fits_the_largest_parameter(zero, elements):
     section = LearnerSection(deepspeed={"zero_optimization": zero})
     assert bucket_elements(100, 7, section) == elements
-    assert bucket_elements(100, FEWEST_ELEMENTS + 1, section) == FEWEST_ELEMENTS + 1
+    assert bucket_elements(100, MIN_BUCKET_ELEMENTS + 1, section) == MIN_BUCKET_ELEMENTS + 1

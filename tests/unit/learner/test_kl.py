@@ -6,7 +6,7 @@ import pytest
 
 from quorum.configs.learner_sections import KLSection
 from quorum.configs.schema import LearnerSection
-from quorum.learner.objective import kl_per_token, penalised
+from quorum.learner.objective import kl_penalty_estimator, kl_per_token
 from quorum.learner.update import learning_rate
 
 torch = pytest.importorskip("torch")
@@ -19,7 +19,7 @@ def gradient(place: str, estimator: str | None):
     policy = torch.log_softmax(logits, 0)
     sampled = policy.detach().exp()
     (true,) = torch.autograd.grad((policy.exp() * (policy - reference)).sum(), logits, retain_graph=True)
-    penalty = penalised(KLSection(place=place, estimator=estimator))
+    penalty = kl_penalty_estimator(KLSection(place=place, estimator=estimator))
     if place == "reward":
         felt = (sampled * kl_per_token(reference, policy.detach(), penalty) * policy).sum()
     else:

@@ -6,7 +6,7 @@ import pytest
 
 from quorum.errors import LearnerError, LearnerOutOfMemory
 from quorum.learner.devices import trim_heap_if_short
-from quorum.learner.memory import CpuOffloader, Recomputation, out_of_memory_named
+from quorum.learner.memory import CpuOffloader, Recomputation, translate_out_of_memory
 from tests.families import make_family
 
 torch = pytest.importorskip("torch")
@@ -25,20 +25,20 @@ torch = pytest.importorskip("torch")
 )
 def test_running_out_of_memory_names_rank_and_step(error: Exception) -> None:
     with pytest.raises(LearnerOutOfMemory, match="rank 1 .*step 4") as caught:
-        with out_of_memory_named(1, "the update of step 4"):
+        with translate_out_of_memory(1, "the update of step 4"):
             raise error
     assert "\n" not in str(caught.value)
 
 
 def test_host_allocation_failure_is_recognized() -> None:
     with pytest.raises(LearnerOutOfMemory, match="rank 0"):
-        with out_of_memory_named(0, "the update of step 0"):
+        with translate_out_of_memory(0, "the update of step 0"):
             torch.empty(1 << 60, dtype=torch.uint8)
 
 
 def test_another_error_passes_unchanged() -> None:
     with pytest.raises(RuntimeError, match="shapes"):
-        with out_of_memory_named(0, "the update of step 0"):
+        with translate_out_of_memory(0, "the update of step 0"):
             raise RuntimeError("shapes do not match")
 
 
@@ -79,8 +79,8 @@ def test_layers_keep_their_activations_only_where_a_full_micro_batch_fits_too(mo
     model.gradient_checkpointing_enable()
     made = Recomputation(model.train(), 64, "cpu")
     model(input_ids=torch.zeros(1, 64, dtype=torch.long))
-    monkeypatch.setattr("quorum.learner.memory.least_of_ranks", lambda value, device: value)
+    monkeypatch.setattr("quorum.learner.memory.min_over_ranks", lambda value, device: value)
     monkeypatch.setattr("quorum.learner.devices.spare_bytes", lambda device: 2.5 * 64 * made._bytes_per_token)
-    made.settle(64)
-    made.settle(num_tokens)
+    made.tune_kept_layers(64)
+    made.tune_kept_layers(num_tokens)
     assert made.num_kept == num_kept

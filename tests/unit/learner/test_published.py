@@ -10,7 +10,7 @@ from safetensors.torch import load_file  # noqa: E402
 
 from quorum.configs.learner_sections import LoraSection  # noqa: E402
 from quorum.errors import DataError  # noqa: E402
-from quorum.learner.export import adapters_alone, plan_merges, published_parts  # noqa: E402
+from quorum.learner.export import adapter_matrices, plan_merges, published_parts  # noqa: E402
 from quorum.learner.lora import add_adapters  # noqa: E402
 from quorum.learner.transfer import PolicyWeights  # noqa: E402
 from tests.families import FAMILIES, make_family  # noqa: E402
@@ -74,7 +74,7 @@ def test_mixture_sends_only_adapters_and_reads_experts_from_disk():
     merges = plan_merges(parts)
     assert {merge.weight.name for merge in merges} == names
     assert sum(merge.scale is not None for merge in merges) == 4
-    assert {meta.name.rpartition(".")[0] for part in adapters_alone(parts) for meta in part.tensors} == {
+    assert {meta.name.rpartition(".")[0] for part in adapter_matrices(parts) for meta in part.tensors} == {
         merge.weight.name for merge in merges if merge.scale is not None
     }
 

@@ -7,7 +7,7 @@ transformers = pytest.importorskip("transformers")
 
 from quorum.errors import DataError  # noqa: E402
 from quorum.learner import attention  # noqa: E402
-from quorum.learner.attention import Groups, Slice, share_rows  # noqa: E402
+from quorum.learner.attention import Groups, Slice, enable_sequence_parallel  # noqa: E402
 from quorum.learner.policy import Policy  # noqa: E402
 
 
@@ -43,7 +43,7 @@ def test_key_heads_are_divided_or_repeated(monkeypatch, size, key_heads):
     model = policy_model(num_key_value_heads=key_heads)
     Policy(model, temperature=1.0)
     place(monkeypatch, size, 0)
-    share_rows(model)
+    enable_sequence_parallel(model)
     assert model.config._attn_implementation == attention.ULYSSES
 
 
@@ -52,7 +52,7 @@ def test_a_size_that_does_not_divide_the_heads_is_refused(monkeypatch):
     Policy(model, temperature=1.0)
     place(monkeypatch, 3, 0)
     with pytest.raises(DataError, match="3 does not fit the model's 4 attention heads"):
-        share_rows(model)
+        enable_sequence_parallel(model)
 
 
 def test_model_without_packed_attention_is_rejected(monkeypatch):
@@ -60,4 +60,4 @@ def test_model_without_packed_attention_is_rejected(monkeypatch):
     model.set_attn_implementation("eager")
     place(monkeypatch, 2, 0)
     with pytest.raises(DataError, match="Qwen2ForCausalLM does not support packed attention"):
-        share_rows(model)
+        enable_sequence_parallel(model)

@@ -8,7 +8,7 @@ import pytest
 from quorum.errors import QuorumError
 from quorum.learner import rank_group
 from quorum.learner.rank import Progress
-from quorum.learner.transfer import Sending
+from quorum.learner.transfer import TransferRequest
 from quorum.types import TensorMeta, WeightManifest, WeightUpdate
 
 
@@ -27,7 +27,7 @@ def test_ranks_fail_one_bucket_timeout_after_their_last_progress(monkeypatch):
     monkeypatch.setattr(learner, "kill", lambda: None)
     manifest = WeightManifest(version=0, incarnation=0, buckets=((TensorMeta("w", "float32", (1,)),),) * 100)
     update = WeightUpdate(manifest=manifest, epoch=0, verify=False, timeout_seconds=300)
-    wait_for_delivery = learner.send(Sending((), "nccl", update, join_seconds=30))
+    wait_for_delivery = learner.send(TransferRequest((), "nccl", update, join_seconds=30))
     with pytest.raises(QuorumError, match="deadlines.sync_seconds"):
         while wait_for_delivery(1.0) is None:
             pass

@@ -23,7 +23,7 @@ from quorum.offline.distill import (
 )
 from quorum.offline.evaluate_model import evaluate
 from quorum.offline.label_model import label
-from quorum.offline.revote import record_of
+from quorum.offline.revote import make_step_record
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.types import EndState, Role
 from quorum.voting.api import VotedGroup, vote
@@ -97,7 +97,7 @@ def write_run(path: Path, texts: Sequence[Sequence[str]]) -> list[VotedGroup]:
     ]
     votes = vote(groups)
     log = GroupLogWriter(str(path), incarnation=0)
-    records = [record_of(group, made, EndState.TRAINED) for group, made in zip(groups, votes, strict=True)]
+    records = [make_step_record(group, made, EndState.TRAINED) for group, made in zip(groups, votes, strict=True)]
     log.close_step(0, 0, Role.TRAIN, records, *groups)
     return votes
 
@@ -167,7 +167,7 @@ def test_probe_generates_only_as_many_prompts_as_it_needs(
     monkeypatch.setattr(prospects, "train", lambda config, live: seen.append(config))
     monkeypatch.setattr(prospects, "outlook", lambda path: None)
     monkeypatch.setattr(prospects, "resolve_run", lambda path: path)
-    prospects.try_out(
+    prospects.run_trial(
         "m",
         "reasoning_gym:basic_arithmetic",
         num_steps=5,

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from quorum import machine
-from quorum.machine import give_back, interface_of, memory_bytes, own_address
+from quorum.machine import interface_of, memory_bytes, own_address, release_pages
 
 MIB = 1 << 20
 
@@ -23,7 +23,7 @@ def test_released_pages_are_zeroed_and_freed_and_neighbours_are_kept():
     held = np.ones(64 * MIB, dtype=np.uint8)
     inner = held[100:-100]
     before = resident_bytes()
-    give_back(inner.ctypes.data, len(inner))
+    release_pages(inner.ctypes.data, len(inner))
     assert resident_bytes() < before - 60 * MIB
     assert held[:100].all() and held[-100:].all()
     assert int(inner.sum(dtype=np.int64)) < 2 * 4096
@@ -61,8 +61,8 @@ def wanted(monkeypatch):
 def test_threads_sleep_when_all_cpus_are_busy(wanted) -> None:
     wanted(2, 3, 2, 2, 5)
     environ: dict[str, str] = {}
-    machine.sleep_where_busy(environ)
-    machine.stay_awake(environ)
+    machine.disable_spinning_if_busy(environ)
+    machine.enable_thread_spinning(environ)
     assert environ == {"OMP_WAIT_POLICY": "passive"}
 
 
@@ -70,7 +70,7 @@ def test_threads_sleep_when_all_cpus_are_busy(wanted) -> None:
 def test_explicit_wait_policy_is_respected(wanted, own: dict[str, str]) -> None:
     wanted(9, 9, 9, 9, 9)
     environ = dict(own)
-    machine.sleep_where_busy(environ)
+    machine.disable_spinning_if_busy(environ)
     assert environ == own
 
 

@@ -62,7 +62,7 @@ def swallow() -> None:
 
 def test_signal_converted_by_a_library_still_raises_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorum.signals.DUPLICATE_SECONDS", 0.0)
-    with pytest.raises(Interrupted, match="SIGTERM"), StopSignals() as signals, signals.told():
+    with pytest.raises(Interrupted, match="SIGTERM"), StopSignals() as signals, signals.translate_errors():
         swallow()
     with pytest.raises(Interrupted, match="SIGTERM"), StopSignals():
         swallow()
@@ -75,7 +75,7 @@ def test_signal_converted_by_a_library_still_raises_interrupted(monkeypatch: pyt
 def test_signal_during_imports_exits_immediately_with_one_line(number: int) -> None:
     """A half-imported library must not be able to swallow the signal or turn it into another error."""
     code = (
-        "import signal\nfrom quorum.signals import nothing_begun\nwith nothing_begun():\n"
+        "import signal\nfrom quorum.signals import exit_on_signal\nwith exit_on_signal():\n"
         f"    try: signal.raise_signal({number:d})\n    except BaseException: pass\n    print('goes on')"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
@@ -84,7 +84,7 @@ def test_signal_during_imports_exits_immediately_with_one_line(number: int) -> N
 
 
 def test_failure_while_saving_a_stopped_run_is_reported() -> None:
-    with pytest.raises(OSError, match="disk full"), StopSignals() as signals, signals.told():
+    with pytest.raises(OSError, match="disk full"), StopSignals() as signals, signals.translate_errors():
         with pytest.raises(Interrupted), signals.deferred():
             signal.raise_signal(signal.SIGINT)
             signals.check()

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from quorum import stack_install
-from quorum.cli.install import described, install
+from quorum.cli.install import describe_changes, install
 from quorum.cli.main import _unforeseen
 from quorum.errors import ConfigError
 from quorum.stack_install import Change, InstallError, changes, pins
@@ -27,7 +27,7 @@ def test_changes_list_only_differing_versions_after_normalizing_names(monkeypatc
     found = [SimpleNamespace(metadata={"Name": name}, version=version) for name, version in there]
     monkeypatch.setattr(stack_install, "distributions", lambda: found)
     assert changes("cpu") == [Change("vllm", "0.32.0", None), Change("numpy", "1", "2"), Change("ray", None, "3")]
-    told = described("cpu", changes("cpu"))
+    told = describe_changes("cpu", changes("cpu"))
     assert told[1:] == [
         "1 packages are new.",
         "2 installed packages would change:",
@@ -38,7 +38,7 @@ def test_changes_list_only_differing_versions_after_normalizing_names(monkeypatc
 
 @pytest.mark.parametrize(("device", "gigabytes"), [("cpu", 4), ("cuda", 9)])
 def test_required_disk_space_is_reported(device, gigabytes):
-    assert f"about {gigabytes} GB" in described(device, [Change("torch", None, "2")])[0]
+    assert f"about {gigabytes} GB" in describe_changes(device, [Change("torch", None, "2")])[0]
 
 
 def test_pip_constraints_in_the_environment_are_ignored(tmp_path, monkeypatch):

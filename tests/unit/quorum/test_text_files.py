@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorum.terminal import inert
+from quorum.terminal import escape_control_characters
 from quorum.text_files import read_text
 from tests.rows import rows
 
@@ -42,9 +42,9 @@ def test_a_stray_byte_in_utf8_text_is_refused(tmp_path):
 
 
 def test_control_and_direction_characters_are_escaped():
-    assert inert("a\x1b[2Jb\x07\u202ec\x9b") == r"a\x1b[2Jb\x07\u202ec\x9b"
+    assert escape_control_characters("a\x1b[2Jb\x07\u202ec\x9b") == r"a\x1b[2Jb\x07\u202ec\x9b"
 
 
 def test_text_in_any_script_is_not_escaped():
     text = "Größe 你好\tमस्ते\n👩‍🔧 ‌می‌خواهم"
-    assert inert(text) == text
+    assert escape_control_characters(text) == text

@@ -16,16 +16,16 @@ from quorum.configs.schema import DeadlineSection
 from quorum.errors import RolloutError
 from quorum.rollout import pool as module
 from quorum.rollout.handle import SamplerHandle, SamplerState, Work
-from quorum.rollout.pool import MOST_LOSSES_ALONE, Backlog, SamplerPool, join_parts, why_quarantined
-from quorum.rollout.supervisor import Roster, stragglers
-from quorum.types import Receipt, RolloutGroup
+from quorum.rollout.pool import MOST_LOSSES_ALONE, Backlog, SamplerPool, join_parts, quarantine_reason
+from quorum.rollout.supervisor import SamplerSupervisor, stragglers
+from quorum.types import RolloutGroup, RolloutMetadata
 from tests.builders import make_completion, make_group
 from tests.rollouts import ListedPlacements, fake_sampler, make_request
 from tests.told import Told
 
 
-def receipt(group_id: int, tokens_per_completion: int, k: int = 4) -> Receipt:
-    return Receipt(
+def receipt(group_id: int, tokens_per_completion: int, k: int = 4) -> RolloutMetadata:
+    return RolloutMetadata(
         group_id=group_id,
         sampler_id="s",
         finish_counts={"stop": k},
@@ -61,7 +61,7 @@ def make_pool(num_samplers: int, **dispatch: Any) -> SamplerPool:
     """Return a pool of ready stub samplers, in which later samplers have a higher load."""
     section = RolloutSection(dispatch=DispatchSection(**dispatch))
     pool = SamplerPool(ListedPlacements([]), section, DeadlineSection())
-    pool.roster.look_around = lambda: None  # Disable health checks.
+    pool.supervisor.check_health = lambda: None  # Disable health checks.
     for slot in range(num_samplers):
         pool.samplers.append(SamplerHandle(slot, fake_sampler(f"s{slot}"), Player(), SamplerState.READY, version=0))
     return pool
@@ -79,12 +79,12 @@ def finish(sampler: SamplerHandle, pool: SamplerPool, error: Exception | None = 
         answer.set_result(pickle.dumps(receipt(work.group_id, 3, work.num_completions)))
     else:
         answer.set_exception(error)
-    pool._inbox.take_in(0.0)
+    pool._inbox.process_replies(0.0)
 
 
 def lose(pool: SamplerPool, sampler: SamplerHandle) -> None:
     """Fail a sampler and replace it immediately."""
-    pool.roster._lost_at.append(module.time.monotonic())
+    pool.supervisor._lost_at.append(module.time.monotonic())
     pool._requeue_all(sampler, True)
 
 
@@ -117,7 +117,7 @@ def test_the_least_loaded_sampler_with_room_gets_the_next_group() -> None:
     pool.submit(*map(make_request, range(5)))
     assert running(pool) == [[0, 2], [1, 3], []], "the third holds other weights"
     finish(pool.samplers[1], pool)
-    assert [done.request.key.group_id for done in pool.pump(0.0)] == [3]
+    assert [done.request.key.group_id for done in pool.poll(0.0)] == [3]
     assert running(pool) == [[0, 2], [1, 4], []] and pool.num_unfinished == 4
 
 
@@ -128,11 +128,11 @@ def test_rejected_group_moves_to_another_sampler_without_blocking_others() -> No
     finish(pool.samplers[0], pool, RolloutError("no"))
     pool.submit(make_request(1))
     assert running(pool) == [[1], []], "the group waits for the starting sampler"
-    pool.samplers[1].is_stranded = True
+    pool.samplers[1].is_unschedulable = True
     pool._dispatch()
     assert running(pool) == [[1, 0], []], "an unschedulable sampler is not awaited"
     finish(pool.samplers[0], pool, RolloutError("no"))
-    [given_up] = pool.pump(0.0)
+    [given_up] = pool.poll(0.0)
     assert given_up.request.key.group_id == 0 and given_up.receipt is None
     assert "Group 0 is dropped (quarantined)" in told.take()[0]
 
@@ -149,7 +149,7 @@ def test_group_runs_alone_after_two_failures_and_is_dropped_after_two_more() -> 
         pool._dispatch()
         assert running(pool) == [[0]]
     lose(pool, sampler)
-    [given_up] = pool.pump(0.0)
+    [given_up] = pool.poll(0.0)
     assert (given_up.request.key.group_id, given_up.receipt) == (0, None)
     assert running(pool) == [[1]], "the next group in the queue runs"
     finish(sampler, pool)
@@ -167,7 +167,7 @@ def test_sampler_that_hung_while_idle_is_marked_failed(monkeypatch) -> None:
     sampler.actor.check = sampler.actor.probe = SimpleNamespace(remote=lambda *_: answered(Future()))
     while sampler in pool.samplers and clock[0] < 1000:
         clock[0] += 1
-        Roster.look_around(pool.roster)
+        SamplerSupervisor.check_health(pool.supervisor)
         if clock[0] == 20:
             assert sampler.is_probed
             pool.submit(make_request(1))
@@ -178,7 +178,7 @@ def test_unrelated_failures_keep_a_suspect_group_from_being_dropped() -> None:
     work = Work(make_request(1), (0,), losses=2)
     for alone in range(1, MOST_LOSSES_ALONE + 1):
         work.losses, work.losses_alone = 2 + alone, alone
-        assert bool(why_quarantined(work, num_lost=6 + 2 * alone)) is (alone == MOST_LOSSES_ALONE)
+        assert bool(quarantine_reason(work, num_lost=6 + 2 * alone)) is (alone == MOST_LOSSES_ALONE)
 
 
 def test_large_group_is_split_and_joined_after_its_last_part(monkeypatch) -> None:
@@ -188,11 +188,11 @@ def test_large_group_is_split_and_joined_after_its_last_part(monkeypatch) -> Non
     parts = [work.request for one in pool.samplers for work in one.calls.values()]
     assert [(part.indices, part.vote_only) for part in parts] == [((0, 1), ()), ((2, 3, 4), (3, 4))]
     for one in pool.samplers:
-        assert pool.pump(0.0) == []
+        assert pool.poll(0.0) == []
         finish(one, pool)
     assert pool.num_unfinished == 1, "it is being joined"
     joined.set_result(receipt(1, 3, k=5))
-    [done] = pool.pump(0.0)
+    [done] = pool.poll(0.0)
     assert done.group_ref == "whole" and done.request.indices is None and pool.num_unfinished == 0
 
 
@@ -206,7 +206,7 @@ def test_failed_join_regenerates_the_group_unsplit(monkeypatch, is_abandoned: bo
     if is_abandoned:
         pool.abandon()
     joined.set_exception(RuntimeError("a node went"))
-    assert pool.pump(0.0) == []
+    assert pool.poll(0.0) == []
     assert running(pool) == ([[], []] if is_abandoned else [[1], []])
 
 
@@ -218,9 +218,9 @@ def test_dropped_part_drops_the_group_after_its_running_parts_end() -> None:
     work.refused_by.append(first)
     finish(first, pool, RolloutError("no"))
     lose(pool, second)
-    assert pool.pump(0.0) == [], "the third part still runs, and the second does not start any more"
+    assert pool.poll(0.0) == [], "the third part still runs, and the second does not start any more"
     finish(third, pool)
-    [given_up] = pool.pump(0.0)
+    [given_up] = pool.poll(0.0)
     assert given_up.receipt is None and given_up.request.indices is None and pool.num_unfinished == 0
 
 
@@ -245,9 +245,11 @@ def test_straggler_is_reported_once_per_slow_period() -> None:
     assert [one for one, _ in stragglers(samplers)] == [samplers[1]]
 
 
-def part_of(group: RolloutGroup, *indices: int) -> tuple[Receipt, RolloutGroup]:
+def part_of(group: RolloutGroup, *indices: int) -> tuple[RolloutMetadata, RolloutGroup]:
     part = replace(group, completions=tuple(group.completions[i] for i in indices))
-    return Receipt.of(part, sampler_id=f"s{indices[0]}", num_prefilled_tokens=3, seconds=1.0 + len(indices)), part
+    return RolloutMetadata.of(
+        part, sampler_id=f"s{indices[0]}", num_prefilled_tokens=3, seconds=1.0 + len(indices)
+    ), part
 
 
 def test_joined_group_is_independent_of_part_order() -> None:

@@ -20,5 +20,5 @@ def test_replies_are_batched_when_many_calls_are_pending(monkeypatch, number, at
         ref = SimpleNamespace(future=lambda future=future: future)
         inbox.expect(ref, lambda value, error: handled.append(value or error))
     futures[0].set_result("first")
-    inbox.take_in(1.0)
+    inbox.process_replies(1.0)
     assert handled == at_once

@@ -75,7 +75,7 @@ def drain(pool: SamplerPool, seconds: float = 60) -> list[FinishedGroup]:
     finished: list[FinishedGroup] = []
     deadline = time.monotonic() + seconds
     while pool.num_unfinished and time.monotonic() < deadline:
-        finished += pool.pump(1.0)
+        finished += pool.poll(1.0)
     return finished
 
 
@@ -97,7 +97,7 @@ def test_distributed_groups_equal_those_of_a_single_sampler(ray_cluster: Any) ->
         assert {done.receipt.sampler_id for done in two.values()} == {"s0", "s1"}
         group = ray_cluster.get(two[3].group_ref, timeout=30)
         assert group.group_id == 3 and group.content_hash() == two[3].receipt.content_hash
-        assert pool.pump(0.1) == []
+        assert pool.poll(0.1) == []
     hashes = {group_id: done.receipt.content_hash for group_id, done in two.items()}
     assert hashes == drawn_alone(*map(make_request, range(12)))
 
@@ -112,7 +112,7 @@ def test_stalled_sampler_is_reported_and_its_groups_are_reassigned(ray_cluster: 
         assert {one.request.key.group_id for one in done if one.receipt} == {5, 6}
         assert time.monotonic() - began < 50, "the general 60 s timeout must not apply"
         assert any("produced no token for 2 s" in line and "responds, so the engine hangs" in line for line in told)
-        assert pool.roster.num_lost == 1 and pool.samplers == [free]
+        assert pool.supervisor.num_lost == 1 and pool.samplers == [free]
 
 
 def test_replacement_regenerates_identical_groups(ray_cluster: Any) -> None:
@@ -127,7 +127,7 @@ def test_replacement_regenerates_identical_groups(ray_cluster: Any) -> None:
         assert {group_id for group_id, one in done.items() if one.request.attempt} == set(lost) and lost
         deadline = time.monotonic() + 30
         while pool.num_ready < 2 and time.monotonic() < deadline:
-            pool.pump(0.2)
+            pool.poll(0.2)
         assert [sampler.sampler_id for sampler in pool.samplers] == ["s1", "s0.1"]
         [told] = TOLD.take()
         assert told.startswith("sampler s0 is lost: ") and "another takes its place" in told
@@ -137,8 +137,8 @@ def test_pool_waits_for_a_starting_replacement(ray_cluster: Any) -> None:
     with started({"start_seconds": 2.0}, max_restarts=1, probe_seconds=1.0) as pool:
         [first] = pool.alive
         os.kill(first.info.pid, signal.SIGKILL)
-        while first in pool.samplers or not pool.roster.num_starting:
-            pool.pump(0.1)
+        while first in pool.samplers or not pool.supervisor.num_starting:
+            pool.poll(0.1)
         assert pool.alive == []
         pool.finish_starting()
         assert len(pool.alive) == 1
@@ -150,9 +150,9 @@ def test_dead_or_frozen_idle_sampler_is_detected(ray_cluster: Any) -> None:
         os.kill(pool.samplers[0].info.pid, signal.SIGKILL)
         os.kill(stopped, signal.SIGSTOP)
         deadline = time.monotonic() + 20
-        while pool.roster.num_lost < 2 and time.monotonic() < deadline:
-            pool.pump(0.2)
-        assert pool.roster.num_lost == 2
+        while pool.supervisor.num_lost < 2 and time.monotonic() < deadline:
+            pool.poll(0.2)
+        assert pool.supervisor.num_lost == 2
         told = TOLD.take()
         assert any("s1 is lost: it has not answered for" in line for line in told), told
     seconds_until_gone([stopped], 5)
@@ -188,7 +188,7 @@ def test_a_pool_grows_and_shrinks_and_no_group_is_lost(ray_cluster: Any) -> None
     with started({"seconds_per_group": 0.3}, {"seconds_per_group": 0.3}, {"seconds_per_group": 0.3}, most=4) as pool:
         pool.resize(1)
         pool.submit(*map(make_request, range(8)))
-        done = pool.pump(1.0)
+        done = pool.poll(1.0)
         assert len(pool.alive) == 1
         with pytest.raises(ResourceError, match="3 samplers"):
             pool.resize(2)
@@ -199,16 +199,16 @@ def test_a_pool_grows_and_shrinks_and_no_group_is_lost(ray_cluster: Any) -> None
 
 def test_unschedulable_replacement_waits_while_others_work(ray_cluster: Any) -> None:
     with started({}, {}, max_restarts=1) as pool:
-        pool.roster._placements.listed[0] = {"num_cpus": 64}
-        pool.roster._deadlines = pool.roster._deadlines.model_copy(update={"start_seconds": 1.0})
-        pool.roster.lose(pool.samplers[0], "its node went")
+        pool.supervisor._placements.listed[0] = {"num_cpus": 64}
+        pool.supervisor._deadlines = pool.supervisor._deadlines.model_copy(update={"start_seconds": 1.0})
+        pool.supervisor.handle_failure(pool.samplers[0], "its node went")
         told, deadline = [], time.monotonic() + 60
         while len(told) < 4 and time.monotonic() < deadline:
-            pool.pump(0.2)
+            pool.poll(0.2)
             told += [line for line in TOLD.take() if "It keeps waiting for a node" in line]
         assert len(told) == 4 and "s0.1 could not be placed" in told[0]
-        assert pool.roster.num_wanted == 2, "waiting for resources is not a failed start"
-        assert (pool.roster.num_starting, pool.roster.num_stranded) == (0, 1)
+        assert pool.supervisor.num_wanted == 2, "waiting for resources is not a failed start"
+        assert (pool.supervisor.num_starting, pool.supervisor.num_unschedulable) == (0, 1)
         pool.finish_starting()  # This must not wait for an unschedulable sampler.
 
 
@@ -236,13 +236,13 @@ def test_departing_sampler_stops_its_engine_before_releasing_resources(ray_clust
     with started({}, {}) as pool:
         released: list[tuple[int, list[int]]] = []
         leaving = pool.samplers[1]
-        pool.roster._placements.release = lambda slot: released.append((slot, watchdogs_of(leaving.info.pid)))
+        pool.supervisor._placements.release = lambda slot: released.append((slot, watchdogs_of(leaving.info.pid)))
         assert watchdogs_of(leaving.info.pid)
         pool.resize(1)
         assert leaving not in pool.samplers and released == []
         deadline = time.monotonic() + 20
         while not released and time.monotonic() < deadline:
-            pool.pump(0.1)
+            pool.poll(0.1)
         assert released == [(1, [])], "its own stop had ended the watchdog"
         seconds_until_gone([leaving.info.pid], 10)
 
@@ -256,7 +256,7 @@ def test_departing_sampler_requeues_unfinished_groups(ray_cluster: Any) -> None:
         pool.retire_leaving()
         assert leaving not in pool.samplers and pool.num_unfinished == 4
         pool.abandon()
-        assert pool.num_unfinished == 0 and pool.pump(0.1) == []
+        assert pool.num_unfinished == 0 and pool.poll(0.1) == []
 
 
 def test_a_start_that_fails_names_the_sampler_and_the_cause(ray_cluster: Any) -> None:

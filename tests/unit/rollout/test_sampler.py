@@ -16,7 +16,7 @@ from quorum.errors import (
 )
 from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.sampler import Sampler
-from quorum.types import GroupRequest, Receipt, TensorMeta, TransferInit, WeightManifest, WeightUpdate
+from quorum.types import GroupRequest, RolloutMetadata, TensorMeta, TransferInit, WeightManifest, WeightUpdate
 from tests.rollouts import fake_sampler, make_request
 
 JOIN = TransferInit(backend="gloo", epoch=1, host="", port=1, world_size=2, rank_offset=1, timeout_seconds=5)
@@ -27,7 +27,7 @@ def update(version: int, epoch: int = 1, *, keeps_requests: bool = False) -> Wei
     return WeightUpdate(manifest=manifest, epoch=epoch, verify=True, timeout_seconds=5, keeps_requests=keeps_requests)
 
 
-async def receipt_of(sampler: Sampler, asked: GroupRequest) -> Receipt:
+async def receipt_of(sampler: Sampler, asked: GroupRequest) -> RolloutMetadata:
     return pickle.loads((await sampler.generate(asked))[0])
 
 

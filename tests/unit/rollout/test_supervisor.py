@@ -14,7 +14,14 @@ from quorum.configs.schema import DeadlineSection, RolloutSection
 from quorum.errors import KILLED_FOR_MEMORY, EngineDied, RolloutError, reason, translate
 from quorum.rollout.handle import SamplerHandle, SamplerState, Work
 from quorum.rollout.inbox import Inbox
-from quorum.rollout.supervisor import HOUR_SECONDS, MAX_FAILED_STARTS, MAX_FRUITLESS, Restarts, Roster, choose_to_remove
+from quorum.rollout.supervisor import (
+    HOUR_SECONDS,
+    MAX_FAILED_STARTS,
+    MAX_UNPRODUCTIVE_SAMPLERS,
+    Restarts,
+    SamplerSupervisor,
+    choose_to_remove,
+)
 from tests.rollouts import ListedPlacements, fake_sampler, make_request
 
 
@@ -34,7 +41,7 @@ def test_backoff_grows_to_its_limit_while_samplers_finish_nothing() -> None:
 
 def test_slot_is_abandoned_if_its_samplers_never_finish_a_group() -> None:
     restarts = Restarts(RestartSection())
-    assert all(restarts.due(0, 0.0, did_work=False) >= 0.0 for _ in range(MAX_FRUITLESS - 1))
+    assert all(restarts.due(0, 0.0, did_work=False) >= 0.0 for _ in range(MAX_UNPRODUCTIVE_SAMPLERS - 1))
     assert restarts.due(0, 0.0, did_work=False) == "20 consecutive samplers failed before finishing a group"
     assert restarts.due(1, 0.0, did_work=False) == 0.0
 
@@ -58,14 +65,14 @@ def test_slot_is_abandoned_after_repeated_failed_starts() -> None:
 
 def test_second_out_of_memory_kill_in_a_slot_ends_the_run() -> None:
     nobody: Any = None
-    roster = Roster(nobody, RolloutSection(), DeadlineSection(), None, Inbox(), nobody)
-    roster._due = {0: 0.0}
+    supervisor = SamplerSupervisor(nobody, RolloutSection(), DeadlineSection(), None, Inbox(), nobody)
+    supervisor._due = {0: 0.0}
     starved = f"{KILLED_FOR_MEMORY}: 22.9 of 23.5 GiB were in use"
     for slot, cause in ((0, "its engine died"), (0, starved), (0, "its engine died"), (1, starved)):
-        roster._check_strength(slot, cause)
-        assert roster.failure is None
-    roster._check_strength(0, starved)
-    assert isinstance(roster.failure, RolloutError) and "same cause" in str(roster.failure)
+        supervisor._check_strength(slot, cause)
+        assert supervisor.failure is None
+    supervisor._check_strength(0, starved)
+    assert isinstance(supervisor.failure, RolloutError) and "same cause" in str(supervisor.failure)
 
 
 def samplers_on(nodes: str, seed: int = 0) -> dict[SamplerHandle, str | None]:
@@ -116,7 +123,7 @@ class DrainingPlacements(ListedPlacements):
         assert (slot, predecessor) == (1, 0)
 
 
-class ActorlessRoster(Roster):
+class ActorlessRoster(SamplerSupervisor):
     """A roster whose samplers have a stand-in for their Ray actor."""
 
     def _start(self, slot: int) -> None:
@@ -126,22 +133,24 @@ class ActorlessRoster(Roster):
 
 
 def test_sampler_on_a_draining_node_finishes_its_groups_once_its_replacement_is_ready() -> None:
-    roster = ActorlessRoster(DrainingPlacements([]), RolloutSection(), DeadlineSection(), None, Inbox(), lambda *_: "")
-    roster.add()
-    [old] = roster.samplers
+    supervisor = ActorlessRoster(
+        DrainingPlacements([]), RolloutSection(), DeadlineSection(), None, Inbox(), lambda *_: ""
+    )
+    supervisor.add()
+    [old] = supervisor.samplers
     old.enter(SamplerState.READY)
     old.add(0, Work(make_request(), (0,)))
 
     def states() -> list[SamplerState]:
-        roster._evict_from_draining_nodes()
-        assert roster.num_wanted == 1
-        return [sampler.state for sampler in roster.samplers]
+        supervisor._evict_from_draining_nodes()
+        assert supervisor.num_wanted == 1
+        return [sampler.state for sampler in supervisor.samplers]
 
     assert states() == states() == [SamplerState.READY, SamplerState.STARTING]
-    roster.samplers[1].enter(SamplerState.READY)
+    supervisor.samplers[1].enter(SamplerState.READY)
     assert states() == [SamplerState.DRAINING, SamplerState.READY]
     old.take(0)
-    assert states() == [SamplerState.READY] and roster.num_lost == 0
+    assert states() == [SamplerState.READY] and supervisor.num_lost == 0
 
 
 exceptions = pytest.importorskip("ray.exceptions")

@@ -21,7 +21,7 @@ from quorum.registry import Entry
 from quorum.types import EndState, Outcome
 from quorum.voting import EQUIVALENCES, VOTE_RULES, Jury, VoteRule, Voting, as_groups, pairwise, variant, vote
 from quorum.voting import workers as warm
-from quorum.voting.api import each, run_in_thread
+from quorum.voting.api import map_concurrently, run_in_thread
 from quorum.voting.rules import pay_members
 from quorum.voting.workers import end_all
 from tests.builders import make_completion, make_group
@@ -269,7 +269,7 @@ def test_run_aside_times_out_only_without_progress(threads: None) -> None:
 
     with pytest.raises(VotingError, match="no progress in 0.1 s"):
         run_in_thread(asyncio.sleep(30), 0.1)
-    run_in_thread(each([0] * 6, step, 1), 0.3, lambda: done)
+    run_in_thread(map_concurrently([0] * 6, step, 1), 0.3, lambda: done)
     assert done == 6
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from quorum.types import Outcome, RolloutGroup
-from quorum.voting.api import each, group_of_texts
+from quorum.voting.api import group_of_texts, map_concurrently
 from quorum.voting.phases import Phases
 from tests.hostile import hostile_texts
 from tests.votes import section_of
@@ -52,9 +52,9 @@ def test_hostile_groups_stay_under_their_wall_deadline_and_leak_no_memory() -> N
         return time.monotonic() - began
 
     async def tally_all() -> list[float]:
-        first = await each(groups[:20], timed, OPEN_GROUPS)
+        first = await map_concurrently(groups[:20], timed, OPEN_GROUPS)
         before = _resident_mib([os.getpid(), *phases.pool.pids])
-        rest = await each(groups[20:], timed, OPEN_GROUPS)
+        rest = await map_concurrently(groups[20:], timed, OPEN_GROUPS)
         assert _resident_mib([os.getpid(), *phases.pool.pids]) - before < MAX_GROWTH_MIB
         return [*first, *rest]
 

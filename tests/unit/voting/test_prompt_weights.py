@@ -10,8 +10,8 @@ import pytest
 from quorum.configs.voting_sections import FlipSection
 from quorum.types import EndState, Resolution
 from quorum.voting.job_runner import finish
-from quorum.voting.resolve import PromptPast, StepContext, check, is_relocked, recalled, resolve
-from quorum.voting.rewards import receipt_of, reward
+from quorum.voting.resolve import PromptPast, StepContext, add_past_votes, check, is_relocked, resolve
+from quorum.voting.rewards import reward, summarize_scores
 from tests.builders import make_group
 from tests.votes import decide, section_of, tally_of
 
@@ -117,7 +117,7 @@ def test_minority_answers_of_a_flipping_prompt_share_part_of_the_reward() -> Non
         group = make_group([[1]] * len(answers))
         scored = finish(reward(group, tally, decided, section))
         assert scored.rewards.tolist() == pytest.approx(expected, abs=1e-7)
-        assert receipt_of(scored).weight == scored.weight == decided.weight
+        assert summarize_scores(scored).weight == scored.weight == decided.weight
 
 
 def test_relocked_needs_a_past_flip_then_a_stable_window_with_high_agreement() -> None:
@@ -160,17 +160,17 @@ def test_wrong_number_of_prompt_histories_is_rejected() -> None:
 
 def test_past_answers_count_as_external_votes() -> None:
     tally, past = tally_of(["9", "9", "9", "7", None]), PromptPast(votes={"7": 4, "8": 1})
-    made = recalled(tally, past)
+    made = add_past_votes(tally, past)
     assert made == tally_of(["9", "9", "9", "7", None], jury=["7"] * 4 + ["8"], provenance="remembered")
     decided = decide(made, labels="remembered")
     assert (decided.pseudo_label, decided.agreement, decided.provenance) == ("7", 0.5, "remembered")
-    assert recalled(made, past) == made, "recalling must not add the past votes twice"
-    assert decide(recalled(tally, PromptPast()), labels="remembered").provenance == "majority"
+    assert add_past_votes(made, past) == made, "recalling must not add the past votes twice"
+    assert decide(add_past_votes(tally, PromptPast()), labels="remembered").provenance == "majority"
 
 
 def test_past_answer_can_win_without_rewarding_any_completion() -> None:
     group = make_group([[1]] * 3)
-    tally = recalled(tally_of(["9", "9", "8"]), PromptPast(votes={"7": 3}))
+    tally = add_past_votes(tally_of(["9", "9", "8"]), PromptPast(votes={"7": 3}))
     decided = decide(tally, labels="remembered", batch={"no_signal": "keep"})
     assert decided.pseudo_label == "7" and decided.label_cluster == 2
     assert not finish(reward(group, tally, decided, section_of(labels="remembered"))).rewards.any()

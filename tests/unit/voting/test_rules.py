@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from quorum.configs.schema import Plugin
 from quorum.configs.voting_sections import TrainSubsetSection
-from quorum.learner.algorithms.advantages import GRPOOptions, above_mean, group_standardized, leave_one_out
+from quorum.learner.algorithms.advantages import GRPOOptions, grpo_advantages, mean_centered_advantages, rloo_advantages
 from quorum.registry import Options
 from quorum.types import EndState, GroupScores, Resolution, RolloutGroup, Tally
 from quorum.voting.election import NOBODY, Ballots, count
@@ -260,14 +260,16 @@ def test_restrain_reward_equals_the_weighted_sum_of_per_label_advantages(answers
     everybody = np.ones(len(answers), dtype=bool)
     weights = answer_weights(count(tally, "own"), options)
     members = [np.array([float(c == j) for c in tally.cluster]) for j in range(len(weights))]
-    for estimate, standardize in ((leave_one_out, False), (above_mean, False)):
+    for estimate, standardize in ((rloo_advantages, False), (mean_centered_advantages, False)):
         _, rewards = _paid(tally, "restrain", {"kappa": 0, "standardize": standardize})
         summed = sum(w * estimate(r, everybody, Options()) for w, r in zip(weights, members, strict=True))
         assert np.asarray(estimate(np.array(rewards), everybody, Options())) == pytest.approx(summed, abs=1e-6)
     _, rewards = _paid(tally, "restrain", {"kappa": 0, "standardize": True})
     exact = GRPOOptions(epsilon=1e-12)
-    summed = sum(w * group_standardized(r, everybody, exact) for w, r in zip(weights, members, strict=True))
-    assert np.asarray(above_mean(np.array(rewards), everybody, Options())) == pytest.approx(summed, abs=1e-5)
+    summed = sum(w * grpo_advantages(r, everybody, exact) for w, r in zip(weights, members, strict=True))
+    assert np.asarray(mean_centered_advantages(np.array(rewards), everybody, Options())) == pytest.approx(
+        summed, abs=1e-5
+    )
 
 
 OF_32 = ["7"] * 12 + ["8"] * 8 + ["9"] * 2 + ["10"] * 3 + [None] * 7

@@ -19,7 +19,7 @@ from quorum.voting.equivalence import Exact, ExactOptions, Numeric, NumericOptio
 from quorum.voting.extract import BoundExtractor
 from quorum.voting.job_runner import Steps, finish
 from quorum.voting.resolve import resolve
-from quorum.voting.rewards import receipt_of, reward, reward_hash
+from quorum.voting.rewards import reward, reward_hash, summarize_scores
 from quorum.voting.tally import Jury, cluster, tally
 from tests.builders import make_completion, make_group
 from tests.votes import BOXED, EXACT, RAW, answer_all, boxed, boxed_group, section_of, tally_of
@@ -210,7 +210,7 @@ def _voted(*answers: str, group_id: int = 4) -> tuple[RolloutGroup, Tally, Resol
 
 def test_all_completions_vote_and_the_receipt_records_the_trained_subset() -> None:
     scored = finish(reward(*_voted("7", "3", "3", "7", "7"), section_of(train={"num_completions": 2})))
-    receipt = receipt_of(scored)
+    receipt = summarize_scores(scored)
     assert (receipt.group_id, receipt.prompt_tokens, receipt.completion_tokens) == (4, 3, (1, 2, 3, 4, 5))
     assert scored.rewards.tolist() == list(receipt.rewards) == [1, 0, 0, 1, 1]
     assert scored.train_mask.tolist() == list(receipt.trained) == [True, True, False, False, False]

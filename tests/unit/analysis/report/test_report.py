@@ -18,7 +18,7 @@ from quorum.analysis.report.run_view import RunView
 from quorum.analysis.report.summary import clock, extract_question, sentences
 from quorum.errors import DataError
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
-from quorum.orchestration.records.run_dir import note_evaluation
+from quorum.orchestration.records.run_dir import record_evaluation_settings
 from quorum.types import Role
 from tests.builders import make_prompt
 from tests.unit.run_builder import audit, close_step, make_run
@@ -157,7 +157,7 @@ def test_evaluations_on_outdated_prompts_are_excluded_from_comparisons(tmp_path:
     before = RunView(run)
     assert [row["step"] for row in before.evaluations] == [0, 4] and before.health == {0: 0.5}
     for incarnation in (0, 1):
-        note_evaluation(run, incarnation, [make_prompt(incarnation)], {})
+        record_evaluation_settings(run, incarnation, [make_prompt(incarnation)], {})
     after = RunView(run)
     assert after.evaluations == [] and after.health == {} and after.transitions() is None
     for step, answer in ((5, "7"), (6, "1")):

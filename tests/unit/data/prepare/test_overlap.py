@@ -7,7 +7,7 @@ from array import array
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorum.data.prepare.overlap import Alike, OverlapOptions, duplicates, overlaps
+from quorum.data.prepare.overlap import OverlapOptions, SimilarityIndex, duplicates, overlaps
 from quorum.data.prepare.write import Example
 
 SENTENCE = "a train leaves the old station at nine and drives forty miles an hour to the sea"
@@ -64,7 +64,7 @@ _SETS = st.lists(st.frozensets(st.integers(0, 7), min_size=1).map(lambda grams: 
 
 @given(sets=_SETS, threshold=st.sampled_from([0.5, 0.6, 0.75, 0.9, 1.0]))
 def test_the_index_finds_the_most_similar_earlier_set(sets, threshold):
-    index = Alike(sets, threshold)
+    index = SimilarityIndex(sets, threshold)
     for number, grams in enumerate(sets):
         every = [(len({*grams, *one}), len({*grams} & {*one}), -place) for place, one in enumerate(sets[:number])]
         highest, place = max(((shared / union, place) for union, shared, place in every), default=(0.0, 0))

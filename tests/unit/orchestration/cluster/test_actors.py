@@ -66,7 +66,7 @@ def test_ranks_alone_get_an_absolute_model_path_and_stop_before_ray(monkeypatch,
     monkeypatch.setattr(actors, "reserve_places", lambda *given: Places(ranks=[]))
     monkeypatch.setattr(actors.LearnerRanks, "start", lambda config, **given: calls.append(config) or learner)
     config = load_config("demo", ["model.path=base", "cluster.device=cpu"])
-    with actors.ranks_alone(config, "test") as open_learner, open_learner() as opened:
+    with actors.reserve_learner_only(config, "test") as open_learner, open_learner() as opened:
         assert opened is learner
     assert calls[0].model.path == str(tmp_path / "base")
     assert calls[1:] == ["stopped", "Ray was left"]

@@ -20,17 +20,17 @@ class Pool:
     """A stand-in for a sampler pool with room for four samplers."""
 
     def __init__(self, num_samplers: int) -> None:
-        self.roster = SimpleNamespace(num_wanted=num_samplers, num_lost=0, num_stranded=0, history=[])
+        self.supervisor = SimpleNamespace(num_wanted=num_samplers, num_lost=0, num_unschedulable=0, history=[])
         self.num_requeued, self.samplers = 0, ()
 
     @property
     def num_ready(self) -> int:
-        return int(self.roster.num_wanted)
+        return int(self.supervisor.num_wanted)
 
     def resize(self, num_samplers: int) -> None:
         if num_samplers > 4:
             raise ResourceError("there are places for 4 samplers")
-        self.roster.num_wanted = num_samplers
+        self.supervisor.num_wanted = num_samplers
 
 
 class Played:
@@ -52,12 +52,12 @@ class Played:
 def make(num_samplers: int, autoscale: AutoscaleSection | None = None) -> tuple[Scaling, Pool, Played, list[str]]:
     said = Told()
     pool, control = Pool(num_samplers), Played()
-    stack = SimpleNamespace(
+    actors = SimpleNamespace(
         cluster=SimpleNamespace(request_nodes=lambda demands: ""),
         plan=SimpleNamespace(demands=lambda count: [{}] * count),
     )
     policy = None if autoscale is None else Autoscaler(autoscale)
-    return Scaling(stack, pool, control, policy=policy), pool, control, said  # type: ignore[arg-type]
+    return Scaling(actors, pool, control, policy=policy), pool, control, said  # type: ignore[arg-type]
 
 
 def order(scaling: Scaling, control: Played, num_samplers: int) -> None:
@@ -65,23 +65,23 @@ def order(scaling: Scaling, control: Played, num_samplers: int) -> None:
     control.order = num_samplers
     for _ in range(2):
         scaling._next_look = 0.0
-        scaling.attend()
+        scaling.poll()
 
 
 def test_request_changes_the_sampler_count_and_the_status() -> None:
     scaling, pool, control, said = make(2)
     order(scaling, control, 3)
-    assert pool.roster.num_wanted == 3
+    assert pool.supervisor.num_wanted == 3
     assert said == ["Scaling from 2 to 3 samplers (requested)."]
     assert [status["num_wanted"] for status in control.posted] == [2, 3]
-    scaling.attend()
+    scaling.poll()
     assert len(control.posted) == 2, "polls are rate-limited"
 
 
 def test_impossible_request_is_logged_and_changes_nothing() -> None:
     scaling, pool, control, said = make(2)
     order(scaling, control, 9)
-    assert pool.roster.num_wanted == 2
+    assert pool.supervisor.num_wanted == 2
     assert said == ["Cannot scale to 9 samplers (requested): there are places for 4 samplers."]
 
 
@@ -89,9 +89,9 @@ def test_policy_adds_a_sampler_when_the_learner_waits() -> None:
     section = AutoscaleSection(min_samplers=1, max_samplers=4, interval_steps=2)
     scaling, pool, _, said = make(2, section)
     scaling.after_step(1, StepWait(0.5, 0.0))
-    assert pool.roster.num_wanted == 2
+    assert pool.supervisor.num_wanted == 2
     scaling.after_step(2, StepWait(0.5, 0.0))
-    assert pool.roster.num_wanted == 3
+    assert pool.supervisor.num_wanted == 3
     assert said == ["Scaling from 2 to 3 samplers (the learner waited 50% and samplers idled 0% of the last step)."]
 
 
@@ -99,7 +99,7 @@ def test_sampler_count_is_constant_without_a_policy() -> None:
     scaling, pool, _, said = make(2)
     for step in range(5):
         scaling.after_step(step, StepWait(0.9, 0.0))
-    assert pool.roster.num_wanted == 2 and said == []
+    assert pool.supervisor.num_wanted == 2 and said == []
 
 
 def test_policy_removes_unplaceable_samplers_and_stops_growing() -> None:
@@ -107,14 +107,14 @@ def test_policy_removes_unplaceable_samplers_and_stops_growing() -> None:
     scaling, pool, _, said = make(2, section)
     waits = StepWait(learner_wait_share=0.5, sampler_idle_share=0.0)
     scaling.after_step(1, waits)
-    assert pool.roster.num_wanted == 3
-    pool.roster.num_stranded = 1
+    assert pool.supervisor.num_wanted == 3
+    pool.supervisor.num_unschedulable = 1
     scaling.after_step(2, waits)
-    pool.roster.num_stranded = 0
-    assert pool.roster.num_wanted == 2 and "no node has room for more" in said[-1]
+    pool.supervisor.num_unschedulable = 0
+    assert pool.supervisor.num_wanted == 2 and "no node has room for more" in said[-1]
     for step in (3, 4):
         scaling.after_step(step, waits)
-    assert pool.roster.num_wanted == 2
+    assert pool.supervisor.num_wanted == 2
 
 
 def section(**changes: object) -> AutoscaleSection:

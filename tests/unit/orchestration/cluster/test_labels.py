@@ -10,7 +10,7 @@ from quorum.configs.identity import config_identity_hash, result_hash
 from quorum.configs.load import load_config
 from quorum.configs.node_labels import matches
 from quorum.errors import ConfigError, ResourceError
-from quorum.orchestration.cluster.resources import NodeRoom, ResourcePlan, make_plan, most_used, shortfall
+from quorum.orchestration.cluster.resources import NodeResources, ResourcePlan, make_plan, most_used, shortfall
 
 PINNED = [f"cluster.{role}_labels.quorum-role={role}" for role in ("sampler", "learner", "voter")]
 LAYOUT = ["rollout.num_samplers=2", "rollout.tensor_parallel_size=2", "learner.num_ranks=4"]
@@ -21,9 +21,9 @@ def plan_for(*overrides: str, gpus: int = 8) -> ResourcePlan:
     return make_plan(config, cluster={"CPU": 200.0, "GPU": gpus})
 
 
-def node(name: str, role: str, gpus: int) -> NodeRoom:
+def node(name: str, role: str, gpus: int) -> NodeResources:
     resources = {"CPU": 32.0, "GPU": float(gpus)}
-    return NodeRoom(name, "10.0.0.1", resources, resources, {"quorum-role": role})
+    return NodeResources(name, "10.0.0.1", resources, resources, {"quorum-role": role})
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ import pytest
 from quorum.configs.schema import RunConfig
 from quorum.errors import ResourceError
 from quorum.orchestration.cluster import nodes as node_check
-from quorum.orchestration.cluster.nodes import look
-from quorum.orchestration.cluster.resources import NodeRoom, ResourcePlan, make_plan
+from quorum.orchestration.cluster.nodes import find_node_problems
+from quorum.orchestration.cluster.resources import NodeResources, ResourcePlan, make_plan
 from tests.builders import run_config
 from tests.own_gpu import own_gpu
 
@@ -32,17 +32,19 @@ def plan(config: RunConfig) -> ResourcePlan:
     return make_plan(config)
 
 
-def node(name: str, cpus: float) -> NodeRoom:
-    return NodeRoom(name, "10.0.0.1", {"CPU": cpus}, {"CPU": 0.0})
+def node(name: str, cpus: float) -> NodeResources:
+    return NodeResources(name, "10.0.0.1", {"CPU": cpus}, {"CPU": 0.0})
 
 
 def test_missing_model_and_missing_or_different_run_are_reported(
     config: RunConfig, plan: ResourcePlan, tmp_path: Path
 ) -> None:
     [needs] = node_check.needs_by_node(config, plan, [node("any", 8)]).values()
-    assert look(replace(needs, model=str(tmp_path / "none"))) == [f"model.path {tmp_path / 'none'} is missing"]
-    assert look(replace(needs, run=str(tmp_path / "gone"))) == [f"run.dir {tmp_path / 'gone'} is missing"]
-    assert "a different run (abc)" in look(replace(needs, run_id="def"))[0]
+    assert find_node_problems(replace(needs, model=str(tmp_path / "none"))) == [
+        f"model.path {tmp_path / 'none'} is missing"
+    ]
+    assert find_node_problems(replace(needs, run=str(tmp_path / "gone"))) == [f"run.dir {tmp_path / 'gone'} is missing"]
+    assert "a different run (abc)" in find_node_problems(replace(needs, run_id="def"))[0]
 
 
 def test_gpu_node_with_an_old_driver_is_reported(
@@ -50,10 +52,12 @@ def test_gpu_node_with_an_old_driver_is_reported(
 ) -> None:
     own_gpu(tmp_path / "bin", monkeypatch, driver="550.54.15")
     on_gpus = replace(plan, device="cuda", gpus_per_rank=1, samplers=())
-    with_gpu = NodeRoom("large", "10.0.0.1", {"CPU": 8, "GPU": 1}, {})
+    with_gpu = NodeResources("large", "10.0.0.1", {"CPU": 8, "GPU": 1}, {})
     needs = node_check.needs_by_node(config, on_gpus, [with_gpu, node("small", 8)])
     assert list(needs) == ["large"]
-    assert "CUDA 13 needs 580" in look(needs["large"])[0]  # Other problems, such as no compiler, come later.
+    assert (
+        "CUDA 13 needs 580" in find_node_problems(needs["large"])[0]
+    )  # Other problems, such as no compiler, come later.
 
 
 def test_error_names_the_nodes_that_failed_the_check(

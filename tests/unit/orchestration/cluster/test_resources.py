@@ -10,13 +10,13 @@ import pytest
 
 from quorum.errors import ResourceError
 from quorum.orchestration.cluster.resources import (
-    NodeRoom,
+    NodeResources,
+    assign_best_fit,
+    assign_to_fewest_nodes,
     least_used,
     make_plan,
     never_fits,
     shortfall,
-    together,
-    whole,
 )
 from tests.builders import run_config
 
@@ -123,9 +123,9 @@ def test_small_cluster_is_refused_with_the_required_amounts(there: tuple[int, in
         make_plan(config, cluster=dict(zip(("CPU", "GPU"), there, strict=True)))
 
 
-def node(name: str, free: tuple[float, float], total: tuple[float, float] | None = None) -> NodeRoom:
+def node(name: str, free: tuple[float, float], total: tuple[float, float] | None = None) -> NodeResources:
     cpus, gpus = total or free
-    return NodeRoom(name, "10.0.0.1", {"CPU": cpus, "GPU": gpus}, {"CPU": free[0], "GPU": free[1]})
+    return NodeResources(name, "10.0.0.1", {"CPU": cpus, "GPU": gpus}, {"CPU": free[0], "GPU": free[1]})
 
 
 def test_shortfall_names_the_node_that_comes_closest() -> None:
@@ -144,7 +144,7 @@ def test_shortfall_distinguishes_busy_nodes_from_small_nodes() -> None:
 
 
 def test_resource_missing_from_the_free_list_counts_as_zero() -> None:
-    used_up = [NodeRoom("a", "10.0.0.1", {"CPU": 2.0, "GPU": 1.0}, {"CPU": 1.0})]
+    used_up = [NodeResources("a", "10.0.0.1", {"CPU": 2.0, "GPU": 1.0}, {"CPU": 1.0})]
     assert "has 1 CPU, 0 GPU free" in shortfall({"CPU": 1, "GPU": 1}, used_up)
 
 
@@ -159,20 +159,20 @@ def test_spreading_chooses_the_least_used_node_with_room() -> None:
 def test_multi_gpu_bundles_are_placed_by_best_fit() -> None:
     nodes = [node("a", (64, 8)), node("b", (64, 4)), node("c", (64, 2))]
     wide = {"two": {"CPU": 2, "GPU": 2}, "four": {"CPU": 4, "GPU": 4}, "eight": {"CPU": 8, "GPU": 8}}
-    found, left = whole(wide, nodes)
+    found, left = assign_best_fit(wide, nodes)
     assert found == {"eight": "a", "four": "b", "two": "c"}
     assert [one.free["GPU"] for one in left] == [0, 0, 0]
-    assert whole({"nine": {"GPU": 9}}, nodes)[0] == {}
+    assert assign_best_fit({"nine": {"GPU": 9}}, nodes)[0] == {}
 
 
 def test_equal_bundles_use_as_few_nodes_as_possible() -> None:
     nodes = [node("a", (64, 4)), node("b", (64, 8)), node("c", (64, 6))]
     one = {"CPU": 1, "GPU": 1}
-    assert together(one, 6, nodes) == ["c"] * 6, "the smallest that holds all"
-    assert together(one, 12, nodes) == ["b"] * 8 + ["a"] * 4
-    assert together({"CPU": 4, "GPU": 4}, 3, nodes) == ["b", "b", "a"]
-    assert len(together(one, 20, nodes)) == 18, "there is no room for more"
-    assert together(one, 2, []) == []
+    assert assign_to_fewest_nodes(one, 6, nodes) == ["c"] * 6, "the smallest that holds all"
+    assert assign_to_fewest_nodes(one, 12, nodes) == ["b"] * 8 + ["a"] * 4
+    assert assign_to_fewest_nodes({"CPU": 4, "GPU": 4}, 3, nodes) == ["b", "b", "a"]
+    assert len(assign_to_fewest_nodes(one, 20, nodes)) == 18, "there is no room for more"
+    assert assign_to_fewest_nodes(one, 2, []) == []
 
 
 def packs(pieces: tuple[int, ...], gaps: tuple[int, ...]) -> bool:

@@ -54,33 +54,33 @@ class Stack:
             raise RankFailure("learner rank 0 died during start")
 
 
-def make(path: Path, stack: Stack, **learner: Any) -> tuple[Attempts, io.StringIO]:
+def make(path: Path, actors: Stack, **learner: Any) -> tuple[Attempts, io.StringIO]:
     config = run_config(path, learner={"max_tokens_per_micro_batch": 2048, **learner})
     said = io.StringIO()
     display = Display(config, path, live=False, stream=said).__enter__()
     checked = SimpleNamespace(plan=SimpleNamespace(device="cpu"))
-    made = Attempts(config, RunDir.create(config), checked, display, StopSignals(), stack, None, None)  # type: ignore[arg-type]
+    made = Attempts(config, RunDir.create(config), checked, display, StopSignals(), actors, None, None)  # type: ignore[arg-type]
     return made, said
 
 
 def test_rank_failure_starts_a_new_attempt_with_a_new_rank_namespace(tmp_path: Path) -> None:
-    stack = Stack()
-    attempts, said = make(tmp_path / "run", stack)
+    actors = Stack()
+    attempts, said = make(tmp_path / "run", actors)
     first = attempts.run_dir.info
     attempts.restart(DIED)
     info = read_info(tmp_path / "run")
     assert (info.incarnation, info.namespace) == (1, first.namespace), "samplers keep their names"
-    assert stack.restarts == [(2048, info.rank_namespace)]
+    assert actors.restarts == [(2048, info.rank_namespace)]
     assert info.rank_namespace != first.rank_namespace
     assert "(pid 12) died during the update of step 3: killed. Restarting the learner (restart 1 of" in said.getvalue()
 
 
 def test_failures_during_startup_count_as_restarts(tmp_path: Path) -> None:
-    stack = Stack(failures=2)
-    attempts, _ = make(tmp_path / "run", stack)
+    actors = Stack(failures=2)
+    attempts, _ = make(tmp_path / "run", actors)
     attempts.restart(DIED)
-    assert len(stack.restarts) == 3
-    assert len({namespace for _, namespace in stack.restarts}) == 3
+    assert len(actors.restarts) == 3
+    assert len({namespace for _, namespace in actors.restarts}) == 3
     with pytest.raises(RankFailure) as caught:
         attempts.restart(DIED)
     assert caught.value is DIED and "max_restarts=3" in caught.value.__notes__[-1]
@@ -97,36 +97,36 @@ def test_restart_count_resets_after_a_new_checkpoint(tmp_path: Path) -> None:
 
 
 def test_rollback_starts_a_branch_without_using_a_restart(tmp_path: Path) -> None:
-    stack = Stack()
-    attempts, _ = make(tmp_path / "run", stack, max_restarts=0)
+    actors = Stack()
+    attempts, _ = make(tmp_path / "run", actors, max_restarts=0)
     row = {"score": 1.0, "reason": "it collapses", "kind": "alarm", "actions": ("rollback",)}
     GuardRecord(tmp_path / "run").add(Intervention(branch=0, step=4, rollback_to=0, **row))
     attempts.roll_back(RollbackOrdered(0))
     info = read_info(tmp_path / "run")
     assert (info.branch, info.incarnation) == (1, 1) and attempts.num_restarts == 0
-    assert stack.restarts == [(2048, info.rank_namespace)]
+    assert actors.restarts == [(2048, info.rank_namespace)]
 
 
 def test_out_of_memory_halves_the_budget_once(tmp_path: Path) -> None:
-    stack = Stack()
-    attempts, said = make(tmp_path / "run", stack)
+    actors = Stack()
+    attempts, said = make(tmp_path / "run", actors)
     attempts.restart(OUT)
     attempts.restart(DIED)
-    assert [budget for budget, _ in stack.restarts] == [1024, 1024]
+    assert [budget for budget, _ in actors.restarts] == [1024, 1024]
     assert "halved from 2048 to 1024" in said.getvalue()
     with pytest.raises(LearnerOutOfMemory) as caught:
         attempts.restart(LearnerOutOfMemory("again"))
     assert re.search("already halved, to 1024.*gradient_checkpointing", caught.value.__notes__[-1])
-    assert len(stack.restarts) == 2
+    assert len(actors.restarts) == 2
 
 
 def test_stop_signal_prevents_a_restart(tmp_path: Path) -> None:
-    stack = Stack()
-    attempts, _ = make(tmp_path / "run", stack)
+    actors = Stack()
+    attempts, _ = make(tmp_path / "run", actors)
     attempts.signals.signum = 15
     with pytest.raises(Interrupted):
         attempts.restart(RankFailure("died"))
-    assert stack.restarts == []
+    assert actors.restarts == []
 
 
 @pytest.mark.parametrize(
@@ -155,8 +155,8 @@ def test_failure_outside_the_learner_saves_a_checkpoint(error: Exception, is_sav
 def test_run_ended_by_empty_steps_can_still_be_checkpointed() -> None:
     loop: Any = TrainingLoop.__new__(TrainingLoop)
     loop.config, loop.clock, loop.state = run_config(), StepClock(), replace(state(40), num_empty_steps=4)
-    loop.stack = SimpleNamespace(plan=SimpleNamespace(colocate=False), pool=None, learner=None)
-    loop.stack.give_gpus_to_learner = lambda check: None
+    loop.actors = SimpleNamespace(plan=SimpleNamespace(colocate=False), pool=None, learner=None)
+    loop.actors.give_gpus_to_learner = lambda check: None
     loop.run = SimpleNamespace(display=SimpleNamespace(phase=lambda name, text: None), signals=StopSignals())
     loop.weights = SimpleNamespace(version=40, syncs=[])
     with pytest.raises(StageError, match="5 steps in a row"):

@@ -26,7 +26,7 @@ from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_state import Group, Groups
 from quorum.orchestration.records.group_table import StepRecord, closed_files
 from quorum.orchestration.records.log_client import RecoveredGroups
-from quorum.types import EndState, GroupKey, GroupRequest, Receipt, Role, prompt_id_of
+from quorum.types import EndState, GroupKey, GroupRequest, Role, RolloutMetadata, prompt_id_of
 from tests.builders import make_completion, make_group, make_prompt
 from tests.integration.learner_processes import make_model
 
@@ -144,12 +144,12 @@ class Rollout:
     def prepare_votes(self, groups: Any) -> None:
         """Do nothing, because these tests have no voting workers."""
 
-    def _receipt(self, key: GroupKey) -> Receipt:
+    def _receipt(self, key: GroupKey) -> RolloutMetadata:
         made = make_completion(0, [3, 1], version=self.versions.get(key.group_id, 0))
         group = make_group([made], group_id=key.group_id)
-        return Receipt.of(group, sampler_id="s", num_prefilled_tokens=1, seconds=0.0)
+        return RolloutMetadata.of(group, sampler_id="s", num_prefilled_tokens=1, seconds=0.0)
 
-    def pump(self, seconds: float) -> None:
+    def poll(self, seconds: float) -> None:
         raise RolloutError("too few samplers are left")
 
 
@@ -215,7 +215,7 @@ def test_voting_error_during_an_update_is_raised_afterwards(monkeypatch: pytest.
     def pump(seconds: float) -> None:
         raise VotingError("no voter came up")
 
-    monkeypatch.setattr(scheduler.rollout, "pump", pump)
+    monkeypatch.setattr(scheduler.rollout, "poll", pump)
     scheduler.poll_during_update(0.0)
     with pytest.raises(VotingError, match="no voter came up"):
         scheduler.next_groups(1, 0, lambda owed: None)

@@ -12,8 +12,8 @@ import pytest
 
 from quorum.configs.schema import GuardSection
 from quorum.errors import StoppedByGuard
-from quorum.orchestration.driver.guard_actions import Guarding, RollbackOrdered, settle_rollback
-from quorum.orchestration.records.checkpoint import checkpoint_steps, latest_checkpoint, set_back
+from quorum.orchestration.driver.guard_actions import GuardActions, RollbackOrdered, complete_rollback
+from quorum.orchestration.records.checkpoint import checkpoint_steps, latest_checkpoint, roll_back_checkpoints
 from quorum.orchestration.records.guard_record import GuardRecord, Intervention
 from quorum.orchestration.records.jsonl import append_rows
 from tests.told import Told
@@ -26,12 +26,12 @@ def section(**fields: Any) -> GuardSection:
     return GuardSection.model_validate({**ONLY, **fields})
 
 
-def make(path: Path, guard: GuardSection, branch: int = 0, step: int = 0) -> tuple[Guarding, list[str]]:
+def make(path: Path, guard: GuardSection, branch: int = 0, step: int = 0) -> tuple[GuardActions, list[str]]:
     said = Told()
-    return Guarding(guard, path, branch, step, lambda: None), said
+    return GuardActions(guard, path, branch, step, lambda: None), said
 
 
-def drive(guarding: Guarding, path: Path, health: dict[int, float], first: int = 0, branch: int = 0) -> None:
+def drive(guarding: GuardActions, path: Path, health: dict[int, float], first: int = 0, branch: int = 0) -> None:
     """Feed the guard as the training loop does: an evaluation row before each step, then the step's row."""
     for step in sorted(one for one in health if one >= first):
         row = {"eval/agreement_mean": 0.5, "eval/health": health[step]}
@@ -83,7 +83,7 @@ def test_extended_run_replays_its_last_evaluation(tmp_path: Path) -> None:
     first.act(4)
     write(tmp_path, 4, 0, {"eval/agreement_mean": 0.5, "eval/health": FALLING[4]})
     longer, said = make(tmp_path, guard, step=4)
-    longer.recall(4)
+    longer.replay_evaluation(4)
     longer.act(4)
     assert longer.factors(4).learning_rate == 0.5 and "are undone" not in "".join(said)
 
@@ -129,8 +129,8 @@ def test_rollback_is_recorded_and_targets_the_healthiest_checkpoint(tmp_path: Pa
     assert caught.value.step == 2
     record = GuardRecord(tmp_path)
     assert record.branch == 1 and record.rows[-1].rollback_to == 2
-    settle_rollback(tmp_path)
-    settle_rollback(tmp_path)
+    complete_rollback(tmp_path)
+    complete_rollback(tmp_path)
     found = latest_checkpoint(tmp_path)
     assert found is not None and found[1].step == 2 and checkpoint_steps(tmp_path) == [1, 2]
     again, said = make(tmp_path, section(on_alarm=["lower_lr", "rollback"]), branch=1, step=2)
@@ -144,7 +144,7 @@ def test_rollback_without_checkpoints_targets_the_base_model(tmp_path: Path) -> 
         drive(guarding, tmp_path, FALLING)
     assert caught.value.step == 0
     checkpoint(tmp_path, 5)  # An attempt saved this and was killed during the rollback.
-    settle_rollback(tmp_path)
+    complete_rollback(tmp_path)
     assert latest_checkpoint(tmp_path) is None and checkpoint_steps(tmp_path) == []
 
 
@@ -188,11 +188,11 @@ def test_actions_added_on_resume_are_applied_once(tmp_path: Path) -> None:
     first, _ = make(tmp_path, section(on_alarm=["lower_lr", "stop"]))
     with pytest.raises(StoppedByGuard):
         drive(first, tmp_path, FALLING)
-    assert first.learns_alike_since == 0
-    second = Guarding(section(on_alarm=["lower_lr", "raise_kl", "rollback"]), tmp_path, 0, 4, lambda: None, 1)
+    assert first.first_reusable_attempt == 0
+    second = GuardActions(section(on_alarm=["lower_lr", "raise_kl", "rollback"]), tmp_path, 0, 4, lambda: None, 1)
     with pytest.raises(RollbackOrdered) as caught:
         drive(second, tmp_path, FALLING, first=4)
-    assert caught.value.step == 2 and second.learns_alike_since == 1
+    assert caught.value.step == 2 and second.first_reusable_attempt == 1
     assert second.factors(5).learning_rate == first.factors(5).learning_rate == 0.5, "lowered once"
     assert second.factors(5).kl > 1
 
@@ -214,9 +214,9 @@ def test_interrupted_rollback_is_completed_without_touching_the_new_branch(tmp_p
         checkpoint(tmp_path, step, branch)
     (tmp_path / "checkpoints" / "latest").unlink()  # The run is killed at this point.
     (tmp_path / "checkpoints" / "step-000004" / "state.json").unlink()
-    set_back(tmp_path, 0, branch=1)
+    roll_back_checkpoints(tmp_path, 0, branch=1)
     assert [path.name for path in (tmp_path / "checkpoints").iterdir()] == ["step-000008"]
-    set_back(tmp_path / "none", 0, branch=1)
+    roll_back_checkpoints(tmp_path / "none", 0, branch=1)
 
 
 def test_warning_triggers_periodic_evaluations(tmp_path: Path) -> None:
@@ -224,7 +224,7 @@ def test_warning_triggers_periodic_evaluations(tmp_path: Path) -> None:
     guarding, _ = make(tmp_path, GuardSection.model_validate(guard))
     asked = []
     for step in range(16):
-        if guarding.suspects(step):
+        if guarding.needs_evaluation(step):
             asked.append(step)
             guarding.see(step, {"eval/agreement_mean": 0.5})
         guarding.see(step, {"learn/kl_mean": 0.01 if step < 8 else 0.5 * step})
@@ -235,7 +235,7 @@ def test_early_kl_jump_triggers_an_evaluation_without_a_warning(tmp_path: Path) 
     guarding, _ = make(tmp_path, GuardSection(patience_steps=1))
     asked = []
     for step in range(12):
-        if guarding.suspects(step):
+        if guarding.needs_evaluation(step):
             asked.append(step)
         kl = {3: math.nan, 8: 0.2}.get(step, 0.01 + 0.001 * step)
         assert guarding.see(step, {"learn/kl_mean": kl}) < 0.5

@@ -20,7 +20,7 @@ from quorum.errors import ConfigError, DataError
 from quorum.offline.label_model import write_labels
 from quorum.orchestration.cluster.resources import teacher_of
 from quorum.orchestration.config_loader import registries
-from quorum.orchestration.driver.labels import check_pairs, make_dispenser, needs_pairs
+from quorum.orchestration.driver.labels import check_pairs, make_label_provider, needs_pairs
 from quorum.orchestration.driver.vote_scheduler import VoteScheduler
 from quorum.orchestration.records.group_state import Group, Groups
 from quorum.types import GroupScores, Prompt, Role, RolloutGroup, Tally, prompt_id_of
@@ -101,7 +101,7 @@ def rewards_of(config: RunConfig) -> list[list[float]]:
     """Run every prompt's group through the whole vote and return the rewards."""
     prompts, table, groups = prompts_of(config), Groups(), [group_of(i) for i in range(NUM_PROMPTS)]
     with closing(InProcess(config)) as voting:
-        scheduler = VoteScheduler(config, voting, make_dispenser(config, prompts), table)  # type: ignore[arg-type]
+        scheduler = VoteScheduler(config, voting, make_label_provider(config, prompts), table)  # type: ignore[arg-type]
         for i, prompt in enumerate(prompts):
             scheduler.add(add_finished(table, groups[i], prompt))
             if teacher_of(config) is not None:
@@ -130,7 +130,7 @@ def test_rewards_do_not_depend_on_hidden_ground_truth(source: str, tmp_path: Pat
     config = config_of(data, source, options_of(source, tmp_path))
     expected = rewards_of(config)
     prompts, uses_references = prompts_of(config), source == "ground_truth"
-    dispenser = make_dispenser(config, prompts) if uses_references else None
+    dispenser = make_label_provider(config, prompts) if uses_references else None
     revealed = {i for i, prompt in enumerate(prompts) if dispenser and dispenser.reveal(prompt.prompt_id)}
     assert len(revealed) < NUM_PROMPTS
     write_rows(data, wrong=set(range(NUM_PROMPTS)) - revealed)
@@ -180,12 +180,12 @@ def test_unusable_label_table_is_rejected_before_the_run(tmp_path: Path) -> None
     write_labels(path, [{"prompt_id": "f" * 32, "label": "7", "agreement": 1.0}], {})
     config = config_of(data, "table", {"path": str(path)})
     with pytest.raises(DataError, match="label"):
-        make_dispenser(config, prompts_of(config))
+        make_label_provider(config, prompts_of(config))
     pq.write_table(pa.table({"prompt_id": ["a"], "answer": ["7"]}), path)
     with pytest.raises(DataError, match="lacks label, agreement"):
-        make_dispenser(config, prompts_of(config))
+        make_label_provider(config, prompts_of(config))
     with pytest.raises(DataError, match="cannot be read"):
-        make_dispenser(config_of(data, "table", {"path": str(tmp_path / "none.parquet")}), prompts_of(config))
+        make_label_provider(config_of(data, "table", {"path": str(tmp_path / "none.parquet")}), prompts_of(config))
 
 
 def test_settings_that_separate_paraphrases_are_rejected(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from quorum.orchestration.driver import rollout_manager
 from quorum.orchestration.driver.rollout_manager import DraftCache, RolloutManager
 from quorum.orchestration.driver.sampling import train_key, train_sampling
 from quorum.orchestration.records.group_state import Group
-from quorum.orchestration.records.log_client import DurableLog, is_lost
+from quorum.orchestration.records.log_client import WriteAheadLog, is_lost
 from quorum.rollout.pool import FinishedGroup
 from quorum.types import GroupKey, Role
 from tests.builders import make_prompt
@@ -59,12 +59,12 @@ class Pool:
     def num_unfinished(self) -> int:
         return len(self.finished)
 
-    def pump(self, seconds: float) -> list[FinishedGroup]:
+    def poll(self, seconds: float) -> list[FinishedGroup]:
         finished, self.finished = self.finished, []
         return finished
 
     def take_finished(self) -> list[FinishedGroup]:
-        return self.pump(0.0)
+        return self.poll(0.0)
 
     def describe(self) -> list[str]:
         return ["sampler-0 is idle"]
@@ -83,14 +83,14 @@ def make_manager(monkeypatch: pytest.MonkeyPatch) -> Callable[..., RolloutManage
     ) -> RolloutManager:
         config = load_config("demo", [f"deadlines.save_seconds={save_seconds}", "run.dir=runs/mine"])
         append = SimpleNamespace(remote=lambda *_: SimpleNamespace(future=lambda: written))
-        stack = SimpleNamespace(
+        actors = SimpleNamespace(
             plan=SimpleNamespace(device="cuda"),
             pools=[pool] if pool else [],
             pool_of=lambda role: pool,
-            voting=SimpleNamespace(pump=lambda: None),
+            voting=SimpleNamespace(poll=lambda: None),
         )
-        log = DurableLog(SimpleNamespace(append_all=append), 1)
-        manager = RolloutManager(config, stack, log, lambda: None)  # type: ignore[arg-type]
+        log = WriteAheadLog(SimpleNamespace(append_all=append), 1)
+        manager = RolloutManager(config, actors, log, lambda: None)  # type: ignore[arg-type]
         manager.submit([manager.request(KEY, make_prompt(), train_sampling(config), 0)], 0, recovered)
         return manager
 
@@ -117,7 +117,7 @@ def test_hanging_log_write_raises_an_error_with_the_path(make_manager, monkeypat
 
 def test_group_lost_during_shutdown_is_not_resubmitted(make_manager) -> None:
     manager = make_manager(pool := Pool(), written := Future())
-    manager.pump(0.0)
+    manager.poll(0.0)
     written.set_exception(exceptions.ObjectLostError("ab" * 28, None, ""))
     manager.flush_finished_groups()
     assert pool.finished == [], "the group must not be resubmitted to an abandoned pool"

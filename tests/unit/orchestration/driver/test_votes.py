@@ -19,17 +19,17 @@ from quorum.orchestration.driver.guard_actions import with_safe_labels
 from quorum.orchestration.driver.preflight import preflight
 from quorum.orchestration.driver.votes import (
     StepVote,
-    is_unread,
+    explain_empty_step,
+    has_too_few_answers,
     kept_states,
     label_history,
     load_base_agreements,
-    pasts_of,
+    prompt_histories,
     unread,
-    why_empty,
 )
 from quorum.orchestration.records.group_state import Group
 from quorum.orchestration.records.guard_record import GuardRecord, Intervention
-from quorum.types import EndState, GroupKey, Receipt, Role, RolloutGroup, UpdateStats, prompt_id_of
+from quorum.types import EndState, GroupKey, Role, RolloutGroup, RolloutMetadata, UpdateStats, prompt_id_of
 from quorum.voting.api import Voting
 from quorum.voting.resolve import PromptPast
 from tests.builders import make_completion, make_group, make_prompt, make_receipt, make_scored, run_config
@@ -63,7 +63,7 @@ def voted(config: RunConfig, texts: Sequence[str], *, num_groups: int = 16, end:
     records = [
         Group(
             GroupKey(0, Role.TRAIN, group.group_id),
-            receipt=Receipt.of(group, sampler_id="s0", num_prefilled_tokens=0, seconds=1.0),
+            receipt=RolloutMetadata.of(group, sampler_id="s0", num_prefilled_tokens=0, seconds=1.0),
             ref=group,
             tally=tally,
         )
@@ -83,8 +83,8 @@ def voted(config: RunConfig, texts: Sequence[str], *, num_groups: int = 16, end:
 )
 def test_one_readable_answer_in_five_is_enough(texts: list[str], overrides: list[str], is_hopeless: bool) -> None:
     config = load_config("demo", overrides)
-    assert is_unread(config, voted(config, texts)) is is_hopeless
-    assert not is_unread(config, voted(config, texts, num_groups=4)), "too few prompts to tell"
+    assert has_too_few_answers(config, voted(config, texts)) is is_hopeless
+    assert not has_too_few_answers(config, voted(config, texts, num_groups=4)), "too few prompts to tell"
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_one_readable_answer_in_five_is_enough(texts: list[str], overrides: list
 def test_truncated_completions_are_unusable_only_when_masked(overrides: list[str], is_hopeless: bool) -> None:
     config = load_config("demo", overrides)
     vote = voted(config, [BOXED], end="length")
-    assert is_unread(config, vote) is is_hopeless
+    assert has_too_few_answers(config, vote) is is_hopeless
     assert "rollout.max_completion_tokens" in str(unread(config, vote, Log()))  # type: ignore[arg-type]
 
 
@@ -128,9 +128,9 @@ def test_fully_masked_group_ends_as_too_long() -> None:
 def test_a_step_without_an_update_names_its_cause() -> None:
     kept = StepVote(groups=[Group(GroupKey(0, Role.TRAIN, 0), rewards=receipt("length", "length"))])
     skipped = replace(NOTHING, extra={"learn/num_skipped_updates": 1.0})
-    assert "lower learner.learning_rate" in why_empty(kept, skipped)
-    assert "learner.overlong.mask" in why_empty(kept, NOTHING)
-    assert "voting.extractor" in why_empty(StepVote(), NOTHING)
+    assert "lower learner.learning_rate" in explain_empty_step(kept, skipped)
+    assert "learner.overlong.mask" in explain_empty_step(kept, NOTHING)
+    assert "voting.extractor" in explain_empty_step(StepVote(), NOTHING)
 
 
 def config_of(**prompts: Any) -> RunConfig:
@@ -141,7 +141,7 @@ def test_no_history_is_kept_unless_the_vote_needs_it() -> None:
     history = label_history(VotingSection())
     history.visit("p", (), "7")
     assert history.past("p") == PromptPast("7")
-    assert pasts_of(["p"], VotingSection(), history, {"p": 0.5}) == ()
+    assert prompt_histories(["p"], VotingSection(), history, {"p": 0.5}) == ()
     assert load_base_agreements(config_of()) == {}
 
 
@@ -150,7 +150,7 @@ def test_prompt_history_includes_the_table_agreement() -> None:
     history = label_history(section)
     for label, agreement in (("7", 0.5), ("8", 0.75)):
         history.visit("p", (), label, agreement)
-    assert pasts_of(["p", "q"], section, history, {"q": 0.25}) == (
+    assert prompt_histories(["p", "q"], section, history, {"q": 0.25}) == (
         PromptPast("8", (True,), (0.5, 0.75)),
         PromptPast(base_agreement=0.25),
     )

@@ -17,7 +17,7 @@ from quorum.benchmarks.simulated import SimulatedLearner
 from quorum.configs.rollout_sections import RestartSection, RolloutSection
 from quorum.configs.schema import DeadlineSection
 from quorum.errors import WeightSyncError
-from quorum.learner.transfer import Delivery, Sending
+from quorum.learner.transfer import TransferRequest, TransferResult
 from quorum.orchestration.driver.weight_sync import WeightSync
 from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.handle import SamplerState
@@ -61,12 +61,12 @@ class Learner(SimulatedLearner):
         self.checksums: dict[str, str] = {}
         self.before_send: Callable[[], None] = lambda: None
 
-    def send(self, sending: Sending) -> Callable[[float], Delivery | None]:
+    def send(self, sending: TransferRequest) -> Callable[[float], TransferResult | None]:
         self.before_send()
         self.sent.append((sending.update.manifest.version, [member.sampler_id for member in sending.members]))
         wait = super().send(sending)
 
-        def told(seconds: float) -> Delivery | None:
+        def told(seconds: float) -> TransferResult | None:
             delivery = wait(seconds)
             return delivery and delivery._replace(checksums=self.checksums)
 
@@ -99,7 +99,7 @@ def until(condition: Callable[[], bool], sync: WeightSync, pool: SamplerPool, se
     deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, pool.describe()
-        pool.pump(0.1)
+        pool.poll(0.1)
         sync.catch_up()
 
 
@@ -121,12 +121,12 @@ def test_a_replacement_gets_the_weights_alone_while_the_others_work(ray_cluster:
         sync.publish(0)
         survivor = pool.samplers[1]
         os.kill(pool.samplers[0].info.pid, signal.SIGKILL)
-        until(lambda: pool.roster.num_lost == 1, sync, pool)
+        until(lambda: pool.supervisor.num_lost == 1, sync, pool)
         finished = 0
         pool.submit(make_request(0, k=2, version=0))
         deadline = time.monotonic() + 60
         while pool.num_ready < 2 and time.monotonic() < deadline:
-            finished += len(pool.pump(0.1))
+            finished += len(pool.poll(0.1))
             if not pool.num_unfinished:
                 pool.submit(make_request(finished, k=2, version=0))
             sync.catch_up()
@@ -161,7 +161,7 @@ def test_a_transfer_that_fails_for_everybody_is_no_samplers_fault(ray_cluster: A
     with started({"fail_updates": (0,)}, {"fail_updates": (0,)}) as (sync, pool, _):
         with pytest.raises(WeightSyncError, match="no sampler could take version 0.*failed as set in fail_updates"):
             sync.publish(0)
-        assert pool.roster.num_lost == 0
+        assert pool.supervisor.num_lost == 0
 
 
 def test_who_waits_for_ranks_that_ended_is_replaced(ray_cluster: Any) -> None:

@@ -11,10 +11,10 @@ import pytest
 
 from quorum.configs.load import dump_config, load_config
 from quorum.errors import StageError
-from quorum.offline.probe import Outlook, outlook
+from quorum.offline.probe import TrialResult, outlook
 from quorum.orchestration.guard.probe_set import (
     Answered,
-    ProbeBook,
+    EvaluationAnswerLog,
     answered,
     consistency,
     majority_texts,
@@ -24,7 +24,7 @@ from quorum.orchestration.guard.probe_set import (
 from quorum.orchestration.monitoring.audit.audit import THRESHOLDS_FILE
 from quorum.orchestration.monitoring.audit.audit_scores import threshold_curve
 from quorum.orchestration.monitoring.metrics import METRICS
-from quorum.orchestration.records.run_dir import note_evaluation
+from quorum.orchestration.records.run_dir import record_evaluation_settings
 from quorum.types import Tally
 from tests.builders import make_prompt
 from tests.unit.run_builder import make_score, make_tally
@@ -95,14 +95,14 @@ def test_consistency_is_the_fraction_of_prompts_with_the_same_majority_in_both_s
 
 
 def test_baseline_survives_resume_and_rollback(tmp_path: Path) -> None:
-    book = ProbeBook(tmp_path)
+    book = EvaluationAnswerLog(tmp_path)
     assert book.anchor() == NO_ANCHOR and book.before(5) == {}
     first, second, third = (answered([tally(*texts)], ["p"]) for texts in (["1:a", "1:b"], ["2", "2"], ["3", "3"]))
     book.write(0, 0, 0, first)
     book.write(10, 0, 0, second)
     book.write(10, 1, 1, third)  # after a rollback
     book.write(0, 1, 1, third)  # a rollback to step 0
-    again = ProbeBook(tmp_path)
+    again = EvaluationAnswerLog(tmp_path)
     assert again.anchor() == first
     assert again.before(10) == again.before(20) == third.majorities and again.before(0) == {}
 
@@ -110,7 +110,7 @@ def test_baseline_survives_resume_and_rollback(tmp_path: Path) -> None:
 def test_baseline_with_few_answers_is_replaced_by_the_first_evaluation_with_enough(tmp_path: Path) -> None:
     texts = ["1", None, None], ["4", None, None], ["2", "2", None], ["3", "3", "3"]
     silent, still, speaking, later = (answered([tally(*group)], ["p"]) for group in texts)
-    book = ProbeBook(tmp_path)
+    book = EvaluationAnswerLog(tmp_path)
     for step, found, anchor in (
         (0, silent, silent),
         (10, still, silent),
@@ -118,24 +118,24 @@ def test_baseline_with_few_answers_is_replaced_by_the_first_evaluation_with_enou
         (30, later, speaking),
     ):
         book.write(step, 0, 0, found)
-        assert book.anchor() == ProbeBook(tmp_path).anchor() == anchor, step
+        assert book.anchor() == EvaluationAnswerLog(tmp_path).anchor() == anchor, step
 
 
 def test_new_evaluation_prompts_get_a_new_baseline(tmp_path: Path) -> None:
     old, new = answered([tally("1", "1")], ["p"]), answered([tally("5", "5", "6", "6", "7")], ["q"])
-    note_evaluation(tmp_path, 0, [make_prompt(0)], {})
-    ProbeBook(tmp_path).write(0, 0, 0, old)
-    note_evaluation(tmp_path, 1, [make_prompt(1)], {})
-    book = ProbeBook(tmp_path)
+    record_evaluation_settings(tmp_path, 0, [make_prompt(0)], {})
+    EvaluationAnswerLog(tmp_path).write(0, 0, 0, old)
+    record_evaluation_settings(tmp_path, 1, [make_prompt(1)], {})
+    book = EvaluationAnswerLog(tmp_path)
     assert book.anchor() == NO_ANCHOR and book.before(10) == {}
     book.write(10, 0, 1, new)
-    again = ProbeBook(tmp_path)
+    again = EvaluationAnswerLog(tmp_path)
     assert again.anchor() == book.anchor() == new and again.before(20) == new.majorities
-    note_evaluation(tmp_path, 2, [make_prompt(0)], {"completions_per_prompt": 8})
-    assert ProbeBook(tmp_path).anchor() == old, "the original prompts must get their baseline back"
+    record_evaluation_settings(tmp_path, 2, [make_prompt(0)], {"completions_per_prompt": 8})
+    assert EvaluationAnswerLog(tmp_path).anchor() == old, "the original prompts must get their baseline back"
 
 
-GOOD = Outlook(
+GOOD = TrialResult(
     answered=0.99, agreement=0.6, margin=0.4, num_steps=40, health=(0.6, 0.9), collapse_step=None, accuracy=(0.55, 0.9)
 )
 

@@ -9,7 +9,7 @@ import pytest
 
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.guard.guard import pick
-from quorum.orchestration.guard.replay import lost_at, read_source, replay
+from quorum.orchestration.guard.replay import accuracy_loss_step, read_source, replay
 
 CURVES = Path(__file__).parents[4] / "data" / "paper_curves"
 REWARD = {"reward": "vote/reward_mean"}
@@ -115,9 +115,9 @@ def test_later_recovery_does_not_change_the_step_of_the_accuracy_loss() -> None:
     """The curve is from self-training of SmolLM2-135M-Instruct. It falls by 40% and then recovers past its peak."""
     percent = [50, 57, 61, 58, 41, 35, 42, 55, 56, 61, 61, 59, 60, 59, 62, 61]
     curve = [(5 * index, value / 100) for index, value in enumerate(percent)]
-    assert lost_at(curve[:7]) == lost_at(curve) == pytest.approx(15 + 5 * (58 - 54.9) / (58 - 41))
+    assert accuracy_loss_step(curve[:7]) == accuracy_loss_step(curve) == pytest.approx(15 + 5 * (58 - 54.9) / (58 - 41))
 
 
 @pytest.mark.parametrize("values", [[], [0.5], [0.0, 0.0, 0.0], [0.0, 0.0, 0.4], [0.6, 0.4, 0.6, 0.7]])
 def test_accuracy_is_not_lost_without_a_lasting_drop(values) -> None:
-    assert lost_at(list(enumerate(values))) is None
+    assert accuracy_loss_step(list(enumerate(values))) is None

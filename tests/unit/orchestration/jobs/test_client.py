@@ -33,10 +33,10 @@ def test_name_or_directory_of_a_live_run_is_refused(ray: FakeRay, jobs: Jobs, ot
 
 def test_unknown_name_and_missing_address_errors_give_a_fix(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConfigError, match="nothing was submitted"):
-        jobs.of_name("a")
+        jobs.submissions_named("a")
     jobs.submit(WANTED)
     with pytest.raises(ConfigError, match="Did you mean a"):
-        jobs.of_name("aa")
+        jobs.submissions_named("aa")
     for name in client.ADDRESS_VARIABLES:
         monkeypatch.delenv(name, raising=False)
     with pytest.raises(ConfigError, match="set RAY_ADDRESS"):
@@ -120,7 +120,7 @@ def test_lost_job_is_resubmitted_up_to_the_retry_limit(ray: FakeRay, jobs: Jobs)
 
 def submission(config: str = "srt", *overrides: str, working_dir: Path | None = None, **options: Any) -> Submission:
     settings = {"name": None, "retries": 1, "driver_cpus": 0.0, "working_dir": working_dir} | options
-    return client.of_config(config, ["run.dir=/shared/Run A", *overrides], **settings)
+    return client.submission_from_config(config, ["run.dir=/shared/Run A", *overrides], **settings)
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def test_overrides_that_the_driver_never_stored_are_sent_again(
 ) -> None:
     job = replace(jobs.submit(submission("srt", "learner.learning_rate=2", resume=True)), node=node, code=code)
     assert job.changes == ("learner.learning_rate=2", "cluster.address=auto")
-    found = client.of_job(job, ["report.trace=3"], retries=1, working_dir=None, driver_cpus=0)
+    found = client.submission_from_job(job, ["report.trace=3"], retries=1, working_dir=None, driver_cpus=0)
     assert found.overrides == (*(job.changes if is_repeated else ()), "report.trace=3")
     ray.end(job.id, "FAILED")
     assert jobs.submit(found).changes == found.overrides

@@ -14,7 +14,7 @@ import pytest
 from quorum.configs.load import load_config
 from quorum.orchestration.jobs import prestop, supervisor
 from quorum.orchestration.jobs.supervisor import ancestors
-from quorum.orchestration.records.remote_copy import Mirror, Store
+from quorum.orchestration.records.remote_copy import RemoteCopy, Store
 from quorum.orchestration.records.run_dir import RunDir, read_info
 from tests.worker_processes import left_after
 
@@ -137,7 +137,7 @@ def test_retried_job_on_an_empty_disk_resumes_from_the_remote_copy(
     words = ["demo", f"run.dir={run}", f"run.copy_to={url}"]
     if has_copy:
         first = RunDir.create(load_config("demo", [f"run.dir={tmp_path}/lost", words[2]]), "hash")
-        Mirror(first.path, Store(url)).copy()
+        RemoteCopy(first.path, Store(url)).copy()
         first.close()
     (tmp_path / "codes").write_text("0")
     process = supervise(run, driver, how, "--", *words)

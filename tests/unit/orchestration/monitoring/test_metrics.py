@@ -15,8 +15,8 @@ from quorum.configs.schema import RunConfig
 from quorum.orchestration.monitoring.metrics import (
     ADVICE,
     GAP,
+    MAX_GAP_LIMIT,
     METRICS,
-    MOST_GAP,
     OUTCOME_METRICS,
     TIME_PARTS,
     Alarms,
@@ -259,10 +259,10 @@ USUAL = [0.002, 0.0021, 0.0019, 0.0022, 0.002, 0.0018, 0.002, 0.0021, 0.002, 0.0
 
 
 def steps_with_an_alarm(gaps: list[float], *, has_usual: bool = True) -> list[int]:
-    alarms, limit = Alarms({GAP: MOST_GAP}), GapLimit((), has_usual=has_usual)
+    alarms, limit = Alarms({GAP: MAX_GAP_LIMIT}), GapLimit((), has_usual=has_usual)
     said = []
     for step, gap in enumerate(gaps):
-        alarms.move_limit(GAP, limit.see(gap))
+        alarms.move_limit(GAP, limit.update(gap))
         if alarms.check({GAP: gap}):
             said.append(step)
     return said
@@ -282,8 +282,8 @@ def test_logprob_gap_of_five_times_the_early_median_raises_an_alarm_after_ten_st
 def test_gap_limit_skips_steps_without_an_update_and_survives_a_resume() -> None:
     limit = GapLimit((), has_usual=True)
     for gap in [*USUAL[:5], None, *USUAL[5:]]:
-        assert limit.see(gap) == MOST_GAP
-    assert limit.see(0.5) == GapLimit(limit.first, has_usual=True).see(0.5) == pytest.approx(0.01)
+        assert limit.update(gap) == MAX_GAP_LIMIT
+    assert limit.update(0.5) == GapLimit(limit.first, has_usual=True).update(0.5) == pytest.approx(0.01)
 
 
 def test_published_runs_raise_no_logprob_gap_alarm() -> None:

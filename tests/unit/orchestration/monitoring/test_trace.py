@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from quorum.orchestration.monitoring.trace import Span, StepSpan, Tracer, step_trace
-from quorum.types import GroupKey, Receipt, Role
+from quorum.types import GroupKey, Role, RolloutMetadata
 from tests.builders import make_group
 
 STEP = StepSpan(
@@ -97,7 +97,7 @@ def test_only_every_nth_step_is_written(tmp_path: Path) -> None:
 
 def test_group_is_recorded_with_its_sampler_and_reported_duration(tmp_path: Path) -> None:
     tracer = Tracer(tmp_path, every=1)
-    receipt = Receipt.of(make_group([[1, 2]]), sampler_id="a", num_prefilled_tokens=1, seconds=3.0)
+    receipt = RolloutMetadata.of(make_group([[1, 2]]), sampler_id="a", num_prefilled_tokens=1, seconds=3.0)
     tracer.note_receipt(GroupKey(0, Role.TEACHER, 7), receipt)
     ((sampler, span),) = tracer.groups
     assert (sampler, span.name) == ("a", "teacher group 7") and span.ended - span.began == 3.0

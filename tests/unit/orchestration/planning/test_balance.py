@@ -15,7 +15,12 @@ from quorum.configs.sections import changed
 from quorum.errors import ConfigError
 from quorum.orchestration.cluster.diagnostics import has_bfloat16_units
 from quorum.orchestration.driver.resume import dtype_notes
-from quorum.orchestration.planning.auto_defaults import laid_out, num_gpus, settled, settled_as
+from quorum.orchestration.planning.auto_defaults import (
+    num_gpus,
+    with_auto_defaults,
+    with_defaults_of_run,
+    with_gpu_layout,
+)
 from quorum.orchestration.planning.estimate import (
     Planner,
     Rates,
@@ -152,13 +157,13 @@ def types_of(config: RunConfig) -> tuple[str, str]:
 def test_unset_dtypes_default_to_the_fastest_for_the_cpu(monkeypatch, given, has_units, expected) -> None:
     monkeypatch.setattr("quorum.orchestration.planning.auto_defaults.has_bfloat16_units", lambda: has_units)
     config = run_config(cluster={"device": "cpu"}, **given)
-    assert types_of(settled(config)) == expected
+    assert types_of(with_auto_defaults(config)) == expected
 
 
 def test_resumed_run_keeps_its_dtypes() -> None:
     config, run = run_config(), run_config(rollout={"dtype": "float16"}, learner={"precision": "float32"})
-    assert types_of(settled_as(config, run)) == ("float16", "float32")
-    assert settled_as(run, config) == run
+    assert types_of(with_defaults_of_run(config, run)) == ("float16", "float32")
+    assert with_defaults_of_run(run, config) == run
 
 
 def sizes_of(config: RunConfig) -> tuple[int, int, int, float]:
@@ -179,11 +184,11 @@ def test_cpu_steps_are_small_by_default(monkeypatch) -> None:
         ({"cluster": {"device": "cuda"}}, large),
         ({"cluster": {"address": "head:6379", "device": "cpu"}}, small),
     ):
-        settled_config = settled(run_config(**given))
+        settled_config = with_auto_defaults(run_config(**given))
         assert sizes_of(settled_config) == expected, given
-        assert settled(settled_config) == settled_config
+        assert with_auto_defaults(settled_config) == settled_config
     config = run_config()
-    assert sizes_of(settled_as(config, config)) == large, "a run goes on as it began"
+    assert sizes_of(with_defaults_of_run(config, config)) == large, "a run goes on as it began"
 
 
 OVERLAP = ["rollout.max_off_policy_steps=1", "learner.importance.mode=truncate"]
@@ -213,7 +218,7 @@ OVERLAP = ["rollout.max_off_policy_steps=1", "learner.importance.mode=truncate"]
 )
 def test_unset_layout_is_chosen_for_the_available_gpus(gpus, given, expected) -> None:
     """An explicit layout is kept."""
-    found = laid_out(load_config("srt", given), gpus)
+    found = with_gpu_layout(load_config("srt", given), gpus)
     assert (found.rollout.num_samplers, found.learner.num_ranks, found.cluster.colocate) == expected
     assert config_identity_hash(found) == config_identity_hash(load_config("srt", given)), "it is the same history"
 
@@ -221,12 +226,15 @@ def test_unset_layout_is_chosen_for_the_available_gpus(gpus, given, expected) ->
 def test_the_layout_of_a_run_is_that_of_its_cluster_and_stays_on_a_resume(monkeypatch) -> None:
     nodes = [{"CPU": 64.0, "GPU": 4.0}, {"CPU": 64.0, "GPU": 2.0}]
     monkeypatch.setattr("quorum.orchestration.planning.auto_defaults.nodes_at", lambda _: nodes)
-    begun = settled(load_config("srt", ["cluster.address=head:6379"]))
+    begun = with_auto_defaults(load_config("srt", ["cluster.address=head:6379"]))
     assert (begun.rollout.num_samplers, begun.learner.num_ranks, begun.cluster.colocate) == (6, 6, True)
     nodes.pop()
-    resumed = settled_as(load_config("srt"), begun)
+    resumed = with_defaults_of_run(load_config("srt"), begun)
     assert resumed.rollout.num_samplers == resumed.learner.num_ranks == 6 and resumed.cluster.colocate
-    assert settled(load_config("srt", ["cluster.address=head:6379", "cluster.can_grow=true"])).learner.num_ranks == 8
+    assert (
+        with_auto_defaults(load_config("srt", ["cluster.address=head:6379", "cluster.can_grow=true"])).learner.num_ranks
+        == 8
+    )
 
 
 def test_settings_that_the_layout_contradicts_are_refused_once_it_is_known(monkeypatch) -> None:
@@ -235,10 +243,10 @@ def test_settings_that_the_layout_contradicts_are_refused_once_it_is_known(monke
         nodes = [{"GPU": float(gpus)}]
         monkeypatch.setattr("quorum.orchestration.planning.auto_defaults.nodes_at", lambda _, nodes=nodes: nodes)
         if is_enough:
-            assert settled(load_config("srt", wanted)).rollout.num_samplers == 8
+            assert with_auto_defaults(load_config("srt", wanted)).rollout.num_samplers == 8
         else:
             with pytest.raises(ConfigError, match="rollout.min_samplers"):
-                settled(load_config("srt", wanted))
+                with_auto_defaults(load_config("srt", wanted))
 
 
 def test_teacher_gets_dedicated_gpus() -> None:

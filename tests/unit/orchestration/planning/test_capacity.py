@@ -15,7 +15,13 @@ from quorum.data.model_files import ModelFacts
 from quorum.errors import ResourceError
 from quorum.orchestration.cluster.diagnostics import Gpu, cluster_gpus, cuda_devices
 from quorum.orchestration.cluster.resources import make_plan
-from quorum.orchestration.planning.capacity import check_gpu_dtypes, check_memory, check_room, holders, total_bytes
+from quorum.orchestration.planning.capacity import (
+    check_disk_space,
+    check_gpu_dtypes,
+    check_memory,
+    estimate_process_memory,
+    total_bytes,
+)
 from quorum.orchestration.planning.shape import PUBLISHED, make_shape
 from tests.builders import run_config
 from tests.own_gpu import own_gpu
@@ -51,22 +57,22 @@ def free(monkeypatch: pytest.MonkeyPatch) -> dict[str, float]:
 
 def test_low_disk_space_warns_and_existing_checkpoints_are_counted(tmp_path: Path, free: dict[str, float]) -> None:
     free["gb"] = 300
-    [note] = check_room(config_of(tmp_path), model(SEVEN))
+    [note] = check_disk_space(config_of(tmp_path), model(SEVEN))
     assert "up to 5 checkpoints of about 106.4 GB each" in note and f"{tmp_path} has only 300.0 GB free" in note
     for step in (10, 20, 30):
         (tmp_path / "runs" / "new" / "checkpoints" / f"step-{step:06d}").mkdir(parents=True)
-    assert check_room(config_of(tmp_path), model(SEVEN)) == []
+    assert check_disk_space(config_of(tmp_path), model(SEVEN)) == []
 
 
 def test_disk_without_space_for_one_checkpoint_is_refused(tmp_path: Path, free: dict[str, float]) -> None:
     free["gb"] = 100
     with pytest.raises(ResourceError, match=r"100\.0 GB free, but one checkpoint of this model takes about 106\.4"):
-        check_room(config_of(tmp_path), model(SEVEN))
+        check_disk_space(config_of(tmp_path), model(SEVEN))
     (tmp_path / "runs" / "new").mkdir(parents=True)
-    assert len(check_room(config_of(tmp_path), model(SEVEN))) == 1, "a run that goes on may be at its end"
-    assert check_room(config_of(tmp_path), None) == check_room(config_of(tmp_path), model(None)) == []
+    assert len(check_disk_space(config_of(tmp_path), model(SEVEN))) == 1, "a run that goes on may be at its end"
+    assert check_disk_space(config_of(tmp_path), None) == check_disk_space(config_of(tmp_path), model(None)) == []
     adapters = {"zero_stage": 2, "num_ranks": 8, "lora": {"rank": 16}}
-    assert check_room(config_of(tmp_path, learner=adapters), model(SEVEN)) == []
+    assert check_disk_space(config_of(tmp_path, learner=adapters), model(SEVEN)) == []
 
 
 def test_more_samplers_than_the_memory_can_hold_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -83,7 +89,9 @@ def test_estimate_for_half_a_billion_parameters_matches_a_measurement(tmp_path: 
     pytest.importorskip("transformers")
     rollout = {"dtype": "float32", "prompts_per_step": 2, "completions_per_prompt": 4, "max_completion_tokens": 48}
     config = config_of(tmp_path, rollout=rollout, learner={"precision": "float32"}, cluster={"device": "cpu"})
-    found = holders(config, make_plan(config), make_shape("half", PUBLISHED["qwen2.5-0.5b"]), longest_prompt=12)
+    found = estimate_process_memory(
+        config, make_plan(config), make_shape("half", PUBLISHED["qwen2.5-0.5b"]), longest_prompt=12
+    )
     assert total_bytes(found) == pytest.approx(16.1 * 2**30, rel=0.15)
 
 

@@ -14,16 +14,16 @@ from quorum.configs.load import load_config
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import DataError
-from quorum.orchestration.planning.auto_defaults import laid_out, num_gpus
+from quorum.orchestration.planning.auto_defaults import num_gpus, with_gpu_layout
 from quorum.orchestration.planning.estimate import Planner, fp8_note
-from quorum.orchestration.planning.fit_suggestions import Hardware, refusal
+from quorum.orchestration.planning.fit_suggestions import Hardware, explain_memory_shortfall
 from quorum.orchestration.planning.gpu_budget import bytes_beside_engine, sampler_memory
-from quorum.orchestration.planning.memory import Load, activations, learner_memory
+from quorum.orchestration.planning.memory import MicroBatchSize, activations, learner_memory
 from quorum.orchestration.planning.shape import PUBLISHED, ModelShape, find_device, make_shape, model_sizes, read_shape
 from tests.builders import run_config
 
 SIZES = model_sizes(256, 768, 4, 8, 4, 512)
-LOAD = Load(1000, 800)
+LOAD = MicroBatchSize(1000, 800)
 
 
 @pytest.fixture(scope="module")
@@ -60,7 +60,7 @@ def test_zero_divides_optimizer_gradients_and_weights(large: ModelShape, stage: 
     """Stages 0 and 1 keep only float32 weights. Stages 2 and 3 keep bfloat16 weights and float32 master weights."""
     memory = learner_memory(make_config(num_ranks=4, zero_stage=stage), large, on_gpu=True, load=LOAD)
     names = ("weights", "gradients", "master weights", "Adam's moments")
-    assert sum(map(memory.named, names)) == pytest.approx(per_parameter * large.num_parameters)
+    assert sum(map(memory.bytes_of_part, names)) == pytest.approx(per_parameter * large.num_parameters)
 
 
 def test_checkpointing_keeps_one_hidden_state_per_layer_and_token(shape: ModelShape) -> None:
@@ -85,9 +85,9 @@ def with_remedy(config: RunConfig, words: str) -> RunConfig:
 
 def test_sampler_that_does_not_fit_gets_a_larger_tensor_parallel_size_suggested(large: ModelShape) -> None:
     config, room = changed(make_config(), {"run.mode": "rollout_only"}), Hardware(gpus=8, gpu_bytes=20e9)
-    words = refusal(config, large, room)
+    words = explain_memory_shortfall(config, large, room)
     assert words is not None and "per GPU for its KV cache" in words and "rollout.tensor_parallel_size=2" in words
-    assert refusal(with_remedy(config, words), large, room) is None
+    assert explain_memory_shortfall(with_remedy(config, words), large, room) is None
 
 
 @pytest.mark.parametrize(
@@ -104,15 +104,15 @@ def test_suggested_settings_make_the_run_fit(
 ) -> None:
     config, room = make_config(**learner), Hardware(gpus=gpus, gpu_bytes=1e9 * gigabytes)
     config = changed(config, {f"cluster.{name}": value for name, value in cluster.items()})
-    words = refusal(config, large, room)
+    words = explain_memory_shortfall(config, large, room)
     assert words is not None and wanted in words
     after = with_remedy(config, words)
-    assert refusal(after, large, room) is None and num_gpus(after) <= gpus
+    assert explain_memory_shortfall(after, large, room) is None and num_gpus(after) <= gpus
 
 
 def test_colocated_suggestion_has_one_rank_per_sampler_worker(large: ModelShape) -> None:
     config, room = make_config(num_ranks=1), Hardware(gpus=16, gpu_bytes=24e9)
-    words = refusal(config, large, room)
+    words = explain_memory_shortfall(config, large, room)
     assert words is not None
     after = with_remedy(config, words)
     workers = after.rollout.num_samplers * after.rollout.tensor_parallel_size
@@ -120,30 +120,30 @@ def test_colocated_suggestion_has_one_rank_per_sampler_worker(large: ModelShape)
 
 
 def test_error_says_when_no_setting_makes_the_run_fit(large: ModelShape) -> None:
-    words = refusal(make_config(num_ranks=1, zero_stage=3), large, Hardware(gpus=64, gpu_bytes=1e9))
+    words = explain_memory_shortfall(make_config(num_ranks=1, zero_stage=3), large, Hardware(gpus=64, gpu_bytes=1e9))
     assert words is not None and "No setting makes it fit" in words
 
 
 def test_offloaded_optimizer_and_a_loaded_checkpoint_must_fit_in_host_memory(large: ModelShape) -> None:
     config = make_config(num_ranks=1, zero_stage=3, gradient_checkpointing=True)
     config = changed(config, {"cluster.colocate": True})
-    words = refusal(config, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=64e9))
+    words = explain_memory_shortfall(config, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=64e9))
     # 12 bytes per parameter stay on the host, a checkpoint has 14, and 95% of the host is usable.
     assert words is not None and "at least 209 GB of host memory, and set learner.offload=optimizer" in words
     offloaded = changed(config, {"learner.offload": "optimizer"})
-    assert refusal(offloaded, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=209e9)) is None
-    too_small = refusal(offloaded, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=208e9))
+    assert explain_memory_shortfall(offloaded, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=209e9)) is None
+    too_small = explain_memory_shortfall(offloaded, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=208e9))
     assert too_small is not None and "need 208.4 GB of host memory" in too_small
 
 
 def test_colocated_kv_cache_holds_one_step_and_the_learner_is_not_offloaded(large: ModelShape) -> None:
-    made = sampler_memory(laid_out(load_config("srt"), 8), large, device_bytes=80e9)
+    made = sampler_memory(with_gpu_layout(load_config("srt"), 8), large, device_bytes=80e9)
     assert made.concurrent_full == 16 * 32 // 8 and not made.offloads_learner
     assert made.kv_cache_bytes == pytest.approx(15.1e9, rel=0.01)
 
 
 def test_learner_is_offloaded_when_a_step_needs_more_cache_than_it_leaves(large: ModelShape) -> None:
-    config = changed(laid_out(load_config("srt"), 8), {"rollout.prompts_per_step": 128})
+    config = changed(with_gpu_layout(load_config("srt"), 8), {"rollout.prompts_per_step": 128})
     made = sampler_memory(config, large, device_bytes=80e9)
     assert made.offloads_learner and made.kv_cache_bytes is None
     assert 0.91 * 80e9 < made.limit_bytes + bytes_beside_engine(config, large, offloads=True) <= 0.92 * 80e9
@@ -159,11 +159,11 @@ def test_small_model_gets_no_larger_cache_than_its_sequences_can_fill(shape: Mod
 
 def test_model_with_recurrent_layers_leaves_the_cache_size_to_vllm(large: ModelShape) -> None:
     hybrid = replace(large, kv_layers=large.layers // 4)
-    assert sampler_memory(laid_out(load_config("srt"), 8), hybrid, device_bytes=80e9).kv_cache_bytes is None
+    assert sampler_memory(with_gpu_layout(load_config("srt"), 8), hybrid, device_bytes=80e9).kv_cache_bytes is None
 
 
 def test_users_memory_limit_is_not_overridden_by_a_cache_size(large: ModelShape) -> None:
-    config = laid_out(load_config("srt", ["rollout.engine.options.gpu_memory_utilization=0.8"]), 8)
+    config = with_gpu_layout(load_config("srt", ["rollout.engine.options.gpu_memory_utilization=0.8"]), 8)
     made = sampler_memory(config, large, device_bytes=80e9)
     assert (made.gpu_share, made.kv_cache_bytes, made.offloads_learner) == (0.8, None, True)
 
@@ -172,7 +172,7 @@ def test_users_memory_limit_is_not_overridden_by_a_cache_size(large: ModelShape)
 def test_fp8_plan_counts_and_reports_the_learners_extra_pass(large: ModelShape, kl: float, learn_ratio: float) -> None:
     hardware = Hardware(gpus=8, gpu_bytes=80e9, device=find_device("h100"))
     plain, fp8 = (
-        laid_out(load_config("srt", [f"learner.kl.coefficient={kl}", *words]), 8)
+        with_gpu_layout(load_config("srt", [f"learner.kl.coefficient={kl}", *words]), 8)
         for words in ([], ["rollout.engine.options.quantization=fp8_per_block"])
     )
     with_fp8, without = (Planner(large, hardware, mean_tokens=3072).step(config) for config in (fp8, plain))
@@ -186,7 +186,7 @@ def test_resident_learner_memory_counts_against_a_colocated_sampler(large: Model
 
     def told(gigabytes: int, share: float, colocate: bool = True) -> str | None:
         options = {"rollout.engine.options": {"gpu_memory_utilization": share}, "cluster.colocate": colocate}
-        return refusal(changed(config, options), large, Hardware(gpus=9, gpu_bytes=1e9 * gigabytes))
+        return explain_memory_shortfall(changed(config, options), large, Hardware(gpus=9, gpu_bytes=1e9 * gigabytes))
 
     assert told(141, 0.35) is None and told(141, 0.9, colocate=False) is None
     too_much = told(141, 0.9)

@@ -7,7 +7,7 @@ import pytest
 from quorum.configs.load import preset_names
 from quorum.orchestration.cluster.resources import make_plan, teacher_of
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.planning.auto_defaults import laid_out
+from quorum.orchestration.planning.auto_defaults import with_gpu_layout
 from quorum.orchestration.planning.estimate import Planner, make_estimate
 from quorum.orchestration.planning.fit_suggestions import Hardware
 from quorum.orchestration.planning.shape import find_device
@@ -19,7 +19,7 @@ PRESETS = [name for name in preset_names() if name.startswith("paper/")]
 @pytest.mark.parametrize("name", PRESETS)
 def test_a_paper_preset_fits_one_node_of_eight_gpus(name: str) -> None:
     pytest.importorskip("transformers")
-    config = laid_out(load_run_config(name), 8)
+    config = with_gpu_layout(load_run_config(name), 8)
     device = find_device("h200")
     hardware = Hardware(gpus=8, gpu_bytes=1e9 * device.memory_gb, gpus_per_node=8, device=device)
     made = make_estimate(config, Planner(shape_of(config.model.path), hardware))

@@ -19,7 +19,7 @@ from quorum.orchestration.records.checkpoint import (
     latest_checkpoint,
     read_labels,
 )
-from quorum.orchestration.records.run_dir import note_evaluation
+from quorum.orchestration.records.run_dir import record_evaluation_settings
 from quorum.signals import StopSignals
 from tests.builders import make_prompt
 
@@ -64,7 +64,7 @@ def checkpoints(run: Path, learner: Learner | None = None, **section: Any) -> Ch
 
 def save(made: Checkpoints, step: int, value: float | None = None) -> None:
     made.save(state(step), {"p": str(step)}, {} if value is None else {HEALTH: value})
-    made.settle()
+    made.finish_pending()
 
 
 def kept(run: Path) -> list[str]:
@@ -152,7 +152,7 @@ def test_best_ranking_restarts_only_when_the_evaluation_changes(tmp_path: Path) 
     # Saved as by an older release, without an evaluation hash.
     save(checkpoints(tmp_path, keep=1, keep_best=1), 1, 0.9)
     for incarnation, number in enumerate([0, 0, 1]):
-        note_evaluation(tmp_path, incarnation, [make_prompt(number)], {})
+        record_evaluation_settings(tmp_path, incarnation, [make_prompt(number)], {})
         save(checkpoints(tmp_path, keep=1, keep_best=1), incarnation + 2, 0.5)
         assert kept(tmp_path) == ["step-000001", f"step-{incarnation + 2:06d}"]
     assert json.loads((tmp_path / "checkpoints" / "best").read_text())["others"] == ["step-000001"]
@@ -179,20 +179,20 @@ def test_pending_checkpoint_is_completed_after_the_run_fails(tmp_path: Path) -> 
     made = checkpoints(tmp_path, learner)
     made.save(state(1), {}, {})
     learner.is_done = False
-    made.keep_what_is_whole(wait=False)  # The ranks died before hashing the files.
+    made.finish_pending_after_failure(wait=False)  # The ranks died before hashing the files.
     assert latest_checkpoint(tmp_path) is None
-    made.keep_what_is_whole(wait=True)
+    made.finish_pending_after_failure(wait=True)
     assert latest_checkpoint(tmp_path)[1] == state(1)  # type: ignore[index]
     made.save(state(2), {}, {})
     learner.error = RankFailure("dead too")
-    made.keep_what_is_whole(wait=True)  # Raises nothing, because the caller reports the original failure.
+    made.finish_pending_after_failure(wait=True)  # Raises nothing, because the caller reports the original failure.
     assert latest_checkpoint(tmp_path)[1] == state(1)  # type: ignore[index]
 
 
 def test_protected_checkpoint_survives_pruning(tmp_path: Path) -> None:
     made = checkpoints(tmp_path, keep=1)
     save(made, 1)
-    made.spare(1)
+    made.protect_from_pruning(1)
     for step in (2, 3):
         save(made, step)
     assert kept(tmp_path) == ["step-000001", "step-000003"]
@@ -236,7 +236,7 @@ def test_accuracy_ranks_checkpoints_only_when_it_is_the_best_metric(tmp_path: Pa
     values = {HEALTH: 0.4, ACCURACY: 0.9}
     made = checkpoints(tmp_path, keep_best=1)
     made.save(state(1), {}, values)
-    made.settle()
+    made.finish_pending()
     assert not made.is_due(2, {HEALTH: 0.3, ACCURACY: 1.0})
     named = checkpoints(tmp_path, keep_best=1, best_metric=ACCURACY)
     assert named.is_due(2, {HEALTH: 0.3, ACCURACY: 0.1}), "values of another metric are not compared"

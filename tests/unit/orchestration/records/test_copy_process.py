@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 from quorum.cli.main import app
 from quorum.configs.trust import EVERYTHING, TRUSTED
 from quorum.errors import Interrupted, StorageError
-from quorum.orchestration.records.copy_process import COMMAND, PENDING_FILE, CopyProcess, copying
+from quorum.orchestration.records.copy_process import COMMAND, PENDING_FILE, CopyProcess, background_copy
 from quorum.orchestration.records.run_dir import RunDir
 from tests.builders import run_config
 from tests.source_rules import ROOT
@@ -63,7 +63,7 @@ def test_interrupted_run_keeps_its_error_and_warns_of_an_incomplete_upload(
     store.write_text("no folder")
     began = time.monotonic()
     config = run_config(run, run={"copy_to": url}, deadlines={"save_seconds": 1})
-    with pytest.raises(Interrupted), copying(config, run, lambda name, detail: None):
+    with pytest.raises(Interrupted), background_copy(config, run, lambda name, detail: None):
         raise Interrupted(signal.SIGTERM)
     assert time.monotonic() - began < SECONDS
     command = f"{COMMAND} {run} {url}"
@@ -79,7 +79,7 @@ def test_incomplete_upload_fails_the_run_and_a_resume_completes_it(tmp_path: Pat
     config = run_config(run, run={"copy_to": f"file://{store}/a"}, deadlines={"save_seconds": 1})
     run_dir = RunDir.create(config, "hash")
     with pytest.raises(StorageError, match=f"is incomplete.*quorum train --resume {run}") as caught:
-        with copying(config, run, lambda name, detail: None), run_dir.recording_end():
+        with background_copy(config, run, lambda name, detail: None), run_dir.recording_end():
             (run / "model").mkdir()
             (run / "model" / "config.json").write_text("{}")
     assert caught.value.exit_code == 5

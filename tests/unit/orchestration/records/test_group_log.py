@@ -17,7 +17,7 @@ import pytest
 
 from quorum.errors import DataError, StorageError
 from quorum.orchestration.records import group_table
-from quorum.orchestration.records.group_log import GroupLogWriter, read_running
+from quorum.orchestration.records.group_log import GroupLogWriter, read_log_stream
 from quorum.orchestration.records.group_table import (
     GROUP_SCHEMA,
     StepRecord,
@@ -132,7 +132,7 @@ def test_stream_truncated_in_its_header_is_empty(tmp_path: Path, length: int) ->
     GroupLogWriter(str(tmp_path), 0).append_all(0, make_group(0))
     (file,) = list_group_files(tmp_path)
     os.truncate(file.path, length)
-    assert read_running(file.path) == [] and ids(GroupLogWriter(str(tmp_path), 1)) == []
+    assert read_log_stream(file.path) == [] and ids(GroupLogWriter(str(tmp_path), 1)) == []
 
 
 def test_a_writer_killed_with_sigkill_loses_no_group_it_reported(tmp_path: Path) -> None:
@@ -275,7 +275,7 @@ def test_file_from_an_older_release_is_read_with_null_new_columns(tmp_path: Path
 
 def rewrite(path: Path, schema: pa.Schema) -> None:
     """Rewrite a log stream with a different schema, as another release would have written it."""
-    batches, beside = read_running(path), path.with_suffix(".tmp")
+    batches, beside = read_log_stream(path), path.with_suffix(".tmp")
     with pa.ipc.new_stream(str(beside), schema) as stream:
         for batch in batches:
             columns = [batch.column(field.name).cast(field.type) for field in schema]

@@ -18,11 +18,11 @@ from quorum.orchestration.records.jsonl import (
 )
 from quorum.orchestration.records.run_dir import (
     END,
-    alike_since,
-    incomparable,
-    note_evaluation,
-    on_other_prompts,
+    attempts_with_other_prompts,
+    first_comparable_attempt,
+    incomparable_attempts,
     parse_steps,
+    record_evaluation_settings,
     steps_text,
 )
 from quorum.types import EndState, GroupKey, Role
@@ -101,23 +101,23 @@ BOTH = [make_prompt(0), make_prompt(1)]
 
 
 def test_evaluations_are_comparable_only_with_the_same_prompts_and_settings(tmp_path: Path) -> None:
-    assert alike_since(tmp_path) == 0 and incomparable(tmp_path) == frozenset()
-    note_evaluation(tmp_path, 0, BOTH, {"n": 4})
-    note_evaluation(tmp_path, 1, BOTH, {"n": 4})
-    assert alike_since(tmp_path) == 0
-    note_evaluation(tmp_path, 2, BOTH, {"n": 5})
-    note_evaluation(tmp_path, 2, BOTH, {"n": 5})
-    assert alike_since(tmp_path) == 2 and incomparable(tmp_path) == {0, 1}
-    assert on_other_prompts(tmp_path) == frozenset()
-    note_evaluation(tmp_path, 3, BOTH[:1], {"n": 5})
-    assert alike_since(tmp_path) == 3 and on_other_prompts(tmp_path) == {0, 1, 2}
-    note_evaluation(tmp_path, 4, BOTH, {"n": 4})
-    assert alike_since(tmp_path) == 4, "the evaluations of attempt 0 have been superseded"
-    assert incomparable(tmp_path) == {2, 3} and on_other_prompts(tmp_path) == {3}
+    assert first_comparable_attempt(tmp_path) == 0 and incomparable_attempts(tmp_path) == frozenset()
+    record_evaluation_settings(tmp_path, 0, BOTH, {"n": 4})
+    record_evaluation_settings(tmp_path, 1, BOTH, {"n": 4})
+    assert first_comparable_attempt(tmp_path) == 0
+    record_evaluation_settings(tmp_path, 2, BOTH, {"n": 5})
+    record_evaluation_settings(tmp_path, 2, BOTH, {"n": 5})
+    assert first_comparable_attempt(tmp_path) == 2 and incomparable_attempts(tmp_path) == {0, 1}
+    assert attempts_with_other_prompts(tmp_path) == frozenset()
+    record_evaluation_settings(tmp_path, 3, BOTH[:1], {"n": 5})
+    assert first_comparable_attempt(tmp_path) == 3 and attempts_with_other_prompts(tmp_path) == {0, 1, 2}
+    record_evaluation_settings(tmp_path, 4, BOTH, {"n": 4})
+    assert first_comparable_attempt(tmp_path) == 4, "the evaluations of attempt 0 have been superseded"
+    assert incomparable_attempts(tmp_path) == {2, 3} and attempts_with_other_prompts(tmp_path) == {3}
 
 
 def test_prompts_with_the_same_ids_but_different_content_are_not_comparable(tmp_path: Path) -> None:
-    note_evaluation(tmp_path, 3, BOTH[:1], {})
-    assert alike_since(tmp_path) == 0, "a run without earlier records can be resumed"
-    note_evaluation(tmp_path, 4, [make_prompt(0, token_ids=(9, 9))], {})
-    assert alike_since(tmp_path) == 4 and incomparable(tmp_path) == {3}
+    record_evaluation_settings(tmp_path, 3, BOTH[:1], {})
+    assert first_comparable_attempt(tmp_path) == 0, "a run without earlier records can be resumed"
+    record_evaluation_settings(tmp_path, 4, [make_prompt(0, token_ids=(9, 9))], {})
+    assert first_comparable_attempt(tmp_path) == 4 and incomparable_attempts(tmp_path) == {3}

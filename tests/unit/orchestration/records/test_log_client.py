@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from quorum.orchestration.records.group_log import MOST_GROUPS
+from quorum.orchestration.records.group_log import MAX_GROUPS_PER_RECORD
 from quorum.orchestration.records.group_state import Group
-from quorum.orchestration.records.log_client import AppendLane, RecoveredGroups
+from quorum.orchestration.records.log_client import GroupWriteQueue, RecoveredGroups
 from quorum.rollout.inbox import Inbox
 from quorum.types import GroupKey, Role
 
@@ -47,7 +47,7 @@ class Writer:
 
 @dataclass
 class Desk:
-    """An `AppendLane` with a fake writer, which records the result reported for each group."""
+    """An `GroupWriteQueue` with a fake writer, which records the result reported for each group."""
 
     keeps: bool = False
     limit_seconds: float = 60.0
@@ -55,7 +55,7 @@ class Desk:
 
     def __post_init__(self) -> None:
         self.writer, self.inbox = Writer(), Inbox()
-        self.lane = AppendLane(
+        self.lane = GroupWriteQueue(
             self.writer,
             self.inbox,
             self._note,
@@ -78,7 +78,7 @@ class Desk:
             self.writer.answers[-1].set_result(None)
         else:
             self.writer.answers[-1].set_exception(error)
-        self.inbox.take_in(0)
+        self.inbox.process_replies(0)
 
 
 def test_waiting_groups_are_batched_into_the_next_record() -> None:
@@ -94,14 +94,14 @@ def test_waiting_groups_are_batched_into_the_next_record() -> None:
 def test_record_is_limited_to_one_step_one_role_and_a_maximum_size() -> None:
     desk = Desk()
     desk.add(0)
-    desk.add(*range(1, MOST_GROUPS + 3))
+    desk.add(*range(1, MAX_GROUPS_PER_RECORD + 3))
     desk.add(90, step=1)
     desk.add(91, step=1, role=Role.TEACHER)
     for _ in range(5):
         desk.answer()
     sizes = [(step, len(groups)) for step, groups in desk.writer.records]
-    assert sizes == [(0, 1), (0, MOST_GROUPS), (0, 2), (1, 1), (1, 1)]
-    assert not len(desk.lane) and len(desk.told) == MOST_GROUPS + 5
+    assert sizes == [(0, 1), (0, MAX_GROUPS_PER_RECORD), (0, 2), (1, 1), (1, 1)]
+    assert not len(desk.lane) and len(desk.told) == MAX_GROUPS_PER_RECORD + 5
 
 
 def test_groups_refer_to_the_writer_copies_when_keeps_is_set() -> None:

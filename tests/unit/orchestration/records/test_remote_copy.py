@@ -17,7 +17,7 @@ from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError, DataError, ResourceError
 from quorum.orchestration.records import remote_copy as mirror_module
 from quorum.orchestration.records.checkpoint import checkpoint_steps
-from quorum.orchestration.records.remote_copy import MAX_FAILED_UPLOADS, Mirror, Store, check_copy_to, fetched
+from quorum.orchestration.records.remote_copy import MAX_FAILED_UPLOADS, RemoteCopy, Store, check_copy_to, fetch_run
 from quorum.orchestration.records.run_dir import RunDir, read_info
 
 URL = "goes://bucket/runs/a"
@@ -99,7 +99,7 @@ def newest_in(run: Path) -> str:
     return content
 
 
-def copy_until_failure(mirror: Mirror, changes: int) -> None:
+def copy_until_failure(mirror: RemoteCopy, changes: int) -> None:
     """Run a round in which the store fails after `changes` changes. Then make the store work again."""
     FlakyStore.changes_left = changes
     with suppress(ConnectionError):
@@ -112,31 +112,31 @@ def test_restored_run_is_identical_and_is_not_uploaded_again(tmp_path: Path) -> 
     do_step(run, 1)
     (run / "model").mkdir()
     (run / "model" / "config.json").write_text("{}")
-    Mirror(run, Store(URL)).copy()
-    back, words = fetched(URL, [f"run.dir={tmp_path / 'back'}"])
+    RemoteCopy(run, Store(URL)).copy()
+    back, words = fetch_run(URL, [f"run.dir={tmp_path / 'back'}"])
     assert words[0] == f"run.copy_to={URL}"
     files = {file.relative_to(run) for file in run.rglob("*") if file.is_file()}
     assert {file.relative_to(back) for file in back.rglob("*") if file.is_file()} == files - {Path("lock")}
     assert all((back / file).read_bytes() == (run / file).read_bytes() for file in files - {Path("lock")})
     FlakyStore.changes_left = 0
-    Mirror(back, Store(URL)).copy()
+    RemoteCopy(back, Store(URL)).copy()
 
 
 @pytest.mark.parametrize("changes", range(16))
 def test_interrupted_upload_leaves_a_complete_checkpoint_and_its_steps(tmp_path: Path, changes: int) -> None:
     run = make_run(tmp_path / "run")
     do_step(run, 1)
-    mirror = Mirror(run, Store(URL))
+    mirror = RemoteCopy(run, Store(URL))
     mirror.copy()
     do_step(run, 2)
     do_step(run, 3)
     copy_until_failure(mirror, changes)
-    back, _ = fetched(URL, [f"run.dir={tmp_path / 'back'}"])
+    back, _ = fetch_run(URL, [f"run.dir={tmp_path / 'back'}"])
     newest = newest_in(back)
     assert newest in ("1.0", "3.0")
     assert (back / "ledger.jsonl").read_text().splitlines()[: int(newest[0])] == ["1", "2", "3"][: int(newest[0])]
     mirror.copy()
-    assert newest_in(fetched(URL, [f"run.dir={tmp_path / 'later'}"])[0]) == "3.0"
+    assert newest_in(fetch_run(URL, [f"run.dir={tmp_path / 'later'}"])[0]) == "3.0"
     assert not [name for name in Store(URL).sizes() if "step-000001" in name], "deletions are copied too"
 
 
@@ -145,14 +145,14 @@ def test_checkpoint_rewritten_after_a_rollback_is_not_mixed_with_the_old_one(tmp
     run = make_run(tmp_path / "run")
     save(run, 1)
     save(run, 2)
-    mirror = Mirror(run, Store(URL))
+    mirror = RemoteCopy(run, Store(URL))
     mirror.copy()
     shutil.rmtree(run / "checkpoints" / "step-000002")
     save(run, 2, branch=1)
     copy_until_failure(mirror, changes)
-    assert newest_in(fetched(URL, [f"run.dir={tmp_path / 'back'}"])[0]) in ("1.0", "2.0", "2.1")
+    assert newest_in(fetch_run(URL, [f"run.dir={tmp_path / 'back'}"])[0]) in ("1.0", "2.0", "2.1")
     mirror.copy()
-    assert newest_in(fetched(URL, [f"run.dir={tmp_path / 'later'}"])[0]) == "2.1"
+    assert newest_in(fetch_run(URL, [f"run.dir={tmp_path / 'later'}"])[0]) == "2.1"
 
 
 def export_model(run: Path) -> None:
@@ -178,23 +178,23 @@ def test_model_is_uploaded_before_the_rest_of_the_checkpoints(
 
     monkeypatch.setattr(FlakyStore, "put_file", record)
     monkeypatch.setattr(mirror_module, "LOOK_SECONDS", -1.0)
-    Mirror(run, Store(URL)).copy()
+    RemoteCopy(run, Store(URL)).copy()
     if is_exported_midway:
         assert sent[-6:] == ["checkpoints", "model", "model", *["checkpoints"] * 3]
     else:
         assert sent[:3] == ["run.json", "model", "model"]
-    assert newest_in(fetched(URL, [f"run.dir={tmp_path / 'back'}"])[0]) == "1.0"
+    assert newest_in(fetch_run(URL, [f"run.dir={tmp_path / 'back'}"])[0]) == "1.0"
 
 
 @pytest.mark.parametrize("changes", range(5))
 def test_copy_reports_a_finished_run_only_once_it_has_the_model(tmp_path: Path, changes: int) -> None:
     run_dir = RunDir.create(config(tmp_path / "run"), "hash")
-    mirror = Mirror(run_dir.path, Store(URL))
+    mirror = RemoteCopy(run_dir.path, Store(URL))
     mirror.copy()
     with run_dir.recording_end():
         export_model(run_dir.path)
     copy_until_failure(mirror, changes)
-    back, _ = fetched(URL, [f"run.dir={tmp_path / 'back'}"])
+    back, _ = fetch_run(URL, [f"run.dir={tmp_path / 'back'}"])
     assert read_info(back).state == "running" or (back / "model" / "config.json").exists()
 
 
@@ -207,7 +207,7 @@ def test_file_that_keeps_failing_midway_stops_counting_as_progress(
 
     monkeypatch.setattr(FlakyStore, "put_file", break_off)
     progress: list[int] = []
-    mirror = Mirror(make_run(tmp_path / "run"), Store(URL), progress.append)
+    mirror = RemoteCopy(make_run(tmp_path / "run"), Store(URL), progress.append)
     for _ in range(MAX_FAILED_UPLOADS + 2):
         with pytest.raises(ConnectionError):
             mirror.copy()
@@ -228,7 +228,7 @@ def test_file_store_reports_progress_within_a_file(tmp_path: Path, monkeypatch: 
 
 def test_file_store_keeps_no_folder_of_a_deleted_checkpoint(tmp_path: Path) -> None:
     run = make_run(tmp_path / "run")
-    mirror = Mirror(run, Store(f"file://{tmp_path / 'copy'}"))
+    mirror = RemoteCopy(run, Store(f"file://{tmp_path / 'copy'}"))
     for step in (1, 2):
         do_step(run, step)
         mirror.copy()
@@ -238,7 +238,7 @@ def test_file_store_keeps_no_folder_of_a_deleted_checkpoint(tmp_path: Path) -> N
 def test_url_with_another_run_or_other_files_is_refused(tmp_path: Path) -> None:
     check_copy_to(config(tmp_path / "new"), new_run=True)
     run = make_run(tmp_path / "run")
-    Mirror(run, Store(URL)).copy()
+    RemoteCopy(run, Store(URL)).copy()
     check_copy_to(config(run), new_run=False)
     with pytest.raises(ConfigError, match=rf"holds run {read_info(run).run_id}\. Continue it with .*--resume {URL}"):
         check_copy_to(config(tmp_path / "new"), new_run=True)
@@ -250,11 +250,11 @@ def test_url_with_another_run_or_other_files_is_refused(tmp_path: Path) -> None:
 
 def test_local_run_older_than_its_copy_is_refused(tmp_path: Path) -> None:
     run = make_run(tmp_path / "run")
-    Mirror(run, Store(URL)).copy()
-    assert fetched(URL, [f"run.dir={run}"])[0] == run, "an existing directory is kept"
-    back, _ = fetched(URL, [f"run.dir={tmp_path / 'back'}"])
+    RemoteCopy(run, Store(URL)).copy()
+    assert fetch_run(URL, [f"run.dir={run}"])[0] == run, "an existing directory is kept"
+    back, _ = fetch_run(URL, [f"run.dir={tmp_path / 'back'}"])
     RunDir.resume(back, config(back)).close()
-    Mirror(back, Store(URL)).copy()
+    RemoteCopy(back, Store(URL)).copy()
     with pytest.raises(ConfigError, match="resumed elsewhere"):
         check_copy_to(config(run), new_run=False)
 
@@ -262,18 +262,18 @@ def test_local_run_older_than_its_copy_is_refused(tmp_path: Path) -> None:
 def test_failed_fetch_leaves_no_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with pytest.raises(DataError, match=f"no run at {URL}"):
-        fetched(URL, [])
+        fetch_run(URL, [])
     with pytest.raises(ConfigError, match="password"):
-        fetched("s3://me:secret@bucket/a", [])
+        fetch_run("s3://me:secret@bucket/a", [])
     Store(URL).put(json.dumps({"run_id": "x", "incarnation": 0}).encode(), "run.json")
     Store(URL).put(b"step-000009\n", "checkpoints/latest")
     with pytest.raises(DataError, match="incomplete checkpoint"):
-        fetched(URL, [])
+        fetch_run(URL, [])
     assert not [path for path in (tmp_path / "runs").iterdir()]
     monkeypatch.setattr(FlakyStore, "cat_file", lambda self, path, **_: self._change())
     FlakyStore.changes_left = 0
     with pytest.raises(ResourceError, match="ConnectionError"):
-        fetched(URL, [])
+        fetch_run(URL, [])
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,7 @@ from quorum.orchestration.driver.resume import (
     with_learned_budgets,
 )
 from quorum.orchestration.records import start_times
-from quorum.orchestration.records.run_dir import RunDir, is_driven, read_info, resolve_run
+from quorum.orchestration.records.run_dir import RunDir, is_locked, read_info, resolve_run
 from quorum.orchestration.records.start_times import (
     ACTORS,
     FILES,
@@ -82,7 +82,7 @@ def test_only_one_of_two_concurrent_drivers_creates_the_run(tmp_path: Path, monk
     with pytest.raises(ConfigError, match="exists"):
         RunDir.create(run_config(tmp_path / "run"))
     [winner] = winners
-    assert is_driven(winner.path) and read_info(winner.path) == winner.info
+    assert is_locked(winner.path) and read_info(winner.path) == winner.info
     assert [path.name for path in tmp_path.iterdir()] == ["run"]
     winner.close()
 

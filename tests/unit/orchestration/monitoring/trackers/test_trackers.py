@@ -23,7 +23,7 @@ from quorum.orchestration.monitoring.metrics import METRICS
 from quorum.orchestration.monitoring.trackers import fan_out
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.monitoring.trackers.prometheus import label
-from quorum.orchestration.monitoring.trackers.registry import lost_stores
+from quorum.orchestration.monitoring.trackers.registry import temporary_store_problems
 from quorum.orchestration.monitoring.trackers.sink import SinkRun, StepFacts
 from quorum.registry import Entry
 from tests.told import Told
@@ -240,14 +240,14 @@ def test_relative_mlflow_store_is_rejected_in_an_uploaded_job_folder(
     if uri is not None:
         monkeypatch.setenv("MLFLOW_TRACKING_URI", uri)
     sinks = load_run_config("demo", ["run.dir=x", "report.sinks=[mlflow]"]).report.sinks
-    found = lost_stores(sinks, UPLOADED)
+    found = temporary_store_problems(sinks, UPLOADED)
     assert problem in found[0] if problem else not found
-    assert lost_stores(sinks, Path("/home/me/quorum")) == []
+    assert temporary_store_problems(sinks, Path("/home/me/quorum")) == []
 
 
 @pytest.mark.parametrize(("log_dir", "is_refused"), [("events", True), ("/shared/events", False)])
 def test_relative_tensorboard_directory_is_rejected_in_an_uploaded_job_folder(log_dir: str, is_refused: bool) -> None:
-    found = lost_stores([Plugin(name="tensorboard", options={"log_dir": log_dir})], UPLOADED)
+    found = temporary_store_problems([Plugin(name="tensorboard", options={"log_dir": log_dir})], UPLOADED)
     assert ["log_dir is a relative path" in problem for problem in found] == [True] * is_refused
 
 
