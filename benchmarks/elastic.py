@@ -13,10 +13,6 @@ from collections.abc import Callable
 from pathlib import Path
 from statistics import mean
 
-from quorum.benchmarks.harness import report_progress, training_loop
-from quorum.benchmarks.models import prepare, small
-from quorum.benchmarks.results import Figures
-from quorum.benchmarks.simulated import SimulatedLearner, simulated_run
 from quorum.errors import StageError
 from quorum.orchestration.cluster.scaling import RunControl
 from quorum.orchestration.config_loader import load_run_config
@@ -25,6 +21,11 @@ from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.jsonl import read_ledger
 from quorum.rollout.handle import SamplerState
 from quorum.rollout.pool import SamplerPool
+
+from .harness import report_progress, training_loop
+from .models import prepare, small
+from .results import Figures
+from .simulated import SimulatedLearner, simulated_run
 
 SETTINGS = (
     "rollout.num_samplers=1",

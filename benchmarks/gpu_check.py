@@ -14,12 +14,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from quorum.benchmarks.gpu_stages import LIMIT_SECONDS, ROOT, STAGES, is_met, serve_stage
-from quorum.benchmarks.harness import BenchProcess
 from quorum.errors import ConfigError, DataError, QuorumError, ResourceError, StageError
 from quorum.orchestration.cluster.diagnostics import cuda_devices
 from quorum.result_line import describe_machine, versions
 from quorum.storage import write_atomic
+
+from .gpu_stages import LIMIT_SECONDS, ROOT, STAGES, is_met, serve_stage
+from .harness import BenchProcess
 
 EXIT_MET, EXIT_MISSED, EXIT_UNFINISHED = 0, 5, 75
 SCHEMA = 1

@@ -12,8 +12,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from quorum.api import train
-from quorum.benchmarks.models import SHAPES, prepare
-from quorum.benchmarks.results import Figures
 from quorum.configs.load import load_config
 from quorum.errors import Interrupted, ResourceError
 from quorum.orchestration.cluster.actors import ActorsRequest, RunActors, open_run_actors
@@ -24,6 +22,9 @@ from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.run_dir import read_info
 from quorum.rollout.handle import SamplerHandle
 from quorum.signals import StopSignals
+
+from .models import SHAPES, prepare
+from .results import Figures
 
 CANDIDATES = ("qwen2.5-7b", "qwen2.5-3b", "qwen2.5-1.5b", "qwen2.5-0.5b")
 """Model shapes to try, the largest first."""

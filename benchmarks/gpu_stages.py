@@ -18,13 +18,14 @@ from typing import Any
 from xml.etree import ElementTree
 
 from quorum.api import train
-from quorum.benchmarks.gpu_faults import train_through_faults
-from quorum.benchmarks.harness import BenchProcess, folder, learner_config
-from quorum.benchmarks.models import PROMPT_TOKENS, SHAPES, SyntheticBatch, make_request, save_model
-from quorum.benchmarks.results import Figures
 from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.planning.shape import ModelShape, make_shape
+
+from .gpu_faults import train_through_faults
+from .harness import BenchProcess, folder, learner_config
+from .models import PROMPT_TOKENS, SHAPES, SyntheticBatch, make_request, save_model
+from .results import Figures
 
 ROOT = Path(__file__).resolve().parents[1]
 LIMIT_SECONDS = 480.0
@@ -124,7 +125,7 @@ def gpu_tests(root: Path, device: str, is_tiny: bool, *, file: str) -> Figures:
 
 def transfer(root: Path, device: str, is_tiny: bool, *, backend: str) -> Figures:
     """Measure the time of a weight transfer relative to a plain copy of the same bytes."""
-    from quorum.benchmarks.sync import measure_transfer
+    from .sync import measure_transfer
 
     shape = SHAPES["tiny" if is_tiny else "qwen2.5-1.5b"]
     model = save_model(root / "model", shape, dtype="bfloat16", device=device)
@@ -133,7 +134,7 @@ def transfer(root: Path, device: str, is_tiny: bool, *, backend: str) -> Figures
 
 def beside_trl(root: Path, device: str, is_tiny: bool) -> Figures:
     """Time complete training steps in Quorum and in TRL, one after the other."""
-    from quorum.benchmarks.pipeline_trl import REAL_ON_GPU, TINY, measure
+    from .pipeline_trl import REAL_ON_GPU, TINY, measure
 
     return measure(TINY if is_tiny else REAL_ON_GPU, root, device, 1 if is_tiny else 3, seed=0)
 
@@ -176,7 +177,7 @@ def share_of_peak(
     """Measure one rank's MFU on sequences of 2,048 random tokens. `tokens` is the micro-batch size."""
     import torch
 
-    from quorum.benchmarks.learn import matmul_rate, open_rank
+    from .learn import matmul_rate, open_rank
 
     name, length = ("tiny", 64) if is_tiny else (name, 2048)
     shape = make_shape(name, SHAPES[name])

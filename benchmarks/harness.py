@@ -18,12 +18,13 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
-from quorum.benchmarks.models import PROMPT_TOKENS
 from quorum.errors import StageError
 from quorum.machine import trim_heap
 from quorum.orchestration.cluster.diagnostics import detect_device, fast_dtype
 from quorum.rollout import watchdog
 from quorum.terminal import print_status
+
+from .models import PROMPT_TOKENS
 
 if TYPE_CHECKING:
     from quorum.configs.schema import RunConfig

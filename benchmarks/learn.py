@@ -18,17 +18,6 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from quorum.benchmarks.harness import (
-    BenchProcess,
-    PeakMemory,
-    learner_config,
-    next_request,
-    report_progress,
-    run_alternating,
-)
-from quorum.benchmarks.models import SyntheticBatch, save_model, small
-from quorum.benchmarks.results import Figures, Median
-from quorum.benchmarks.trl_side import TrlWork, serve_trl
 from quorum.configs.schema import RunConfig
 from quorum.errors import StageError
 from quorum.learner.batching import RankBatchPlan, plan_step
@@ -36,6 +25,11 @@ from quorum.learner.rank import Rank, RankSettings
 from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.orchestration.planning.shape import Sizes, make_shape
 from quorum.types import RolloutGroup
+
+from .harness import BenchProcess, PeakMemory, learner_config, next_request, report_progress, run_alternating
+from .models import SyntheticBatch, save_model, small
+from .results import Figures, Median
+from .trl_side import TrlWork, serve_trl
 
 LEARNING_RATE = 1e-6
 SAME_NORM = 1e-3

@@ -15,14 +15,15 @@ from dataclasses import dataclass, field, replace
 from multiprocessing.connection import Connection
 from typing import Any
 
-from quorum.benchmarks.harness import BenchProcess, folder, learner_config, next_request
-from quorum.benchmarks.models import MAX_COMPLETION_TOKENS, SyntheticBatch, save_model, small
 from quorum.learner.batching import MIN_BUCKET_ELEMENTS, MicroBatch, computed_tokens, plan_step
 from quorum.learner.rank import Rank, RankSettings
 from quorum.orchestration.planning.memory import BUCKETS, MicroBatchSize, learner_memory
 from quorum.orchestration.planning.shape import Sizes, make_shape
 from quorum.result_line import result_line
 from quorum.types import RolloutGroup
+
+from .harness import BenchProcess, folder, learner_config, next_request
+from .models import MAX_COMPLETION_TOKENS, SyntheticBatch, save_model, small
 
 MIB = 2**20
 

@@ -13,7 +13,11 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from quorum.benchmarks.harness import (
+from quorum.orchestration.cluster.diagnostics import usable_cores
+from quorum.orchestration.config_loader import load_run_config
+from quorum.orchestration.driver.loop import TrainingLoop
+
+from .harness import (
     BenchProcess,
     next_request,
     report_progress,
@@ -22,12 +26,9 @@ from quorum.benchmarks.harness import (
     take_step,
     training_loop,
 )
-from quorum.benchmarks.models import prepare, small
-from quorum.benchmarks.results import Figures, Median
-from quorum.benchmarks.rollout import build_step_requests
-from quorum.orchestration.cluster.diagnostics import usable_cores
-from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.driver.loop import TrainingLoop
+from .models import prepare, small
+from .results import Figures, Median
+from .rollout import build_step_requests
 
 MICRO_BATCH_ROWS = 16
 """Sequences per micro-batch in the baseline's loop. On CPUs, 16 is faster than 32 and as fast as 8."""

@@ -19,7 +19,12 @@ from pathlib import Path
 from statistics import mean
 from typing import Any
 
-from quorum.benchmarks.harness import (
+from quorum.errors import ConfigError, StageError
+from quorum.orchestration.cluster.diagnostics import detect_device, usable_cores
+from quorum.orchestration.config_loader import load_run_config
+from quorum.orchestration.planning.shape import Sizes
+
+from .harness import (
     BenchProcess,
     report_progress,
     run_alternating,
@@ -28,13 +33,9 @@ from quorum.benchmarks.harness import (
     take_step,
     training_loop,
 )
-from quorum.benchmarks.models import SHAPES, prepare, small
-from quorum.benchmarks.results import Figures, Median
-from quorum.benchmarks.trl_side import TrlWork, serve_trl
-from quorum.errors import ConfigError, StageError
-from quorum.orchestration.cluster.diagnostics import detect_device, usable_cores
-from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.planning.shape import Sizes
+from .models import SHAPES, prepare, small
+from .results import Figures, Median
+from .trl_side import TrlWork, serve_trl
 
 TRY_SECONDS = 1800.0
 """The timeout for TRL to try all of its candidate settings."""

@@ -13,9 +13,6 @@ from collections.abc import Mapping, Sequence
 from itertools import count
 from pathlib import Path
 
-from quorum.benchmarks.harness import report_progress, run_alternating, sampler_dtype
-from quorum.benchmarks.models import prepare, save_shape, small
-from quorum.benchmarks.results import Figures, Median
 from quorum.configs.schema import RunConfig
 from quorum.data.model_files import load_tokenizer
 from quorum.data.prompts import PromptOrder, load_prompts
@@ -27,6 +24,10 @@ from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.sampling import train_key, train_sampling
 from quorum.rollout.pool import FinishedGroup, SamplerPool
 from quorum.types import GroupRequest, group_seed
+
+from .harness import report_progress, run_alternating, sampler_dtype
+from .models import prepare, save_shape, small
+from .results import Figures, Median
 
 STEP_SECONDS = 600.0
 DEFAULT_MODEL = "3m-spread"

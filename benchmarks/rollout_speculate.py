@@ -15,10 +15,6 @@ from itertools import count
 from pathlib import Path
 
 from quorum.api import train
-from quorum.benchmarks.harness import report_progress, run_alternating
-from quorum.benchmarks.models import prepare, small
-from quorum.benchmarks.results import Figures, Median
-from quorum.benchmarks.rollout import build_step_requests, generate_groups, load_prompt_order
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.orchestration.cluster.cluster import Cluster
@@ -26,6 +22,11 @@ from quorum.orchestration.cluster.fleet import reserve_places, sampler_fleet
 from quorum.orchestration.cluster.resources import make_plan
 from quorum.orchestration.config_loader import load_run_config
 from quorum.rollout.pool import SamplerPool
+
+from .harness import report_progress, run_alternating
+from .models import prepare, small
+from .results import Figures, Median
+from .rollout import build_step_requests, generate_groups, load_prompt_order
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:

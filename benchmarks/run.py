@@ -16,9 +16,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
 
-from quorum.benchmarks.harness import report_progress, training_loop
-from quorum.benchmarks.results import Figures
-from quorum.benchmarks.run_summary import PHASES, Point, summarize
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import ConfigError, StageError
@@ -30,6 +27,10 @@ from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.orchestration.driver.step_report import count_devices
 from quorum.orchestration.planning.auto_defaults import with_auto_defaults
 from quorum.orchestration.planning.estimate import busy_rate
+
+from .harness import report_progress, training_loop
+from .results import Figures
+from .run_summary import PHASES, Point, summarize
 
 WITHOUT_SIDE_EFFECTS = (
     "evaluation.data=[]",

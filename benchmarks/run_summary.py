@@ -15,10 +15,11 @@ from typing import Any
 
 from quorum.analysis.report import report_page
 from quorum.analysis.report.report_page import Series, card, line_chart, number, page, section
-from quorum.benchmarks.results import Figures
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError
 from quorum.terminal import format_table
+
+from .results import Figures
 
 PHASES = ("rollout", "vote", "learn", "sync", "wait")
 """The parts of a step's wall time. `wait` is the driver's time outside the other phases, mostly writing to disk."""

@@ -16,9 +16,6 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from quorum.benchmarks.harness import local_ray, report_progress
-from quorum.benchmarks.models import make_request
-from quorum.benchmarks.results import Figures, Median
 from quorum.configs.rollout_sections import DispatchSection, RestartSection, RolloutSection
 from quorum.configs.schema import DeadlineSection
 from quorum.rollout.engine import EngineProbe, SamplerSettings
@@ -26,6 +23,10 @@ from quorum.rollout.engines.fake import FakeEngine, FakeOptions
 from quorum.rollout.handle import SamplerHandle, SamplerState
 from quorum.rollout.pool import SamplerPool
 from quorum.types import RolloutGroup, RolloutMetadata, unpacked_request
+
+from .harness import local_ray, report_progress
+from .models import make_request
+from .results import Figures, Median
 
 SIZES = (1, 4, 16, 64, 256, 1024)
 NUM_HOSTS = 2

@@ -11,10 +11,10 @@ from __future__ import annotations
 from pathlib import Path
 from statistics import mean
 
-from quorum.benchmarks.harness import report_progress
-from quorum.benchmarks.models import prepare, small
-from quorum.benchmarks.results import Figures
-from quorum.benchmarks.simulated import SimulatedLearner, simulated_run
+from .harness import report_progress
+from .models import prepare, small
+from .results import Figures
+from .simulated import SimulatedLearner, simulated_run
 
 PROMPTS, K, SAMPLERS = 16, 4, 2
 SYNC_SECONDS = 0.1

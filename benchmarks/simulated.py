@@ -10,7 +10,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from quorum.benchmarks.harness import training_loop
 from quorum.learner.rank import WeightsOf
 from quorum.learner.transfer import SamplerClient, TransferRequest, TransferResult
 from quorum.orchestration.cluster.actors import ActorsRequest, RunActors
@@ -19,6 +18,8 @@ from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.rollout.engine import NO_VERSION
 from quorum.signals import StopSignals
 from quorum.types import TensorMeta, TrainingBatch, UpdateStats, WeightManifest
+
+from .harness import training_loop
 
 WAIT_SECONDS = 0.02
 """The polling interval during a simulated update. It matches how often the real learner polls its ranks."""

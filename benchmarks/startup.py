@@ -17,11 +17,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from quorum.benchmarks.harness import report_progress
-from quorum.benchmarks.models import prepare, small
-from quorum.benchmarks.results import Figures, Median
 from quorum.errors import StageError
 from quorum.orchestration.records.start_times import RAY, read_start
+
+from .harness import report_progress
+from .models import prepare, small
+from .results import Figures, Median
 
 RUN_SECONDS = 600.0
 SETTINGS = (

@@ -17,9 +17,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from quorum.benchmarks.harness import learner_config, local_ray, report_progress, run_alternating
-from quorum.benchmarks.models import SHAPES, save_model, small
-from quorum.benchmarks.results import Figures, Median
 from quorum.configs.schema import RunConfig
 from quorum.errors import StageError
 from quorum.learner.rank import CONCURRENCY_GROUPS, Rank, RankSettings
@@ -31,6 +28,10 @@ from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines.vllm import VllmEngine
 from quorum.types import WeightBackend, WeightReceipt, WeightUpdate
 from quorum.wire import bucket_bytes
+
+from .harness import learner_config, local_ray, report_progress, run_alternating
+from .models import SHAPES, save_model, small
+from .results import Figures, Median
 
 SECONDS = 120.0
 START_SECONDS = 400.0

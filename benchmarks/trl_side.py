@@ -15,10 +15,11 @@ from typing import Any
 
 import numpy as np
 
-from quorum.benchmarks.harness import PeakMemory, next_request
-from quorum.benchmarks.models import SyntheticBatch
 from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.voting.extractors.last_number import extract_last_number
+
+from .harness import PeakMemory, next_request
+from .models import SyntheticBatch
 
 ABANDON_RATIO = 3.0
 """A candidate setting is abandoned if its first step takes this many times as long as the fastest first step."""

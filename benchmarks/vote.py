@@ -17,9 +17,6 @@ from pathlib import Path
 from statistics import median
 
 from quorum.api import train
-from quorum.benchmarks.harness import report_progress, run_alternating
-from quorum.benchmarks.models import make_group
-from quorum.benchmarks.results import Figures, Median
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.orchestration.records.jsonl import read_rows
 from quorum.registry import Entry
@@ -28,6 +25,10 @@ from quorum.voting.answers import mathematics
 from quorum.voting.api import map_concurrently
 from quorum.voting.equivalence import EQUIVALENCES, MathVerify, MathVerifyOptions
 from quorum.voting.phases import Phases
+
+from .harness import report_progress, run_alternating
+from .models import make_group
+from .results import Figures, Median
 
 PROMPTS, K = 512, 32
 LOOP_GROUPS = 24

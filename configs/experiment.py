@@ -10,13 +10,14 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, ValidationError, model_validator
 
-from quorum.configs.aliases import canonical_name
-from quorum.configs.load import find_file, load_config, preset_names, read_tree
-from quorum.configs.schema import DataSource, RunConfig
-from quorum.configs.sections import EvalTemperature, NonNegativeInt, Plugin, PositiveFloat, PositiveInt, Section
-from quorum.configs.validation import check_plugin, describe
 from quorum.errors import ConfigError
 from quorum.registry import Registry
+
+from .aliases import canonical_name
+from .load import find_file, load_config, preset_names, read_tree
+from .schema import DataSource, RunConfig
+from .sections import EvalTemperature, NonNegativeInt, Plugin, PositiveFloat, PositiveInt, Section
+from .validation import check_plugin, describe
 
 EXPERIMENT_DIR = Path(__file__).parent / "experiments"
 _ARM = re.compile(r"[a-z0-9][a-z0-9_-]*")

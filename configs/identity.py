@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from pathlib import PurePosixPath
 from typing import Any
 
-from quorum.configs.schema import RunConfig
-from quorum.configs.sections import flattened
+from .schema import RunConfig
+from .sections import flattened
 
 _BIT_AFFECTING = (
     "rollout.engine.options",

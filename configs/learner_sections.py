@@ -10,15 +10,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
-from quorum.configs.sections import (
-    NonNegativeFloat,
-    NonNegativeInt,
-    Plugin,
-    PositiveFloat,
-    PositiveInt,
-    Section,
-    UserPath,
-)
+from .sections import NonNegativeFloat, NonNegativeInt, Plugin, PositiveFloat, PositiveInt, Section, UserPath
 
 
 class KLSection(Section):

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-from quorum.configs.schema import DataSource, Plugin, RunConfig
-from quorum.configs.sections import changed
+from .schema import DataSource, Plugin, RunConfig
+from .sections import changed
 
 EXTRACTION_VERSION = 4
 """Current version of answer extraction and prompt rendering. run.json stores it, and a missing value means 1.

@@ -16,14 +16,15 @@ from typing import Any
 import yaml
 from pydantic import BaseModel, ValidationError
 
-from quorum.configs import trust
-from quorum.configs.aliases import canonical_name, canonicalize_names
-from quorum.configs.schema import Plugin, RunConfig
-from quorum.configs.sections import merged
-from quorum.configs.validation import check_plugin, describe, section_at, suggest_override_syntax, unknown_name
 from quorum.errors import ConfigError, nearest
 from quorum.registry import Registry
 from quorum.text_files import read_text
+
+from . import trust
+from .aliases import canonical_name, canonicalize_names
+from .schema import Plugin, RunConfig
+from .sections import merged
+from .validation import check_plugin, describe, section_at, suggest_override_syntax, unknown_name
 
 # ---- Reading and writing YAML, with safe types only, no duplicate keys and YAML 1.2 scalars
 

@@ -7,15 +7,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from quorum.configs.sections import (
-    NonNegativeFloat,
-    NonNegativeInt,
-    Plugin,
-    PositiveFloat,
-    PositiveInt,
-    Section,
-    Temperature,
-)
+from .sections import NonNegativeFloat, NonNegativeInt, Plugin, PositiveFloat, PositiveInt, Section, Temperature
 
 
 class DispatchSection(Section):

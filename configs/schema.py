@@ -12,20 +12,12 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
-from quorum.configs import learner_sections, rollout_sections, sections, voting_sections
-from quorum.configs.learner_sections import LearnerSection
-from quorum.configs.node_labels import LabelSelector
-from quorum.configs.rollout_sections import RolloutSection
-from quorum.configs.sections import (
-    EvalTemperature,
-    NonNegativeInt,
-    Plugin,
-    PositiveFloat,
-    PositiveInt,
-    Section,
-    UserPath,
-)
-from quorum.configs.voting_sections import VotingSection
+from . import learner_sections, rollout_sections, sections, voting_sections
+from .learner_sections import LearnerSection
+from .node_labels import LabelSelector
+from .rollout_sections import RolloutSection
+from .sections import EvalTemperature, NonNegativeInt, Plugin, PositiveFloat, PositiveInt, Section, UserPath
+from .voting_sections import VotingSection
 
 
 class RunSection(Section):

@@ -7,8 +7,9 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from quorum.configs.sections import flattened
 from quorum.errors import ConfigError
+
+from .sections import flattened
 
 _KNOWN = re.compile(
     r"\b(hf_[A-Za-z0-9]{20,}|gh[pousr]_[A-Za-z0-9]{20,}|github_pat_\w{20,}|sk-(?:[a-z0-9]+-)*(?=[A-Za-z]*\d)[A-Za-z0-9]{20,}|AKIA[A-Z0-9]{16}"

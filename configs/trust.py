@@ -19,9 +19,10 @@ from importlib.machinery import PathFinder, all_suffixes
 from pathlib import Path
 from typing import Any
 
-from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError, DataError
 from quorum.terminal import shell_quote
+
+from .schema import RunConfig
 
 TRUSTED = "QUORUM_TRUSTED"
 """Environment variable that holds the space-separated keys of approved actions, or `all`."""

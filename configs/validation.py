@@ -8,10 +8,11 @@ from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
-from quorum.configs.aliases import leaves, translate_foreign_name
-from quorum.configs.schema import Plugin, RunConfig
 from quorum.errors import ConfigError, nearest
 from quorum.registry import Options, Registry
+
+from .aliases import leaves, translate_foreign_name
+from .schema import Plugin, RunConfig
 
 _MAX_SHOWN = 60
 """Maximum number of characters of an invalid value that an error message quotes."""

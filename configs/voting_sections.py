@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from quorum.configs.sections import (
+from .sections import (
     NonNegativeFloat,
     NonNegativeInt,
     Plugin,

@@ -9,7 +9,7 @@ from decimal import Decimal
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from quorum.data.conversation import parsed, restore_backslashes
+from .conversation import parsed, restore_backslashes
 
 _ANSWER_KEYS = ("target", "answer", "answers", "ground_truth", "value", "text", "label")
 """Keys under which a nested record may store its answer, in order of preference."""

@@ -12,8 +12,9 @@ from typing import Any, NamedTuple
 
 from quorum.configs.schema import DataSource
 from quorum.configs.sections import changed
-from quorum.data.conversation import RECORDS, ParsedPrompt, parsed, read_prompt
 from quorum.errors import DataError, join_names, nearest
+
+from .conversation import RECORDS, ParsedPrompt, parsed, read_prompt
 
 ANSWER_COLUMNS = (
     "answer",

@@ -14,10 +14,11 @@ from pathlib import Path
 
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.configs.sections import changed
-from quorum.data.columns import Row, row_key
-from quorum.data.rows import read_rows, source_format
 from quorum.errors import DataError
 from quorum.types import prompt_id_of
+
+from .columns import Row, row_key
+from .rows import read_rows, source_format
 
 METADATA_KEY = b"quorum.prepared"
 ID_COLUMN, PROMPT_COLUMN, ANSWER_COLUMN = "id", "prompt", "answer"

@@ -14,11 +14,12 @@ from urllib.request import Request, urlopen
 
 from quorum.configs.schema import DataSection, ModelSection, RunConfig
 from quorum.configs.trust import PLACEHOLDER, check_name
-from quorum.data.answer_forms import MARKS, compatible_suffix
-from quorum.data.conversation import restore_backslashes
-from quorum.data.render import ChatTemplate, Renderer, custom_template, uses_chat_template
 from quorum.deadline import run_within
 from quorum.errors import DataError, join_names, one_line
+
+from .answer_forms import MARKS, compatible_suffix
+from .conversation import restore_backslashes
+from .render import ChatTemplate, Renderer, custom_template, uses_chat_template
 
 WEIGHT_PATTERNS = {"*.safetensors": "model.safetensors", "pytorch_model*.bin": "pytorch_model.bin"}
 """Maps each weight file pattern, in order of preference, to the name of the unsharded file.
@@ -179,7 +180,7 @@ def require_model_path(model: ModelSection) -> None:
             "the model (`quorum eval`, `quorum bench`). Set model.path to a directory or a Hub name, or use another "
             "preset."
         )
-    from quorum.data.prepare.miniatures import how_to_make
+    from .prepare.miniatures import how_to_make
 
     if how := how_to_make(path):
         raise DataError(f"{model.path} has not been created yet: {how}")

@@ -18,7 +18,11 @@ import pyarrow as pa
 from pydantic import TypeAdapter
 
 from quorum.configs.schema import DataSection, DataSource, ModelSection
-from quorum.data.columns import (
+from quorum.errors import DataError
+from quorum.storage import replacing
+from quorum.types import Message, Prompt
+
+from .columns import (
     PICTURE_COLUMNS,
     SEPARATE_QUESTION_COLUMNS,
     Row,
@@ -30,12 +34,9 @@ from quorum.data.columns import (
     require,
     row_key,
 )
-from quorum.data.identity import resolved, row_ids, source_identities
-from quorum.data.render import Remark, Renderer, custom_template
-from quorum.data.rows import columns_of, content_fingerprint, read_rows
-from quorum.errors import DataError
-from quorum.storage import replacing
-from quorum.types import Message, Prompt
+from .identity import resolved, row_ids, source_identities
+from .render import Remark, Renderer, custom_template
+from .rows import columns_of, content_fingerprint, read_rows
 
 # ---- Prompt order: a pure function of the seed and the position, so resuming needs only an index
 

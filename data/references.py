@@ -13,12 +13,13 @@ from typing import Any
 
 from quorum.configs.schema import DataSource
 from quorum.configs.sections import Ramp
-from quorum.data.answer_forms import accepted_answers, is_no_answer
-from quorum.data.columns import ANSWER_COLUMNS, MISSING, lookup, require, top_level
-from quorum.data.identity import ANSWER_COLUMN, resolved, row_ids, source_identities
-from quorum.data.rows import read_rows
 from quorum.errors import DataError
 from quorum.types import RevealedLabel
+
+from .answer_forms import accepted_answers, is_no_answer
+from .columns import ANSWER_COLUMNS, MISSING, lookup, require, top_level
+from .identity import ANSWER_COLUMN, resolved, row_ids, source_identities
+from .rows import read_rows
 
 LABEL_COLUMNS = ("prompt_id", "label", "agreement")
 """Required columns of a label table written by `quorum label`."""

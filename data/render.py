@@ -16,11 +16,12 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from quorum.configs.schema import DataSection
-from quorum.data.answer_forms import compatible_suffix
-from quorum.data.conversation import ParsedPrompt, restore_backslashes, validate_text
 from quorum.errors import DataError, one_line
 from quorum.text_files import read_text
 from quorum.types import Int32Array, Message
+
+from .answer_forms import compatible_suffix
+from .conversation import ParsedPrompt, restore_backslashes, validate_text
 
 TEMPLATE_DATE = datetime(2024, 7, 26)
 """Fixed date for chat templates that print today's date, so that a run resumed on another day has the same prompts.

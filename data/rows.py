@@ -27,11 +27,12 @@ from typing import Any, BinaryIO, TextIO
 from quorum.configs.schema import ColumnNames, DataSource
 from quorum.configs.sections import changed
 from quorum.configs.trust import check_name, is_hub_name
-from quorum.data.columns import ANSWER_COLUMNS, DATA_SOURCE_COLUMN, PROMPT_COLUMNS, Row, fold, match_columns
-from quorum.data.conversation import is_conversation
-from quorum.data.reasoning_gym_source import PREFIX, generate_rows
 from quorum.errors import DataError, nearest, one_line
 from quorum.text_files import find_encoding
+
+from .columns import ANSWER_COLUMNS, DATA_SOURCE_COLUMN, PROMPT_COLUMNS, Row, fold, match_columns
+from .conversation import is_conversation
+from .reasoning_gym_source import PREFIX, generate_rows
 
 # ---- Detecting compression and file type from the content
 
@@ -458,8 +459,8 @@ def check_source_exists(source: DataSource) -> None:
 
 
 def _no_such_file(path: str) -> str:
-    from quorum.data.prepare.catalog import CATALOG
-    from quorum.data.prepare.miniatures import how_to_make
+    from .prepare.catalog import CATALOG
+    from .prepare.miniatures import how_to_make
 
     parent, name = Path(path).parent, Path(path).stem
     if name in CATALOG and path.endswith(".parquet"):

@@ -25,7 +25,8 @@ from torch import Tensor, nn
 from torch.nn.attention.varlen import varlen_attn
 
 from quorum.errors import DataError
-from quorum.learner import devices
+
+from . import devices
 
 PACKED = "quorum_packed"
 """Name under which `packed_attention` is registered with transformers."""

@@ -24,10 +24,11 @@ from numpy.typing import NDArray
 
 from quorum.configs.learner_sections import KLSection, OverlongSection
 from quorum.configs.schema import LearnerSection, RunConfig
-from quorum.learner.algorithms import ALGORITHMS, LOSSES, Algorithm
-from quorum.learner.algorithms.losses import ppo_clip
-from quorum.learner.devices import DEVICES
 from quorum.types import ScoreReceipt, TrainingBatch
+
+from .algorithms import ALGORITHMS, LOSSES, Algorithm
+from .algorithms.losses import ppo_clip
+from .devices import DEVICES
 
 MIN_REPEATED_SHARE = 0.1
 """Prompts are computed once per group when their repeated copies would exceed this fraction of all tokens.

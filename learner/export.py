@@ -19,11 +19,12 @@ from torch import Tensor, nn
 
 from quorum.configs.schema import ModelSection
 from quorum.errors import DataError
-from quorum.learner.checkpoint import temporary_path, weight_write_errors
-from quorum.learner.lora import Weight, base_name, name_of, published_weights, write_adapter
-from quorum.learner.zero import ZeroEngine, shape_of
 from quorum.types import AdapterMerge, TensorMeta
 from quorum.wire import adapter_names
+
+from .checkpoint import temporary_path, weight_write_errors
+from .lora import Weight, base_name, name_of, published_weights, write_adapter
+from .zero import ZeroEngine, shape_of
 
 
 @dataclass(frozen=True, eq=False)

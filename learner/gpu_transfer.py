@@ -18,11 +18,12 @@ from vllm.utils.nccl import unpinned_nccl_env
 
 from quorum.deadline import run_within
 from quorum.errors import first_line
-from quorum.learner.lora import name_of
-from quorum.learner.transfer import REPLY_SECONDS, listen, open_store
 from quorum.nccl_group import NcclGroup
 from quorum.types import TensorMeta
 from quorum.wire import TransferAborted
+
+from .lora import name_of
+from .transfer import REPLY_SECONDS, listen, open_store
 
 _COUNTER_ARGUMENTS = slice(11, 13)
 """Positions of `ref_counter_handle` and `ref_counter_offset` among the arguments of `rebuild_cuda_tensor`."""

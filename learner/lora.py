@@ -17,8 +17,9 @@ from torch import Tensor, nn
 
 from quorum.configs.learner_sections import LoraSection
 from quorum.errors import DataError
-from quorum.learner.zero import ZeroEngine, shape_of
 from quorum.wire import merge_adapter
+
+from .zero import ZeroEngine, shape_of
 
 ADAPTER = "default"
 _BASE = ".base_layer"

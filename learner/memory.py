@@ -13,8 +13,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from quorum.errors import LearnerError, LearnerOutOfMemory, first_line
-from quorum.learner import devices
 from quorum.machine import memory_bytes
+
+from . import devices
 
 logger = logging.getLogger(__name__)
 

@@ -16,14 +16,15 @@ from torch import Tensor, nn
 
 from quorum.configs.schema import LearnerSection, ModelSection, RunConfig
 from quorum.errors import LearnerError
-from quorum.learner import devices
-from quorum.learner.algorithms import ALGORITHMS
-from quorum.learner.batching import needs_reference
-from quorum.learner.checkpoint import weight_write_errors
-from quorum.learner.lora import WithoutAdapters, add_adapters
-from quorum.learner.packed import run_body
-from quorum.learner.policy import Forward, Policy, load_policy_model
-from quorum.learner.zero import (
+
+from . import devices
+from .algorithms import ALGORITHMS
+from .batching import needs_reference
+from .checkpoint import weight_write_errors
+from .lora import WithoutAdapters, add_adapters
+from .packed import run_body
+from .policy import Forward, Policy, load_policy_model
+from .zero import (
     CHECKPOINT_TAG,
     MOMENTS,
     FrozenModule,

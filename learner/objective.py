@@ -17,11 +17,12 @@ from torch import Tensor
 from quorum.configs.learner_sections import CovarianceSection, ImportanceSection, KLSection
 from quorum.configs.schema import LearnerSection
 from quorum.errors import LearnerError, NonFiniteLoss
-from quorum.learner.algorithms import LOSSES, LossInputs
-from quorum.learner.algorithms.losses import MAX_LOG_RATIO
-from quorum.learner.attention import data_group
-from quorum.learner.batching import StepTable, UpdateShare
-from quorum.learner.packed import TokenArrays
+
+from .algorithms import LOSSES, LossInputs
+from .algorithms.losses import MAX_LOG_RATIO
+from .attention import data_group
+from .batching import StepTable, UpdateShare
+from .packed import TokenArrays
 
 KL_CLAMP = 10.0
 """Bound on per-token KL estimates, which keeps a single token from dominating a completion's reward."""

@@ -24,8 +24,9 @@ from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
 from trl.trainer.dpo_trainer import DataCollatorForPreference
 
 from quorum.configs.schema import ModelSection
-from quorum.learner.export import write_model
-from quorum.learner.lora import name_of
+
+from .export import write_model
+from .lora import name_of
 
 Method = Literal["sft", "dpo", "scpo"]
 PROGRESS_SECONDS = 10.0

@@ -18,17 +18,10 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers import AttentionInterface, AttentionMaskInterface
 from transformers.masking_utils import eager_mask
 
-from quorum.learner.attention import (
-    KINDS,
-    PACKED,
-    ULYSSES,
-    Packing,
-    local_slice,
-    packed_attention,
-    sequence_parallel_attention,
-)
-from quorum.learner.batching import MicroBatch, RowKey
 from quorum.types import RolloutGroup
+
+from .attention import KINDS, PACKED, ULYSSES, Packing, local_slice, packed_attention, sequence_parallel_attention
+from .batching import MicroBatch, RowKey
 
 # ---- Running a Hugging Face model on a packed row, for any attention implementation.
 #

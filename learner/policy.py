@@ -21,11 +21,12 @@ from torch.utils.checkpoint import checkpoint
 
 from quorum.configs.schema import ModelSection
 from quorum.errors import DataError
-from quorum.learner import devices
-from quorum.learner.attention import PACKED, Slice, enable_sequence_parallel, groups
-from quorum.learner.batching import MicroBatch, RankBatchPlan, Row, computed_tokens, plan_rows
-from quorum.learner.packed import Collated, TokenArrays, choose_attention, collate, first_layers, run_body, run_model
 from quorum.types import GroupScores, RolloutGroup
+
+from . import devices
+from .attention import PACKED, Slice, enable_sequence_parallel, groups
+from .batching import MicroBatch, RankBatchPlan, Row, computed_tokens, plan_rows
+from .packed import Collated, TokenArrays, choose_attention, collate, first_layers, run_body, run_model
 
 # ---- Float32 logits from a half-precision output layer, matching what the samplers compute on GPUs.
 #

@@ -17,24 +17,18 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import WeightSyncError
-from quorum.learner.batching import RankBatchPlan, StepSums, micro_batch_tokens
-from quorum.learner.checkpoint import (
-    DIRECTORY,
-    hash_share,
-    read_manifest,
-    staging_directory,
-    verify_share,
-    weight_write_errors,
-)
-from quorum.learner.devices import DEVICES, allocator, trim_heap_if_short
-from quorum.learner.transfer import Connection, PolicyWeights, TransferRequest, TransferResult, serve_store
 from quorum.machine import FRESH_MEMORY, enable_thread_spinning, gc_paused, interface_of, trim_heap
 from quorum.types import GroupScores, RolloutGroup, WeightManifest
 from quorum.wire import select_nccl_interface
 
+from .batching import RankBatchPlan, StepSums, micro_batch_tokens
+from .checkpoint import DIRECTORY, hash_share, read_manifest, staging_directory, verify_share, weight_write_errors
+from .devices import DEVICES, allocator, trim_heap_if_short
+from .transfer import Connection, PolicyWeights, TransferRequest, TransferResult, serve_store
+
 if TYPE_CHECKING:
-    from quorum.learner.memory import CpuOffloader, Recomputation
-    from quorum.learner.models import LearnerModels
+    from .memory import CpuOffloader, Recomputation
+    from .models import LearnerModels
 
 WeightsOf = Literal["policy", "average"]
 """Selects the weights to send: those of the policy or of its moving average."""
@@ -153,8 +147,8 @@ class Rank:
         import torch
         import torch.distributed as dist
 
-        from quorum.learner.attention import set_up
-        from quorum.learner.zero import start_process_group
+        from .attention import set_up
+        from .zero import start_process_group
 
         settings, config = self.settings, self.settings.config
         torch.set_num_threads(config.cluster.cpus_per_rank)
@@ -177,9 +171,10 @@ class Rank:
 
     def _build(self, report: Callable[[str], None]) -> None:
         from quorum.configs.load import import_plugins
-        from quorum.learner.memory import Recomputation
-        from quorum.learner.models import build_models
-        from quorum.learner.update import Updater
+
+        from .memory import Recomputation
+        from .models import build_models
+        from .update import Updater
 
         config, device = self.settings.config, self.settings.device
         import_plugins(config.run.plugins)
@@ -211,7 +206,7 @@ class Rank:
             NonFiniteLoss: the optimizer step was skipped. All ranks raise this together.
             LearnerOutOfMemory: this rank ran out of memory.
         """
-        from quorum.learner.memory import translate_out_of_memory
+        from .memory import translate_out_of_memory
 
         with translate_out_of_memory(self.settings.rank, f"the update of step {orders.step}"):
             self._restore_offloaded()
@@ -234,7 +229,7 @@ class Rank:
         """
         import torch
 
-        from quorum.learner.memory import CpuOffloader
+        from .memory import CpuOffloader
 
         if offload:
             self._offloader = self._offloader or CpuOffloader()
@@ -249,8 +244,8 @@ class Rank:
         """Fetch this rank's groups by reference and score them with `score_groups`. This is a collective call."""
         import ray
 
-        from quorum.learner.memory import translate_out_of_memory
-        from quorum.learner.policy import score_groups
+        from .memory import translate_out_of_memory
+        from .policy import score_groups
 
         config = self.settings.config
         fetched = ray.get(list(groups), timeout=config.deadlines.learn_seconds)
@@ -355,7 +350,7 @@ class Rank:
         Raises:
             LearnerError: the checkpoint is missing, damaged or unconvertible, or contains executable objects.
         """
-        from quorum.learner.zero import check_safe_to_load
+        from .zero import check_safe_to_load
 
         settings, directory, updater = self.settings, Path(path) / DIRECTORY, self._updater
         manifest = read_manifest(Path(path))
@@ -373,8 +368,8 @@ class Rank:
 
         LoRA adapters are merged into the weights and also saved separately.
         """
-        from quorum.learner.export import collect_state, write_model
-        from quorum.learner.lora import collect_adapter
+        from .export import collect_state, write_model
+        from .lora import collect_adapter
 
         config, keep = self.settings.config, self.settings.rank == 0
         state = collect_state(self._model, self._engine, config.rollout.dtype, keep=keep)

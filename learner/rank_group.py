@@ -16,12 +16,13 @@ from typing import Any, NamedTuple
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import LearnerOutOfMemory, QuorumError, RankFailure, ResourceError, StorageError, first_line
-from quorum.learner.algorithms import ALGORITHMS
-from quorum.learner.batching import RankBatchPlan, StepFactors, StepSums, plan_step
-from quorum.learner.checkpoint import clear_staging, publish_checkpoint, temporary_path
-from quorum.learner.rank import CONCURRENCY_GROUPS, Progress, Rank, RankSettings, WeightsOf
-from quorum.learner.transfer import TransferRequest, TransferResult
 from quorum.types import GroupScores, TrainingBatch, UpdateStats, WeightManifest
+
+from .algorithms import ALGORITHMS
+from .batching import RankBatchPlan, StepFactors, StepSums, plan_step
+from .checkpoint import clear_staging, publish_checkpoint, temporary_path
+from .rank import CONCURRENCY_GROUPS, Progress, Rank, RankSettings, WeightsOf
+from .transfer import TransferRequest, TransferResult
 
 PAUSE_SECONDS = 10.0
 """If a wait overruns by more than this, the machine is assumed to have been paused and the timeout is extended."""

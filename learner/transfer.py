@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.distributed import TCPStore
 
-    from quorum.learner.zero import ZeroEngine
+    from .zero import ZeroEngine
 
 REPLY_SECONDS = 20.0
 """Extra time for a sampler's answer to arrive after the sampler's own timeout has expired."""
@@ -262,7 +262,7 @@ class PolicyWeights:
             max_bytes: size of a bucket, which is also the most that is gathered together.
             only_adapters: whether to send only the LoRA matrices. Samplers then read the base weights from disk.
         """
-        from quorum.learner.export import adapter_matrices, plan_merges, published_parts
+        from .export import adapter_matrices, plan_merges, published_parts
 
         published = published_parts(model, dtype)
         self._parts = adapter_matrices(published) if only_adapters else published
@@ -287,7 +287,7 @@ class PolicyWeights:
         return [ParamMeta(m.name, getattr(torch, m.dtype), m.shape) for part in self._parts for m in part.tensors]
 
     def __iter__(self) -> Iterator[tuple[str, Tensor]]:
-        from quorum.learner.export import read_parts
+        from .export import read_parts
 
         for name, tensor in read_parts(self._parts, self._engine, self.max_bytes):
             if self.checksums is not None:
@@ -445,7 +445,7 @@ class Connection:
             if not self._rank:
                 trainer.connect(self._host, port, sending.join_seconds)
             return trainer
-        from quorum.learner.gpu_transfer import IpcTrainer, NcclTrainer
+        from .gpu_transfer import IpcTrainer, NcclTrainer
 
         shared = {"client": client, "source": source, "is_sender": not self._rank, "packed": True}
         if sending.backend == "nccl":

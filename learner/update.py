@@ -19,11 +19,13 @@ from torch import Tensor
 
 from quorum.configs.schema import LearnerSection, RunConfig
 from quorum.errors import NonFiniteLoss
-from quorum.learner.algorithms import ALGORITHMS, Algorithm
-from quorum.learner.attention import data_group
-from quorum.learner.batching import RankBatchPlan, RowKey, StepSums, StepTable, UpdateShare, token_weights
-from quorum.learner.models import LearnerModels, value_losses
-from quorum.learner.objective import (
+from quorum.types import RolloutGroup
+
+from .algorithms import ALGORITHMS, Algorithm
+from .attention import data_group
+from .batching import RankBatchPlan, RowKey, StepSums, StepTable, UpdateShare, token_weights
+from .models import LearnerModels, value_losses
+from .objective import (
     SUMS,
     LocalSums,
     MicroBatchTokens,
@@ -33,10 +35,9 @@ from quorum.learner.objective import (
     kl_per_token,
     select_covariance_tokens,
 )
-from quorum.learner.packed import Collated, TokenArrays, collate
-from quorum.learner.policy import run_passes
-from quorum.learner.zero import STEP_SKIPPED_HINT
-from quorum.types import RolloutGroup
+from .packed import Collated, TokenArrays, collate
+from .policy import run_passes
+from .zero import STEP_SKIPPED_HINT
 
 MAX_ERROR = 0.2
 """The adaptive KL controller clips its relative error to this magnitude (arXiv 1909.08593, section 2.2)."""

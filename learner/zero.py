@@ -27,9 +27,10 @@ from torch import Tensor, nn
 from quorum.configs.schema import LearnerSection
 from quorum.configs.sections import merged
 from quorum.errors import DataError, LearnerError, NonFiniteLoss
-from quorum.learner.batching import MAX_COALESCED_BYTES, bucket_elements
-from quorum.learner.devices import DEVICES
-from quorum.learner.memory import storage_of
+
+from .batching import MAX_COALESCED_BYTES, bucket_elements
+from .devices import DEVICES
+from .memory import storage_of
 
 
 def weights_dtype(section: LearnerSection) -> torch.dtype:

@@ -13,13 +13,14 @@ from quorum.registry import Registry
 def registries() -> Mapping[str, Registry]:
     """Return each plug-in registry, keyed by the setting that selects its entries."""
     from quorum.learner.algorithms import ALGORITHMS, LOSSES
-    from quorum.orchestration.guard.guard import DETECTORS
-    from quorum.orchestration.monitoring.trackers.registry import SINKS
     from quorum.rollout.engines import ENGINES
     from quorum.voting.equivalence import EQUIVALENCES
     from quorum.voting.extract import EXTRACTORS
     from quorum.voting.rules import VOTE_RULES
     from quorum.voting.sources import LABEL_SOURCES
+
+    from .guard.guard import DETECTORS
+    from .monitoring.trackers.registry import SINKS
 
     return {
         "rollout.engine": ENGINES,

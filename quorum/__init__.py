@@ -8,16 +8,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from quorum._compat.importer import install as _install_compat
+from ._compat.importer import install as _install_compat
 
 if TYPE_CHECKING:
-    from quorum.api import train
-    from quorum.offline.evaluate_model import evaluate
     from quorum.orchestration.config_loader import load_run_config as load_config
     from quorum.orchestration.monitoring.metrics import read_metrics
     from quorum.orchestration.records.group_table import read_groups
     from quorum.orchestration.records.jsonl import read_ledger
     from quorum.voting.api import vote
+
+    from .api import train
+    from .offline.evaluate_model import evaluate
 
 __all__ = ["evaluate", "load_config", "read_groups", "read_ledger", "read_metrics", "train", "vote"]
 __version__ = "0.1.0"

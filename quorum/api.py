@@ -7,14 +7,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from quorum.analysis.report.report import write_report
-from quorum.analysis.report.run_view import RunView
 from quorum.configs.schema import RunConfig
 from quorum.orchestration.cluster.actors import OpenActors, open_run_actors
 from quorum.orchestration.driver.training import run_training
 from quorum.orchestration.records.group_table import closed_files
 from quorum.orchestration.records.start_times import StartTimes
-from quorum.types import Role
+
+from .analysis.report.report import write_report
+from .analysis.report.run_view import RunView
+from .types import Role
 
 
 @dataclass(frozen=True, slots=True)

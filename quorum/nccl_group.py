@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from quorum.errors import WeightSyncError, first_line
-from quorum.wire import TransferAborted
+from .errors import WeightSyncError, first_line
+from .wire import TransferAborted
 
 _POLL_SECONDS = 0.1
 _ENQUEUE_SECONDS = 1.0

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from importlib import metadata
 from pathlib import Path
 
-from quorum.terminal import print_escaped
+from .terminal import print_escaped
 
 SCHEMA = 1
 """Version number of the RESULT line's format."""

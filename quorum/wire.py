@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from quorum.errors import WeightSyncError
-from quorum.machine import interface_of, own_address
-from quorum.types import TensorMeta
+from .errors import WeightSyncError
+from .machine import interface_of, own_address
+from .types import TensorMeta
 
 _ROW, _PART_ROWS = 4096, 2048
 """Number of 8-byte words in one row of a checksum's table, and number of rows (64 MiB) that are processed together."""

@@ -8,8 +8,9 @@ from enum import StrEnum
 from typing import Any
 
 from quorum.errors import join_names
-from quorum.rollout.engine import NO_VERSION, SamplerInfo, SamplerSettings
 from quorum.types import GroupRequest, RolloutMetadata, packed_request
+
+from .engine import NO_VERSION, SamplerInfo, SamplerSettings
 
 
 class SamplerState(StrEnum):

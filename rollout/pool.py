@@ -19,11 +19,12 @@ from typing import Any, Literal
 from quorum.configs.rollout_sections import RolloutSection
 from quorum.configs.schema import DeadlineSection
 from quorum.errors import RolloutError, StaleSamplerError, first_line, is_argument_lost, join_names, reason, translate
-from quorum.rollout.engine import NO_VERSION
-from quorum.rollout.handle import ALIVE, MEAN_WEIGHT, SamplerHandle, SamplerState, Work, mean_length
-from quorum.rollout.inbox import Inbox
-from quorum.rollout.supervisor import POLL_SECONDS, Placements, SamplerSupervisor
 from quorum.types import GroupRequest, RolloutGroup, RolloutMetadata
+
+from .engine import NO_VERSION
+from .handle import ALIVE, MEAN_WEIGHT, SamplerHandle, SamplerState, Work, mean_length
+from .inbox import Inbox
+from .supervisor import POLL_SECONDS, Placements, SamplerSupervisor
 
 _FETCH_SECONDS = 0.1
 """Timeout for fetching a result that has either arrived already or missed its timeout."""

@@ -21,9 +21,6 @@ from typing import Any
 from quorum.configs.load import import_plugins
 from quorum.errors import EngineTimeout, ResourceError, RolloutError, StaleSamplerError, WeightSyncError, first_line
 from quorum.machine import gc_paused
-from quorum.rollout import watchdog
-from quorum.rollout.engine import NO_VERSION, Engine, EngineProbe, SamplerInfo, SamplerSettings
-from quorum.rollout.engines import ENGINES
 from quorum.types import (
     Completion,
     FinishReason,
@@ -37,6 +34,10 @@ from quorum.types import (
     unpacked_request,
 )
 from quorum.wire import TransferAborted
+
+from . import watchdog
+from .engine import NO_VERSION, Engine, EngineProbe, SamplerInfo, SamplerSettings
+from .engines import ENGINES
 
 _LOG = logging.getLogger(__name__)
 ANSWER_SECONDS = 10.0

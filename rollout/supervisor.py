@@ -19,11 +19,12 @@ from typing import Any, Protocol
 from quorum.configs.rollout_sections import RestartSection, RolloutSection
 from quorum.configs.schema import DeadlineSection
 from quorum.errors import KILLED_FOR_MEMORY, QuorumError, ResourceError, RolloutError, is_actor_death, reason, translate
-from quorum.rollout import watchdog
-from quorum.rollout.engine import NO_VERSION, SamplerInfo, SamplerSettings
-from quorum.rollout.handle import ALIVE, SamplerHandle, SamplerState
-from quorum.rollout.inbox import Inbox
-from quorum.rollout.sampler import Sampler
+
+from . import watchdog
+from .engine import NO_VERSION, SamplerInfo, SamplerSettings
+from .handle import ALIVE, SamplerHandle, SamplerState
+from .inbox import Inbox
+from .sampler import Sampler
 
 _LOG = logging.getLogger(__name__)
 

@@ -12,13 +12,14 @@ import quorum  # noqa: F401  # Needed if a program imports this folder as a top-
 if TYPE_CHECKING:
     from quorum.configs.schema import Plugin, VotingSection
     from quorum.registry import Entry, Options
-    from quorum.voting.api import VotedGroup, Voting, as_groups, variant, vote
-    from quorum.voting.equivalence import EQUIVALENCES, pairwise
-    from quorum.voting.extract import EXTRACTORS
-    from quorum.voting.resolve import StepContext
-    from quorum.voting.rules import VOTE_RULES, VoteRule
-    from quorum.voting.sources import LABEL_SOURCES, LabelSource
-    from quorum.voting.tally import Jury
+
+    from .api import VotedGroup, Voting, as_groups, variant, vote
+    from .equivalence import EQUIVALENCES, pairwise
+    from .extract import EXTRACTORS
+    from .resolve import StepContext
+    from .rules import VOTE_RULES, VoteRule
+    from .sources import LABEL_SOURCES, LabelSource
+    from .tally import Jury
 
 __all__ = [
     "EQUIVALENCES",

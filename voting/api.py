@@ -37,13 +37,14 @@ from quorum.types import (
     Tally,
     VersionSpan,
 )
-from quorum.voting.job_runner import finish
-from quorum.voting.phases import Phases
-from quorum.voting.resolve import NO_CONTEXT, StepContext, check, resolve
-from quorum.voting.rewards import reward
-from quorum.voting.rules import SCORED, VOTE_RULES, NoveltyOptions, WeightOptions, make_rule
-from quorum.voting.tally import Jury
-from quorum.voting.workers import START_SECONDS
+
+from .job_runner import finish
+from .phases import Phases
+from .resolve import NO_CONTEXT, StepContext, check, resolve
+from .rewards import reward
+from .rules import SCORED, VOTE_RULES, NoveltyOptions, WeightOptions, make_rule
+from .tally import Jury
+from .workers import START_SECONDS
 
 S = TypeVar("S")
 T = TypeVar("T")

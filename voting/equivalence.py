@@ -20,13 +20,14 @@ from quorum.configs.schema import Plugin
 from quorum.configs.validation import choose
 from quorum.registry import Entry, Options, Registry
 from quorum.types import Outcome
-from quorum.voting.answers.comparison import has_unit
-from quorum.voting.answers.mathematics import is_comparable
-from quorum.voting.answers.numeric import numbers_equal, numeric_value
-from quorum.voting.answers.reasoning_gym_scorers import check_task
-from quorum.voting.answers.spelling import to_halfwidth
-from quorum.voting.answers.wording import layout_free_key, normalize
-from quorum.voting.job_runner import Ask, JobResult, JobStatus, Steps
+
+from .answers.comparison import has_unit
+from .answers.mathematics import is_comparable
+from .answers.numeric import numbers_equal, numeric_value
+from .answers.reasoning_gym_scorers import check_task
+from .answers.spelling import to_halfwidth
+from .answers.wording import layout_free_key, normalize
+from .job_runner import Ask, JobResult, JobStatus, Steps
 
 _PLAIN_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,14}")
 """Matches an integer in canonical form. Two different matches are different numbers, so no worker must compare them."""

@@ -17,12 +17,13 @@ from pydantic import AfterValidator, Field
 from quorum.configs.schema import Plugin
 from quorum.configs.validation import check_plugin, choose, unknown_name
 from quorum.registry import Entry, Options, Registry
-from quorum.voting.answers.comparison import is_no_answer
-from quorum.voting.extractors import legacy
-from quorum.voting.extractors.auto import extract_auto
-from quorum.voting.extractors.boxed import extract_boxed, extract_boxed_raw
-from quorum.voting.extractors.last_number import extract_last_number
-from quorum.voting.extractors.marked import (
+
+from .answers.comparison import is_no_answer
+from .extractors import legacy
+from .extractors.auto import extract_auto
+from .extractors.boxed import extract_boxed, extract_boxed_raw
+from .extractors.last_number import extract_last_number
+from .extractors.marked import (
     JsonFieldOptions,
     ReasoningGymOptions,
     RegexOptions,
@@ -32,7 +33,7 @@ from quorum.voting.extractors.marked import (
     extract_reasoning_gym,
     extract_regex,
 )
-from quorum.voting.extractors.stated import ChoiceOptions, extract_choice, extract_final_answer
+from .extractors.stated import ChoiceOptions, extract_choice, extract_final_answer
 
 ExtractorFunction = Callable[[str, Any], str | None]
 """The signature of an extractor: it takes the text and validated options, and returns the stripped answer or None."""

@@ -15,7 +15,7 @@ from enum import IntEnum, StrEnum
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
-    from quorum.voting.workers import WorkerPool
+    from .workers import WorkerPool
 
 
 class JobStatus(StrEnum):

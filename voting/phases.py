@@ -13,17 +13,18 @@ from quorum.configs.load import import_plugins
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.errors import ConfigError
 from quorum.types import FinishReason, GroupScores, Resolution, RolloutGroup, ScoredGroup, Tally
-from quorum.voting.answers.comparison import is_doubtful
-from quorum.voting.equivalence import make_equivalence
-from quorum.voting.extract import VERBATIM, BoundExtractor, make_extractor
-from quorum.voting.job_runner import Asker, Steps
-from quorum.voting.resolve import check
-from quorum.voting.rewards import reward
-from quorum.voting.rules import make_rule
-from quorum.voting.sources import make_source
-from quorum.voting.subset import is_decided
-from quorum.voting.tally import Finished, Jury, tally
-from quorum.voting.workers import WorkerPool
+
+from .answers.comparison import is_doubtful
+from .equivalence import make_equivalence
+from .extract import VERBATIM, BoundExtractor, make_extractor
+from .job_runner import Asker, Steps
+from .resolve import check
+from .rewards import reward
+from .rules import make_rule
+from .sources import make_source
+from .subset import is_decided
+from .tally import Finished, Jury, tally
+from .workers import WorkerPool
 
 T = TypeVar("T")
 

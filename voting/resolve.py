@@ -19,12 +19,13 @@ from quorum.configs.schema import RunConfig, VotingSection
 from quorum.configs.validation import check_plugin
 from quorum.configs.voting_sections import FlipSection, GateSection, PromptSection
 from quorum.types import EndState, Resolution, Tally
-from quorum.voting.election import MAJORITY, NOBODY, Ballots, lot
-from quorum.voting.equivalence import EQUIVALENCES, make_equivalence
-from quorum.voting.extract import EXTRACTORS
-from quorum.voting.rules import VOTE_RULES, make_rule, mix_minority_rewards
-from quorum.voting.sources import LABEL_SOURCES, make_source
-from quorum.voting.subset import choose_trained
+
+from .election import MAJORITY, NOBODY, Ballots, lot
+from .equivalence import EQUIVALENCES, make_equivalence
+from .extract import EXTRACTORS
+from .rules import VOTE_RULES, make_rule, mix_minority_rewards
+from .sources import LABEL_SOURCES, make_source
+from .subset import choose_trained
 
 # ---- Inputs besides the answers: the training step and the history of each prompt
 

@@ -9,10 +9,11 @@ from numpy.typing import NDArray
 
 from quorum.configs.schema import VotingSection
 from quorum.types import Float32Array, Outcome, Resolution, RolloutGroup, ScoredGroup, ScoreReceipt, Tally
-from quorum.voting.job_runner import Steps
-from quorum.voting.rules import make_rule, mix_minority_rewards
-from quorum.voting.sources import make_source
-from quorum.voting.subset import choose_trained
+
+from .job_runner import Steps
+from .rules import make_rule, mix_minority_rewards
+from .sources import make_source
+from .subset import choose_trained
 
 
 def reward(group: RolloutGroup, tally: Tally, resolution: Resolution, section: VotingSection) -> Steps[ScoredGroup]:

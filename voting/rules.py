@@ -22,8 +22,9 @@ from quorum.configs.validation import choose
 from quorum.configs.voting_sections import ElectionSection
 from quorum.registry import Entry, Options, Registry
 from quorum.types import Completion, Float32Array, Resolution, RolloutGroup, Tally
-from quorum.voting.election import NOBODY, Ballots, elect, elect_shared, lot, majority_decided, resolution
-from quorum.voting.job_runner import Ask, JobResult, JobStatus, Steps
+
+from .election import NOBODY, Ballots, elect, elect_shared, lot, majority_decided, resolution
+from .job_runner import Ask, JobResult, JobStatus, Steps
 
 Judged = tuple[Float32Array, int]
 """The result of a rule's `judge`: the [k] rewards, and the number of completions whose comparison failed or timed out.

@@ -21,9 +21,10 @@ from typing import Any
 from quorum.configs.schema import DeadlineSection, VotingSection
 from quorum.errors import QuorumError, ResourceError, VotingError, last_line
 from quorum.types import GroupScores, Resolution, RevealedLabel, RolloutGroup, ScoreReceipt, Tally
-from quorum.voting.phases import Phases
-from quorum.voting.rewards import summarize_scores
-from quorum.voting.tally import Jury
+
+from .phases import Phases
+from .rewards import summarize_scores
+from .tally import Jury
 
 # ---- The voting actor, and the driver's records of actors and requests. Ray is imported lazily.
 

@@ -17,7 +17,8 @@ from quorum.configs.sections import Ramp, Share, Temperature, UserPath
 from quorum.configs.validation import choose
 from quorum.registry import Entry, Options, Registry
 from quorum.types import Tally
-from quorum.voting.election import Ballots, Electorate, count
+
+from .election import Ballots, Electorate, count
 
 Supply = Literal["none", "past", "teacher", "views", "revealed"]
 """The origin of a group's external votes.

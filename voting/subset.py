@@ -12,12 +12,13 @@ from quorum.configs.schema import Plugin, VotingSection
 from quorum.configs.voting_sections import TrainSubsetSection
 from quorum.errors import ConfigError
 from quorum.types import Outcome, Tally
-from quorum.voting.election import lot
-from quorum.voting.equivalence import EQUIVALENCES, Equivalence, make_equivalence
-from quorum.voting.extract import BoundExtractor
-from quorum.voting.job_runner import Steps
-from quorum.voting.rules import make_rule
-from quorum.voting.tally import Finished, read_answers
+
+from .election import lot
+from .equivalence import EQUIVALENCES, Equivalence, make_equivalence
+from .extract import BoundExtractor
+from .job_runner import Steps
+from .rules import make_rule
+from .tally import Finished, read_answers
 
 
 def choose_trained(tally: Tally, section: TrainSubsetSection) -> NDArray[np.bool_]:

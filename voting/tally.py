@@ -12,9 +12,10 @@ from math import comb
 from typing import Literal, NamedTuple
 
 from quorum.types import Completion, FinishReason, Outcome, RevealedLabel, RolloutGroup, Tally
-from quorum.voting.equivalence import Equivalence, Relation, outcome_of
-from quorum.voting.extract import BoundExtractor
-from quorum.voting.job_runner import Ask, Steps
+
+from .equivalence import Equivalence, Relation, outcome_of
+from .extract import BoundExtractor
+from .job_runner import Ask, Steps
 
 MAX_COMPARED = 1024
 """The maximum number of distinct answers per group that are compared pairwise.

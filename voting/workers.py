@@ -29,8 +29,9 @@ from pathlib import Path
 from typing import Any
 
 from quorum.errors import VotingError
-from quorum.voting.job_runner import Budget, JobResult, JobStatus, Lane
-from quorum.voting.worker_server import CONTROL, DONE, FORK, REAP, REPLY, encode_line
+
+from .job_runner import Budget, JobResult, JobStatus, Lane
+from .worker_server import CONTROL, DONE, FORK, REAP, REPLY, encode_line
 
 GIB = 1 << 30
 QUICK_SECONDS = 0.04

@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from quorum.benchmarks.harness import BenchProcess
 from quorum.errors import StageError
+
+from ..harness import BenchProcess
 
 MODELS = {"qwen2.5-7b": 4, "qwen3-14b": 8}
 """Maps each model to the number of ranks on which the preset srt trains it."""
@@ -31,10 +32,11 @@ def engines() -> dict[str, Any]:
     from vllm.platforms.cuda import NonNvmlCudaPlatform
     from vllm.usage.usage_lib import UsageContext
 
-    from quorum.benchmarks.models import save_shape
-    from quorum.benchmarks.rehearsal.update import patched_cuda
     from quorum.rollout.engine import SamplerSettings
     from quorum.rollout.engines.vllm_options import engine_arguments, set_environment
+
+    from ..models import save_shape
+    from .update import patched_cuda
 
     kinds: dict[str, dict[str, Any]] = {
         "alone": {},
@@ -78,9 +80,10 @@ def update(shape: str, overrides: list[str]) -> dict[str, Any]:
     from quorum.learner.zero import prepare_deepspeed
 
     prepare_deepspeed("cuda")
-    from quorum.benchmarks.models import SyntheticBatch
-    from quorum.benchmarks.rehearsal.update import rehearse_step
     from quorum.configs.load import load_config
+
+    from ..models import SyntheticBatch
+    from .update import rehearse_step
 
     config = load_config("srt", overrides=[f"learner.num_ranks={MODELS[shape]}", *overrides])
     counted = rehearse_step(config, shape, SyntheticBatch(MODELS[shape], COMPLETIONS, tokens=TOKENS))
@@ -118,6 +121,6 @@ def serve_part(pipe: Connection, name: str, overrides: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    from quorum.benchmarks.rehearsal import __main__ as rehearsal  # by this name a side finds its function
+    from . import __main__ as rehearsal  # by this name a side finds its function
 
     rehearsal.main()

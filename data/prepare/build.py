@@ -19,24 +19,18 @@ from pathlib import Path
 from typing import Any
 
 from quorum.configs.schema import DataSource
-from quorum.data.answer_forms import accepted_answers, is_no_answer
-from quorum.data.columns import ANSWER_COLUMNS, MISSING, PROMPT_COLUMNS, first_column, lookup, read_question
-from quorum.data.conversation import ParsedPrompt, read_prompt
-from quorum.data.prepare.catalog import CATALOG, Generated, Origin, Recipe
-from quorum.data.prepare.overlap import normalized
-from quorum.data.prepare.write import (
-    Example,
-    check_no_overwrite,
-    content_keys,
-    prepared_paths,
-    rows_hash,
-    write_prepared,
-)
-from quorum.data.reasoning_gym_source import PREFIX, generate_rows
-from quorum.data.render import append_suffix
-from quorum.data.rows import DATASETS_MARKERS, SUFFIXES, format_of_name, import_datasets, read_rows
 from quorum.errors import DataError, one_line
 from quorum.types import Message
+
+from ..answer_forms import accepted_answers, is_no_answer
+from ..columns import ANSWER_COLUMNS, MISSING, PROMPT_COLUMNS, first_column, lookup, read_question
+from ..conversation import ParsedPrompt, read_prompt
+from ..reasoning_gym_source import PREFIX, generate_rows
+from ..render import append_suffix
+from ..rows import DATASETS_MARKERS, SUFFIXES, format_of_name, import_datasets, read_rows
+from .catalog import CATALOG, Generated, Origin, Recipe
+from .overlap import normalized
+from .write import Example, check_no_overwrite, content_keys, prepared_paths, rows_hash, write_prepared
 
 Rows = list[dict[str, Any]]
 COLUMN_ROLES = ("prompt", "answer", "data_source")

@@ -16,8 +16,9 @@ import random
 from collections.abc import Sequence
 
 from quorum.configs.load import load_config
-from quorum.data.prepare.tiny_model import Stage, add_options, make_model
-from quorum.data.reasoning_gym_source import generate_rows
+
+from ..reasoning_gym_source import generate_rows
+from .tiny_model import Stage, add_options, make_model
 
 ERRORS = (-10, -2, -1, 1, 2, 10)
 """Possible offsets of a wrong total from the correct one."""

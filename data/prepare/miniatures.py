@@ -22,9 +22,10 @@ from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from pathlib import Path
 
-from quorum.data.prepare.tiny_model import DrawTrace, Stage, add_options, make_model
-from quorum.data.prepare.write import Example, content_keys, write_prepared
 from quorum.errors import DataError
+
+from .tiny_model import DrawTrace, Stage, add_options, make_model
+from .write import Example, content_keys, write_prepared
 
 MINIATURES = Path("runs/miniatures")
 """Directory in which the `mini/TASK` presets expect their models and prompts."""

@@ -18,7 +18,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from quorum.data.prepare.write import Example, PreparedSet, read_prepared, write_prepared
+from .write import Example, PreparedSet, read_prepared, write_prepared
 
 Kind = Literal["exact", "near", "ngram"]
 KINDS: tuple[Kind, ...] = ("exact", "near", "ngram")

@@ -14,8 +14,12 @@ from fractions import Fraction
 from pathlib import Path
 from typing import Any, Literal
 
-from quorum.data.answer_forms import accepted_answers
-from quorum.data.prepare.write import (
+from quorum.errors import ConfigError, DataError
+from quorum.types import prompt_id_of
+
+from ..answer_forms import accepted_answers
+from ..references import is_in_random_fraction, next_different_answer, read_label_rows
+from .write import (
     Example,
     PreparedSet,
     check_no_overwrite,
@@ -25,9 +29,6 @@ from quorum.data.prepare.write import (
     write_prepared,
     write_rows,
 )
-from quorum.data.references import is_in_random_fraction, next_different_answer, read_label_rows
-from quorum.errors import ConfigError, DataError
-from quorum.types import prompt_id_of
 
 Measure = Literal["agreement", "pass_rate"]
 COLUMNS: dict[Measure, str] = {"agreement": "labels.parquet", "pass_rate": "audit/pass_rates.parquet"}

@@ -10,11 +10,12 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from quorum.data.columns import DATA_SOURCE_COLUMN
-from quorum.data.identity import ANSWER_COLUMN, ID_COLUMN, METADATA_KEY, PROMPT_COLUMN, PreparedNote, read_note
 from quorum.errors import ConfigError, DataError, StorageError
 from quorum.storage import replacing, write_atomic
 from quorum.terminal import shell_quote
+
+from ..columns import DATA_SOURCE_COLUMN
+from ..identity import ANSWER_COLUMN, ID_COLUMN, METADATA_KEY, PROMPT_COLUMN, PreparedNote, read_note
 
 MANIFEST_SCHEMA = 1
 

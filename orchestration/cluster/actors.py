@@ -18,25 +18,19 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import QuorumError, ResourceError
 from quorum.learner.rank_group import LearnerRanks, checkpoint_read_timeout
-from quorum.orchestration.cluster.cluster import Cluster
-from quorum.orchestration.cluster.downloads import fetch_models, hub_models
-from quorum.orchestration.cluster.fleet import (
-    Fleet,
-    Places,
-    reserve_places,
-    reserve_samplers,
-    sampler_fleet,
-    teacher_fleet,
-)
-from quorum.orchestration.cluster.nodes import check_cluster, check_new_nodes, prepare_learner_nodes
-from quorum.orchestration.cluster.resources import ResourcePlan, Teacher, make_plan
-from quorum.orchestration.cluster.running_cluster import nodes_at, total_resources
-from quorum.orchestration.records.start_times import ACTORS, MODELS, NODES, RAY, StartTimes
 from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.pool import SamplerPool
 from quorum.signals import StopSignals
 from quorum.types import Role
 from quorum.voting.service import VotingService
+
+from ..records.start_times import ACTORS, MODELS, NODES, RAY, StartTimes
+from .cluster import Cluster
+from .downloads import fetch_models, hub_models
+from .fleet import Fleet, Places, reserve_places, reserve_samplers, sampler_fleet, teacher_fleet
+from .nodes import check_cluster, check_new_nodes, prepare_learner_nodes
+from .resources import ResourcePlan, Teacher, make_plan
+from .running_cluster import nodes_at, total_resources
 
 _LOG = logging.getLogger(__name__)
 

@@ -20,10 +20,11 @@ from quorum.configs.schema import RunConfig
 from quorum.deadline import run_within
 from quorum.errors import Interrupted, ResourceError, first_line
 from quorum.machine import KEPT_MEMORY, disable_spinning_if_busy
-from quorum.orchestration.cluster.resources import Demand, NodeResources, ResourcePlan, least_used, most_used, shortfall
 from quorum.ray_job import without_job_config
 from quorum.rollout import watchdog
 from quorum.signals import HANDLED, signals_blocked_in_children, signals_postponed
+
+from .resources import Demand, NodeResources, ResourcePlan, least_used, most_used, shortfall
 
 _LOG = logging.getLogger(__name__)
 

@@ -27,8 +27,9 @@ from typing import TYPE_CHECKING, Literal
 import quorum
 from quorum.errors import ResourceError
 from quorum.machine import memory_bytes
-from quorum.orchestration.cluster.running_cluster import ask_cluster
 from quorum.stack_install import pins
+
+from .running_cluster import ask_cluster
 
 if TYPE_CHECKING:
     from quorum.types import Device

@@ -20,9 +20,10 @@ from quorum.data.model_files import ping_hub
 from quorum.errors import DataError, ResourceError, translate
 from quorum.learner.algorithms import ALGORITHMS
 from quorum.learner.batching import needs_reference
-from quorum.orchestration.cluster.cluster import Cluster
-from quorum.orchestration.cluster.resources import Teacher
 from quorum.storage import nearest_folder
+
+from .cluster import Cluster
+from .resources import Teacher
 
 _LOG = logging.getLogger(__name__)
 

@@ -12,10 +12,14 @@ from typing import Any
 from quorum.configs.schema import RunConfig
 from quorum.errors import ResourceError
 from quorum.learner.rank import WeightsOf
-from quorum.orchestration.cluster.cluster import Cluster, nodes_of_cluster
-from quorum.orchestration.cluster.downloads import hub_models
-from quorum.orchestration.cluster.nodes import NodePreparer
-from quorum.orchestration.cluster.resources import (
+from quorum.rollout.engine import NO_VERSION, SamplerSettings
+from quorum.rollout.engines.vllm_options import can_draft
+from quorum.types import Device, WeightBackend
+
+from .cluster import Cluster, nodes_of_cluster
+from .downloads import hub_models
+from .nodes import NodePreparer
+from .resources import (
     NodeResources,
     ResourcePlan,
     SamplerPlan,
@@ -25,9 +29,6 @@ from quorum.orchestration.cluster.resources import (
     bundle_of,
     shortfall,
 )
-from quorum.rollout.engine import NO_VERSION, SamplerSettings
-from quorum.rollout.engines.vllm_options import can_draft
-from quorum.types import Device, WeightBackend
 
 # ---- Reservations: each sampler stays on one node, and ranks use as few nodes as possible.
 

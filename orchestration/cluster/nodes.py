@@ -19,11 +19,12 @@ from quorum.configs.node_labels import matches
 from quorum.configs.schema import RunConfig
 from quorum.deadline import poll
 from quorum.errors import DataError, ResourceError, reason
-from quorum.orchestration.cluster.cluster import Cluster, nodes_of_cluster
-from quorum.orchestration.cluster.diagnostics import blocking_problems
-from quorum.orchestration.cluster.downloads import Downloads, Model, fetch_models, hub_models
-from quorum.orchestration.cluster.resources import NodeResources, ResourcePlan
 from quorum.types import Device
+
+from .cluster import Cluster, nodes_of_cluster
+from .diagnostics import blocking_problems
+from .downloads import Downloads, Model, fetch_models, hub_models
+from .resources import NodeResources, ResourcePlan
 
 CHECK_SECONDS = 90.0
 """Timeout for the node check. It includes starting a worker process and unpacking the job's working directory."""

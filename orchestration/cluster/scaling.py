@@ -18,12 +18,13 @@ from quorum.configs.rollout_sections import AutoscaleSection
 from quorum.configs.schema import RolloutSection, RunConfig
 from quorum.deadline import run_within
 from quorum.errors import ConfigError, ResourceError, first_line
-from quorum.orchestration.cluster.actors import RunActors
-from quorum.orchestration.records.group_log import on_this_node
-from quorum.orchestration.records.run_dir import RunInfo, is_locked, read_info
 from quorum.rollout.inbox import Inbox
 from quorum.rollout.pool import SamplerPool
 from quorum.terminal import shell_quote
+
+from ..records.group_log import on_this_node
+from ..records.run_dir import RunInfo, is_locked, read_info
+from .actors import RunActors
 
 REACH_SECONDS, CONNECT_SECONDS = 5.0, 30.0
 """Timeouts for opening a connection to Ray's port and for joining the cluster as a client."""

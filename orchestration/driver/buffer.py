@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from quorum.orchestration.records.group_state import Group, Groups, GroupState
 from quorum.types import (
     GroupKey,
     Role,
 )
+
+from ..records.group_state import Group, Groups, GroupState
 
 
 @dataclass

@@ -11,12 +11,13 @@ from dataclasses import asdict
 from functools import partial
 
 from quorum.configs.schema import RunConfig
-from quorum.orchestration.driver.rollout_manager import RolloutManager
-from quorum.orchestration.driver.sampling import evaluation_sampling
-from quorum.orchestration.guard.probe_set import Answered, EvaluationAnswerLog, answered, consistency, probe_metrics
-from quorum.orchestration.records.log_client import RecoveredGroup, WriteAheadLog
-from quorum.orchestration.records.run_dir import record_evaluation_settings
 from quorum.types import GroupKey, Prompt, Role, Tally
+
+from ..guard.probe_set import Answered, EvaluationAnswerLog, answered, consistency, probe_metrics
+from ..records.log_client import RecoveredGroup, WriteAheadLog
+from ..records.run_dir import record_evaluation_settings
+from .rollout_manager import RolloutManager
+from .sampling import evaluation_sampling
 
 
 class Evaluator:

@@ -11,12 +11,13 @@ from quorum.configs.schema import RunConfig
 from quorum.data.model_files import write_prompt_format
 from quorum.errors import ConfigError, DataError
 from quorum.learner.rank_group import LearnerRanks
-from quorum.orchestration.cluster.actors import reserve_learner_only
-from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.records.checkpoint import LoopState, checkpoint_of_step, latest_checkpoint
-from quorum.orchestration.records.run_dir import resolve_run, suffix_reader, with_legacy_components
 from quorum.signals import StopSignals
 from quorum.storage import fsync_dir, storage_errors
+
+from ..cluster.actors import reserve_learner_only
+from ..config_loader import load_run_config
+from ..records.checkpoint import LoopState, checkpoint_of_step, latest_checkpoint
+from ..records.run_dir import resolve_run, suffix_reader, with_legacy_components
 
 
 def write_model(learner: LearnerRanks, final: Path, config: RunConfig) -> None:

@@ -14,19 +14,12 @@ from pathlib import Path
 from quorum.configs.schema import GuardSection, RunConfig
 from quorum.errors import StoppedByGuard
 from quorum.learner.batching import StepFactors
-from quorum.orchestration.guard.guard import (
-    Drift,
-    DriftOptions,
-    Guard,
-    Rows,
-    Verdict,
-    health_of_run,
-    rows_of_run,
-)
-from quorum.orchestration.records.checkpoint import checkpoint_steps, roll_back_checkpoints
-from quorum.orchestration.records.guard_record import GuardRecord, Intervention
-from quorum.orchestration.records.jsonl import is_evaluation
 from quorum.terminal import shell_quote
+
+from ..guard.guard import Drift, DriftOptions, Guard, Rows, Verdict, health_of_run, rows_of_run
+from ..records.checkpoint import checkpoint_steps, roll_back_checkpoints
+from ..records.guard_record import GuardRecord, Intervention
+from ..records.jsonl import is_evaluation
 
 _LOG = logging.getLogger(__name__)
 

@@ -13,34 +13,28 @@ from dataclasses import replace
 from functools import partial
 
 from quorum.errors import StageError
-from quorum.orchestration.driver.buffer import Buffer
-from quorum.orchestration.driver.evaluation import Evaluator
-from quorum.orchestration.driver.guard_actions import GuardActions
-from quorum.orchestration.driver.labels import needs_pairs
-from quorum.orchestration.driver.prompt_scheduler import PromptScheduler
-from quorum.orchestration.driver.resume import restore
-from quorum.orchestration.driver.rollout_manager import RolloutManager
-from quorum.orchestration.driver.run import Run
-from quorum.orchestration.driver.step_report import StepClock, StepReporter, write_step
-from quorum.orchestration.driver.stored_groups import with_stored_groups
-from quorum.orchestration.driver.votes import (
-    StepVote,
-    explain_empty_step,
-    has_too_few_answers,
-    kept_states,
-    prompt_histories,
-    unread,
-)
-from quorum.orchestration.driver.weight_sync import Weights
-from quorum.orchestration.monitoring.trace import Tracer
-from quorum.orchestration.records.checkpoint import Checkpoints
-from quorum.orchestration.records.group_state import Group, Visit
-from quorum.orchestration.records.jsonl import Ledger
-from quorum.orchestration.records.log_client import RecoveredGroup, WriteAheadLog
-from quorum.orchestration.records.run_dir import first_comparable_attempt
-from quorum.orchestration.records.start_times import EVALUATION, FILES, GROUPS, WEIGHTS
 from quorum.types import GroupKey, TrainingBatch, UpdateStats
 from quorum.voting.resolve import StepContext, add_past_votes, resolve, uses_past_votes
+
+from ..monitoring.trace import Tracer
+from ..records.checkpoint import Checkpoints
+from ..records.group_state import Group, Visit
+from ..records.jsonl import Ledger
+from ..records.log_client import RecoveredGroup, WriteAheadLog
+from ..records.run_dir import first_comparable_attempt
+from ..records.start_times import EVALUATION, FILES, GROUPS, WEIGHTS
+from .buffer import Buffer
+from .evaluation import Evaluator
+from .guard_actions import GuardActions
+from .labels import needs_pairs
+from .prompt_scheduler import PromptScheduler
+from .resume import restore
+from .rollout_manager import RolloutManager
+from .run import Run
+from .step_report import StepClock, StepReporter, write_step
+from .stored_groups import with_stored_groups
+from .votes import StepVote, explain_empty_step, has_too_few_answers, kept_states, prompt_histories, unread
+from .weight_sync import Weights
 
 
 class TrainingLoop:

@@ -33,31 +33,26 @@ from quorum.data.rows import read_rows
 from quorum.errors import ConfigError, DataError, QuorumError, ResourceError
 from quorum.learner.batching import needs_reference
 from quorum.learner.lora_lag import rounding_warning
-from quorum.orchestration.cluster.diagnostics import Gpu, blocking_problems, cluster_gpus, cuda_devices, detect_device
-from quorum.orchestration.cluster.nodes import unneeded_packages
-from quorum.orchestration.cluster.resources import ResourcePlan, Teacher, make_plan, teacher_of
-from quorum.orchestration.cluster.running_cluster import nodes_at, total_resources
-from quorum.orchestration.driver.guard_actions import switched
-from quorum.orchestration.driver.labels import check_pairs, make_label_provider, needs_pairs
-from quorum.orchestration.driver.stored_groups import GroupSource, find_groups
-from quorum.orchestration.driver.votes import load_base_agreements
-from quorum.orchestration.guard.guard import make_detectors
-from quorum.orchestration.monitoring.trackers.registry import SINKS, temporary_store_problems
-from quorum.orchestration.planning.capacity import (
-    check_disk_space,
-    check_gpu_dtypes,
-    check_memory,
-    disk_lines,
-    with_gpu_budget,
-)
-from quorum.orchestration.records.guard_record import GuardRecord
-from quorum.orchestration.records.run_dir import already_exists_error, cannot_create_error, suffix_reader
 from quorum.terminal import escape_control_characters
 from quorum.types import Tally
 from quorum.voting.api import Voting
 from quorum.voting.resolve import check as check_voting
 from quorum.voting.resolve import needs_scores
 from quorum.voting.subset import stop_problems
+
+from ..cluster.diagnostics import Gpu, blocking_problems, cluster_gpus, cuda_devices, detect_device
+from ..cluster.nodes import unneeded_packages
+from ..cluster.resources import ResourcePlan, Teacher, make_plan, teacher_of
+from ..cluster.running_cluster import nodes_at, total_resources
+from ..guard.guard import make_detectors
+from ..monitoring.trackers.registry import SINKS, temporary_store_problems
+from ..planning.capacity import check_disk_space, check_gpu_dtypes, check_memory, disk_lines, with_gpu_budget
+from ..records.guard_record import GuardRecord
+from ..records.run_dir import already_exists_error, cannot_create_error, suffix_reader
+from .guard_actions import switched
+from .labels import check_pairs, make_label_provider, needs_pairs
+from .stored_groups import GroupSource, find_groups
+from .votes import load_base_agreements
 
 # ---- Checks that the models support the settings
 

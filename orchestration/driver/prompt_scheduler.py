@@ -8,13 +8,6 @@ from dataclasses import dataclass, replace
 from quorum.configs.schema import RunConfig
 from quorum.data.prompts import PromptOrder
 from quorum.errors import RolloutError, StageError, VotingError
-from quorum.orchestration.cluster.resources import Teacher
-from quorum.orchestration.driver.buffer import Buffer
-from quorum.orchestration.driver.rollout_manager import RolloutManager
-from quorum.orchestration.driver.sampling import train_sampling
-from quorum.orchestration.driver.weight_sync import Weights
-from quorum.orchestration.records.group_state import Group
-from quorum.orchestration.records.log_client import RecoveredGroup
 from quorum.types import (
     GroupKey,
     GroupRequest,
@@ -22,6 +15,14 @@ from quorum.types import (
     RolloutMetadata,
 )
 from quorum.voting.subset import vote_only_indices
+
+from ..cluster.resources import Teacher
+from ..records.group_state import Group
+from ..records.log_client import RecoveredGroup
+from .buffer import Buffer
+from .rollout_manager import RolloutManager
+from .sampling import train_sampling
+from .weight_sync import Weights
 
 
 @dataclass

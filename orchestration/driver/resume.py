@@ -14,22 +14,23 @@ from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError, DataError, LearnerOutOfMemory
 from quorum.learner.batching import micro_batch_tokens
 from quorum.learner.checkpoint import read_manifest
-from quorum.orchestration.cluster.actors import RunActors
-from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.driver.guard_actions import complete_rollback
-from quorum.orchestration.driver.preflight import Preflight
-from quorum.orchestration.driver.votes import label_history
-from quorum.orchestration.planning.auto_defaults import with_auto_defaults, with_defaults_of_run
-from quorum.orchestration.records.checkpoint import LoopState, latest_checkpoint, read_labels
-from quorum.orchestration.records.group_state import LabelHistory
-from quorum.orchestration.records.guard_record import GuardRecord
-from quorum.orchestration.records.jsonl import quarantined_groups
-from quorum.orchestration.records.log_client import RecoveredGroup, WriteAheadLog
-from quorum.orchestration.records.remote_copy import fetch_run, is_url
-from quorum.orchestration.records.run_dir import RunDir, read_config, read_info, resolve_run, with_legacy_components
 from quorum.storage import write_atomic
 from quorum.terminal import shell_quote
 from quorum.types import GroupKey, Role
+
+from ..cluster.actors import RunActors
+from ..config_loader import load_run_config
+from ..planning.auto_defaults import with_auto_defaults, with_defaults_of_run
+from ..records.checkpoint import LoopState, latest_checkpoint, read_labels
+from ..records.group_state import LabelHistory
+from ..records.guard_record import GuardRecord
+from ..records.jsonl import quarantined_groups
+from ..records.log_client import RecoveredGroup, WriteAheadLog
+from ..records.remote_copy import fetch_run, is_url
+from ..records.run_dir import RunDir, read_config, read_info, resolve_run, with_legacy_components
+from .guard_actions import complete_rollback
+from .preflight import Preflight
+from .votes import label_history
 
 _LOG = logging.getLogger(__name__)
 

@@ -22,13 +22,6 @@ from typing import Any
 from quorum.configs.schema import RunConfig
 from quorum.data.references import Dispenser
 from quorum.errors import QuorumError, StageError, join_names, storage_error
-from quorum.orchestration.cluster.actors import RunActors
-from quorum.orchestration.cluster.fleet import uses_speculative_decoding
-from quorum.orchestration.driver.vote_scheduler import VoteScheduler
-from quorum.orchestration.driver.weight_sync import Weights
-from quorum.orchestration.monitoring.trace import Tracer
-from quorum.orchestration.records.group_state import Group, Groups, GroupState
-from quorum.orchestration.records.log_client import GroupWriteQueue, RecoveredGroup, WriteAheadLog, is_lost
 from quorum.rollout.inbox import Inbox
 from quorum.rollout.pool import FinishedGroup
 from quorum.types import (
@@ -40,6 +33,14 @@ from quorum.types import (
     Tally,
     group_seed,
 )
+
+from ..cluster.actors import RunActors
+from ..cluster.fleet import uses_speculative_decoding
+from ..monitoring.trace import Tracer
+from ..records.group_state import Group, Groups, GroupState
+from ..records.log_client import GroupWriteQueue, RecoveredGroup, WriteAheadLog, is_lost
+from .vote_scheduler import VoteScheduler
+from .weight_sync import Weights
 
 _LOG = logging.getLogger(__name__)
 

@@ -15,15 +15,16 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from quorum.configs.schema import RunConfig
-from quorum.orchestration.cluster.actors import RunActors
-from quorum.orchestration.cluster.resources import Teacher, teacher_of
-from quorum.orchestration.cluster.scaling import Scaling
-from quorum.orchestration.driver.preflight import Preflight
-from quorum.orchestration.monitoring.audit.audit import AuditProcess
-from quorum.orchestration.monitoring.display import Display
-from quorum.orchestration.records.run_dir import RunDir
-from quorum.orchestration.records.start_times import StartTimes
 from quorum.signals import StopSignals
+
+from ..cluster.actors import RunActors
+from ..cluster.resources import Teacher, teacher_of
+from ..cluster.scaling import Scaling
+from ..monitoring.audit.audit import AuditProcess
+from ..monitoring.display import Display
+from ..records.run_dir import RunDir
+from ..records.start_times import StartTimes
+from .preflight import Preflight
 
 
 @dataclass

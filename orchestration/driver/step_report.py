@@ -13,26 +13,27 @@ import numpy as np
 
 from quorum.configs.schema import RunConfig
 from quorum.learner.batching import StepTable, needs_reference
-from quorum.orchestration.cluster.actors import RunActors
-from quorum.orchestration.cluster.diagnostics import ACCELERATOR
-from quorum.orchestration.cluster.resources import ResourcePlan
-from quorum.orchestration.cluster.scaling import StepWait
-from quorum.orchestration.driver.guard_actions import GuardActions
-from quorum.orchestration.driver.rollout_manager import RolloutManager
-from quorum.orchestration.driver.run import Run
-from quorum.orchestration.driver.votes import StepVote
-from quorum.orchestration.monitoring.metrics import GAP, MAX_GAP_LIMIT, Alarms, GapLimit, alarm_limits, vote_metrics
-from quorum.orchestration.monitoring.trace import Span, StepSpan, Tracer
-from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
-from quorum.orchestration.monitoring.trackers.sink import StepFacts
-from quorum.orchestration.planning.shape import count_parameters, known_device
-from quorum.orchestration.records.checkpoint import LoopState
-from quorum.orchestration.records.group_log import RECOVERED
-from quorum.orchestration.records.group_state import Group, Visit
-from quorum.orchestration.records.jsonl import Ledger, LedgerRow
-from quorum.orchestration.records.log_client import WriteAheadLog
 from quorum.types import EndState, Role, RolloutMetadata, ScoreReceipt, UpdateStats
 from quorum.voting.tally import MAX_COMPARED
+
+from ..cluster.actors import RunActors
+from ..cluster.diagnostics import ACCELERATOR
+from ..cluster.resources import ResourcePlan
+from ..cluster.scaling import StepWait
+from ..monitoring.metrics import GAP, MAX_GAP_LIMIT, Alarms, GapLimit, alarm_limits, vote_metrics
+from ..monitoring.trace import Span, StepSpan, Tracer
+from ..monitoring.trackers.fan_out import MetricsWriter
+from ..monitoring.trackers.sink import StepFacts
+from ..planning.shape import count_parameters, known_device
+from ..records.checkpoint import LoopState
+from ..records.group_log import RECOVERED
+from ..records.group_state import Group, Visit
+from ..records.jsonl import Ledger, LedgerRow
+from ..records.log_client import WriteAheadLog
+from .guard_actions import GuardActions
+from .rollout_manager import RolloutManager
+from .run import Run
+from .votes import StepVote
 
 _LOG = logging.getLogger(__name__)
 

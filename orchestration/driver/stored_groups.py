@@ -21,11 +21,12 @@ from quorum.data.identity import extractors_by_prompt
 from quorum.data.prompts import PromptSet
 from quorum.data.render import RenderedText, Renderer
 from quorum.errors import ConfigError, DataError
-from quorum.orchestration.records.group_log import RECOVERED, on_this_node
-from quorum.orchestration.records.group_table import closed_files, group_at, read_file
-from quorum.orchestration.records.log_client import RecoveredGroup, RecoveredGroups
-from quorum.orchestration.records.run_dir import read_config
 from quorum.types import GroupKey, Prompt, Role, RolloutGroup, RolloutMetadata
+
+from ..records.group_log import RECOVERED, on_this_node
+from ..records.group_table import closed_files, group_at, read_file
+from ..records.log_client import RecoveredGroup, RecoveredGroups
+from ..records.run_dir import read_config
 
 _COLUMNS = ("prompt_id", "data_source", "prompt_text", "prompt_token_ids")
 

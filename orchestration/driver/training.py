@@ -30,14 +30,25 @@ from quorum.errors import (
     StoppedByGuard,
     StorageError,
 )
-from quorum.orchestration.cluster.actors import ActorsRequest, OpenActors, open_run_actors
-from quorum.orchestration.cluster.diagnostics import has_bfloat16_units
-from quorum.orchestration.cluster.scaling import Scaling
-from quorum.orchestration.driver.export_model import write_model
-from quorum.orchestration.driver.guard_actions import RollbackOrdered, complete_rollback, with_safe_labels
-from quorum.orchestration.driver.loop import TrainingLoop
-from quorum.orchestration.driver.preflight import Preflight, preflight
-from quorum.orchestration.driver.resume import (
+from quorum.signals import StopSignals
+from quorum.storage import write_atomic
+
+from ..cluster.actors import ActorsRequest, OpenActors, open_run_actors
+from ..cluster.diagnostics import has_bfloat16_units
+from ..cluster.scaling import Scaling
+from ..monitoring.audit.audit import AuditProcess
+from ..monitoring.display import Display
+from ..records.checkpoint import checkpoint_steps
+from ..records.copy_process import background_copy
+from ..records.guard_record import GuardRecord
+from ..records.remote_copy import check_copy_to
+from ..records.run_dir import SAMPLE_FILE, RunDir
+from ..records.start_times import CHECKS, IMPORTS, StartTimes
+from .export_model import write_model
+from .guard_actions import RollbackOrdered, complete_rollback, with_safe_labels
+from .loop import TrainingLoop
+from .preflight import Preflight, preflight
+from .resume import (
     budget_note,
     checkpoint_to_load,
     config_of_run,
@@ -47,17 +58,7 @@ from quorum.orchestration.driver.resume import (
     resume_notes,
     with_learned_budgets,
 )
-from quorum.orchestration.driver.run import Run
-from quorum.orchestration.monitoring.audit.audit import AuditProcess
-from quorum.orchestration.monitoring.display import Display
-from quorum.orchestration.records.checkpoint import checkpoint_steps
-from quorum.orchestration.records.copy_process import background_copy
-from quorum.orchestration.records.guard_record import GuardRecord
-from quorum.orchestration.records.remote_copy import check_copy_to
-from quorum.orchestration.records.run_dir import SAMPLE_FILE, RunDir
-from quorum.orchestration.records.start_times import CHECKS, IMPORTS, StartTimes
-from quorum.signals import StopSignals
-from quorum.storage import write_atomic
+from .run import Run
 
 _LOG = logging.getLogger(__name__)
 

@@ -7,7 +7,6 @@ from typing import Any
 
 from quorum.configs.schema import RunConfig
 from quorum.data.references import Dispenser
-from quorum.orchestration.records.group_state import Group, Groups
 from quorum.types import (
     GroupKey,
     RevealedLabel,
@@ -16,6 +15,8 @@ from quorum.types import (
 from quorum.voting.resolve import needs_scores
 from quorum.voting.service import VotingService
 from quorum.voting.sources import make_source
+
+from ..records.group_state import Group, Groups
 
 
 class VoteScheduler:

@@ -12,12 +12,13 @@ from quorum.data.prompts import PromptSet
 from quorum.data.references import load_agreements
 from quorum.errors import DataError, NothingToLearn, StorageError
 from quorum.learner.batching import StepTable
-from quorum.orchestration.monitoring.metrics import ADVICE, OUTCOME_METRICS
-from quorum.orchestration.records.group_state import Group, LabelHistory
-from quorum.orchestration.records.log_client import WriteAheadLog
 from quorum.terminal import escape_control_characters
 from quorum.types import EndState, Outcome, Prompt, Resolution, ScoreReceipt, Tally, UpdateStats
 from quorum.voting.resolve import PromptPast, uses_past_votes
+
+from ..monitoring.metrics import ADVICE, OUTCOME_METRICS
+from ..records.group_state import Group, LabelHistory
+from ..records.log_client import WriteAheadLog
 
 
 @dataclass(slots=True)

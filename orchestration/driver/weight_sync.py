@@ -21,10 +21,11 @@ from quorum.errors import WeightSyncError, reason
 from quorum.learner.rank import WeightsOf
 from quorum.learner.rank_group import LearnerRanks
 from quorum.learner.transfer import REPLY_SECONDS, Member, TransferRequest, TransferResult
-from quorum.orchestration.driver.run import Run
 from quorum.rollout.handle import SamplerHandle, SamplerState
 from quorum.rollout.pool import SamplerPool
 from quorum.types import WeightManifest, WeightReceipt, WeightUpdate
+
+from .run import Run
 
 MAX_FAILED_TRANSFERS = 3
 """In a row of one sampler."""

@@ -19,17 +19,12 @@ from pydantic import Field, create_model
 
 from quorum.configs.schema import Plugin
 from quorum.errors import ConfigError, DataError
-from quorum.orchestration.monitoring.metrics import METRICS, check_names, format_value
-from quorum.orchestration.records.jsonl import (
-    current_rows,
-    is_evaluation,
-    needs_reference,
-    stream_rows,
-    supersession_fields,
-)
-from quorum.orchestration.records.run_dir import incomparable_attempts
-from quorum.orchestration.records.run_reader import METRICS_FILE
 from quorum.registry import Entry, Options, Registry
+
+from ..monitoring.metrics import METRICS, check_names, format_value
+from ..records.jsonl import current_rows, is_evaluation, needs_reference, stream_rows, supersession_fields
+from ..records.run_dir import incomparable_attempts
+from ..records.run_reader import METRICS_FILE
 
 # ---- Detectors. The output of each depends only on the sequence of rows that it has received.
 

@@ -17,11 +17,12 @@ from pathlib import Path
 
 import numpy as np
 
-from quorum.orchestration.monitoring.metrics import fraction_standard_error, modal_answers
-from quorum.orchestration.records.jsonl import append_rows, current_rows, stream_rows, supersession_fields
-from quorum.orchestration.records.run_dir import attempts_with_other_prompts
 from quorum.types import Outcome, Tally
 from quorum.voting.resolve import largest_cluster
+
+from ..monitoring.metrics import fraction_standard_error, modal_answers
+from ..records.jsonl import append_rows, current_rows, stream_rows, supersession_fields
+from ..records.run_dir import attempts_with_other_prompts
 
 FILE_NAME = "probe.jsonl"
 MIN_ANSWER_VOTES, SMALL_GROUP_SIZE = 2, 4

@@ -19,12 +19,13 @@ import numpy as np
 from quorum.configs.schema import GuardSection, Plugin
 from quorum.data.rows import csv_rows, text_of
 from quorum.errors import ConfigError, DataError, join_names
-from quorum.orchestration.guard.guard import DETECTORS, Guard, Rows, in_order, rows_of_run
-from quorum.orchestration.monitoring.metrics import METRICS, check_names, fraction_standard_error
-from quorum.orchestration.records.jsonl import current_rows, read_rows
-from quorum.orchestration.records.run_dir import incomparable_attempts, read_config
-from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, METRICS_FILE
 from quorum.text_files import read_text
+
+from ..monitoring.metrics import METRICS, check_names, fraction_standard_error
+from ..records.jsonl import current_rows, read_rows
+from ..records.run_dir import incomparable_attempts, read_config
+from ..records.run_reader import EVALUATIONS_FILE, METRICS_FILE
+from .guard import DETECTORS, Guard, Rows, in_order, rows_of_run
 
 ACCURACY = "eval/average_accuracy"
 FILES = (".csv", ".tsv", ".json", ".jsonl")

@@ -25,12 +25,13 @@ from quorum.configs.secrets import refuse_secrets
 from quorum.configs.trust import EVERYTHING, TRUSTED, consents
 from quorum.deadline import run_within
 from quorum.errors import ConfigError, DataError, QuorumError, ResourceError, first_line
-from quorum.orchestration.cluster.scaling import use_token
-from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.jobs.runtime_env import merge_runtime_envs
-from quorum.orchestration.jobs.supervisor import resume_overrides
-from quorum.orchestration.jobs.upload_checks import HOW_TO_EXCLUDE, NOT_UPLOADED, check_needed_files, check_upload
-from quorum.orchestration.records.run_dir import COMMIT, commit, resolve_run
+
+from ..cluster.scaling import use_token
+from ..config_loader import load_run_config
+from ..records.run_dir import COMMIT, commit, resolve_run
+from .runtime_env import merge_runtime_envs
+from .supervisor import resume_overrides
+from .upload_checks import HOW_TO_EXCLUDE, NOT_UPLOADED, check_needed_files, check_upload
 
 # ---- Names of submitted runs
 

@@ -13,8 +13,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from quorum.errors import QuorumError
-from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.records.remote_copy import fetch_run, holds_run
+
+from ..config_loader import load_run_config
+from ..records.remote_copy import fetch_run, holds_run
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -16,8 +16,9 @@ from typing import IO, TYPE_CHECKING, Any
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import Interrupted, StoppedByGuard, first_line
-from quorum.orchestration.monitoring.metrics import TIME_PARTS, format_value
 from quorum.terminal import escape_control_characters
+
+from .metrics import TIME_PARTS, format_value
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

@@ -16,10 +16,11 @@ import pyarrow as pa
 
 from quorum.configs.voting_sections import AlarmSection
 from quorum.errors import nearest
-from quorum.orchestration.records.jsonl import PLACE
-from quorum.orchestration.records.run_reader import RunReader
 from quorum.types import Outcome, Resolution, ScoreReceipt, Tally
 from quorum.voting.resolve import largest_cluster
+
+from ..records.jsonl import PLACE
+from ..records.run_reader import RunReader
 
 TIME_PARTS = ("rollout", "vote", "learn", "sync", "wait")
 """The phases of a step. Their `time/<phase>_seconds` metrics sum to `time/step_seconds`."""

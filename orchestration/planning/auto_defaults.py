@@ -13,10 +13,11 @@ from typing import Any
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import ConfigError, ResourceError
-from quorum.orchestration.cluster.diagnostics import has_bfloat16_units, usable_cores
-from quorum.orchestration.cluster.resources import resolve_device, started_teacher
-from quorum.orchestration.cluster.running_cluster import nodes_at, processors_of, total_resources
 from quorum.ray_job import is_ray_job, refuse_run_dir_in_upload
+
+from ..cluster.diagnostics import has_bfloat16_units, usable_cores
+from ..cluster.resources import resolve_device, started_teacher
+from ..cluster.running_cluster import nodes_at, processors_of, total_resources
 
 _TYPES = ("rollout.dtype", "learner.precision")
 _CORES = ("cluster.cpus_per_sampler", "cluster.cpus_per_rank")

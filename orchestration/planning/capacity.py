@@ -12,13 +12,15 @@ from quorum.configs.sections import changed
 from quorum.data.model_files import ModelFacts
 from quorum.errors import DataError, ResourceError
 from quorum.machine import memory_bytes
-from quorum.orchestration.cluster.diagnostics import BFLOAT16_CAPABILITY, Gpu
-from quorum.orchestration.cluster.resources import ResourcePlan, SamplerPlan, started_teacher
-from quorum.orchestration.planning.auto_defaults import MAX_AUTO_GPUS
-from quorum.orchestration.planning.estimate import Planner, faster_layout, fp8_note
-from quorum.orchestration.planning.fit_suggestions import GB, HOST_HEADROOM, Hardware, explain_memory_shortfall
-from quorum.orchestration.planning.gpu_budget import learner_gpu_bytes, offloaded_bytes, sampler_memory
-from quorum.orchestration.planning.memory import (
+from quorum.storage import nearest_folder
+
+from ..cluster.diagnostics import BFLOAT16_CAPABILITY, Gpu
+from ..cluster.resources import ResourcePlan, SamplerPlan, started_teacher
+from .auto_defaults import MAX_AUTO_GPUS
+from .estimate import Planner, faster_layout, fp8_note
+from .fit_suggestions import GB, HOST_HEADROOM, Hardware, explain_memory_shortfall
+from .gpu_budget import learner_gpu_bytes, offloaded_bytes, sampler_memory
+from .memory import (
     FLOAT,
     GIB,
     HALF,
@@ -28,8 +30,7 @@ from quorum.orchestration.planning.memory import (
     learner_memory,
     max_checkpoints_on_disk,
 )
-from quorum.orchestration.planning.shape import ModelShape, count_parameters, known_device, read_shape
-from quorum.storage import nearest_folder
+from .shape import ModelShape, count_parameters, known_device, read_shape
 
 # ---- Checkpoints on disk
 

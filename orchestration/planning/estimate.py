@@ -17,8 +17,9 @@ from quorum.configs.sections import Section, changed
 from quorum.configs.validation import describe
 from quorum.errors import ConfigError
 from quorum.learner.batching import needs_reference
-from quorum.orchestration.planning.auto_defaults import num_gpus, teacher_gpus
-from quorum.orchestration.planning.fit_suggestions import (
+
+from .auto_defaults import num_gpus, teacher_gpus
+from .fit_suggestions import (
     ENGINE_OPTIONS,
     GB,
     Hardware,
@@ -27,7 +28,7 @@ from quorum.orchestration.planning.fit_suggestions import (
     layouts,
     memory_shortfalls,
 )
-from quorum.orchestration.planning.gpu_budget import (
+from .gpu_budget import (
     HEADROOM,
     SamplerMemory,
     host_bytes_per_node,
@@ -36,15 +37,8 @@ from quorum.orchestration.planning.gpu_budget import (
     offloaded_bytes,
     sampler_memory,
 )
-from quorum.orchestration.planning.memory import (
-    FLOAT,
-    HALF,
-    Memory,
-    checkpoint_bytes,
-    learner_memory,
-    max_checkpoints_on_disk,
-)
-from quorum.orchestration.planning.shape import ModelShape
+from .memory import FLOAT, HALF, Memory, checkpoint_bytes, learner_memory, max_checkpoints_on_disk
+from .shape import ModelShape
 
 DECODE_EFFICIENCY = 0.6
 """The fraction of the GPU's memory bandwidth that decoding is assumed to reach."""
@@ -155,7 +149,7 @@ def read_rates(source: str) -> Rates:
     """
     path = Path(source)
     if not path.is_file():
-        from quorum.orchestration.records.run_dir import resolve_run
+        from ..records.run_dir import resolve_run
 
         return rates_of_run(resolve_run(source))
     try:
@@ -171,8 +165,8 @@ def rates_of_run(path: Path) -> Rates:
     Raises:
         ConfigError: the run has too few steps.
     """
-    from quorum.orchestration.monitoring.metrics import read_metrics
-    from quorum.orchestration.records.run_dir import read_config
+    from ..monitoring.metrics import read_metrics
+    from ..records.run_dir import read_config
 
     rows: list[dict[str, Any]] = read_metrics(path).to_pylist()
     rows = [row for row in rows[1:] if row.get("rollout/tokens_per_second") and row.get("learn/tokens_per_second")]

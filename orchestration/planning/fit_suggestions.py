@@ -9,8 +9,9 @@ from typing import Any
 
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
-from quorum.orchestration.planning.auto_defaults import layout_for, num_gpus
-from quorum.orchestration.planning.gpu_budget import (
+
+from .auto_defaults import layout_for, num_gpus
+from .gpu_budget import (
     HEADROOM,
     bytes_beside_engine,
     host_bytes_per_node,
@@ -20,8 +21,8 @@ from quorum.orchestration.planning.gpu_budget import (
     sampler_memory,
     share_left,
 )
-from quorum.orchestration.planning.memory import learner_memory
-from quorum.orchestration.planning.shape import Device, ModelShape
+from .memory import learner_memory
+from .shape import Device, ModelShape
 
 GB = 1e9
 HOST_HEADROOM = 0.95

@@ -9,18 +9,10 @@ import math
 from dataclasses import dataclass
 
 from quorum.configs.schema import RunConfig
-from quorum.orchestration.planning.memory import (
-    FLOAT,
-    HALF,
-    Memory,
-    Part,
-    checkpoint_shard_bytes,
-    learner_memory,
-    offloadable_bytes,
-    transfer_bytes,
-)
-from quorum.orchestration.planning.shape import ModelShape
 from quorum.rollout.engines.vllm_options import DEVICE_DEFAULTS
+
+from .memory import FLOAT, HALF, Memory, Part, checkpoint_shard_bytes, learner_memory, offloadable_bytes, transfer_bytes
+from .shape import ModelShape
 
 HEADROOM = 0.92
 """The fraction of a GPU that a plan may fill. CUDA contexts, NCCL's buffers and fragmentation take the rest."""

@@ -17,9 +17,10 @@ from quorum.learner.batching import (
     needs_reference,
 )
 from quorum.learner.devices import DEVICES
-from quorum.orchestration.cluster.resources import started_teacher
-from quorum.orchestration.planning.shape import ModelShape
 from quorum.voting.resolve import needs_scores
+
+from ..cluster.resources import started_teacher
+from .shape import ModelShape
 
 FLOAT, HALF = 4, 2
 """Bytes per element in float32 and in 16-bit precision."""

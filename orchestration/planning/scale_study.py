@@ -14,11 +14,12 @@ from typing import NamedTuple
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError
-from quorum.orchestration.planning.estimate import NETWORK, Planner
-from quorum.orchestration.planning.fit_suggestions import GB, Hardware
-from quorum.orchestration.planning.memory import HALF
-from quorum.orchestration.planning.shape import DEVICES, PUBLISHED, ModelShape, make_shape
-from quorum.orchestration.records.group_log import MAX_GROUPS_PER_RECORD
+
+from ..records.group_log import MAX_GROUPS_PER_RECORD
+from .estimate import NETWORK, Planner
+from .fit_suggestions import GB, Hardware
+from .memory import HALF
+from .shape import DEVICES, PUBLISHED, ModelShape, make_shape
 
 SIZES = (8, 64, 256, 1000)
 """The numbers of GPUs in the study."""

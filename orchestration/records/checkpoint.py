@@ -19,10 +19,11 @@ from quorum.configs.schema import CheckpointSection
 from quorum.errors import DataError, QuorumError
 from quorum.learner.checkpoint import DIRECTORY, MANIFEST, OLDER, hash_file
 from quorum.learner.rank_group import LearnerRanks, PendingSave
-from quorum.orchestration.records.jsonl import as_fields
-from quorum.orchestration.records.run_dir import current_evaluation_hash
 from quorum.signals import signals_postponed
 from quorum.storage import fsync_dir, storage_errors, write_atomic
+
+from .jsonl import as_fields
+from .run_dir import current_evaluation_hash
 
 FILE_NAME = "best"
 STATE_FILE = "state.json"

@@ -23,10 +23,11 @@ from pathlib import Path
 import quorum
 from quorum.configs.schema import RunConfig
 from quorum.errors import StorageError, first_line
-from quorum.orchestration.records.remote_copy import RemoteCopy, Store
 from quorum.signals import signals_blocked_in_children
 from quorum.storage import storage_errors
 from quorum.terminal import shell_quote
+
+from .remote_copy import RemoteCopy, Store
 
 _LOG = logging.getLogger(__name__)
 

@@ -19,7 +19,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from quorum.errors import DataError
-from quorum.orchestration.records.group_table import (
+from quorum.storage import append, fsync_dir, replacing, storage_errors
+from quorum.types import GroupKey, Role, RolloutGroup, RolloutMetadata, Tally
+
+from .group_table import (
     GROUP_SCHEMA,
     GroupFile,
     StepRecord,
@@ -34,8 +37,6 @@ from quorum.orchestration.records.group_table import (
     to_batch,
     with_columns,
 )
-from quorum.storage import append, fsync_dir, replacing, storage_errors
-from quorum.types import GroupKey, Role, RolloutGroup, RolloutMetadata, Tally
 
 MAX_GROUPS_PER_RECORD = 16
 """Maximum number of groups per log record. Each record costs one fsync and one Arrow conversion, and larger batches

@@ -19,7 +19,6 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from quorum.errors import DataError, StorageError
-from quorum.orchestration.records.jsonl import as_fields
 from quorum.types import (
     Completion,
     EndState,
@@ -33,6 +32,8 @@ from quorum.types import (
     Tally,
     VersionSpan,
 )
+
+from .jsonl import as_fields
 
 ARROW_BYTES = (1 << 31) - 1
 """Maximum size in bytes of one column of an Arrow record batch, which uses 32-bit offsets."""

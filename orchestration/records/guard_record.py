@@ -11,7 +11,8 @@ from pathlib import Path
 
 from quorum.configs.schema import GuardSection
 from quorum.learner.batching import StepFactors
-from quorum.orchestration.records.jsonl import append_rows, as_fields, read_rows
+
+from .jsonl import append_rows, as_fields, read_rows
 
 FILE_NAME = "guard.jsonl"
 WITHDRAWN = "withdrawn"

@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from quorum.errors import StorageError, storage_error
-from quorum.orchestration.records.group_log import MAX_GROUPS_PER_RECORD, GroupLogWriter, on_this_node
-from quorum.orchestration.records.group_state import Group
-from quorum.orchestration.records.group_table import StepRecord
 from quorum.rollout.inbox import Inbox
 from quorum.types import GroupKey, Role, Tally
+
+from .group_log import MAX_GROUPS_PER_RECORD, GroupLogWriter, on_this_node
+from .group_state import Group
+from .group_table import StepRecord
 
 
 class WriteAheadLog:

@@ -34,10 +34,11 @@ from quorum.errors import (
     StorageError,
 )
 from quorum.machine import SUBMITTED_AS
-from quorum.orchestration.records.jsonl import append_rows, as_fields, read_rows
 from quorum.storage import storage_errors, write_atomic
 from quorum.terminal import shell_quote
 from quorum.types import Prompt
+
+from .jsonl import append_rows, as_fields, read_rows
 
 END = 10**9
 """The stop value that represents an open-ended step range. No run reaches this many steps."""

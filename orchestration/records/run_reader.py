@@ -13,17 +13,11 @@ import numpy as np
 import pyarrow as pa
 
 from quorum.configs.schema import RunConfig
-from quorum.orchestration.records.group_table import GroupFile, closed_files, row_groups
-from quorum.orchestration.records.jsonl import (
-    PLACE,
-    Row,
-    current_rows,
-    needs_reference,
-    stream_rows,
-    supersession_fields,
-)
-from quorum.orchestration.records.run_dir import attempts_with_other_prompts, read_config
 from quorum.types import Role
+
+from .group_table import GroupFile, closed_files, row_groups
+from .jsonl import PLACE, Row, current_rows, needs_reference, stream_rows, supersession_fields
+from .run_dir import attempts_with_other_prompts, read_config
 
 METRICS_FILE, EVALUATIONS_FILE = "metrics.jsonl", "audit/eval.jsonl"
 RUN_FILES = (METRICS_FILE, "audit/labels.jsonl", EVALUATIONS_FILE)

@@ -18,8 +18,8 @@ from importlib.util import find_spec, module_from_spec
 from types import CodeType, ModuleType
 from typing import Any
 
-from quorum._compat.names import COMMANDS, CURRENT_LOCATIONS, REMOVED_FIELDS, RENAMED, RENAMED_METHODS
-from quorum._compat.released import OFFERED_NAMES
+from .names import COMMANDS, CURRENT_LOCATIONS, REMOVED_FIELDS, RENAMED, RENAMED_METHODS
+from .released import OFFERED_NAMES
 
 LOCATION_OF = {name: module for module, names in CURRENT_LOCATIONS.items() for name in names.split()}
 """Offered name -> the module that provides it now."""

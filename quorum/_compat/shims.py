@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 
-from quorum._compat.importer import LOCATION_OF
-from quorum._compat.names import COMMANDS
-from quorum._compat.released import OFFERED_NAMES
 from quorum.orchestration.guard import guard
-from quorum.types import prompt_id_of
+
+from ..types import prompt_id_of
+from .importer import LOCATION_OF
+from .names import COMMANDS
+from .released import OFFERED_NAMES
 
 OLD_NAMES = COMMANDS | {
     path: LOCATION_OF[names.split()[0]]

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from quorum.cli.submit import Env, RuntimeEnvOption
-from quorum.errors import ConfigError
-from quorum.terminal import print_escaped, print_status
+from ..errors import ConfigError
+from ..terminal import print_escaped, print_status
+from .submit import Env, RuntimeEnvOption
 
 if TYPE_CHECKING:
     from quorum.benchmarks.results import BenchResult
@@ -220,11 +220,12 @@ def _measure_run(options: Mapping[str, Any], seed: int, keep: Path | None, job: 
 
 def _run_as_job(options: Mapping[str, Any], keep: Path | None, job: JobOptions) -> str:
     """Run the benchmark as a Ray job, print its log as it grows, and return the log. Exit if the job fails."""
-    from quorum.cli.submit import parse_working_dir, show
     from quorum.configs.secrets import refuse_secrets
     from quorum.orchestration.config_loader import load_run_config
     from quorum.orchestration.jobs.client import Jobs, check_run_dir, config_on_cluster, run_command_as_job
     from quorum.orchestration.jobs.runtime_env import user_runtime_env
+
+    from .submit import parse_working_dir, show
 
     config, overrides, working_dir = options["config"], options["overrides"], parse_working_dir(job.working_dir or ".")
     check_run_dir(load_run_config(config, overrides).run.dir)

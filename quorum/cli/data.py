@@ -9,8 +9,8 @@ from typing import Annotated, Any
 
 import typer
 
-from quorum.errors import ConfigError, DataError
-from quorum.terminal import print_escaped, print_status
+from ..errors import ConfigError, DataError
+from ..terminal import print_escaped, print_status
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -178,7 +178,8 @@ def report(
     """
     from quorum.data.prepare.overlap import KINDS, OverlapOptions, make_report, write_clean
     from quorum.data.prepare.write import check_no_overwrite, prepared_paths
-    from quorum.storage import write_atomic
+
+    from ..storage import write_atomic
 
     wanted = tuple(kind for kind in KINDS if kind in kinds.split(","))
     if not wanted or set(kinds.split(",")) - set(KINDS):

@@ -7,11 +7,12 @@ from typing import Annotated, Any
 
 import typer
 
-from quorum.cli.common import Run
-from quorum.errors import ConfigError
 from quorum.orchestration.records.run_dir import parse_steps
-from quorum.result_line import print_result_line
-from quorum.terminal import print_escaped, print_status
+
+from ..errors import ConfigError
+from ..result_line import print_result_line
+from ..terminal import print_escaped, print_status
+from .common import Run
 
 _Out = Annotated[Path, typer.Option(help="Directory to create for the trained Hugging Face model.")]
 _Model = Annotated[
@@ -109,9 +110,10 @@ def distill(
 
 
 def _distill(run: str, out: Path, **given: Any) -> None:
-    from quorum.offline.distill import METHODS, DistillOptions, describe_skip_reason
-    from quorum.offline.distill import distill as run_distill
     from quorum.orchestration.records.run_dir import resolve_run
+
+    from ..offline.distill import METHODS, DistillOptions, describe_skip_reason
+    from ..offline.distill import distill as run_distill
 
     if given["method"] not in METHODS:
         raise ConfigError(f"Unknown --method {given['method']}. Choose one of: {', '.join(METHODS)}.")

@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from quorum.errors import ConfigError
-from quorum.terminal import print_escaped
+from ..errors import ConfigError
+from ..terminal import print_escaped
 
 if TYPE_CHECKING:
     from quorum.orchestration.cluster.diagnostics import Check
-    from quorum.types import Device
+
+    from ..types import Device
 
 _MARKS = {"ok": "ok", "warn": "WARN", "missing": "MISSING"}
 RESOURCE_EXIT, STAGE_EXIT = 4, 5
@@ -90,7 +91,7 @@ def report(checks: Iterable[Check], first_run: str = FIRST_RUN["cpu"]) -> bool:
 
 
 def _report_determinism(model: str, dtype: str) -> None:
-    from quorum.offline.determinism import check
+    from ..offline.determinism import check
 
     if dtype not in DTYPES:
         raise ConfigError(f"--dtype must be one of {', '.join(DTYPES)}, got {dtype}.")

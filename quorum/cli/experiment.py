@@ -10,14 +10,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from quorum.errors import ConfigError, QuorumError
-from quorum.result_line import print_result_line
-from quorum.terminal import print_escaped, print_status
+from ..errors import ConfigError, QuorumError
+from ..result_line import print_result_line
+from ..terminal import print_escaped, print_status
 
 if TYPE_CHECKING:
     from quorum.configs.experiment import ExperimentConfig
-    from quorum.experiments.report import Results
-    from quorum.experiments.runner import ArmRun, Cell, Outcome
+
+    from ..experiments.report import Results
+    from ..experiments.runner import ArmRun, Cell, Outcome
 
 _Name = Annotated[str | None, typer.Argument(help="Name of a built-in experiment (see --list) or path to a YAML file.")]
 _Overrides = Annotated[
@@ -106,8 +107,9 @@ def experiment(
     if name is None:
         raise ConfigError("No experiment was given. Name a built-in experiment (see --list) or a YAML file.")
     from quorum.configs.experiment import load_experiment
-    from quorum.experiments.figures import FIGURES
-    from quorum.experiments.runner import arm_runs, directory_of, run_all
+
+    from ..experiments.figures import FIGURES
+    from ..experiments.runner import arm_runs, directory_of, run_all
 
     found, loaded = load_experiment(name, FIGURES, overrides=overrides or (), seeds=seeds)
     runs = arm_runs(found, loaded, out)
@@ -139,8 +141,8 @@ def experiment(
 
 
 def _unpublished(name: str, runs: list[ArmRun]) -> list[ArmRun]:
-    from quorum.experiments.report import RESULTS
-    from quorum.experiments.stored_runs import stored_runs
+    from ..experiments.report import RESULTS
+    from ..experiments.stored_runs import stored_runs
 
     path = RESULTS / f"{name}.parquet"
     if earlier := stored_runs(path, runs):
@@ -149,7 +151,7 @@ def _unpublished(name: str, runs: list[ArmRun]) -> list[ArmRun]:
 
 
 def _check_needs(loaded: ExperimentConfig, runs: list[ArmRun], root: Path, *, is_here: bool) -> None:
-    from quorum.experiments.runner import check_inputs_exist, check_offline
+    from ..experiments.runner import check_inputs_exist, check_offline
 
     check_offline(loaded, runs)
     if is_here:
@@ -181,7 +183,7 @@ def _finish_and_report(
 
     If either stage fails, the results so far are written, but not published, before the error is raised.
     """
-    from quorum.experiments.runner import evaluate_other_temperatures, finish_offline
+    from ..experiments.runner import evaluate_other_temperatures, finish_offline
 
     done = [run for run in runs if run.status() == "done"] if is_here else []
     try:
@@ -195,7 +197,8 @@ def _finish_and_report(
 
 def _list() -> None:
     from quorum.configs.experiment import experiment_names, load_experiment
-    from quorum.experiments.figures import FIGURES
+
+    from ..experiments.figures import FIGURES
 
     for name in experiment_names():
         _, loaded = load_experiment(name, FIGURES)
@@ -239,9 +242,10 @@ def _print_runs(loaded: ExperimentConfig, runs: list[ArmRun]) -> None:
 def _on_cluster(
     name: str, loaded: ExperimentConfig, runs: list[ArmRun], address: str, at_once: int, working_dir: str
 ) -> list[Outcome]:
-    from quorum.cli.submit import parse_working_dir
-    from quorum.experiments.runner import run_on_cluster
     from quorum.orchestration.jobs.client import Jobs
+
+    from ..experiments.runner import run_on_cluster
+    from .submit import parse_working_dir
 
     where = parse_working_dir(working_dir)
     return run_on_cluster(name, loaded, runs, Jobs(address), print_status, at_once=at_once, working_dir=where)
@@ -251,9 +255,9 @@ def _results(
     name: str, loaded: ExperimentConfig, runs: list[ArmRun], root: Path, others: list[Cell], *, publish: bool
 ) -> tuple[Results, list[Path]]:
     """Collect the results of the finished runs and write the report. Return the results and the written paths."""
-    from quorum.experiments import report
-    from quorum.experiments.stored_runs import stored_runs
-    from quorum.result_line import describe_machine
+    from ..experiments import report
+    from ..experiments.stored_runs import stored_runs
+    from ..result_line import describe_machine
 
     words = [word for word in sys.argv[1:] if word not in ("--publish", "--traceback")]
     words = [word for before, word in pairwise(["", *words]) if "--arm" not in (before, word.partition("=")[0])]
@@ -271,7 +275,7 @@ def _results(
 def _write(
     name: str, loaded: ExperimentConfig, runs: list[ArmRun], root: Path, others: list[Cell], *, publish: bool
 ) -> None:
-    from quorum.experiments.report import markdown
+    from ..experiments.report import markdown
 
     results, written = _results(name, loaded, runs, root, others, publish=publish)
     print_escaped(markdown(results))
@@ -293,8 +297,9 @@ def _exit_on_failure(outcomes: list[Outcome]) -> None:
 def _check(run: str, preset: str | None, variant: str | None) -> None:
     if preset is None:
         raise ConfigError("--check needs a preset to compare with. Name one with --preset.")
-    from quorum.experiments.targets import check_targets, load_targets, read_run_rows
     from quorum.orchestration.records.run_dir import resolve_run
+
+    from ..experiments.targets import check_targets, load_targets, read_run_rows
 
     known = load_targets()
     if preset not in known:

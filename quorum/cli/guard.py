@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from quorum.errors import ConfigError
-from quorum.result_line import print_result_line
-from quorum.terminal import print_escaped, shell_quote
+from ..errors import ConfigError
+from ..result_line import print_result_line
+from ..terminal import print_escaped, shell_quote
 
 if TYPE_CHECKING:
     from quorum.configs.schema import GuardSection, RunConfig

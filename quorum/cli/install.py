@@ -10,11 +10,12 @@ from typing import Annotated
 
 import typer
 
-from quorum import stack_install
-from quorum.errors import ConfigError, ResourceError
 from quorum.orchestration.cluster.diagnostics import check_host, missing
-from quorum.stack_install import GIGABYTES, LOCKS, Change, InstallError, changes, pins
-from quorum.terminal import print_escaped
+
+from .. import stack_install
+from ..errors import ConfigError, ResourceError
+from ..stack_install import GIGABYTES, LOCKS, Change, InstallError, changes, pins
+from ..terminal import print_escaped
 
 
 def install(

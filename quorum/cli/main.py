@@ -18,10 +18,10 @@ from typing import Annotated, Any, NoReturn
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from quorum import __version__
-from quorum.errors import ConfigError, Interrupted, QuorumError
-from quorum.signals import HANDLED, exit_on_signal
-from quorum.terminal import print_status
+from .. import __version__
+from ..errors import ConfigError, Interrupted, QuorumError
+from ..signals import HANDLED, exit_on_signal
+from ..terminal import print_status
 
 COMMANDS = {
     "train": ("train:train", "Train a model on unlabeled prompts, or resume a run."),
@@ -205,7 +205,7 @@ def _unforeseen(error: BaseException) -> str:
 
 
 def _is_training_dependency(module: str) -> bool:
-    from quorum.stack_install import pins
+    from ..stack_install import pins
 
     return module.partition(".")[0].replace("_", "-") in pins("cuda")
 

@@ -8,10 +8,10 @@ from typing import Annotated
 
 import typer
 
-from quorum.cli.common import Overrides, Prompts
-from quorum.errors import ConfigError
-from quorum.result_line import print_result_line
-from quorum.terminal import print_escaped
+from ..errors import ConfigError
+from ..result_line import print_result_line
+from ..terminal import print_escaped
+from .common import Overrides, Prompts
 
 MANY_UNANSWERED = 0.1
 """`quorum eval` warns that its scores are unreliable if at least this fraction of completions has no answer."""
@@ -64,8 +64,9 @@ def evaluate(
     if wrong := [value for value in temperatures if not 0 <= value <= 2]:
         raise ConfigError(f"--temperature must be between 0 (greedy) and 2, got {wrong[0]:g}.")
     from quorum.data.model_files import has_training_template
-    from quorum.offline.evaluate_model import evaluate as run_evaluation
     from quorum.orchestration.monitoring.audit.audit_scores import score_table
+
+    from ..offline.evaluate_model import evaluate as run_evaluation
 
     if has_training_template(model):
         print_escaped(
@@ -122,7 +123,7 @@ def label(
             f"--temperature must be greater than 0 and at most 2, got {temperature:g}. Voting needs sampling, because "
             "greedy completions would all be identical."
         )
-    from quorum.offline.label_model import label as run_labelling
+    from ..offline.label_model import label as run_labelling
 
     where = out or Path("runs") / time.strftime("label-%Y%m%d-%H%M%S")
     result = run_labelling(
@@ -161,7 +162,7 @@ def probe(
     answers, the report also shows single-sample and majority-vote accuracy by level of agreement. The last line of
     output is RESULT followed by a JSON summary.
     """
-    from quorum.offline.probe import run_trial
+    from ..offline.probe import run_trial
 
     where = out or Path("runs") / time.strftime("probe-%Y%m%d-%H%M%S")
     found = run_trial(

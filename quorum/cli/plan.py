@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from quorum.errors import ConfigError
-from quorum.terminal import print_escaped
+from ..errors import ConfigError
+from ..terminal import print_escaped
 
 if TYPE_CHECKING:
     from quorum.configs.schema import RunConfig

@@ -7,14 +7,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from quorum.cli.common import Run
-from quorum.errors import ConfigError
 from quorum.orchestration.records.run_dir import END, parse_steps
-from quorum.result_line import print_result_line
-from quorum.terminal import format_table, print_escaped, print_status
+
+from ..errors import ConfigError
+from ..result_line import print_result_line
+from ..terminal import format_table, print_escaped, print_status
+from .common import Run
 
 if TYPE_CHECKING:
-    from quorum.offline.replay import Replay, StepReplay
+    from ..offline.replay import Replay, StepReplay
 
 DIFFERENT_EXIT = 5
 _SHOWN = ("loss", "grad_norm", "entropy_mean", "kl_mean", "num_tokens")
@@ -68,10 +69,11 @@ def replay(
     """
     chosen = parse_steps(steps)
     words = [*([_algorithm(algorithm)] if algorithm else []), *(settings or []), *(overrides or [])]
-    from quorum.offline.replay import find_span, replay_config
-    from quorum.offline.replay import replay as run_replay
     from quorum.orchestration.records.run_dir import resolve_run
-    from quorum.signals import StopSignals
+
+    from ..offline.replay import find_span, replay_config
+    from ..offline.replay import replay as run_replay
+    from ..signals import StopSignals
 
     path = resolve_run(run)
     config, changed = replay_config(path, words)
@@ -87,7 +89,7 @@ def replay(
 
 def _algorithm(text: str) -> str:
     """Convert an --algorithm value such as `grpo,option=value` into an override of `learner.algorithm`."""
-    from quorum.offline.revote import parse_name_and_options
+    from ..offline.revote import parse_name_and_options
 
     try:
         name, options = parse_name_and_options(text)

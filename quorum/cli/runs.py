@@ -6,9 +6,9 @@ from typing import Annotated
 
 import typer
 
-from quorum.cli.common import AnyRun, Run
-from quorum.errors import ConfigError, ResourceError, StorageError
-from quorum.terminal import print_escaped
+from ..errors import ConfigError, ResourceError, StorageError
+from ..terminal import print_escaped
+from .common import AnyRun, Run
 
 
 def report(
@@ -27,8 +27,9 @@ def report(
     The report is one self-contained file with plots, the configuration, sample completions before and after training,
     and the prompts whose majority answer turned right or wrong. This command does not need Ray, torch or vLLM.
     """
-    from quorum.analysis.report.report import story, write_report
     from quorum.orchestration.jobs.client import run_directory
+
+    from ..analysis.report.report import story, write_report
 
     path = run_directory(run)
     print_escaped(story(path, between))  # Print the summary first, in case the page cannot be written.
@@ -48,8 +49,9 @@ def inspect(
     """
     import webbrowser
 
-    from quorum.analysis.inspect.server import InspectServer
     from quorum.orchestration.jobs.client import run_directory
+
+    from ..analysis.inspect.server import InspectServer
 
     paths = run_directory(run), run_directory(against) if against else None
     try:

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from quorum.cli.common import Address
-from quorum.errors import ConfigError, ResourceError
-from quorum.terminal import print_escaped
+from ..errors import ConfigError, ResourceError
+from ..terminal import print_escaped
+from .common import Address
 
 if TYPE_CHECKING:
     from quorum.orchestration.cluster.scaling import RunControl
@@ -68,7 +68,7 @@ def _scale_through_job(jobs: Jobs, job: Job, num_samplers: int, wait: float | No
             f"Run {job.name} {job.end} (exit code {job.exit_code}), so it has no samplers. Continue it with "
             f"`quorum resume {job.name} rollout.num_samplers={num_samplers}`."
         )
-    from quorum.cli.submit import follow_and_report
+    from .submit import follow_and_report
 
     words = ["scale", job.run, "--samplers", str(num_samplers), *([] if wait is None else ["--wait", f"{wait:g}"])]
     command = ["python", "-m", "quorum", *words, *(["--no-wait"] if no_wait else [])]

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from quorum.cli.common import Address
-from quorum.errors import ConfigError, ResourceError
-from quorum.terminal import format_table, print_escaped
+from ..errors import ConfigError, ResourceError
+from ..terminal import format_table, print_escaped
+from .common import Address
 
 if TYPE_CHECKING:
     from quorum.orchestration.jobs.client import Job, Jobs, Submission
@@ -258,7 +258,7 @@ def format_age(job: Job) -> str:
 
 def steps_done(run: str) -> int | None:
     """Return the number of completed steps, or None if the run has no metrics that this machine can read."""
-    from quorum.cli.top import last_values
+    from .top import last_values
 
     try:
         step = last_values(Path(run))[0]

@@ -9,14 +9,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from quorum.cli.common import Address
-from quorum.errors import QuorumError
 from quorum.orchestration.monitoring.display import SHOWN, two_columns
 from quorum.orchestration.monitoring.metrics import METRICS, alarm_limits, alarms, format_value
 from quorum.orchestration.records.jsonl import current_rows, read_last_rows, supersession
 from quorum.orchestration.records.run_dir import is_locked, read_config, read_info
 from quorum.orchestration.records.run_reader import METRICS_FILE
-from quorum.terminal import escape_control_characters
+
+from ..errors import QuorumError
+from ..terminal import escape_control_characters
+from .common import Address
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from quorum.ray_job import is_ray_job, refuse_run_dir_in_upload
-from quorum.result_line import print_result_line
-from quorum.signals import exit_on_signal
-from quorum.terminal import print_escaped, print_status
+from ..ray_job import is_ray_job, refuse_run_dir_in_upload
+from ..result_line import print_result_line
+from ..signals import exit_on_signal
+from ..terminal import print_escaped, print_status
 
 if TYPE_CHECKING:
-    from quorum.api import RunResult
+    from ..api import RunResult
 
 
 def train(
@@ -67,9 +67,10 @@ def train(
     if sys.stderr.isatty():  # The imports and checks delay the run's first output.
         print_status("checking configuration, model and data")
     with exit_on_signal():
-        from quorum.analysis.report.report import story
-        from quorum.api import train as run_training
         from quorum.orchestration.records.start_times import StartTimes
+
+        from ..analysis.report.report import story
+        from ..api import train as run_training
 
     uploaded = None if resume is None else _finish_upload(config, words, resume)
     result = uploaded or run_training(config, words, resume=resume, times=StartTimes.of_process())
@@ -84,12 +85,13 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
         ResourceError: The store cannot be reached.
         StorageError: The upload is still incomplete.
     """
-    from quorum.analysis.report.report import write_report
-    from quorum.api import RunResult
     from quorum.orchestration.driver.resume import config_of_run
     from quorum.orchestration.records.copy_process import PENDING_FILE, background_copy
     from quorum.orchestration.records.remote_copy import check_copy_to, is_url
     from quorum.orchestration.records.run_dir import read_config, read_info, resolve_run
+
+    from ..analysis.report.report import write_report
+    from ..api import RunResult
 
     began = time.monotonic()
     if is_url(resume):

@@ -9,9 +9,9 @@ from typing import Annotated, Any
 
 import typer
 
-from quorum.errors import ConfigError, DataError
-from quorum.result_line import print_result_line
-from quorum.terminal import format_table, print_escaped
+from ..errors import ConfigError, DataError
+from ..result_line import print_result_line
+from ..terminal import format_table, print_escaped
 
 _COLUMNS = {
     "num_groups": ("groups", "{:,}"),
@@ -121,8 +121,9 @@ def _vote(
 ) -> None:
     from quorum.configs.load import import_plugins
     from quorum.configs.schema import Plugin
-    from quorum.offline.revote import Votes, find_rollouts, needs_tokens, parse_rules
     from quorum.orchestration.monitoring.audit.audit_scores import Grader
+
+    from ..offline.revote import Votes, find_rollouts, needs_tokens, parse_rules
 
     began = time.perf_counter()
     stored = find_rollouts(paths)

@@ -22,7 +22,6 @@ from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 from quorum.configs.schema import GuardSection, Plugin
 from quorum.configs.sections import PositiveInt
 from quorum.configs.validation import check_plugin
-from quorum.errors import ConfigError
 from quorum.orchestration.guard.guard import DETECTORS, HEALTH, make_detectors
 from quorum.orchestration.guard.replay import Replay, replay_run, replay_series
 from quorum.orchestration.monitoring.audit.transitions import prompt_rows
@@ -30,8 +29,10 @@ from quorum.orchestration.monitoring.metrics import METRICS, check_names
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.jsonl import stream_rows
 from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
-from quorum.registry import Entry, Options, Registry
-from quorum.types import Role
+
+from ..errors import ConfigError
+from ..registry import Entry, Options, Registry
+from ..types import Role
 
 # ---- The per-step measurements of finished and unfinished runs.
 

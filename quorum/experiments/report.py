@@ -16,41 +16,21 @@ from typing import Any
 import numpy as np
 import pyarrow.parquet as pq
 
-from quorum.analysis.report.report_page import (
-    HEIGHT,
-    WIDTH,
-    Series,
-    card,
-    line_chart,
-    number,
-    page,
-    section,
-    share,
-    table,
-)
 from quorum.configs.experiment import ExperimentConfig
 from quorum.configs.identity import result_fields, result_hash
-from quorum.errors import ConfigError, DataError
-from quorum.experiments.figures import (
-    ACCURACY,
-    Band,
-    RunCurves,
-    Runs,
-    arm_curve,
-    band,
-    decide,
-    gains,
-    read_run,
-)
-from quorum.experiments.runner import ArmRun, Cell, cells_of, matrix_rows, measured_row
-from quorum.experiments.stored_runs import Stored, curves_table
 from quorum.orchestration.guard.replay import Replay
 from quorum.orchestration.monitoring.audit.audit import SCORE
 from quorum.orchestration.monitoring.audit.audit_scores import bootstrap
 from quorum.orchestration.records.run_dir import read_info
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
-from quorum.storage import replacing, write_atomic
-from quorum.types import Role
+
+from ..analysis.report.report_page import HEIGHT, WIDTH, Series, card, line_chart, number, page, section, share, table
+from ..errors import ConfigError, DataError
+from ..storage import replacing, write_atomic
+from ..types import Role
+from .figures import ACCURACY, Band, RunCurves, Runs, arm_curve, band, decide, gains, read_run
+from .runner import ArmRun, Cell, cells_of, matrix_rows, measured_row
+from .stored_runs import Stored, curves_table
 
 # ---- Tables that show how the collapse guard performed, by run and by detector.
 

@@ -16,25 +16,26 @@ from itertools import product
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from quorum.api import train
 from quorum.configs.experiment import BASE, DistillSection, ExperimentConfig, ManifestSection
 from quorum.configs.identity import result_differences, result_hash
 from quorum.configs.schema import RunConfig
 from quorum.data.model_files import check_model_dir, check_trainable
 from quorum.data.references import load_agreements
 from quorum.data.rows import check_source_exists
-from quorum.errors import ConfigError, DataError, Interrupted, QuorumError, ResourceError, StageError, StoppedByGuard
-from quorum.experiments.figures import RunCurves
-from quorum.offline.distill import FILE_NAME as DESCRIPTION
-from quorum.offline.distill import DistillOptions, check_installed, distill
-from quorum.offline.evaluate_model import measure
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.driver.labels import check_label_table
 from quorum.orchestration.jobs.client import Job, Jobs, OutageTolerantCaller, submission_from_config
 from quorum.orchestration.planning.auto_defaults import with_defaults_of_run
 from quorum.orchestration.records.run_dir import is_locked, read_config, read_info
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
-from quorum.signals import StopSignals
+
+from ..api import train
+from ..errors import ConfigError, DataError, Interrupted, QuorumError, ResourceError, StageError, StoppedByGuard
+from ..offline.distill import FILE_NAME as DESCRIPTION
+from ..offline.distill import DistillOptions, check_installed, distill
+from ..offline.evaluate_model import measure
+from ..signals import StopSignals
+from .figures import RunCurves
 
 # ---- Listing an experiment's runs, and checking their status and prerequisites.
 

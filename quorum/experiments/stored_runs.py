@@ -17,10 +17,11 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from quorum.configs.identity import has_result_fields
-from quorum.errors import DataError, first_line
-from quorum.experiments.figures import RunCurves, Runs
-from quorum.experiments.runner import ArmRun
 from quorum.orchestration.guard.replay import replay_series
+
+from ..errors import DataError, first_line
+from .figures import RunCurves, Runs
+from .runner import ArmRun
 
 KEYS = {"arm": pa.string(), "seed": pa.int32(), "step": pa.int32()}
 NOTE = b"quorum.runs"

@@ -16,9 +16,10 @@ from pydantic import Field, TypeAdapter, ValidationError, model_validator
 from quorum.configs.load import PRESET_DIR, read_yaml
 from quorum.configs.sections import NonNegativeFloat, NonNegativeInt, Section
 from quorum.configs.validation import describe
-from quorum.errors import ConfigError
 from quorum.orchestration.monitoring.metrics import check_names
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
+
+from ..errors import ConfigError
 
 TARGETS_FILE = PRESET_DIR.parent / "paper_targets.yaml"
 Status = Literal["met", "missed", "not_measured"]

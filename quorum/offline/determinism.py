@@ -12,7 +12,8 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from quorum.configs.schema import ModelSection
-from quorum.types import GroupKey, GroupRequest, Prompt, Role, RolloutGroup, SamplingSettings, group_seed
+
+from ..types import GroupKey, GroupRequest, Prompt, Role, RolloutGroup, SamplingSettings, group_seed
 
 if TYPE_CHECKING:
     from quorum.rollout.engine import SamplerSettings

@@ -17,10 +17,11 @@ from typing import Any, Literal, NamedTuple
 
 from quorum.configs.schema import ModelSection, RunConfig
 from quorum.data.model_files import check_model_dir, check_trainable
-from quorum.errors import ConfigError, DataError, ResourceError
 from quorum.orchestration.records.run_dir import read_config, steps_text
 from quorum.orchestration.records.run_reader import RunReader
-from quorum.storage import storage_errors, write_atomic
+
+from ..errors import ConfigError, DataError, ResourceError
+from ..storage import storage_errors, write_atomic
 
 _COLUMNS = (
     *("branch", "group_id", "prompt_token_ids", "cluster", "sizes", "label_cluster", "provenance"),

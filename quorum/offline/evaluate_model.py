@@ -17,7 +17,6 @@ from typing import Any
 from quorum.configs.load import ONE_VIEW, load_config, source_like
 from quorum.configs.schema import RunConfig
 from quorum.data.references import load_references
-from quorum.errors import DataError, StageError
 from quorum.orchestration.cluster.actors import ActorsRequest, open_run_actors
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.driver.evaluation import Evaluator
@@ -28,8 +27,10 @@ from quorum.orchestration.monitoring.display import Display
 from quorum.orchestration.planning.auto_defaults import with_auto_defaults
 from quorum.orchestration.records.log_client import WriteAheadLog
 from quorum.orchestration.records.run_dir import RunDir
-from quorum.signals import StopSignals
-from quorum.types import Prompt, Role
+
+from ..errors import DataError, StageError
+from ..signals import StopSignals
+from ..types import Prompt, Role
 
 _LOG = logging.getLogger(__name__)
 

@@ -11,15 +11,16 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from quorum import __version__
 from quorum.configs.schema import RunConfig
-from quorum.errors import ConfigError
-from quorum.offline.evaluate_model import ModelSession, config_for, open_session
 from quorum.orchestration.driver.sampling import train_sampling
 from quorum.orchestration.monitoring.audit.auditor import write_pass_rates
-from quorum.storage import replacing
-from quorum.types import GroupKey, Prompt, Role
 from quorum.voting.resolve import needs_scores, resolve
+
+from .. import __version__
+from ..errors import ConfigError
+from ..storage import replacing
+from ..types import GroupKey, Prompt, Role
+from .evaluate_model import ModelSession, config_for, open_session
 
 GROUPS_AT_ONCE = 512
 """Number of prompts that are generated, voted on and saved as one batch."""

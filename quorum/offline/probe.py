@@ -8,15 +8,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from quorum.analysis.report.run_view import RunView
-from quorum.api import train
-from quorum.errors import StageError, StoppedByGuard
-from quorum.offline.evaluate_model import config_for
 from quorum.orchestration.guard.guard import health_of_run, rows_of_run
 from quorum.orchestration.guard.replay import replay_run
 from quorum.orchestration.records.jsonl import is_evaluation
 from quorum.orchestration.records.run_dir import resolve_run
-from quorum.types import Role
+
+from ..analysis.report.run_view import RunView
+from ..api import train
+from ..errors import StageError, StoppedByGuard
+from ..types import Role
+from .evaluate_model import config_for
 
 # ---- The verdict on whether self-training is likely to work, based on the trial's metrics.
 #

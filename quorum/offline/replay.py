@@ -20,9 +20,7 @@ from quorum.configs.identity import bit_differences, identity_differences
 from quorum.configs.schema import RunConfig, VotingSection
 from quorum.data.identity import extractors_by_prompt
 from quorum.data.model_files import check_model_dir
-from quorum.errors import ConfigError, DataError
 from quorum.learner.rank_group import LearnerRanks
-from quorum.offline.revote import make_step_record
 from quorum.orchestration.cluster.actors import reserve_learner_only
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.resume import budget_note, with_learned_budgets
@@ -41,10 +39,13 @@ from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.jsonl import LedgerRow, read_ledger
 from quorum.orchestration.records.run_dir import read_config, with_legacy_components
 from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
-from quorum.types import EndState, GroupScores, RolloutGroup, Tally, TrainingBatch, UpdateStats
 from quorum.voting.api import VotedGroup, Voting
 from quorum.voting.resolve import PromptPast, StepContext, needs_scores
 from quorum.voting.rewards import summarize_scores
+
+from ..errors import ConfigError, DataError
+from ..types import EndState, GroupScores, RolloutGroup, Tally, TrainingBatch, UpdateStats
+from .revote import make_step_record
 
 # ---- Voting again on a stored step's groups and comparing the results. No ground truth is read.
 

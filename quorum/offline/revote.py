@@ -26,7 +26,6 @@ from quorum.data.columns import Row, row_key
 from quorum.data.identity import extractors_by_prompt, source_identities
 from quorum.data.references import References, load_references
 from quorum.data.rows import read_rows
-from quorum.errors import ConfigError, DataError, nearest
 from quorum.orchestration.monitoring.audit.audit_scores import Grader, reward_matches_correctness, score_rows
 from quorum.orchestration.records.group_table import (
     GROUP_SCHEMA,
@@ -37,13 +36,15 @@ from quorum.orchestration.records.group_table import (
     to_batch,
 )
 from quorum.orchestration.records.run_dir import read_config
-from quorum.storage import replacing, storage_errors
-from quorum.types import EndState, Outcome, Role, RolloutGroup, Tally, prompt_id_of
 from quorum.voting.api import READING, VotedGroup, Voting, check_tokens, default_section, group_of_texts, variant
 from quorum.voting.resolve import StepContext
 from quorum.voting.rewards import summarize_scores
 from quorum.voting.rules import NoveltyOptions, VoteRule, make_rule
 from quorum.voting.rules import weigh as weigh_by_option
+
+from ..errors import ConfigError, DataError, nearest
+from ..storage import replacing, storage_errors
+from ..types import EndState, Outcome, Role, RolloutGroup, Tally, prompt_id_of
 
 # ---- Reading rollouts from a run, from its group files or from a table of completions
 

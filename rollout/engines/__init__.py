@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from quorum.registry import Entry, Registry
-from quorum.rollout.engines.fake import FakeEngine, FakeOptions
-from quorum.rollout.engines.vllm import VllmEngine
-from quorum.rollout.engines.vllm_options import VllmOptions
+
+from .fake import FakeEngine, FakeOptions
+from .vllm import VllmEngine
+from .vllm_options import VllmOptions
 
 ENGINES: Registry = {
     "vllm": Entry(target=VllmEngine, options=VllmOptions),

@@ -22,8 +22,9 @@ from vllm.v1.outputs import LogprobsTensors, SamplerOutput
 from vllm.v1.sample import rejection_sampler
 from vllm.v1.sample.ops.topk_topp_sampler import apply_top_k_top_p
 
-from quorum.rollout.engines.vllm_completions import GROUP, PAST
 from quorum.types import Int32Array
+
+from .vllm_completions import GROUP, PAST
 
 CONTEXT = 4
 """The number of preceding tokens that must match an earlier completion at the same position."""

@@ -17,7 +17,6 @@ from pydantic import Field
 
 from quorum.errors import EngineDied, EngineTimeout, ResourceError, RolloutError, WeightSyncError
 from quorum.registry import Options
-from quorum.rollout.engine import EngineProbe, SamplerSettings, group_of, version_spans
 from quorum.types import (
     Completion,
     Float32Array,
@@ -29,6 +28,8 @@ from quorum.types import (
     WeightReceipt,
     WeightUpdate,
 )
+
+from ..engine import EngineProbe, SamplerSettings, group_of, version_spans
 
 
 class FakeOptions(Options):

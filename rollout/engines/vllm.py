@@ -26,11 +26,6 @@ import numpy as np
 
 from quorum.errors import EngineDied, EngineTimeout, ResourceError, RolloutError, WeightSyncError, first_line
 from quorum.registry import Options
-from quorum.rollout.engine import EngineProbe, SamplerSettings, group_of, version_spans
-from quorum.rollout.engines.vllm_completions import completion_text, draft_arguments, sampling_params
-from quorum.rollout.engines.vllm_options import engine_arguments, set_environment
-from quorum.rollout.transfer import register
-from quorum.rollout.transfer.progress import ProgressFile
 from quorum.types import (
     Completion,
     Float32Array,
@@ -43,6 +38,12 @@ from quorum.types import (
     WeightUpdate,
 )
 from quorum.wire import TransferAborted
+
+from ..engine import EngineProbe, SamplerSettings, group_of, version_spans
+from ..transfer import register
+from ..transfer.progress import ProgressFile
+from .vllm_completions import completion_text, draft_arguments, sampling_params
+from .vllm_options import engine_arguments, set_environment
 
 # ---- Capturing the output of vLLM's processes
 

@@ -17,10 +17,11 @@ from quorum.configs.sections import merged
 from quorum.errors import nearest
 from quorum.machine import FRESH_MEMORY, KEPT_MEMORY, enable_thread_spinning
 from quorum.registry import Options
-from quorum.rollout.engine import SamplerSettings
-from quorum.rollout.transfer import ENGINE_NAMES
 from quorum.types import Device
 from quorum.wire import select_nccl_interface
+
+from ..engine import SamplerSettings
+from ..transfer import ENGINE_NAMES
 
 
 class VllmOptions(Options):

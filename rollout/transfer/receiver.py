@@ -35,8 +35,6 @@ from vllm.model_executor.model_loader.reload.layerwise import get_layerwise_info
 from quorum.errors import first_line
 from quorum.machine import one_thread, release_pages, trim_heap
 from quorum.nccl_group import NcclGroup
-from quorum.rollout.transfer import register
-from quorum.rollout.transfer.progress import ProgressFile
 from quorum.types import AdapterMerge, TensorMeta
 from quorum.wire import (
     TransferAborted,
@@ -48,6 +46,9 @@ from quorum.wire import (
     merge_adapter,
     raw_bytes,
 )
+
+from . import register
+from .progress import ProgressFile
 
 # ---- Merging separately sent LoRA adapters into base weights from the model directory
 #

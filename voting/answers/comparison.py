@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from functools import lru_cache
 from typing import Any
 
-from quorum.voting.answers import mathematics
-from quorum.voting.answers.reading import Kind
-from quorum.voting.answers.wording import alternative_reading, convert_to_base_unit, standardize_wording
+from . import mathematics
+from .reading import Kind
+from .wording import alternative_reading, convert_to_base_unit, standardize_wording
 
 _BASED = re.compile(r"\(?([0-9]+)\)?\s*_\s*\{?([0-9]{1,2})\}?")
 _DEGREES = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*(?:\^\s*\{?\\circ\}?|\u00b0)")

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import Any, Literal
 
-from quorum.voting.answers.reading import Kind, Reading, Rules, read, same
+from .reading import Kind, Reading, Rules, read, same
 
 # ---- Numeric fingerprints, which rule out unequal answers before math-verify runs its slow simplification
 

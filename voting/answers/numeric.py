@@ -11,7 +11,7 @@ from decimal import Decimal
 from fractions import Fraction
 from typing import Literal
 
-from quorum.voting.answers.spelling import MATH
+from .spelling import MATH
 
 Number = Decimal | Fraction
 

@@ -16,17 +16,9 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from operator import attrgetter
 
-from quorum.voting.answers.exact_numbers import Number, numbers_equal, read_number
-from quorum.voting.answers.spelling import (
-    RELATIONS,
-    SEPARATORS,
-    respell,
-    split,
-    split_enclosing_brackets,
-    top_level,
-    trim_answer,
-)
-from quorum.voting.answers.units import split_unit, units_contradict
+from .exact_numbers import Number, numbers_equal, read_number
+from .spelling import RELATIONS, SEPARATORS, respell, split, split_enclosing_brackets, top_level, trim_answer
+from .units import split_unit, units_contradict
 
 # ---- Words and multiple-choice letters
 

@@ -12,8 +12,8 @@ import tomllib
 from importlib.resources import files
 from typing import Any
 
-from quorum.voting.answers.exact_numbers import read_number
-from quorum.voting.answers.spelling import split
+from .exact_numbers import read_number
+from .spelling import split
 
 UNKNOWN = "?"
 """The prefix that marks trailing words that are not a known unit. For example, "12 apples" has the unit "? apple"."""

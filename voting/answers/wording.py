@@ -16,11 +16,11 @@ from dataclasses import dataclass
 from fractions import Fraction
 from functools import lru_cache
 
-from quorum.voting.answers.exact_numbers import read_number
-from quorum.voting.answers.mathematics import read_cached
-from quorum.voting.answers.reading import Kind, Reading, has_words
-from quorum.voting.answers.spelling import MATH, respell, split, to_halfwidth
-from quorum.voting.answers.units import WORDS, canonical_unit
+from .exact_numbers import read_number
+from .mathematics import read_cached
+from .reading import Kind, Reading, has_words
+from .spelling import MATH, respell, split, to_halfwidth
+from .units import WORDS, canonical_unit
 
 # ---- International number formats and rows of numbers
 

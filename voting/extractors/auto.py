@@ -10,9 +10,10 @@ import re
 from collections import deque
 
 from quorum.registry import Options
-from quorum.voting.answers.spelling import to_halfwidth
-from quorum.voting.extractors.boxed import extract_boxed, last_match
-from quorum.voting.extractors.sentence import (
+
+from ..answers.spelling import to_halfwidth
+from .boxed import extract_boxed, last_match
+from .sentence import (
     IMPOSSIBLE,
     IN_GROUPS,
     UNANSWERED,
@@ -24,7 +25,7 @@ from quorum.voting.extractors.sentence import (
     stated_name,
     stated_quantity,
 )
-from quorum.voting.extractors.stated import ChoiceOptions, extract_choice, read_value, statement_at
+from .stated import ChoiceOptions, extract_choice, read_value, statement_at
 
 _THOUGHT = "(?:think(?:ing)?|thought|reasoning|seed:think)>"
 _OPENED = re.compile(

@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 
 from quorum.registry import Options
-from quorum.voting.answers.spelling import MATH
-from quorum.voting.extractors.boxed import after_thinking, extract_boxed, last_match
-from quorum.voting.extractors.stated import is_inline_math
+
+from ..answers.spelling import MATH
+from .boxed import after_thinking, extract_boxed, last_match
+from .stated import is_inline_math
 
 NUMBER = re.compile(
     r"[0-9](?:[0-9]{0,2}(?:,[0-9]{3})+(?![0-9])|[0-9]*+)(?:\.[0-9]+)?+(?:[eE][+-]?[0-9]+)?+|(?<![0-9A-Za-z.)\]}])\.[0-9]++"

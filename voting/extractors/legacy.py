@@ -10,18 +10,12 @@ from __future__ import annotations
 import re
 
 from quorum.registry import Options
-from quorum.voting.extractors.boxed import BRACE_OR_ESCAPE, closing_brace, last_match
-from quorum.voting.extractors.boxed import NUMBER as NUMBER_IN_BOX
-from quorum.voting.extractors.last_number import NUMBER, format_signed
-from quorum.voting.extractors.marked import (
-    JsonFieldOptions,
-    ReasoningGymOptions,
-    TagOptions,
-    first_tags,
-    last_field,
-    last_tag,
-)
-from quorum.voting.extractors.stated import (
+
+from .boxed import BRACE_OR_ESCAPE, closing_brace, last_match
+from .boxed import NUMBER as NUMBER_IN_BOX
+from .last_number import NUMBER, format_signed
+from .marked import JsonFieldOptions, ReasoningGymOptions, TagOptions, first_tags, last_field, last_tag
+from .stated import (
     EMPHASIS,
     HEADING,
     SPACE,

@@ -14,8 +14,9 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, ValidationInfo, field_validator
 
 from quorum.registry import Options
-from quorum.voting.extractors.boxed import after_thinking, extract_boxed
-from quorum.voting.extractors.last_number import extract_last_number
+
+from .boxed import after_thinking, extract_boxed
+from .last_number import extract_last_number
 
 _OPEN, _CLOSE = "<answer>", "</answer>"
 

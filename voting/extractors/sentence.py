@@ -18,9 +18,9 @@ from functools import lru_cache
 from importlib.resources import files
 from itertools import pairwise
 
-from quorum.voting.answers.spelling import to_halfwidth
-from quorum.voting.extractors.last_number import extract_last_number
-from quorum.voting.extractors.stated import is_inline_math
+from ..answers.spelling import to_halfwidth
+from .last_number import extract_last_number
+from .stated import is_inline_math
 
 MARK = "¤"
 """The placeholder that replaces each quantity in a sentence."""

@@ -13,8 +13,9 @@ from typing import Annotated
 from pydantic import Field, field_validator
 
 from quorum.registry import Options
-from quorum.voting.answers.spelling import MATH
-from quorum.voting.extractors.boxed import after_thinking, extract_boxed, last_match
+
+from ..answers.spelling import MATH
+from .boxed import after_thinking, extract_boxed, last_match
 
 _BLOCK = r"\{(?:align|equation|gather|center|aligned|gathered|split)\*?\}"
 SPACE = "".join(char for char in map(chr, range(0x3001)) if char.isspace())

@@ -2,6 +2,6 @@
 
 import sys
 
-from quorum.orchestration.monitoring.audit.audit import main
+from .audit import main
 
 sys.exit(main(sys.argv[1:]))

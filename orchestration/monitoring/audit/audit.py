@@ -19,10 +19,11 @@ from pathlib import Path
 from typing import Any
 
 import quorum
-from quorum.orchestration.monitoring.metrics import METRICS
-from quorum.orchestration.records.jsonl import RowTail, supersession
 from quorum.storage import storage_errors
 from quorum.types import Role
+
+from ...records.jsonl import RowTail, supersession
+from ..metrics import METRICS
 
 SCORE = "python -m quorum.orchestration.monitoring.audit.audit"
 """The command that scores a run's unscored steps. Append the run directory to it."""
@@ -151,7 +152,7 @@ def main(arguments: list[str]) -> int:
     if len(paths) != 1 or set(flags) - {"--follow"}:
         sys.stderr.write("usage: python -m quorum.orchestration.monitoring.audit.audit RUN_DIR [--follow]\n")
         return 2
-    from quorum.orchestration.monitoring.audit.auditor import run
+    from .auditor import run
 
     if flags:
         # Stopping a job may send SIGTERM to all of its processes. The driver still needs the audit while it shuts down,

@@ -20,10 +20,11 @@ import pyarrow as pa
 from quorum.configs.schema import VotingSection
 from quorum.configs.sections import Plugin
 from quorum.data.references import References
-from quorum.orchestration.monitoring.metrics import majority_of
-from quorum.orchestration.records.group_table import read_file
 from quorum.types import Outcome, Role
 from quorum.voting.api import Voting
+
+from ...records.group_table import read_file
+from ..metrics import majority_of
 
 _MAX_CACHED_PAIRS = 1 << 20
 """The grader's cache of (ground truth, answer) comparisons is cleared when it exceeds this size."""

@@ -28,20 +28,14 @@ from quorum.configs.load import import_plugins
 from quorum.configs.schema import RunConfig
 from quorum.data.references import References, load_references
 from quorum.errors import QuorumError
-from quorum.orchestration.monitoring.audit.audit import FILES, FINISH, POLL_SECONDS, PROMPTS_FILE, THRESHOLDS_FILE
-from quorum.orchestration.monitoring.audit.audit_scores import (
-    Grader,
-    PromptHistory,
-    label_metrics,
-    read_scored,
-    summarize,
-    threshold_row,
-)
-from quorum.orchestration.records.group_table import ClosedFiles, GroupFile, closed_files
-from quorum.orchestration.records.jsonl import append_rows, read_rows, stream_rows
-from quorum.orchestration.records.run_dir import read_config
 from quorum.storage import replacing, storage_errors
 from quorum.types import Role
+
+from ...records.group_table import ClosedFiles, GroupFile, closed_files
+from ...records.jsonl import append_rows, read_rows, stream_rows
+from ...records.run_dir import read_config
+from .audit import FILES, FINISH, POLL_SECONDS, PROMPTS_FILE, THRESHOLDS_FILE
+from .audit_scores import Grader, PromptHistory, label_metrics, read_scored, summarize, threshold_row
 
 FILE_NAME = "pass_rates.parquet"
 """The file under `audit/` that stores the pass rate of each prompt."""

@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from quorum.errors import DataError
-from quorum.orchestration.records.run_dir import attempts_with_other_prompts
-from quorum.orchestration.records.run_reader import RunReader
 from quorum.types import Role
+
+from ...records.run_dir import attempts_with_other_prompts
+from ...records.run_reader import RunReader
 
 Rows = Mapping[int, Mapping[str, Mapping[str, Any]]]
 """The rows of `audit/prompts.jsonl` that are not superseded, keyed by step (ascending) and then by prompt ID."""

@@ -19,14 +19,15 @@ from typing import Any, NamedTuple
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import StorageError, first_line
-from quorum.orchestration.monitoring.metrics import check_names
-from quorum.orchestration.monitoring.trackers.registry import SINKS
-from quorum.orchestration.monitoring.trackers.sink import Kept, MetricSink, SinkRun, StepFacts
-from quorum.orchestration.monitoring.trackers.tensorboard import TensorBoardOptions, TensorBoardSink
-from quorum.orchestration.records.jsonl import append_rows, rows_from
-from quorum.orchestration.records.run_reader import METRICS_FILE
 from quorum.registry import Registry
 from quorum.storage import write_atomic
+
+from ...records.jsonl import append_rows, rows_from
+from ...records.run_reader import METRICS_FILE
+from ..metrics import check_names
+from .registry import SINKS
+from .sink import Kept, MetricSink, SinkRun, StepFacts
+from .tensorboard import TensorBoardOptions, TensorBoardSink
 
 _LOG = logging.getLogger(__name__)
 

@@ -12,8 +12,9 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from quorum.orchestration.monitoring.trackers.sink import Kept, SinkRun, StepFacts
 from quorum.registry import Options
+
+from .sink import Kept, SinkRun, StepFacts
 
 MAX_PARAM_LENGTH = 500
 """The maximum length of a parameter value in characters. Servers reject longer values."""

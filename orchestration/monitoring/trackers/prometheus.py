@@ -11,9 +11,10 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote
 
-from quorum.orchestration.monitoring.metrics import METRICS
-from quorum.orchestration.monitoring.trackers.sink import Kept, SinkRun, StepFacts
 from quorum.registry import Options
+
+from ..metrics import METRICS
+from .sink import Kept, SinkRun, StepFacts
 
 PREFIX = "quorum_"
 STALENESS_BUCKETS = (0.5, 1.5, 2.5, 4.5, 8.5, 16.5)

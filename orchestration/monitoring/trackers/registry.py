@@ -6,11 +6,12 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from quorum.configs.schema import Plugin
-from quorum.orchestration.monitoring.trackers.mlflow import URI, MlflowOptions, MlflowSink, relative_store_problem
-from quorum.orchestration.monitoring.trackers.prometheus import PrometheusOptions, PrometheusSink
-from quorum.orchestration.monitoring.trackers.tensorboard import TensorBoardOptions, TensorBoardSink
-from quorum.orchestration.monitoring.trackers.wandb import WandbOptions, WandbSink
 from quorum.registry import Entry, Registry
+
+from .mlflow import URI, MlflowOptions, MlflowSink, relative_store_problem
+from .prometheus import PrometheusOptions, PrometheusSink
+from .tensorboard import TensorBoardOptions, TensorBoardSink
+from .wandb import WandbOptions, WandbSink
 
 SINKS: Registry = {
     "wandb": Entry(WandbSink, WandbOptions),

@@ -9,8 +9,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from quorum.orchestration.monitoring.trackers.sink import Kept, SinkRun, StepFacts
 from quorum.registry import Options
+
+from .sink import Kept, SinkRun, StepFacts
 
 
 class TensorBoardOptions(Options):

@@ -11,8 +11,9 @@ import secrets
 from collections.abc import Mapping
 from typing import Any, Literal
 
-from quorum.orchestration.monitoring.trackers.sink import Kept, SinkRun, StepFacts
 from quorum.registry import Options
+
+from .sink import Kept, SinkRun, StepFacts
 
 _LOG = logging.getLogger(__name__)
 

@@ -10,12 +10,13 @@ from html import escape, unescape
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
-from quorum.analysis.inspect.index import RoleIndex
-from quorum.analysis.report.report_page import cut
-from quorum.errors import DataError
 from quorum.orchestration.monitoring.metrics import by_cluster
 from quorum.orchestration.records.group_table import groups_of, read_file
-from quorum.types import Role, VersionSpan
+
+from ...errors import DataError
+from ...types import Role, VersionSpan
+from ..report.report_page import cut
+from .index import RoleIndex
 
 if TYPE_CHECKING:
     from xml.etree.ElementTree import Element

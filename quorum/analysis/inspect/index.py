@@ -17,13 +17,14 @@ import pyarrow.compute as pc
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
 from quorum.configs.validation import describe
-from quorum.errors import DataError
 from quorum.orchestration.records.group_state import LabelHistory
 from quorum.orchestration.records.group_table import GroupFile, closed_files, list_group_files, read_file, row_groups
 from quorum.orchestration.records.jsonl import Row, RowTail, stream_rows, supersession
 from quorum.orchestration.records.run_dir import parse_steps
-from quorum.types import Role
 from quorum.voting.resolve import winning_answers
+
+from ...errors import DataError
+from ...types import Role
 
 MAX_LABEL_CHARACTERS = 200
 """The index truncates labels to this length. The group's page shows the full label."""

@@ -13,13 +13,14 @@ from urllib.parse import urlencode
 
 import numpy as np
 
-from quorum.analysis.inspect.group_view import group_part, group_url, share
-from quorum.analysis.inspect.index import ORDERS, PAGE_SIZE, VERDICTS, RoleIndex, RunIndex, Selection
-from quorum.analysis.report.report_page import html_table, page
-from quorum.errors import DataError
 from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_dir import parse_steps
-from quorum.types import EndState, Role
+
+from ...errors import DataError
+from ...types import EndState, Role
+from ..report.report_page import html_table, page
+from .group_view import group_part, group_url, share
+from .index import ORDERS, PAGE_SIZE, VERDICTS, RoleIndex, RunIndex, Selection
 
 STYLE_URL = "/style.css"
 _VERDICT_HTML = {1: '<b class="right">right</b>', 0: '<b class="wrong">wrong</b>', -1: ""}

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
-from quorum.analysis.inspect.group_view import group_json
-from quorum.analysis.inspect.index import RunIndex, Selection
-from quorum.analysis.inspect.pages import STYLE_URL, compare_page, document, group_page, list_page, pair_page
-from quorum.analysis.report.report_page import style
-from quorum.errors import ConfigError, DataError
-from quorum.types import Role
+from ...errors import ConfigError, DataError
+from ...types import Role
+from ..report.report_page import style
+from .group_view import group_json
+from .index import RunIndex, Selection
+from .pages import STYLE_URL, compare_page, document, group_page, list_page, pair_page
 
 _WAIT_SECONDS = 120.0
 """The longest time that a request waits while another page is being rendered."""

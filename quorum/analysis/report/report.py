@@ -10,32 +10,20 @@ from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
 
-from quorum.analysis.report.report_page import (
-    Series,
-    Shown,
-    card,
-    cut,
-    line_chart,
-    number,
-    page,
-    section,
-    share,
-    stacked_chart,
-    table,
-    tile,
-)
-from quorum.analysis.report.run_view import Between, RunView, SampleGroup, SamplePrompt
-from quorum.analysis.report.summary import clock, ending, list_outputs, sentences, story
 from quorum.configs.load import dump_config
 from quorum.configs.schema import Plugin
 from quorum.data.identity import extractors_by_prompt
 from quorum.data.prompts import describe_requested_format, format_stop_conditions, format_tokens
-from quorum.errors import ConfigError, DataError
 from quorum.orchestration.monitoring.audit.audit_scores import PASS_RATE_BINS, figures_by_source, pooled
 from quorum.orchestration.monitoring.metrics import METRICS, TIME_PARTS, format_value
-from quorum.storage import write_atomic
-from quorum.types import Role
 from quorum.voting.extract import ChainOptions, first_answer, make_extractor
+
+from ...errors import ConfigError, DataError
+from ...storage import write_atomic
+from ...types import Role
+from .report_page import Series, Shown, card, cut, line_chart, number, page, section, share, stacked_chart, table, tile
+from .run_view import Between, RunView, SampleGroup, SamplePrompt
+from .summary import clock, ending, list_outputs, sentences, story
 
 __all__ = ["story", "write_report"]
 

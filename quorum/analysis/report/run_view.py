@@ -18,7 +18,8 @@ from quorum.orchestration.records.group_table import GroupFile, read_file
 from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_dir import SAMPLE_FILE, attempts_with_other_prompts
 from quorum.orchestration.records.run_reader import RunReader
-from quorum.types import Role
+
+from ...types import Role
 
 Between = tuple[int, int] | None
 """The steps of the two evaluations to compare. None selects the first and the last."""

@@ -6,11 +6,12 @@ import re
 import textwrap
 from pathlib import Path
 
-from quorum.analysis.report.report_page import number, share
-from quorum.analysis.report.run_view import Between, RunView, SamplePrompt
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.run_dir import is_locked
-from quorum.terminal import shell_quote
+
+from ...terminal import shell_quote
+from .report_page import number, share
+from .run_view import Between, RunView, SamplePrompt
 
 COLLAPSE_SHARE = 0.5
 """The summary can warn of a collapse if more than this fraction of prompts share the same top answer."""
