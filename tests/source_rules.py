@@ -8,6 +8,7 @@ import ast
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
+from importlib.util import resolve_name
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
@@ -191,26 +192,37 @@ def _is_docstring(node: ast.stmt) -> bool:
     return isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
 
 
-def imported(tree: ast.AST, *, at_import_time: bool = False) -> list[tuple[int, str]]:
-    """Return the (line, full module name) of every import, or optionally only of those that run at import time."""
+def module_name(path: Path) -> str:
+    """Return the name under which a source file or folder is imported."""
+    parts = path.relative_to(ROOT).with_suffix("").parts
+    return ".".join(parts if parts[0] == "quorum" else ("quorum", *parts)).removesuffix(".__init__")
+
+
+def source_of(module: str) -> Path | None:
+    """Return the source file of one of Quorum's modules, or None for any other name."""
+    base = ROOT / module.replace(".", "/")
+    candidates = (base.with_suffix(".py"), base / "__init__.py") if module.partition(".")[0] == "quorum" else ()
+    return next((path.resolve() for path in candidates if path.is_file()), None)
+
+
+def imported(path: Path, *, at_import_time: bool = False) -> list[tuple[int, str]]:
+    """List the line and absolute module name of every import in a file.
+
+    With `at_import_time`, imports inside functions and `TYPE_CHECKING` blocks are left out.
+    """
     found: list[tuple[int, str]] = []
-    for node in _nodes_run_at_import(tree) if at_import_time else ast.walk(tree):
+    for node in _nodes_run_at_import(parse(path)) if at_import_time else ast.walk(parse(path)):
         if isinstance(node, ast.Import):
             found.extend((node.lineno, alias.name) for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-            rooms = [alias.name for alias in node.names if node.module == "quorum" and alias.name in PACKAGES]
-            found.extend((node.lineno, module) for module in rooms or [node.module])
+        elif isinstance(node, ast.ImportFrom):
+            module = resolve_name("." * node.level + (node.module or ""), module_name(path.parent))
+            members = (f"{module}.{alias.name}" for alias in node.names)
+            found.extend(sorted({(node.lineno, member if source_of(member) else module) for member in members}))
         elif isinstance(node, ast.Call) and dotted_name(node.func).endswith("import_module") and node.args:
             first = node.args[0]
             if isinstance(first, ast.Constant) and isinstance(first.value, str):
                 found.append((node.lineno, first.value))
-    return [(line, _in_tree(module)) for line, module in found]
-
-
-def _in_tree(module: str) -> str:
-    """Return a module's name relative to the repository root, where the folders that quorum/ links to are."""
-    room = module.removeprefix("quorum.")
-    return room if room.partition(".")[0] in PACKAGES else module
+    return found
 
 
 def _nodes_run_at_import(node: ast.AST) -> Iterator[ast.AST]:

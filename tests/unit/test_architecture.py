@@ -1,4 +1,4 @@
-"""Rules over the source itself: imports point one way, every wait ends, nothing is swallowed, sizes stay readable."""
+"""Rules for the source code: one-way imports, a timeout on every wait, no swallowed errors, and size limits."""
 
 import ast
 import importlib
@@ -13,18 +13,29 @@ from tests import gpu_lines
 from tests import source_rules as rules
 from tests.source_rules import ROOT, Finding
 
-STAGES = {"data", "rollout", "voting", "learner"}
-MAY_IMPORT = {
-    "quorum": set(),
-    "configs": {"quorum"},
-    **{stage: {"quorum", "configs"} for stage in STAGES},
-    "orchestration": {"quorum", "configs", *STAGES},
-    "benchmarks": {"quorum", "configs", "orchestration", *STAGES},
-}
-ROOMS = ("records", "cluster", "watch", "elastic", "planning", "driver", "offline", "jobs", "experiments", "cli")
-"""Of orchestration/: each imports those before it."""
-DOORS = ("quorum/__init__.py", "quorum/__main__.py")
-"""What a user imports or starts: it leads to the stages, and loads them on first use."""
+LAYERS = (
+    ("quorum",),
+    ("configs",),
+    ("data", "rollout", "voting", "learner"),
+    ("orchestration/records",),
+    ("orchestration/cluster",),
+    ("orchestration/monitoring",),
+    ("orchestration/guard",),
+    ("orchestration/config_loader.py",),
+    ("orchestration/planning",),
+    ("orchestration/driver",),
+    ("orchestration/jobs",),
+    ("quorum/analysis",),
+    ("quorum/api.py",),
+    ("quorum/offline",),
+    ("quorum/experiments",),
+    ("benchmarks",),
+    ("quorum/cli",),
+)
+"""Each part may import only the parts in earlier rows. "quorum" stands for the shared modules in that folder."""
+LEVELS = {part: level for level, parts in enumerate(LAYERS) for part in parts}
+ENTRY_POINTS = ("quorum/__init__.py", "quorum/__main__.py", "orchestration/__init__.py")
+"""Package files that belong to no layer. They load the other parts only on first use."""
 COMPAT = "quorum/_compat/"
 HEAVY = ("torch", "ray", "vllm", "deepspeed", "transformers", "datasets", "reasoning_gym", "tensorboard", "psutil")
 MAX_FILE_LINES, MAX_FUNCTION_LINES = 800, 80
@@ -38,48 +49,51 @@ def report(path: Path, findings: list[Finding]) -> list[str]:
     return [f"{name(path)}:{finding.line}: {finding.text}" for finding in findings]
 
 
-def foreign_imports(path: Path) -> list[str]:
-    if name(path).startswith((*DOORS, COMPAT)):
-        return []
-    package = path.relative_to(ROOT).parts[0]
-    allowed = MAY_IMPORT[package] | {package}
-    if package == "orchestration" and path.parent.name == "cli":
-        allowed = allowed | {"benchmarks"}
-    return [
-        f"{name(path)}:{line}: {package} imports {module}"
-        for line, module in rules.imported(rules.parse(path))
-        if module.partition(".")[0] in MAY_IMPORT and module.partition(".")[0] not in allowed
-    ]
+def part_of(path: Path) -> str:
+    """Return the entry of LAYERS that a source file belongs to."""
+    parts = path.relative_to(ROOT).parts
+    is_nested = parts[0] == "orchestration" or (parts[0] == "quorum" and len(parts) > 2)
+    return "/".join(parts[:2]) if is_nested or name(path) in LEVELS else parts[0]
+
+
+def layered_sources() -> list[Path]:
+    return [path for path in rules.sources() if not name(path).startswith((*ENTRY_POINTS, COMPAT))]
+
+
+def test_every_source_file_belongs_to_a_layer() -> None:
+    assert {part_of(path) for path in layered_sources()} == set(LEVELS)
 
 
 def test_imports_point_one_way_and_stages_never_import_each_other() -> None:
-    assert [line for path in rules.sources() for line in foreign_imports(path)] == []
+    wrong = [
+        f"{name(path)}:{line}: imports {module}"
+        for path in layered_sources()
+        for line, module in rules.imported(path)
+        if (target := rules.source_of(module)) and part_of(target) != part_of(path)
+        if LEVELS[part_of(target)] >= LEVELS[part_of(path)]
+    ]
+    assert wrong == []
 
 
-def test_the_rooms_of_orchestration_import_downwards_alone() -> None:
-    upward = []
-    for path in rules.sources("orchestration"):
-        room = path.relative_to(ROOT / "orchestration").parts[0]
-        above = ROOMS[ROOMS.index(room) + 1 :] if room in ROOMS else ()  # __init__.py is the door
-        upward += [
-            f"{name(path)}:{line}: {module}"
-            for line, module in rules.imported(rules.parse(path))
-            if module.startswith(tuple(f"orchestration.{one}" for one in above))
-        ]
-    assert upward == []
-    there = {path.name for path in (ROOT / "orchestration").iterdir() if path.is_dir()} - {"__pycache__"}
-    assert there == set(ROOMS)
+def test_imports_are_relative_inside_a_top_level_folder_and_absolute_across_folders() -> None:
+    wrong = []
+    for path in rules.sources():
+        statements = {node.lineno: node for node in ast.walk(rules.parse(path)) if isinstance(node, ast.ImportFrom)}
+        for line, module in rules.imported(path):
+            if line in statements and (target := rules.source_of(module)):
+                is_inside = target.relative_to(ROOT).parts[0] == path.relative_to(ROOT).parts[0]
+                if is_inside != (statements[line].level > 0):
+                    wrong.append(f"{name(path)}:{line}: {module}")
+    assert wrong == []
 
 
-def test_of_all_that_a_training_run_imports_one_module_reads_references() -> None:
-    """It makes the dispenser of revealed labels, where the configuration asks for them."""
-    todo, seen = {"quorum.orchestration.driver.training"}, set[Path]()
+def test_only_one_module_of_a_training_run_reads_ground_truth() -> None:
+    """That module provides the ground-truth labels for training, if the configuration asks for them."""
+    todo, seen = {"quorum.api"}, set[Path]()
     while todo:
-        module = todo.pop()
-        paths = [ROOT / f"{module.replace('.', '/')}.py", ROOT / module.replace(".", "/") / "__init__.py"]
-        for path in {path for path in paths if path.is_file()} - seen:
+        if (path := rules.source_of(todo.pop())) and path not in seen:
             seen.add(path)
-            todo |= {imported for _, imported in rules.imported(rules.parse(path), at_import_time=True)}
+            todo |= {module for _, module in rules.imported(path, at_import_time=True)}
     readers = {name(path) for path in seen if "load_references" in path.read_text(encoding="utf-8")}
     assert readers == {"data/references.py", "orchestration/driver/labels.py"}
 
@@ -93,11 +107,11 @@ def test_of_all_that_a_training_run_imports_one_module_reads_references() -> Non
         ("pytest", ()),
     ],
 )
-def test_a_library_is_imported_where_it_belongs_alone(library: str, homes: tuple[str, ...]) -> None:
+def test_library_is_imported_only_by_its_own_packages(library: str, homes: tuple[str, ...]) -> None:
     importers = [
         name(path)
         for path in rules.sources()
-        if any(module.partition(".")[0] == library for _, module in rules.imported(rules.parse(path)))
+        if any(module.partition(".")[0] == library for _, module in rules.imported(path))
     ]
     assert [importer for importer in importers if not importer.startswith(homes)] == []
 
@@ -108,7 +122,7 @@ def test_heavy_libraries_are_not_imported_with_the_module(package: str) -> None:
         f"{name(path)}:{line}: {module}"
         for path in rules.sources(package)
         if "prepare" not in path.parts
-        for line, module in rules.imported(rules.parse(path), at_import_time=True)
+        for line, module in rules.imported(path, at_import_time=True)
         if module.partition(".")[0] in HEAVY
     ]
     assert eager == []
@@ -116,9 +130,9 @@ def test_heavy_libraries_are_not_imported_with_the_module(package: str) -> None:
 
 def test_the_base_install_imports_without_any_heavy_library() -> None:
     modules = [
-        installed_as(path.with_suffix("")).removesuffix(".__init__")
-        for path in rules.sources("quorum", "configs", "voting", "data")
-        if "prepare" not in path.parts and not name(path).startswith(COMPAT)
+        rules.module_name(path)
+        for path in layered_sources()
+        if part_of(path) in ("quorum", "configs", "voting", "data") and "prepare" not in path.parts
     ]
     modules += [
         "quorum.cli.main",
@@ -144,14 +158,14 @@ assert all(registries().values())
     assert done.returncode == 0, done.stderr[-2000:]
 
 
-def test_tests_of_the_base_install_need_no_heavy_library_to_be_collected() -> None:
-    """`make test-312` runs them without any; `pytest.importorskip` skips what needs one."""
+def test_base_install_tests_are_collected_without_heavy_libraries() -> None:
+    """`make test-312` runs these tests without heavy libraries. A test that needs one uses `pytest.importorskip`."""
     helpers = list((ROOT / "tests").glob("*.py"))
     parts = ("unit/quorum", "unit/configs", "unit/data", "unit/voting", "contracts")
     eager = [
         f"{name(path)}:{line}: {module}"
         for path in sorted(helpers + [path for part in parts for path in (ROOT / "tests" / part).rglob("*.py")])
-        for line, module in rules.imported(rules.parse(path), at_import_time=True)
+        for line, module in rules.imported(path, at_import_time=True)
         if module.partition(".")[0] in HEAVY
     ]
     assert eager == []
@@ -173,7 +187,7 @@ print([m for m in {HEAVY + ("numpy", "pyarrow", "pydantic", "math_verify")!r} if
     assert done.stdout.strip().splitlines()[-1] == "[]"
 
 
-def test_every_wait_ends() -> None:
+def test_every_wait_has_a_timeout() -> None:
     paths = [*rules.sources(), *sorted((ROOT / "scripts").glob("*.py"))]
     assert [line for path in paths for line in report(path, rules.endless_waits(rules.parse(path)))] == []
 
@@ -259,22 +273,17 @@ def test_files_and_functions_stay_readable() -> None:
     assert long_functions == []
 
 
-def installed_as(folder: Path) -> str:
-    parts = folder.relative_to(ROOT).parts
-    return ".".join(parts if parts[0] == "quorum" else ("quorum", *parts))
-
-
 def test_every_package_is_listed_for_the_wheel() -> None:
     import tomllib
 
     listed = set(tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"])
-    present = {installed_as(path.parent) for path in rules.sources() if path.name == "__init__.py"}
+    present = {rules.module_name(path.parent) for path in rules.sources() if path.name == "__init__.py"}
     assert listed == present
-    homes = {installed_as(path.parent) for path in rules.sources()}
+    homes = {rules.module_name(path.parent) for path in rules.sources()}
     assert homes <= present, "folders of Python files without __init__.py are left out of the wheel"
 
 
-def test_exported_names_exist_and_the_notebooks_entry_points_are_among_them() -> None:
+def test_exported_names_exist() -> None:
     quorum = importlib.import_module("quorum")
     assert {"train", "evaluate", "vote"} <= set(quorum.__all__)
     assert all(callable(getattr(quorum, entry)) for entry in quorum.__all__)
@@ -308,7 +317,7 @@ def test_importing_the_package_loads_none_of_its_parts() -> None:
     assert [module for module in ast.literal_eval(done.stdout) if not module.startswith("quorum._compat")] == []
 
 
-def test_the_source_names_no_machine_and_leaves_nothing_to_do() -> None:
+def test_source_has_no_local_paths_or_unfinished_work() -> None:
     words = ("TO" + "DO", "FIX" + "ME", "NotImplemented" + "Error", "/" + "work/", "/" + "root/")
     hits = [
         f"{name(path)}: {word}"
@@ -319,6 +328,6 @@ def test_the_source_names_no_machine_and_leaves_nothing_to_do() -> None:
     assert hits == []
 
 
-def test_the_list_of_lines_that_only_a_gpu_runs_is_of_today() -> None:
-    """`python -m tests.gpu_lines` writes it."""
+def test_list_of_gpu_only_lines_is_up_to_date() -> None:
+    """Regenerate the list with `python -m tests.gpu_lines > tests/gpu/only_on_a_gpu.txt`."""
     assert (ROOT / "tests/gpu/only_on_a_gpu.txt").read_text("utf-8").splitlines() == gpu_lines.gpu_lines()
