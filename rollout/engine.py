@@ -56,6 +56,8 @@ class SamplerSettings:
     """The CPU cores of each tensor-parallel worker, such as "0-3|4-7". With None, the kernel places the threads."""
     kv_cache_gib: float = 1.0
     """The size of the KV cache in GiB. It applies only on a CPU."""
+    seed: int = 0
+    """The run's seed, for engine plug-ins. Sampling must use the seed of each request instead."""
     weight_backend: WeightBackend = "gloo"
     shares_device: bool = False
     """Whether the sampler is colocated with the learner. If so, the engine sleeps while the learner works."""

@@ -278,6 +278,7 @@ def _sampler_settings(config: RunConfig, size: SamplerPlan, slot: int, initial_v
     is_bound = size.device == "cpu" and config.cluster.address == "local"
     return SamplerSettings(
         sampler_id=f"sampler-{slot}",
+        seed=config.run.seed,
         model=config.model.path,
         revision=config.model.revision,
         trust_remote_code=config.model.trust_remote_code,

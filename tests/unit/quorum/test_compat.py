@@ -132,7 +132,7 @@ def test_engine_plugin_can_use_the_released_fields():
     from quorum.types import GroupRequest
 
     settings = SamplerSettings(sampler_id="s", model="m", max_model_len=8)
-    assert (settings.log_level, settings.leaves_groups_alone) == ("ERROR", False)
+    assert (settings.seed, settings.log_level, settings.leaves_groups_alone) == (0, "ERROR", False)
     assert WeightUpdate(manifest=None, epoch=0, verify=False, timeout_seconds=1).payload.get("handles", ()) == ()
     assert GroupRequest(key=None, prompt=None, sampling=None, seed=0, required_version=0).num_together == 0
     receipt = WeightReceipt(sampler_id="s", version=1, checksums={}, seconds={"update": 2.0})
