@@ -38,14 +38,14 @@ class SimulatedLearner:
         self._metas = tuple(metas)
         self._threads = futures.ThreadPoolExecutor(1)
 
-    def update(self, batch: TrainingBatch, meanwhile: Callable[[float], None] | None = None) -> UpdateStats:
-        """Wait for `update_seconds`, calling `meanwhile` repeatedly so that the driver can keep polling rollouts."""
+    def update(self, batch: TrainingBatch, while_waiting: Callable[[float], None] | None = None) -> UpdateStats:
+        """Wait for `update_seconds`, calling `while_waiting` repeatedly so that the driver can keep polling rollouts."""
         began = time.monotonic()
         while (left := began + self.update_seconds - time.monotonic()) > 0:
-            if meanwhile is None:
+            if while_waiting is None:
                 time.sleep(left)
             else:
-                meanwhile(min(left, WAIT_SECONDS))
+                while_waiting(min(left, WAIT_SECONDS))
         return UpdateStats(
             step=batch.step,
             version=batch.step + 1,

@@ -28,7 +28,7 @@ PAUSE_SECONDS = 10.0
 """If a wait overruns by more than this, the machine is assumed to have been paused and the timeout is extended."""
 POLL_SECONDS = 2.0
 """How often the ranks are asked for progress while they work."""
-MEANWHILE_SECONDS = 0.02
+CALLBACK_SECONDS = 0.02
 """The time given to the driver's other work between two polls of the ranks."""
 GRACE_SECONDS = 5.0
 """The time to wait for the other ranks' errors after one fails, so that a dead rank is reported as the cause."""
@@ -146,14 +146,14 @@ class LearnerRanks:
         """Return the name and process ID of every rank."""
         return [(f"rank {i}", pid) for i, pid in enumerate(self.pids)]
 
-    def update(self, batch: TrainingBatch, meanwhile: Callable[[float], None] | None = None) -> UpdateStats:
+    def update(self, batch: TrainingBatch, while_waiting: Callable[[float], None] | None = None) -> UpdateStats:
         """Train on one step's batch and block until the ranks finish.
 
         A batch without any trainable tokens causes no update, and the result's `num_updates` is 0.
 
         Args:
             batch: the step's groups, as RolloutGroups or Ray references. Only the ranks fetch the references.
-            meanwhile: a callback that is called repeatedly during the update, with its time budget in seconds.
+            while_waiting: a callback that is called repeatedly during the update, with its time budget in seconds.
 
         Raises:
             NonFiniteLoss: the optimizer step was skipped. Restart the learner from a checkpoint to continue.
@@ -167,7 +167,7 @@ class LearnerRanks:
             actor.update.remote(replace(orders, groups=_references(batch, orders), factors=self.factors))
             for actor, orders in zip(self.actors, planned, strict=True)
         ]
-        sums: StepSums = self._collect(refs, f"the update of step {batch.step}", self._update_timeout(), meanwhile)[0]
+        sums: StepSums = self._collect(refs, f"the update of step {batch.step}", self._update_timeout(), while_waiting)[0]
         self._version += bool(sums.num_updates)
         seconds = time.monotonic() - start
         return UpdateStats(
@@ -360,7 +360,7 @@ class LearnerRanks:
         refs: Sequence[Any],
         phase: str,
         limit: RankTimeout,
-        meanwhile: Callable[[float], None] | None = None,
+        while_waiting: Callable[[float], None] | None = None,
         since: float | None = None,
     ) -> list[Any]:
         """Wait for a call on all ranks and return the results in rank order. Any failure kills all ranks.
@@ -369,7 +369,7 @@ class LearnerRanks:
             refs: one future per rank, or a single future of rank 0.
             phase: a description of the call, for error messages.
             limit: the timeout for all ranks together.
-            meanwhile: a callback that is called repeatedly during the wait, with its time budget in seconds.
+            while_waiting: a callback that is called repeatedly during the wait, with its time budget in seconds.
             since: the monotonic time at which the timeout started. The default is now.
 
         Raises:
@@ -382,10 +382,10 @@ class LearnerRanks:
         deadline = (asked if since is None else since) + limit.seconds
         while pending:
             wait = min(POLL_SECONDS, max(0.0, deadline - time.monotonic()))
-            if meanwhile is not None:
+            if while_waiting is not None:
                 began = time.monotonic()
-                meanwhile(min(wait, MEANWHILE_SECONDS))
-                wait = max(0.0, began + min(wait, MEANWHILE_SECONDS) - time.monotonic())
+                while_waiting(min(wait, CALLBACK_SECONDS))
+                wait = max(0.0, began + min(wait, CALLBACK_SECONDS) - time.monotonic())
             began = time.monotonic()
             done, pending = ray.wait(pending, num_returns=len(pending), timeout=wait)
             paused = time.monotonic() - began - wait

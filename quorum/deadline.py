@@ -44,18 +44,18 @@ def poll(
     what: str,
     *,
     every: float = 0.001,
-    meanwhile: Callable[[], None] = lambda: None,
+    while_waiting: Callable[[], None] = lambda: None,
 ) -> None:
     """Check `is_done` every `every` seconds until it returns True.
 
-    `meanwhile` is called after each failed check and may raise to abort the wait. `what` names the wait in the error.
+    `while_waiting` is called after each failed check and may raise to abort the wait. `what` names the wait in the error.
 
     Raises:
         TimeoutError: The condition did not become true within `seconds`.
     """
     deadline = time.monotonic() + seconds
     while not is_done():
-        meanwhile()
+        while_waiting()
         if time.monotonic() > deadline:
             raise TimeoutError(f"{what} took more than {seconds:g} s")
         time.sleep(every)

@@ -282,7 +282,7 @@ class Sampler:
         """
         await self._running_engine().take_chunk(info)  # type: ignore[attr-defined]
 
-    async def settle(self, seconds: float) -> None:
+    async def wait_for_update(self, seconds: float) -> None:
         """Wait until no weight update is in progress.
 
         Raises:

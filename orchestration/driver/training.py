@@ -194,7 +194,7 @@ class Attempts(Run):
                 for pool in self.actors.pools:
                     pool.abandon()
                 for sync in loop.weights.syncs:
-                    sync.settle()
+                    sync.replace_blocked_samplers()
                 raise
             except QuorumError:
                 loop.checkpoints.finish_pending_after_failure(wait=True)

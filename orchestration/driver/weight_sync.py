@@ -127,12 +127,12 @@ class WeightSync:
         while self._under_way is not None:
             self._move_on(_POLL_SECONDS)
 
-    def settle(self) -> None:
+    def replace_blocked_samplers(self) -> None:
         """After the ranks' end: who still waits for them soon after is replaced."""
         import ray
 
         (waiting, _), self._under_way = self._under_way or ((), None), None
-        refs = {member: member.actor.settle.remote(REPLY_SECONDS) for member in waiting}
+        refs = {member: member.actor.wait_for_update.remote(REPLY_SECONDS) for member in waiting}
         if refs:
             ray.wait(list(refs.values()), num_returns=len(refs), timeout=2 * REPLY_SECONDS)
         for member, ref in refs.items():

@@ -171,7 +171,7 @@ def test_who_waits_for_ranks_that_ended_is_replaced(ray_cluster: Any) -> None:
         sync.catch_up()
         until(lambda: pool.samplers[1].is_in_transfer, sync, pool)
         time.sleep(1.0)
-        sync.settle()
+        sync.replace_blocked_samplers()
         assert [one.sampler_id for one in pool.alive] == ["s1"]
         assert any("s0 is lost: it waits for a learner that ended" in event for event in TOLD.take())
 
