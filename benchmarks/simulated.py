@@ -39,7 +39,8 @@ class SimulatedLearner:
         self._threads = futures.ThreadPoolExecutor(1)
 
     def update(self, batch: TrainingBatch, while_waiting: Callable[[float], None] | None = None) -> UpdateStats:
-        """Wait for `update_seconds`, calling `while_waiting` repeatedly so that the driver can keep polling rollouts."""
+        """Wait for `update_seconds`, calling `while_waiting` repeatedly so that the driver can keep
+        polling rollouts."""
         began = time.monotonic()
         while (left := began + self.update_seconds - time.monotonic()) > 0:
             if while_waiting is None:

@@ -167,7 +167,9 @@ class LearnerRanks:
             actor.update.remote(replace(orders, groups=_references(batch, orders), factors=self.factors))
             for actor, orders in zip(self.actors, planned, strict=True)
         ]
-        sums: StepSums = self._collect(refs, f"the update of step {batch.step}", self._update_timeout(), while_waiting)[0]
+        sums: StepSums = self._collect(refs, f"the update of step {batch.step}", self._update_timeout(), while_waiting)[
+            0
+        ]
         self._version += bool(sums.num_updates)
         seconds = time.monotonic() - start
         return UpdateStats(

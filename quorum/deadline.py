@@ -48,7 +48,8 @@ def poll(
 ) -> None:
     """Check `is_done` every `every` seconds until it returns True.
 
-    `while_waiting` is called after each failed check and may raise to abort the wait. `what` names the wait in the error.
+    `while_waiting` is called after each failed check and may raise to abort the wait. `what` names the wait in the
+    error.
 
     Raises:
         TimeoutError: The condition did not become true within `seconds`.

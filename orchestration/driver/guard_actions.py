@@ -47,16 +47,16 @@ class GuardActions:
         run_path: Path,
         branch: int,
         step: int,
-        settle: Callable[[], None],
+        finish_checkpoint: Callable[[], None],
         incarnation: int = 0,
     ) -> None:
         """Restore the detectors' state by replaying the stored metrics of the steps before `step`.
 
-        `settle` waits for a checkpoint that is being written, so that the rollback target does not depend on disk
-        speed.
+        `finish_checkpoint` waits for a checkpoint that is being written, so that the rollback target does not depend on
+        disk speed.
         """
         self._section, self._run_path, self._branch, self._incarnation = section, run_path, branch, incarnation
-        self._settle = settle
+        self._finish_checkpoint = finish_checkpoint
         self._record = GuardRecord(run_path)
         self._guard = Guard(section.detectors, section.alarm_at)
         self._active_alerts: dict[str, tuple[int, int]] = {}
@@ -227,7 +227,7 @@ class GuardActions:
 
         Without evaluations, return the last checkpoint from before the first sign of collapse.
         """
-        self._settle()
+        self._finish_checkpoint()
         health = health_of_run(self._run_path, self._branch)
         kept = [0, *(one for one in checkpoint_steps(self._run_path) if one < step)]
         if not health:

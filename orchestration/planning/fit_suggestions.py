@@ -195,7 +195,7 @@ def _rank_overrides(config: RunConfig) -> Iterator[dict[str, Any]]:
 
 def format_overrides(config: RunConfig, values: Mapping[str, Any]) -> str:
     """Format `values` as command-line overrides, leaving out those that would not change `config`."""
-    settings = {}
+    settings: dict[str, Any] = {}
     for name, value in values.items():
         if name == ENGINE_OPTIONS:
             settings |= {f"{name}.{limit}": value[limit] for limit in _ENGINE_LIMITS if limit in value}

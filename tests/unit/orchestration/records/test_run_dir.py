@@ -60,7 +60,7 @@ def test_kill_during_creation_leaves_no_run_directory(tmp_path: Path) -> None:
     """Creating the directory waits for Git, which can be slow. A run killed at that point can be started again."""
     code = (
         "import os, sys\n"
-        "from quorum.orchestration import run_dir; from tests.builders import run_config\n"
+        "from quorum.orchestration.records import run_dir; from tests.builders import run_config\n"
         "run_dir.commit = lambda: os._exit(9)\n"
         "run_dir.RunDir.create(run_config(sys.argv[1]))"
     )
@@ -161,7 +161,7 @@ def test_halved_token_budget_persists_unless_the_user_changes_the_setting(tmp_pa
 
 def test_damaged_budget_file_error_suggests_a_fix(tmp_path: Path) -> None:
     (tmp_path / LEARNED_BUDGETS).write_text('{"configured": 20')
-    with pytest.raises(DataError, match="remove it"):
+    with pytest.raises(DataError, match="Delete it"):
         with_learned_budgets(run_config(), tmp_path)
 
 
