@@ -27,7 +27,6 @@ from quorum.configs.schema import LearnerSection, RunConfig
 from quorum.types import ScoreReceipt, TrainingBatch
 
 from .algorithms import ALGORITHMS, LOSSES, Algorithm
-from .algorithms.losses import ppo_clip
 from .devices import DEVICES
 
 MIN_REPEATED_SHARE = 0.1
@@ -259,8 +258,9 @@ class StepTable:
         """
         algorithm: Algorithm = ALGORITHMS[section.algorithm.name].target
         # A plug-in loss may have a gradient at zero advantage, and a plug-in estimator may run only on the ranks.
-        is_own = {algorithm.estimate.__module__, LOSSES[section.loss.name].target.__module__} == {ppo_clip.__module__}
-        has_more = section.entropy_coefficient or section.covariance.mode != "off" or not is_own
+        functions = algorithm.estimate, LOSSES[section.loss.name].target
+        is_builtin = all(function.__module__.startswith(f"{__package__}.algorithms.") for function in functions)
+        has_more = section.entropy_coefficient or section.covariance.mode != "off" or not is_builtin
         if has_more or algorithm.level != "completion" or algorithm.is_standardized:
             return np.ones(len(self.group_ids), dtype=np.bool_)
         has_advantages = self.advantages(section, self.rewards).any(axis=1)
