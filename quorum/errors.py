@@ -11,7 +11,8 @@
     |   |   `-- EngineDied         a sampler's engine or actor died
     |   |-- VotingError
     |   |-- WeightSyncError
-    |   |   `-- StaleSamplerError
+    |   |   |-- StaleSamplerError
+    |   |   `-- TransferAborted    another member of a weight transfer failed (defined in wire.py)
     |   |-- LearnerError
     |   |   |-- NonFiniteLoss
     |   |   |-- RankFailure        a learner rank died, failed or stalled; the ranks can be restarted

@@ -28,7 +28,12 @@ from .stated import (
 
 
 def after_thinking(text: str) -> str:
-    """Return the text after the last `</think>`, or the whole text if there is none, even if thinking is unfinished."""
+    """Return the text after the last `</think>`, or the whole text if there is none, even if thinking is unfinished.
+
+    Example:
+        >>> after_thinking("<think>3?</think>7"), after_thinking("<think>3?")
+        ('7', '<think>3?')
+    """
     return text.rpartition("</think>")[2]
 
 

@@ -156,7 +156,7 @@ def test_halved_token_budget_persists_unless_the_user_changes_the_setting(tmp_pa
         assert with_learned_budgets(config, tmp_path) == config and budget_note(config, tmp_path) == []
         assert f"halved from {configured} to {halved}" in learn_from_out_of_memory(tmp_path, config, "cuda", out)
         assert with_learned_budgets(config, tmp_path).learner.max_tokens_per_micro_batch == halved
-        assert f"{halved}, not {configured}" in budget_note(config, tmp_path)[0]
+        assert f"={halved}, because the run ran out of memory with {configured}." in budget_note(config, tmp_path)[0]
 
 
 def test_damaged_budget_file_error_suggests_a_fix(tmp_path: Path) -> None:
