@@ -1,9 +1,12 @@
-# What each preset should reach, for `quorum experiment --check RUN --preset PRESET`. `about` is the paper's number,
-# with this tolerance unless a target has its own (evaluation on 30 to 500 prompts, another seed; the tolerance is
-# ours, the numbers are not); `at_least` and `at_most` are bounds as stated, without tolerance. `steps`: first and last
-# step (inclusive) of the evaluations that count; `of`: all of them, any, the last, or their maximum. A text says why
-# a preset has no target. `from`: figure of arXiv:2505.21444 (v1, v2; digitised, read by eye or second-hand) or table of
-# arXiv:2504.16084; Regression targets: bounds drawn from them.
+# Target results of each preset, for `quorum experiment --check RUN --preset PRESET`. A preset without a target has a
+# text that gives the reason. A target has these fields:
+#   about              The paper's number. It is compared within `tolerance`, unless the target sets its own tolerance.
+#                      The tolerance is Quorum's choice. It allows for another seed and for sets of 30 to 500 prompts.
+#   at_least, at_most  Bounds, which are compared without a tolerance.
+#   steps              The first and last step (inclusive) of the evaluations to check.
+#   of                 Which of those evaluations must meet the target: all, any, the last, or their maximum.
+#   from               The source: a figure of arXiv:2505.21444 (v1 or v2; digitised, read by eye or second-hand) or a
+#                      table of arXiv:2504.16084. "Regression targets" marks bounds derived from those sources.
 tolerance: 0.03
 presets:
   paper/ablation-entropy-0.001:

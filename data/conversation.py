@@ -124,7 +124,7 @@ def _turns_from_mapping(value: Mapping[str, Any]) -> list[Any]:
 def _parse_serialized_turns(text: str, where: str) -> list[Any] | None:
     """Parse chat turns serialized as JSON or as a Python literal (as pandas writes to CSV). Return None for prose."""
     start = text.lstrip()[:1]
-    if start == '"' and any(name in text for name in _QUOTED_TWICE):  # encoded twice
+    if start == '"' and any(name in text for name in _QUOTED_TWICE):  # The JSON was encoded twice.
         value = json.loads(text) if text.rstrip().endswith('"') else None
         return _parse_serialized_turns(value, where) if isinstance(value, str) else None
     if start not in ("[", "{") or not any(name in text for name in _QUOTED):

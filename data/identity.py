@@ -98,7 +98,8 @@ def extractors_by_prompt(config: RunConfig | None) -> dict[str, str]:
     """Map prompt IDs to answer extractors, for the data sources that set an extractor. Reads only the ID column."""
     found: dict[str, str] = {}
     sections = (config.data.train, config.evaluation.data) if config else ()
-    for sources in (section for section in sections if any(one.extractor for one in section)):  # the data may be gone
+    # Read only the sections that name an extractor, because the data of the others may no longer exist.
+    for sources in (section for section in sections if any(one.extractor for one in section)):
         for source, identity in zip(map(resolved, sources), source_identities(sources), strict=True):
             if source.extractor is not None:
                 for row in read_rows(source, frozenset([source.columns.id] if source.columns.id else [])):

@@ -38,9 +38,9 @@ from .zero import (
 
 
 class ValueModel(nn.Module):
-    """PPO's critic: a causal language model whose output layer is one number per position.
+    """The critic of PPO: a causal language model whose output layer gives one value per position.
 
-    It predicts, before each completion token, the return still to come.
+    The value before each completion token predicts the remaining return.
     """
 
     def __init__(self, policy: Policy) -> None:

@@ -164,7 +164,7 @@ class Rank:
         report("loading")
         self._build(report)
         if config.run.mode == "train" and settings.device == "cuda":
-            import vllm.distributed.weight_transfer.factory  # noqa: F401 - seconds that the first weights would wait
+            import vllm.distributed.weight_transfer.factory  # noqa: F401 - preloaded to speed up the first sync
         report("ready")
         took = {phase: end - start for (phase, start), (_, end) in itertools.pairwise(began)}
         return took, self._models.policy.may_share()

@@ -153,7 +153,7 @@ def own_address(host: str) -> str:
     """
     family, kind, protocol, _, address = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, kind, protocol) as probe:
-        probe.connect(address)  # sends nothing
+        probe.connect(address)  # Connecting a UDP socket sends no packet.
         return str(probe.getsockname()[0])
 
 

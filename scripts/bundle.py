@@ -21,7 +21,7 @@ from pathlib import Path
 from packaging.utils import canonicalize_name as normal
 
 ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT))  # run as a file
+sys.path.insert(0, str(ROOT))  # This script was run by its path.
 
 from quorum.stack_install import environment, pips_indexes  # noqa: E402
 

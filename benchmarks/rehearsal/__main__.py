@@ -121,6 +121,6 @@ def serve_part(pipe: Connection, name: str, overrides: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    from . import __main__ as rehearsal  # by this name a side finds its function
+    from . import __main__ as rehearsal  # Child processes look up their function by this module name.
 
     rehearsal.main()

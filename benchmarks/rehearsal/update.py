@@ -67,7 +67,7 @@ def fake_gpu(world_size: int = 1) -> Iterator[None]:
 
     Values that are read from a tensor are 0 or False, so overflow and range checks always pass.
     """
-    from torch.distributed._tools import fake_collectives  # noqa: F401 - teaches fake tensors the collectives
+    from torch.distributed._tools import fake_collectives  # noqa: F401 - adds collectives for fake tensors
     from torch.testing._internal.distributed.fake_pg import FakeStore
 
     numbers: dict[str, Any] = {
@@ -259,7 +259,7 @@ def _patched_memory_stats(memory: PeakMemory) -> Iterator[None]:
 def _random_models(shape: str) -> Iterator[None]:
     """Build models from their configurations alone, and make the learner's runtime checks answer as for Llama."""
     from transformers import AutoModelForCausalLM
-    from transformers.models.llama import modeling_llama  # noqa: F401 - imported now: fake tensors break imports
+    from transformers.models.llama import modeling_llama  # noqa: F401 - cannot be imported under fake tensors
     from transformers.models.qwen2 import modeling_qwen2  # noqa: F401
     from transformers.models.qwen3 import modeling_qwen3  # noqa: F401
 

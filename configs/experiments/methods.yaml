@@ -4,7 +4,7 @@
 #   python -m quorum.data.prepare.tables runs/tables
 title: Label-free methods on SmolLM2-135M-Instruct
 source: "arXiv 2505.21444, figures 2 and 3; arXiv 2609.36750, table 1"
-base: {preset: short/sums, overrides: ["run.num_steps=75"]}  # five times the steps to SRT's first peak
+base: {preset: short/sums, overrides: ["run.num_steps=75"]}  # SRT first peaks after a fifth of these steps.
 arms:
   gold: ["voting.labels=ground_truth"]
   srt: ["voting.rule=majority"]

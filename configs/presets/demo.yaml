@@ -1,5 +1,5 @@
-# A 0.75 M-parameter model that adds five numbers unreliably teaches itself to do it well, without
-# labels, on two samplers and two ZeRO-2 ranks. Four to eight minutes on two cores.
+# Self-rewarded training of a model with 0.75 M parameters that starts out adding five numbers unreliably. The run uses
+# no labels, two samplers and two ZeRO-2 ranks. It takes four to eight minutes on two cores.
 run:
   dir: runs/demo
   seed: 0

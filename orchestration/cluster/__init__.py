@@ -1,1 +1,1 @@
-"""Ray, its nodes, and where on them a run's actors are started."""
+"""Starts or connects to Ray, and places the actors of a run on the cluster's nodes."""

@@ -1,13 +1,14 @@
-"""Weight sync: a published version reaches every sampler, whoever dies meanwhile; who joins gets it beside the run.
+"""Weight sync: sends each new policy version to every sampler and handles the samplers that fail to load it.
 
-Samplers get another version from here alone. The learner's ranks send it (`learner/transfer.py`): a sampler pauses,
-receives, loads and resumes inside its actor, and may work once its receipt is back. Three rules tell what becomes of
-the others:
+This is the only module that changes a sampler's policy version. The learner ranks send the weights
+(`learner/transfer.py`). Each sampler pauses, receives and loads the weights, and resumes inside its own actor. It gets
+new requests once its acknowledgement has arrived. A sampler that joins between two updates receives the current weights
+in the background. Failures are handled by three rules:
 
-1. Who is gone or does not answer is replaced.
-2. Who answers that it failed holds nothing, and tries again with the next group.
-3. Who has failed `MAX_FAILED_TRANSFERS` times is replaced too. Where several have and nobody holds the version, the run
-   ends: replacing them would help nobody.
+1. A sampler that died or does not respond is replaced.
+2. A sampler that reports a failed transfer holds no valid version, and takes part in the next transfer.
+3. A sampler that fails `MAX_FAILED_TRANSFERS` times in a row is replaced too. If several samplers reach that limit and
+   no sampler holds the version, the run ends, because replacements would probably fail in the same way.
 """
 
 from __future__ import annotations
@@ -28,23 +29,26 @@ from quorum.types import WeightManifest, WeightReceipt, WeightUpdate
 from .run import Run
 
 MAX_FAILED_TRANSFERS = 3
-"""In a row of one sampler."""
+"""Number of consecutive failed transfers after which a sampler is replaced."""
 _POLL_SECONDS = 0.5
 
 
 def check_receipt(receipt: WeightReceipt, manifest: WeightManifest, sent: Mapping[str, str]) -> None:
-    """Raise WeightSyncError where a sampler loaded something else than was sent. `sent` has the learner's checksums by
-    tensor; it is empty where none were asked for."""
+    """Raise WeightSyncError if a sampler's acknowledgement shows another version or other weights than were sent.
+
+    `sent` maps tensor names to the learner's checksums. It is empty if this transfer is not verified.
+    """
     if receipt.version != manifest.version:
         raise WeightSyncError(
-            f"sampler {receipt.sampler_id} reports version {receipt.version} after the transfer of {manifest.version}"
+            f"sampler {receipt.sampler_id} reports policy version {receipt.version} after the transfer of "
+            f"version {manifest.version}"
         )
     names = [meta.name for meta in manifest.tensors] if sent else []
     different = [name for name in names if receipt.checksums.get(name) != sent[name]]
     if different:
         raise WeightSyncError(
-            f"sampler {receipt.sampler_id} received other bytes than the learner sent for {len(different)} of "
-            f"{len(manifest.tensors)} tensors, first {different[0]}"
+            f"sampler {receipt.sampler_id} received corrupted weights: the checksums of {len(different)} of "
+            f"{len(manifest.tensors)} tensors differ from the learner's, starting with {different[0]}"
         )
 
 
@@ -55,31 +59,33 @@ def _shared_ranks(sampler: SamplerHandle) -> tuple[int, ...]:
 
 
 class WeightSync:
-    """Holds the current version, and gives it to samplers that lack it."""
+    """Tracks the current policy version and sends its weights to the samplers of one pool that lack it."""
 
     def __init__(
         self, config: RunConfig, learner: LearnerRanks, pool: SamplerPool, incarnation: int, of: WeightsOf = "policy"
     ) -> None:
-        """All samplers of `pool` will receive, the policy's weights or its moving average's; what they hold is of no
-        worth any more."""
+        """Mark all samplers of `pool` as stale, so that each receives the next version.
+
+        `of` selects the weights to send: those of the policy or of its moving average.
+        """
         self._config, self._learner, self._pool = config, learner, pool
         self._incarnation, self._of = incarnation, of
         self.version = -1
-        """Version that every sampler holds that works; -1 before the first publish."""
+        """Policy version that all ready samplers hold, or -1 before the first call of `publish`."""
         self._num_published = 0
         self._manifest: WeightManifest | None = None
         self._under_way: tuple[Sequence[SamplerHandle], Callable[[float], TransferResult | None]] | None = None
-        """Who is being given the current version, and what waits for it."""
+        """The samplers of the transfer in progress and a function that waits for its result. None between transfers."""
         for sampler in pool.alive:
             pool.mark_stale(sampler)
-            sampler.failed_transfers = 0  # those may have been the fault of the ranks before
+            sampler.failed_transfers = 0  # Earlier learner ranks may have caused these failures.
 
     def publish(self, version: int) -> dict[str, float]:
-        """Give every sampler the learner's current weights as `version`. Returns the metrics of that.
+        """Send the learner's current weights to every sampler as `version`, and return the weight sync metrics.
 
         Raises:
-            LearnerError: a learner rank died, failed or hangs; all have been killed.
-            WeightSyncError: nobody could take them, or wrong bytes arrived.
+            LearnerError: A learner rank died, failed or hung. All ranks have been killed.
+            WeightSyncError: No sampler could load the weights, or a sampler received corrupted weights.
         """
         started = time.monotonic()
         self.finish_joining()
@@ -104,17 +110,17 @@ class WeightSync:
 
     @property
     def is_joining(self) -> bool:
-        """Whether newcomers are being given the current weights."""
+        """Whether a background transfer of the current weights to new samplers is in progress."""
         return self._under_way is not None
 
     def catch_up(self, *, may_begin: bool = True) -> None:
-        """Move on with giving new samplers the current weights, while the others work. Waits for nothing.
+        """Start or poll a transfer of the current weights to new samplers, without blocking.
 
-        Without `may_begin` it only goes on with what has begun: the ranks have other work, or have overwritten the
-        weights.
+        If `may_begin` is false, a transfer in progress is polled but no new one starts. Callers set it to false while
+        the learner ranks are busy or are overwriting the weights.
 
         Raises:
-            LearnerError, WeightSyncError: as `publish`.
+            LearnerError, WeightSyncError: For the same reasons as in `publish`.
         """
         if self._under_way is not None:
             self._move_on(0.0)
@@ -123,12 +129,15 @@ class WeightSync:
                 self._begin(stale)
 
     def finish_joining(self) -> None:
-        """Wait for newcomers: before the ranks do anything else, and before engines are put to sleep."""
+        """Wait until the transfer to new samplers, if there is one, has finished.
+
+        Call this before the learner ranks get other work and before the engines are put to sleep.
+        """
         while self._under_way is not None:
             self._move_on(_POLL_SECONDS)
 
     def replace_blocked_samplers(self) -> None:
-        """After the ranks' end: who still waits for them soon after is replaced."""
+        """Replace the samplers that are still blocked in a transfer shortly after the learner ranks have died."""
         import ray
 
         (waiting, _), self._under_way = self._under_way or ((), None), None
@@ -148,7 +157,10 @@ class WeightSync:
         return bool(every) and (self._num_published - 1) % every == 0
 
     def _begin(self, samplers: Sequence[SamplerHandle]) -> None:
-        """Send the version to those among them that have one transport; the others' turn comes next."""
+        """Start sending the current version to the samplers that use the same weight backend as the first one.
+
+        Samplers with another backend receive the weights in a later transfer.
+        """
         config, manifest = self._config, self._manifest
         assert manifest is not None
         backend = samplers[0].settings.weight_backend
@@ -177,7 +189,10 @@ class WeightSync:
         self._under_way = members, self._learner.send(sending)
 
     def _move_on(self, seconds: float) -> list[WeightReceipt]:
-        """Wait for the samplers under way; the receipts, once all is over."""
+        """Wait up to `seconds` for the transfer in progress, and handle its result if it has finished.
+
+        Returns the samplers' acknowledgements, or an empty list if the transfer is still running.
+        """
         assert self._under_way is not None
         members, wait = self._under_way
         if (delivery := wait(seconds)) is None:
@@ -202,49 +217,62 @@ class WeightSync:
             member.failed_transfers += member.sampler_id in delivery.failed and not delivery.lost
 
     def _give_up_on(self, members: Sequence[SamplerHandle], failed: Mapping[str, str]) -> None:
-        """Replace those that have failed too often.
+        """Replace the samplers in `members` that have failed `MAX_FAILED_TRANSFERS` transfers in a row.
 
         Raises:
-            WeightSyncError: several have, and nobody holds the version.
+            WeightSyncError: Several samplers reached that limit, and no sampler holds the current version.
         """
         hopeless = [one for one in members if one.failed_transfers >= MAX_FAILED_TRANSFERS]
         if len(hopeless) > 1 and all(one.version != self.version for one in self._pool.alive):
             causes = "; ".join(f"{name}: {why}" for name, why in sorted(failed.items()))
-            raise WeightSyncError(f"no sampler could take version {self.version}, {len(hopeless)} tried: {causes}")
+            raise WeightSyncError(
+                f"no sampler could take version {self.version} of the weights: {len(hopeless)} samplers failed "
+                f"{MAX_FAILED_TRANSFERS} transfers in a row. Check that the learner and the samplers can reach each "
+                f"other over the network. The samplers reported: {causes}"
+            )
         for member in hopeless:
             why = failed.get(member.sampler_id, "")
             self._pool.supervisor.handle_failure(member, f"it failed {member.failed_transfers} transfers: {why}")
 
 
 class Weights:
-    """Publishes versions, and brings newcomers among the samplers up to date whenever the driver waits.
+    """Syncs weights to all sampler pools of a run, and updates new samplers while the driver waits for other work.
 
-    consumes: the learner's weights.  waits for: every sampler, in `publish`.  unblocked by: they, or their deadlines.
-    produces: samplers that hold the version.
+    `publish` blocks until every sampler has acknowledged the version or has been declared failed, for example after
+    `deadlines.sync_seconds`.
     """
 
     def __init__(self, run: Run) -> None:
-        """Nobody holds a version yet. Where learner or samplers are missing, versions count and no weights travel."""
+        """Start with no published version.
+
+        In a run without a learner or without samplers, the version number still advances but no weights are sent.
+        """
         actors, incarnation, teacher = run.actors, run.run_dir.info.incarnation, run.teacher
         self.version, self._scaling, self._is_overwritten = -1, run.scaling, False
         self.syncs: list[WeightSync] = []
-        """To the policy's samplers, then to those of a teacher that follows the policy; the learner sends to one group
-        of them at a time."""
+        """One `WeightSync` for the policy's samplers, then one for the samplers of a moving-average teacher, if the run
+        has one. The learner sends to one pool at a time.
+        """
         if actors.learner is not None and actors.pool is not None:
             self.syncs.append(WeightSync(run.config, actors.learner, actors.pool, incarnation))
         if teacher is not None and teacher.is_average and actors.teachers is not None and actors.learner is not None:
             self.syncs.append(WeightSync(run.config, actors.learner, actors.teachers, incarnation, "average"))
 
     def publish(self, version: int) -> dict[str, float]:
-        """Give all samplers the learner's current weights. Returns the metrics of the policy's; none without any."""
+        """Send the learner's current weights to all pools as `version`.
+
+        Returns the weight sync metrics of the policy's pool, or an empty dict if there is no pool to sync.
+        """
         self.version = version
         done = [sync.publish(version) for sync in self.syncs]
         return done[0] if done else {}
 
     @contextmanager
     def overwritten(self) -> Iterator[None]:
-        """While the learner overwrites what newcomers would get, they wait for the next version. Those that are just
-        being given this one are waited for."""
+        """Block transfers to new samplers inside the `with` block, where the learner overwrites its weights.
+
+        A transfer in progress is completed first. Samplers that join inside the block wait for the next version.
+        """
         for sync in self.syncs:
             sync.finish_joining()
         self._is_overwritten = True
@@ -254,7 +282,7 @@ class Weights:
             self._is_overwritten = False
 
     def poll_membership(self) -> None:
-        """The driver waits for something else: bring newcomers up to date, take orders."""
+        """Advance transfers to new samplers and handle scaling requests. The driver calls this while it waits."""
         for sync in self.syncs:
             sync.catch_up(may_begin=not (self._is_overwritten or any(other.is_joining for other in self.syncs)))
         if self._scaling is not None:

@@ -1,4 +1,5 @@
-# `sort` with two digits more: python -m quorum.data.prepare.miniatures sort runs/miniatures/sort-long --level 1 --steps 400
+# The task `sort` with two more digits. Create its model and prompts with:
+#   python -m quorum.data.prepare.miniatures sort runs/miniatures/sort-long --level 1 --steps 400
 extends: mini/sort
 run: {dir: runs/mini/sort-long}
 model: {path: runs/miniatures/sort-long/base}

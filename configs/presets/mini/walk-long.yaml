@@ -1,4 +1,5 @@
-# `walk` with two moves more: python -m quorum.data.prepare.miniatures walk runs/miniatures/walk-long --level 1 --steps 400
+# The task `walk` with two more moves. Create its model and prompts with:
+#   python -m quorum.data.prepare.miniatures walk runs/miniatures/walk-long --level 1 --steps 400
 extends: mini/walk
 run: {dir: runs/mini/walk-long}
 model: {path: runs/miniatures/walk-long/base}

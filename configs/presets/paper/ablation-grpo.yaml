@@ -1,4 +1,5 @@
-# GRPO instead of RLOO, its KL in the loss (v2 Fig. 8): collapses at about the same step, a little more accurate.
+# GRPO instead of RLOO, with the KL penalty in the loss (v2 Fig. 8). In the paper, it is slightly more accurate and
+# collapses at about the same step.
 extends: paper/qwen2.5-math-7b-dapo
 run: {dir: runs/paper/ablation-grpo}
 learner:

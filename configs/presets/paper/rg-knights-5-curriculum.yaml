@@ -1,4 +1,5 @@
-# Knights and knaves, level by level without labels (v2 Fig. 5). Starts from rg-knights-3-curriculum.
+# Knights and knaves, one level of a curriculum without labels (v2 Fig. 5).
+# Training starts from the final model of rg-knights-3-curriculum.
 extends: paper/rg-knights-base
 run: {dir: runs/paper/rg-knights-5-curriculum, num_steps: 200}
 model: {path: runs/paper/rg-knights-3-curriculum/model}
