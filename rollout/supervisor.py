@@ -234,6 +234,8 @@ class SamplerSupervisor:
         """Retired samplers that are shutting down, with the time at which each is killed if it has not finished."""
         self._num_starts: Counter[int] = Counter()
         """The number of samplers started so far, by slot."""
+        self._replacement_slots: dict[int, int] = {}
+        """The slot of each evicted sampler's replacement, by the evicted sampler's slot."""
         self._checked_at = 0.0
         self._is_up = False
         """Whether the initial samplers have all started. Until then, any failed start is fatal."""
@@ -308,12 +310,14 @@ class SamplerSupervisor:
     def _evict_from_draining_nodes(self) -> None:
         """Start a replacement for each sampler on a draining node.
 
-        An evicted sampler leaves as soon as a sampler on another node is ready. Until then it keeps the run going.
+        An evicted sampler works until its own replacement is ready. If no node has room for the replacement, it works
+        until its node is gone.
         """
         if draining := self._placements.draining_nodes():
             for sampler in self._staying():
                 if (node_id := self._placements.node_of(sampler.slot)) in draining:
                     sampler.is_evicted, slot = True, len(self._num_starts)
+                    self._replacement_slots[sampler.slot] = slot
                     self._placements.inherit(slot, sampler.slot)
                     self._start(slot)
                     self.log_event(
@@ -321,11 +325,25 @@ class SamplerSupervisor:
                         f"another node to replace {sampler.sampler_id}."
                     )
         for sampler in [one for one in self.samplers if one.is_evicted and not one.is_in_transfer]:
-            is_covered = any(other.state is SamplerState.READY for other in self._staying())
+            is_covered = self._is_covered(sampler)
             if sampler.state is SamplerState.STARTING or (is_covered and sampler.is_idle):
                 self.retire(sampler)
             elif is_covered and sampler.state is not SamplerState.DRAINING:
                 sampler.enter(SamplerState.DRAINING)
+
+    def _is_covered(self, evicted: SamplerHandle) -> bool:
+        """Return whether an evicted sampler's replacement is ready.
+
+        If the pool has shrunk and no longer includes the replacement, any ready sampler that stays is enough.
+        """
+        slot = evicted.slot
+        while slot in self._replacement_slots:  # The replacement's node may be draining too.
+            slot = self._replacement_slots[slot]
+        if slot in self._due:
+            return False
+        staying = self._staying()
+        successors = [sampler for sampler in staying if sampler.slot == slot] or staying
+        return any(sampler.state is SamplerState.READY for sampler in successors)
 
     def _prepare(self, sampler: SamplerHandle, now: float) -> None:
         """Start a placed sampler's engine once its node is prepared. The start timeout does not run until then."""
@@ -517,6 +535,8 @@ class SamplerSupervisor:
         sampler.enter(SamplerState.STALE if sampler.version == NO_VERSION else SamplerState.READY)
         sampler.record_progress()
         self._restarts.failed_starts[sampler.slot] = 0
+        if sampler.version == NO_VERSION and sampler.slot in self._replacement_slots.values():
+            self.log_event(f"The replacement {sampler.sampler_id} has started and is waiting for the current weights.")
 
     def _start_failed(self, sampler: SamplerHandle, why: str, *, was_killed: bool = False) -> None:
         self._kill_failed(sampler)

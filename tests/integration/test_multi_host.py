@@ -170,9 +170,11 @@ def test_job_survives_drained_and_unreachable_hosts(cluster: HostCluster, task: 
     cluster.run_until_update(1)
     cluster.add_node("spare", "sampler", 2)
     cluster.drain("first")
-    cluster.wait_for_log("has left")
+    cluster.wait_for_log("is waiting for the current weights")  # The paused learner sends them after its update.
+    assert "has left" not in (tmp_path / "run/run.log").read_text()
 
     cluster.run_until_update(2)
+    cluster.wait_for_log("has left")
     cluster.network.cut_off(cluster.hosts["second"])
     cluster.add_node("standby", "learner", 1)
     cluster.drain("learner")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from concurrent.futures import Future
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,6 +13,7 @@ import pytest
 from quorum.configs.rollout_sections import RestartSection
 from quorum.configs.schema import DeadlineSection, RolloutSection
 from quorum.errors import KILLED_FOR_MEMORY, EngineDied, RolloutError, reason, translate
+from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.handle import SamplerHandle, SamplerState, Work
 from quorum.rollout.inbox import Inbox
 from quorum.rollout.supervisor import (
@@ -151,6 +153,51 @@ def test_sampler_on_a_draining_node_finishes_its_groups_once_its_replacement_is_
     assert states() == [SamplerState.DRAINING, SamplerState.READY]
     old.take(0)
     assert states() == [SamplerState.READY] and supervisor.num_lost == 0
+
+
+READY, STARTING, STALE = SamplerState.READY, SamplerState.STARTING, SamplerState.STALE
+
+
+def two_samplers(monkeypatch: pytest.MonkeyPatch, draining: set[str]) -> SamplerSupervisor:
+    """Return a supervisor with ready samplers in slots 0 and 1. The nodes in `draining` are draining."""
+    placements = DrainingPlacements([])
+    monkeypatch.setattr(placements, "draining_nodes", lambda: draining)
+    monkeypatch.setattr(placements, "inherit", lambda slot, predecessor: None)
+    monkeypatch.setattr("quorum.rollout.supervisor.end", lambda actor, info: None)
+    supervisor = ActorlessRoster(placements, RolloutSection(), DeadlineSection(), None, Inbox(), lambda *_: "")
+    for slot in range(2):
+        supervisor.add()
+        supervisor.samplers[slot].enter(READY)
+    return supervisor
+
+
+def states_after_eviction(supervisor: SamplerSupervisor) -> dict[int, SamplerState]:
+    supervisor._evict_from_draining_nodes()
+    return {sampler.slot: sampler.state for sampler in supervisor.samplers}
+
+
+def test_evicted_sampler_waits_for_its_own_replacement(monkeypatch: pytest.MonkeyPatch) -> None:
+    draining = {"node-0"}
+    supervisor = two_samplers(monkeypatch, draining)
+    assert states_after_eviction(supervisor) == {0: READY, 1: READY, 2: STARTING}
+    draining.add("node-2")
+    assert states_after_eviction(supervisor) == {0: READY, 1: READY, 3: STARTING}
+    replacement = supervisor.samplers[-1]
+    replacement.settings = replace(replacement.settings, initial_version=NO_VERSION)
+    supervisor._started(replacement, SimpleNamespace(), None)
+    assert "is waiting for the current weights" in supervisor.history[-1]
+    assert states_after_eviction(supervisor) == {0: READY, 1: READY, 3: STALE}
+    supervisor.samplers[-1].enter(READY)
+    assert states_after_eviction(supervisor) == {1: READY, 3: READY}
+
+
+def test_evicted_sampler_outlasts_a_failed_replacement_but_not_a_cancelled_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    supervisor = two_samplers(monkeypatch, {"node-0"})
+    states_after_eviction(supervisor)
+    supervisor.handle_failure(supervisor.samplers[-1], "it crashed")
+    assert states_after_eviction(supervisor) == {0: READY, 1: READY}
+    supervisor.remove(1)
+    assert states_after_eviction(supervisor) == {1: READY}
 
 
 exceptions = pytest.importorskip("ray.exceptions")
