@@ -24,6 +24,7 @@ from quorum.orchestration.cluster.running_cluster import nodes_at, total_resourc
 from quorum.orchestration.cluster.scaling import CALL_SECONDS, RunControl, sampler_count
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.loop import TrainingLoop
+from quorum.orchestration.driver.preflight import preflight
 from quorum.orchestration.driver.step_report import count_devices
 from quorum.orchestration.planning.auto_defaults import with_auto_defaults
 from quorum.orchestration.planning.estimate import busy_rate
@@ -86,12 +87,19 @@ def measure(
         warm_up += staleness + 1
     points: list[Point] = []
     with _scratch_folder(largest.run_path, keep) as root:
+        runs = []
         for group in group_by_run(layouts):
             # The extra steps are never taken. They keep asynchronous samplers busy during the last measured step.
             num_steps = len(group) * (warm_up + steps) + staleness
             run_dir = root / f"samplers-{group[0].num_samplers}"
+            runs.append((group, changed(group[0].config, {"run.dir": str(run_dir), "run.num_steps": num_steps})))
+        # A late refusal would discard the earlier measurements. The first run is checked when it starts.
+        for group, run_config in runs[1:]:
+            report_progress(f"checking the run with {sampler_count(group[0].num_samplers)}")
+            preflight(run_config, new_run=True)
+        for group, run_config in runs:
             report_progress(f"starting a run with {sampler_count(group[0].num_samplers)}")
-            with training_loop(changed(group[0].config, {"run.dir": str(run_dir), "run.num_steps": num_steps})) as loop:
+            with training_loop(run_config) as loop:
                 points += [_measure_layout(loop, layout, steps, warm_up) for layout in group]
                 plan = loop.actors.plan
     return summarize(largest, points, device=plan.device, is_colocated=plan.colocate)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from quorum.benchmarks.results import BenchResult, compare, write_result
-from quorum.benchmarks.run import Layout, group_by_run, make_point, plan_layouts
+from quorum.benchmarks.run import Layout, group_by_run, make_point, measure, plan_layouts
 from quorum.benchmarks.run_summary import (
     PHASES,
     Point,
@@ -219,3 +219,14 @@ def test_stored_result_holds_rates_per_sampler_and_per_rank(tmp_path: Path) -> N
         read_stored_rates(path)
     path.write_text(json.dumps(rates))
     assert read_stored_rates(path) is None
+
+
+def test_later_run_is_refused_before_the_first_one_starts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def start(config: object) -> None:
+        raise AssertionError("a run started before all runs were checked")
+
+    monkeypatch.setattr("quorum.benchmarks.run.group_by_run", lambda layouts: [[layout] for layout in layouts])
+    monkeypatch.setattr("quorum.benchmarks.run.training_loop", start)
+    (tmp_path / "samplers-1").mkdir()
+    with pytest.raises(ConfigError, match="samplers-1"):
+        measure("demo", [f"model.path={tmp_path / 'absent'}"], [1, 2], steps=1, warm_up=0, keep=tmp_path)
