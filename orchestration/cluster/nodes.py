@@ -24,7 +24,7 @@ from quorum.types import Device
 from .cluster import Cluster, nodes_of_cluster
 from .diagnostics import blocking_problems
 from .downloads import Downloads, Model, fetch_models, hub_models
-from .resources import NodeResources, ResourcePlan
+from .resources import NodeResources, ResourcePlan, bundle_of
 
 CHECK_SECONDS = 90.0
 """Timeout for the node check. It includes starting a worker process and unpacking the job's working directory."""
@@ -46,10 +46,14 @@ class NodeRequirements:
     """The device that actors use on this node."""
     without: frozenset[str] = frozenset()
     """Names of packages that the actors do not need."""
+    is_version_only: bool = False
+    """Whether the driver's Quorum version is all that the node needs, because it can host only voting workers."""
 
 
 def find_node_problems(needs: NodeRequirements) -> list[str]:
     """Check this machine against `needs`, and return one clause for each problem found."""
+    if needs.is_version_only:  # `_start_check` has already compared the versions.
+        return []
     problems = [str(check) for check in blocking_problems(needs.device, needs.without)]
     if needs.model is not None and not (Path(needs.model) / "config.json").is_file():
         problems.append(f"model.path {needs.model} is missing")
@@ -75,7 +79,7 @@ def unneeded_packages(config: RunConfig, *, draws: bool, learns: bool) -> frozen
 
 
 def needs_by_node(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeResources]) -> dict[str, NodeRequirements]:
-    """Return the requirements of each node whose size and labels allow it to host a sampler or a rank, by node ID."""
+    """Return the requirements of each node whose size and labels allow it to host an actor of the run, by node ID."""
     model, info = Path(config.model.path), config.run_path.absolute() / "run.json"
     run_id = json.loads(info.read_text(encoding="utf-8"))["run_id"] if info.is_file() else ""
     without = unneeded_packages(config, draws=bool(plan.samplers), learns=bool(plan.num_ranks))
@@ -95,6 +99,8 @@ def needs_by_node(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeRes
                 device="cuda" if plan.device == "cuda" and node.total.get("GPU") else "cpu",
                 without=without,
             )
+        elif plan.num_replicas and matches(plan.labels_for("voter"), node.labels) and node.could_hold(bundle_of(1, 0)):
+            found[node.node_id] = NodeRequirements(model=None, run=None, is_version_only=True)
     return found
 
 
@@ -107,7 +113,8 @@ def check_cluster(config: RunConfig, cluster: Cluster) -> None:
     nodes = nodes_of_cluster()
     if not cluster.plan.can_grow:
         cluster.plan.check_labels(nodes)
-    check_nodes(config, cluster.plan, nodes)
+    draining = cluster.draining_nodes()  # Ray starts no actor on these nodes.
+    check_nodes(config, cluster.plan, [node for node in nodes if node.node_id not in draining])
     cluster.checked_nodes |= {node.node_id for node in nodes}
 
 
@@ -163,6 +170,8 @@ def _are_reachable_or_dead(node_ids: Collection[str]) -> bool:
 
 def check_nodes(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeResources]) -> None:
     """Check the Quorum version, packages, model and run directory on each node that could host a sampler or a rank.
+
+    On a node that could host only voting workers, check only the Quorum version.
 
     Raises:
         ResourceError: a node has a problem or did not answer within `CHECK_SECONDS`. The message lists all such nodes.

@@ -51,7 +51,7 @@ def test_gpu_node_with_an_old_driver_is_reported(
     config: RunConfig, plan: ResourcePlan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     own_gpu(tmp_path / "bin", monkeypatch, driver="550.54.15")
-    on_gpus = replace(plan, device="cuda", gpus_per_rank=1, samplers=())
+    on_gpus = replace(plan, device="cuda", gpus_per_rank=1, samplers=(), num_replicas=0)
     with_gpu = NodeResources("large", "10.0.0.1", {"CPU": 8, "GPU": 1}, {})
     needs = node_check.needs_by_node(config, on_gpus, [with_gpu, node("small", 8)])
     assert list(needs) == ["large"]
@@ -68,3 +68,19 @@ def test_error_names_the_nodes_that_failed_the_check(
         node_check.check_nodes(config, plan, [node("large", 8), node("other", 8)])
     assert "node large (10.0.0.1): run.dir /x is missing" in str(caught.value)
     assert "mounted at the same path on all nodes" in str(caught.value)
+
+
+def test_node_for_voting_workers_needs_only_the_quorum_version(
+    config: RunConfig, plan: ResourcePlan, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pinned = {f"cluster.{role}_labels": {"role": role} for role in ("sampler", "learner", "voter")}
+    plan = replace(plan, selectors=pinned, num_replicas=1)
+    nodes = [
+        replace(node(name, cpus), labels={"role": role})
+        for name, cpus, role in [("usable", 1, "voter"), ("no-cpus", 0, "voter"), ("unrelated", 8, "other")]
+    ]
+    needs = node_check.needs_by_node(config, plan, nodes)
+    assert list(needs) == ["usable"]
+    monkeypatch.setattr(node_check, "blocking_problems", lambda device, without: ["torch is not installed"])
+    assert find_node_problems(needs["usable"]) == []
+    assert not node_check.needs_by_node(config, replace(plan, num_replicas=0), nodes)
