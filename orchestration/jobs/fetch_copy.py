@@ -8,14 +8,21 @@ The exit code is 0 if the run was restored or there is nothing to restore.
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 from quorum.errors import QuorumError
+from quorum.storage import storage_errors
 
 from ..config_loader import load_run_config
+from ..records.checkpoint import checkpoint_steps
+from ..records.copy_process import PENDING_FILE
 from ..records.remote_copy import fetch_run, holds_run
+from ..records.run_dir import read_config, read_info
+
+_LOG = logging.getLogger(__name__)
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -25,11 +32,35 @@ def main(arguments: Sequence[str]) -> int:
     try:
         url = load_run_config(config, words).run.copy_to
         if url and holds_run(url):
-            fetch_run(url, [f"run.dir={run_dir}"])
+            path, _ = fetch_run(url, [f"run.dir={run_dir}"])
+            _mark_if_finished(path)
     except QuorumError as error:
         sys.stderr.write(f"quorum: error: {error}\n")
         return error.exit_code
     return 0
+
+
+def _mark_if_finished(run: Path) -> None:
+    """Make the driver repeat only the report and the final upload if the copy holds a finished run's results.
+
+    The driver would otherwise refuse the run, because there is nothing to train. A copy that lacks the results is left
+    unmarked, so that the driver resumes from its last checkpoint.
+    """
+    if read_info(run).state != "done":
+        return
+    settings = read_config(run).run
+    has_last_checkpoint = settings.num_steps in checkpoint_steps(run)
+    # The results of a rollout-only run are its groups, which are uploaded before the checkpoint that follows them.
+    has_results = has_last_checkpoint if settings.mode == "rollout_only" else (run / "model/config.json").is_file()
+    if not has_results:
+        return
+    if not has_last_checkpoint:
+        _LOG.warning(
+            f"The copy has the trained model, but no checkpoint of step {settings.num_steps}. The metrics and groups "
+            "of the last steps may be missing too."
+        )
+    with storage_errors(run / PENDING_FILE):
+        (run / PENDING_FILE).touch()
 
 
 if __name__ == "__main__":

@@ -1,0 +1,48 @@
+"""A retried job that finds an empty disk and a finished run in the store."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from quorum.cli.main import app
+from quorum.configs.trust import EVERYTHING, TRUSTED
+from quorum.orchestration.jobs import fetch_copy
+from quorum.orchestration.records.copy_process import PENDING_FILE
+from quorum.orchestration.records.remote_copy import RemoteCopy, Store
+from quorum.orchestration.records.run_dir import RunDir
+from tests.builders import run_config
+
+
+@pytest.fixture(autouse=True)
+def trusted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(TRUSTED, EVERYTHING)
+
+
+def fetch_finished_run(tmp_path: Path, *, has_model: bool, mode: str = "train") -> Path:
+    """Upload a finished run without its report, delete its directory and fetch it as a retried job does."""
+    run, url = tmp_path / "run", f"file://{tmp_path}/store"
+    with RunDir.create(run_config(run, run={"copy_to": url, "mode": mode}), "hash").recording_end():
+        if has_model:
+            (run / "model").mkdir()
+            (run / "model/config.json").write_text("{}")
+    RemoteCopy(run, Store(url)).copy()
+    shutil.rmtree(run)
+    assert fetch_copy.main([str(run), "demo", f"run.copy_to={url}"]) == 0
+    return run
+
+
+def test_retry_of_a_finished_run_succeeds(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    run = fetch_finished_run(tmp_path, has_model=True)
+    assert "no checkpoint of step" in caplog.text
+    done = CliRunner().invoke(app, ["train", "--resume", str(run)])
+    assert done.exit_code == 0 and "RESULT" in done.output, done.output
+    assert (tmp_path / "store/report.html").exists() and not (run / PENDING_FILE).exists()
+
+
+@pytest.mark.parametrize("mode", ["train", "rollout_only"])
+def test_copy_without_results_does_not_count_as_finished(tmp_path: Path, mode: str) -> None:
+    assert not (fetch_finished_run(tmp_path, has_model=False, mode=mode) / PENDING_FILE).exists()
