@@ -29,7 +29,7 @@ from quorum.errors import ConfigError, DataError, QuorumError, ResourceError, fi
 from ..cluster.scaling import use_token
 from ..config_loader import load_run_config
 from ..records.run_dir import COMMIT, commit, resolve_run
-from .runtime_env import merge_runtime_envs
+from .runtime_env import check_runtime_env, merge_runtime_envs
 from .supervisor import resume_overrides
 from .upload_checks import HOW_TO_EXCLUDE, NOT_UPLOADED, check_needed_files, check_upload
 
@@ -442,10 +442,7 @@ def submission_from_config(
         ConfigError: The configuration, the name or a path cannot be used on a cluster, or a value contains a secret.
     """
     resolved = load_run_config(config, overrides)
-    check_run_dir(resolved.run.dir)
-    words = [_checked_config_name(resolved, config, working_dir, runtime_env or {}), *overrides]
-    if resolved.cluster.address == "local":
-        words.append("cluster.address=auto")  # Use the cluster that runs the job.
+    words = arguments_on_cluster(resolved, config, overrides, working_dir, runtime_env or {})
     refuse_secrets({"configuration": resolved.model_dump(mode="json"), "command line": words, "--name": name or ""})
     deadlines = _stop_deadlines(resolved.deadlines)
     return Submission(
@@ -480,6 +477,8 @@ def submission_from_job(
         overrides = [*job.changes, *overrides]  # The earlier driver ended before storing its overrides.
     refuse_secrets({"command line": list(overrides)})
     check_overrides(overrides)
+    merged_env = merge_runtime_envs(job.runtime_env, runtime_env or {})
+    check_runtime_env(merged_env)  # Ray reads the requirements files again, and they may have changed.
     deadlines = _deadlines_of_job(job, overrides)
     return Submission(
         name=job.name,
@@ -490,7 +489,7 @@ def submission_from_job(
         overrides=tuple(overrides),
         working_dir=None if working_dir is None else str(working_dir),
         env=_job_variables(deadlines, working_dir) | {TRUSTED: EVERYTHING},  # An earlier job created this run.
-        runtime_env=merge_runtime_envs(job.runtime_env, runtime_env or {}),
+        runtime_env=merged_env,
         deadlines=deadlines,
         driver_cpus=driver_cpus,
     )
@@ -546,28 +545,24 @@ def _job_variables(deadlines: Mapping[str, float], working_dir: Path | None) -> 
     return wait if working_dir is None else wait | {COMMIT: commit()}
 
 
-def config_on_cluster(
-    config: str, overrides: Sequence[str], working_dir: Path | None, runtime_env: Mapping[str, Any] | None = None
-) -> str:
-    """Return the CONFIG argument for a job, after checking that the nodes will have the files that it needs.
+def arguments_on_cluster(
+    loaded: RunConfig, config: str, overrides: Sequence[str], working_dir: Path | None, runtime_env: Mapping[str, Any]
+) -> list[str]:
+    """Return the CONFIG argument and the overrides with which a job runs a configuration on the job's cluster.
+
+    `loaded` is the result of loading `config` with `overrides`.
 
     Raises:
-        ConfigError: The configuration is invalid, or the upload leaves out a file that it needs.
+        ConfigError: run.dir cannot be shared by the nodes, or the upload leaves out a file that the run needs.
     """
-    return _checked_config_name(load_run_config(config, overrides), config, working_dir, runtime_env or {})
-
-
-def _checked_config_name(
-    loaded: RunConfig, config: str, working_dir: Path | None, runtime_env: Mapping[str, Any]
-) -> str:
-    """Do the work of `config_on_cluster` for a configuration that is already loaded."""
+    check_run_dir(loaded.run.dir)
     name, excludes = _remote_config_name(config, working_dir), runtime_env.get("excludes", [])
     if working_dir is not None:
         require_ray()
         run_within(
             SUBMIT_SECONDS, lambda: check_needed_files(loaded, name, working_dir, excludes), f"reading {working_dir}"
         )
-    return name
+    return [name, *overrides, *(["cluster.address=auto"] if loaded.cluster.address == "local" else [])]
 
 
 def _remote_config_name(config: str, working_dir: Path | None) -> str:

@@ -10,10 +10,13 @@ from typing import Any
 
 from quorum.configs.load import YamlError, read_yaml
 from quorum.configs.secrets import refuse_secrets
+from quorum.configs.sections import flattened
 from quorum.errors import ConfigError, nearest, one_line
 from quorum.text_files import read_text
 
 _VARIABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_PASSWORD_VARIABLE = re.compile(r":\$\{[A-Z0-9_]+\}@")
+"""Matches a URL's password that is only a variable's name, as in user:${TOKEN}@host. pip expands it on the node."""
 
 
 def user_runtime_env(source: str | None, variables: Sequence[str] = ()) -> dict[str, Any]:
@@ -32,12 +35,29 @@ def user_runtime_env(source: str | None, variables: Sequence[str] = ()) -> dict[
         raise ConfigError('--runtime-env: env_vars must map names to strings. Quote numbers, as in NAME: "1".')
     if env_vars := from_file | dict(_parse_variable(entry) for entry in variables):
         runtime_env["env_vars"] = env_vars
-    # Any client of the job server can read a job's runtime environment.
-    for environment in (os.environ, env_vars):
-        refuse_secrets({"runtime_env": runtime_env}, environment)
-    if runtime_env:
-        _validate(runtime_env)
+    check_runtime_env(runtime_env)
     return runtime_env
+
+
+def check_runtime_env(runtime_env: Mapping[str, Any]) -> None:
+    """Raise ConfigError if Ray would reject a runtime environment, or if it would publish a secret.
+
+    Any client of the job server can read a job's runtime environment. That includes the content of the requirements
+    and conda files that it names, because Ray inlines them.
+    """
+    if runtime_env:
+        _refuse_secrets_in(runtime_env)  # This comes first, because Ray's errors may repeat a value.
+        _refuse_secrets_in(_as_sent_by_ray(runtime_env))
+
+
+def _refuse_secrets_in(runtime_env: Mapping[str, Any]) -> None:
+    texts = {
+        name: _PASSWORD_VARIABLE.sub("@", value)
+        for name, value in flattened(runtime_env, "runtime_env")
+        if isinstance(value, str)
+    }
+    for environment in (os.environ, runtime_env.get("env_vars", {})):
+        refuse_secrets(texts, environment)
 
 
 def merge_runtime_envs(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
@@ -70,8 +90,12 @@ def _read(source: str) -> dict[str, Any]:
     return fields
 
 
-def _validate(runtime_env: Mapping[str, Any]) -> None:
-    """Reject what Ray would reject after the upload, and unknown fields, which Ray would silently ignore."""
+def _as_sent_by_ray(runtime_env: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the runtime environment with its files inlined.
+
+    Raises:
+        ConfigError: Ray would reject it after the upload, or it has an unknown field, which Ray would silently ignore.
+    """
     from ray.runtime_env import RuntimeEnv
 
     known = sorted(name for name in RuntimeEnv.known_fields if not name.startswith("_"))
@@ -80,6 +104,6 @@ def _validate(runtime_env: Mapping[str, Any]) -> None:
         hint = f"Did you mean {guess}?" if guess else f"The fields are {', '.join(known)}."
         raise ConfigError(f"--runtime-env has the unknown field {name!r}. {hint}")
     try:
-        RuntimeEnv(**runtime_env)
+        return dict(RuntimeEnv(**runtime_env).to_dict())
     except (ValueError, TypeError, OSError) as error:
         raise ConfigError(f"Ray rejects the --runtime-env: {one_line(error)}") from error

@@ -13,7 +13,7 @@ import typer
 
 from ..errors import ConfigError
 from ..terminal import print_escaped, print_status
-from .submit import Env, RuntimeEnvOption
+from .submit import Env, RuntimeEnvOption, parse_job_options, show
 
 if TYPE_CHECKING:
     from quorum.benchmarks.results import BenchResult
@@ -222,17 +222,15 @@ def _run_as_job(options: Mapping[str, Any], keep: Path | None, job: JobOptions) 
     """Run the benchmark as a Ray job, print its log as it grows, and return the log. Exit if the job fails."""
     from quorum.configs.secrets import refuse_secrets
     from quorum.orchestration.config_loader import load_run_config
-    from quorum.orchestration.jobs.client import Jobs, check_run_dir, config_on_cluster, run_command_as_job
-    from quorum.orchestration.jobs.runtime_env import user_runtime_env
+    from quorum.orchestration.jobs.client import Jobs, arguments_on_cluster, run_command_as_job
 
-    from .submit import parse_working_dir, show
-
-    config, overrides, working_dir = options["config"], options["overrides"], parse_working_dir(job.working_dir or ".")
-    check_run_dir(load_run_config(config, overrides).run.dir)
+    config, overrides = options["config"], options["overrides"]
+    working_dir, runtime_env = parse_job_options(job.working_dir or ".", job.runtime_env, job.env)
     refuse_secrets({"command line": overrides})
     if keep is not None and not keep.is_absolute():
         raise ConfigError(f"With --address, --keep names a folder on the cluster. Give an absolute path, not {keep}.")
-    words = ["bench", RUN, config_on_cluster(config, overrides, working_dir), *overrides, "--chart", NO_CHART]
+    arguments = arguments_on_cluster(load_run_config(config, overrides), config, overrides, working_dir, runtime_env)
+    words = ["bench", RUN, *arguments, "--chart", NO_CHART]
     words += ["--steps", str(options["steps"]), "--warm-up", str(options["warm_up"])]
     words += ["--samplers", ",".join(map(str, options["samplers"]))] if options["samplers"] else []
     words += [] if keep is None else ["--keep", str(keep)]
@@ -242,7 +240,6 @@ def _run_as_job(options: Mapping[str, Any], keep: Path | None, job: JobOptions) 
         log.append(text)
         show(text)
 
-    runtime_env = user_runtime_env(job.runtime_env, job.env or [])
     ended = run_command_as_job(
         Jobs(job.address), words, write, label="bench", working_dir=working_dir, runtime_env=runtime_env
     )

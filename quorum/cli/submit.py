@@ -78,19 +78,15 @@ def submit(
     per checkpoint. If the job's node is lost while this command waits, the job is submitted again, also at most
     --retries times. Ray's token comes from your environment. Set all other secrets on the cluster's nodes.
     """
-    from quorum.orchestration.jobs.client import Jobs, require_ray, submission_from_config
-    from quorum.orchestration.jobs.runtime_env import user_runtime_env
+    from quorum.orchestration.jobs.client import Jobs, submission_from_config
 
-    require_ray()
-    environment = user_runtime_env(runtime_env, env or [])
+    upload, environment = parse_job_options(working_dir, runtime_env, env)
     wanted = submission_from_config(
         config,
         overrides or [],
         name=name,
         retries=retries,
-        working_dir=parse_working_dir(
-            _pop_working_dir(environment, None if working_dir == "." else working_dir) or "."
-        ),
+        working_dir=upload,
         driver_cpus=driver_cpus,
         resume=resume,
         runtime_env=environment,
@@ -106,6 +102,19 @@ def _submit(jobs: Jobs, wanted: Submission, what: str, *, no_wait: bool) -> None
         print_escaped(next_steps(job))
         return
     raise typer.Exit(follow_and_report(jobs, job, wanted))
+
+
+def parse_job_options(
+    working_dir: str, runtime_env: str | None, env: list[str] | None
+) -> tuple[Path | None, dict[str, Any]]:
+    """Convert --working-dir, --runtime-env and --env to a new job's directory to upload and its runtime environment."""
+    from quorum.orchestration.jobs.client import require_ray
+    from quorum.orchestration.jobs.runtime_env import user_runtime_env
+
+    require_ray()
+    environment = user_runtime_env(runtime_env, env or [])
+    chosen = _pop_working_dir(environment, None if working_dir == "." else working_dir)
+    return parse_working_dir(chosen or "."), environment
 
 
 def _pop_working_dir(runtime_env: dict[str, Any], option: str | None) -> str | None:

@@ -117,3 +117,43 @@ def test_ctrl_c_stops_a_command_job(ray: FakeRay, jobs: Jobs, monkeypatch: pytes
     with pytest.raises(KeyboardInterrupt):
         run_command_as_job(jobs, ["doctor"], interrupt, label="doctor", working_dir=None)
     assert stopped == list(ray.jobs)
+
+
+@pytest.mark.parametrize(
+    ("field", "file", "text"),
+    [("pip", "requirements.txt", "--extra-index-url {}"), ("conda", "conda.yaml", "channels: ['{}']")],
+)
+def test_password_in_a_file_that_ray_inlines_is_refused(ray: FakeRay, field: str, file: str, text: str) -> None:
+    leaking = {file: text.format("https://user:hunter2@index.invalid/simple")}
+    write({"env.yaml": f"{field}: {file}", **leaking})
+    done = quorum("submit", "my.yaml", "--runtime-env=env.yaml")
+    assert done.exit_code == 2 and "a URL with a password" in done.output and not ray.sent, done.output
+    assert "hunter2" not in done.output
+
+    write({file: text.format("https://user:${INDEX_TOKEN}@index.invalid/simple")})
+    assert quorum("submit", "my.yaml", "--runtime-env=env.yaml").exit_code == 0
+    ray.end("quorum-a-1", "FAILED")
+    write(leaking)
+    done = quorum("resume", "a")
+    assert done.exit_code == 2 and "a URL with a password" in done.output and len(ray.sent) == 1, done.output
+
+
+def bench(ray: FakeRay, *words: str) -> Result:
+    """Submit a benchmark whose job fails with exit code 3."""
+    ray.ends = [("FAILED", None, 3)]
+    return CliRunner().invoke(app, ["bench", "run", *words, "--chart=none", "--address=http://h:8265"])
+
+
+@pytest.mark.parametrize(("address", "is_replaced"), [("local", True), ("head:6379", False)])
+def test_benchmark_job_uses_its_cluster_unless_another_is_named(ray: FakeRay, address: str, is_replaced: bool) -> None:
+    write({"my.yaml": f"{CONFIG}cluster: {{address: '{address}'}}"})
+    assert bench(ray, "my.yaml").exit_code == 3
+    assert ("cluster.address=auto" in ray.sent[0]["entrypoint"]) == is_replaced
+
+
+def test_benchmark_job_follows_working_dir_and_excludes_of_the_runtime_env(ray: FakeRay) -> None:
+    write({"sub/my.yaml": CONFIG, "sub/prompts.jsonl": "{}"})
+    done = bench(ray, "my.yaml", "--runtime-env", '{"excludes": ["*.jsonl"]}')
+    assert done.exit_code == 2 and "needs prompts.jsonl" in done.output and not ray.sent, done.output
+    assert bench(ray, "sub/my.yaml", "--runtime-env", '{"working_dir": "sub"}').exit_code == 3
+    assert ray.sent[0]["runtime_env"]["working_dir"] == "sub" and " run my.yaml " in ray.sent[0]["entrypoint"]
