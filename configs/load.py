@@ -334,7 +334,9 @@ def _read_chain(path: Path, chain: tuple[Path, ...] = ()) -> tuple[dict[str, Any
     """
     if path.resolve() in chain:
         names = " -> ".join(one.name for one in (*chain, path))
-        raise ConfigError(f"configuration {path}: `extends` forms a cycle: {names}")
+        raise ConfigError(
+            f"configuration {path}: `extends` forms a cycle: {names}. Remove `extends` from one of these files."
+        )
     tree, problems = read_tree(path)
     problems += canonicalize_names(tree)
     if "extends" not in tree or problems:

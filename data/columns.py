@@ -177,7 +177,9 @@ def require(row: Row, name: str, setting: str) -> Any:
             f"data.train.0.columns.{setting}=COLUMN; {describe(row.columns, name)}"
         )
     if value is None:
-        raise DataError(f"{row.where}: column {name!r} (setting columns.{setting}) is empty")
+        raise DataError(
+            f"{row.where}: column {name!r} (setting columns.{setting}) is empty. Fill in the value, or remove this row."
+        )
     return value
 
 

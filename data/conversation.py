@@ -105,7 +105,10 @@ def read_prompt(value: Any, where: str, *, is_record: bool = False, is_text: boo
     while is_record and kept and kept[-1].role == "assistant":
         kept.pop()
     if not any(message.content.strip() for message in kept):
-        raise DataError(f"{where}: the prompt is empty")
+        raise DataError(
+            f"{where}: the prompt is empty. "
+            "Remove this row, or set columns.prompt to the column that holds the question."
+        )
     if kept[-1].role == "assistant":
         raise DataError(
             f"{where}: the prompt ends with an assistant turn, which would show the answer to the model. Remove that "

@@ -63,7 +63,9 @@ def load_tokenizer(model: ModelSection) -> Any:
             model.path, revision=model.revision, trust_remote_code=model.trust_remote_code
         )
     except Exception as exc:  # tokenizers raises bare Exception for a damaged file.
-        raise DataError(f"{model.path}: the tokenizer cannot be loaded: {one_line(exc)}") from exc
+        raise DataError(
+            f"{model.path}: the tokenizer cannot be loaded ({one_line(exc)}). Copy the model's tokenizer files again."
+        ) from exc
 
 
 def check_model_dir(model: ModelSection) -> ModelFacts:
@@ -211,7 +213,10 @@ def _count_parameters(directory: Path) -> int | None:
     there = ((sorted(directory.glob(pattern)), name) for pattern, name in WEIGHT_PATTERNS.items())
     files, name = next((one for one in there if one[0]), ([], ""))
     if not files:
-        raise DataError(f"{directory}: no weights in the model directory (looked for {', '.join(WEIGHT_PATTERNS)})")
+        raise DataError(
+            f"{directory}: no weights in the model directory (looked for {', '.join(WEIGHT_PATTERNS)}). "
+            "Copy the weight files into it, or correct model.path."
+        )
     if (index := directory / f"{name}.index.json").is_file():
         files = sorted({directory / part for part in _read_json(index).get("weight_map", {}).values()})
         if missing := [file.name for file in files if not file.is_file()]:
@@ -234,7 +239,7 @@ def _count_safetensors(file: Path) -> int:
         try:
             header = json.loads(stream.read(header_size))
         except ValueError as exc:
-            raise DataError(f"{file}: not a safetensors file: its header is not JSON") from exc
+            raise DataError(f"{file}: not a safetensors file: its header is not JSON. Copy it again.") from exc
     tensors = [entry for name, entry in header.items() if name != "__metadata__"]
     wanted = 8 + header_size + max((entry["data_offsets"][1] for entry in tensors), default=0)
     if size < wanted:

@@ -412,7 +412,9 @@ class _Loader:
             if first is row.where:
                 continue
             if source.columns.id is None:
-                raise DataError(f"{source.path}: listed twice ({first} and {row.where} are the same row)")
+                raise DataError(
+                    f"{source.path}: listed twice ({first} and {row.where} are the same row). List each file only once."
+                )
             raise DataError(
                 f"{row.where}: the id {row_key(row, source)!r} occurs twice, first at {first}; ids must be unique "
                 "inside a source (columns.id)"
@@ -424,7 +426,9 @@ class _Loader:
         Raises DataError if a prompt has no tokens, or is too long and `data.on_long_prompt` is `error`.
         """
         if not min(lengths):
-            raise DataError(f"{row.where}: the prompt has no tokens after rendering")
+            raise DataError(
+                f"{row.where}: the prompt has no tokens after rendering. Check this row and data.chat_template."
+            )
         if (longest := max(lengths)) <= self._limit:
             return True
         if self._section.on_long_prompt == "error":

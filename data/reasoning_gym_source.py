@@ -34,7 +34,10 @@ def generate_rows(source: DataSource) -> list[dict[str, Any]]:
     try:
         tasks = load_tasks()
     except ImportError as exc:
-        raise DataError(f"{source.path}: the package reasoning-gym cannot be imported ({one_line(exc)})") from exc
+        raise DataError(
+            f"{source.path}: the package reasoning-gym cannot be imported ({one_line(exc)}). "
+            "Install it with `quorum install`."
+        ) from exc
     if name not in tasks:
         near = nearest(name, tasks, 0.4)
         hint = f"; did you mean {PREFIX}{near}?" if near else ""

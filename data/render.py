@@ -253,7 +253,10 @@ class Renderer:
         try:
             text = self.template.render(messages)
         except Exception as exc:  # Jinja templates can raise any exception class.
-            raise DataError(f"{where}: the tokenizer's chat template rejected the prompt: {one_line(exc)}") from exc
+            raise DataError(
+                f"{where}: the tokenizer's chat template rejected the prompt ({one_line(exc)}). "
+                "Correct this row, or set data.chat_template to another template."
+            ) from exc
         return RenderedText(append_once(text, asked.begun), messages, is_whole=True)
 
     def _suffix_for(self, prompt: str, extractor: str | None) -> str:
@@ -318,7 +321,8 @@ def append_suffix(messages: tuple[Message, ...], suffix: str, where: str) -> tup
     users = [index for index, message in enumerate(messages) if message.role == "user"]
     if not users:
         raise DataError(
-            f"{where}: data.prompt_suffix is appended to the last user turn, but the prompt has no user turn"
+            f"{where}: data.prompt_suffix is appended to the last user turn, but the prompt has no user turn. "
+            "Add a user turn, or set data.prompt_suffix to an empty string."
         )
     last = messages[users[-1]]
     changed = Message(role=last.role, content=append_once(last.content, suffix))

@@ -374,7 +374,9 @@ def read_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row
     """
     rows = islice(READERS[source_format(source)](source, wanted), source.size)
     if (first := next(rows, None)) is None:
-        raise DataError(f"{source.path}: the data has no rows")
+        raise DataError(
+            f"{source.path}: the data has no rows. Check the path, and that the file holds at least one prompt."
+        )
     yield first
     yield from rows
 
@@ -482,7 +484,7 @@ def _matching_files(source: DataSource) -> list[Path]:
         return [path]
     files = [Path(name) for name in sorted(glob.glob(source.path, recursive=True)) if Path(name).is_file()]
     if not files:
-        raise DataError(f"{source.path}: no file matches this pattern")
+        raise DataError(f"{source.path}: no file matches this pattern. Check the pattern and the working directory.")
     return files
 
 
@@ -508,7 +510,10 @@ def _file_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Ro
 def _text_rows(source: DataSource, path: Path, wanted: frozenset[str] | None) -> Iterator[Row]:
     kind = source_format(source)
     if kind == "parquet":
-        raise DataError(f"{path}: not a readable Parquet file: its content is in another format")
+        raise DataError(
+            f"{path}: not a readable Parquet file: its content is in another format. "
+            "Set `format` of this data set to the file's real format."
+        )
     with text_of(path) as text:
         rows = csv_rows(text, path, wanted or frozenset()) if kind == "csv" else json_rows(text, path, source.split)
         columns: tuple[str, ...] = ()
@@ -568,7 +573,7 @@ def _load_saved(path: str, split: str) -> Any:
     except (OSError, ValueError, KeyError, TypeError) as exc:
         raise DataError(f"{path}: not a directory that `datasets` saved: {one_line(exc)}") from exc
     if isinstance(loaded, datasets.DatasetDict) and split not in loaded:
-        raise DataError(f"{path}: no split {split!r}; it has {', '.join(loaded)}")
+        raise DataError(f"{path}: no split {split!r}; it has {', '.join(loaded)}. Set `split` to one of these.")
     return loaded[split] if isinstance(loaded, datasets.DatasetDict) else loaded
 
 

@@ -342,7 +342,9 @@ class ZeroEngine:
         """
         path, state = self._engine.load_checkpoint(str(directory), tag=CHECKPOINT_TAG)
         if path is None or state is None:
-            raise LearnerError(f"{directory} holds no learner checkpoint of {self.world_size} ranks")
+            raise LearnerError(
+                f"{directory} holds no learner checkpoint of {self.world_size} ranks. Resume from another checkpoint."
+            )
         return state["quorum"]
 
     def trained(self) -> dict[str, nn.Parameter]:

@@ -85,7 +85,8 @@ def prepare(
     if recipe.generated is not None:
         if local or columns or split or hub or revision:
             raise DataError(
-                f"{recipe.name} is generated: --from, --columns, --split, --hub and --revision do not apply"
+                f"{recipe.name} is generated: --from, --columns, --split, --hub and --revision do not apply. "
+                "Remove these options."
             )
         generated = recipe.generated if size is None else replace(recipe.generated, size=size)
         examples, provenance = _generate(recipe, generated, say or (lambda line: None))

@@ -180,7 +180,10 @@ def make_labels(ours: PreparedSet, examples: Sequence[Example], options: SubsetO
     """
     truth = _truth(examples)
     if not truth:
-        raise DataError("--noise and --labelled need reference answers, but no prompt has one")
+        raise DataError(
+            "--noise and --labelled need reference answers, but no prompt has one. "
+            "Prepare the data set with --columns answer=COLUMN."
+        )
     ring = sorted(truth, key=lambda key: _random_rank(options.seed, key))
     answers = [truth[key] for key in ring]
     labels: dict[str, str] = {}
@@ -193,7 +196,10 @@ def make_labels(ours: PreparedSet, examples: Sequence[Example], options: SubsetO
         elif options.noise_kind == "plus_one":
             labels[key] = _plus_one(answer, key)
         elif (other := next_different_answer(answers, place)) is None:
-            raise DataError("--noise: all references are equal, so swapping cannot produce a wrong label")
+            raise DataError(
+                "--noise: all references are equal, so swapping cannot produce a wrong label. "
+                "Use --noise-kind plus_one if the answers are integers."
+            )
         else:
             labels[key] = other
     return labels
@@ -208,7 +214,7 @@ def _write_labels(path: Path, ours: PreparedSet, examples: Sequence[Example], op
     """Write labels in the format of `quorum label`, with agreement 1. Return the counts of all and of wrong labels."""
     labels, truth = make_labels(ours, examples, options), _truth(examples)
     if not labels:
-        raise DataError(f"{path}: --labelled {options.labelled:g} leaves no label")
+        raise DataError(f"{path}: --labelled {options.labelled:g} leaves no label. Raise --labelled.")
     rows = [
         {"prompt_id": id_of(ours, one), "data_source": one.data_source, "label": labels[one.key], "agreement": 1.0}
         for one in examples

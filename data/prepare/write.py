@@ -94,7 +94,7 @@ def write_prepared(
     """
     prompts_path, references_path, manifest_path = prepared_paths(path)
     if not examples:
-        raise DataError(f"{path}: nothing to write: no prompt is left")
+        raise DataError(f"{path}: nothing to write: no prompt is left. Check the input, or use less strict filters.")
     if len({one.key for one in examples}) < len(examples):
         raise DataError(f"{path}: keys of prompts must be unique")
     prompts = [{ID_COLUMN: one.key, PROMPT_COLUMN: one.prompt, DATA_SOURCE_COLUMN: one.data_source} for one in examples]
@@ -167,6 +167,8 @@ def read_prepared(path: Path) -> PreparedSet:
             answers = dict(zip(*read(beside, ID_COLUMN, ANSWER_COLUMN), strict=True))
         manifest = json.loads(manifest_path.read_text(encoding="utf-8")) if manifest_path.is_file() else {}
     except (OSError, ValueError, KeyError, pyarrow.ArrowException) as error:
-        raise DataError(f"{path}: cannot be read as a prepared set: {error}") from error
+        raise DataError(
+            f"{path}: cannot be read as a prepared set ({error}). Create it again with `quorum data prepare`."
+        ) from error
     examples = [Example(*one) for one in zip(keys, *prompts, map(answers.get, keys), strict=True)]
     return PreparedSet(note.name, examples, manifest)

@@ -342,7 +342,10 @@ def _all_or_first_error(parts: dict[str, Future[Any]], deadline: float) -> dict[
         future.result(timeout=0)
     if pending:
         late = [name for name, future in parts.items() if future in pending]
-        raise ResourceError(f"{', '.join(late)} did not start within {deadline:.0f} s (deadlines.start_seconds)")
+        raise ResourceError(
+            f"{', '.join(late)} did not start within {deadline:.0f} s (deadlines.start_seconds). "
+            "Raise that setting if the model loads slowly."
+        )
     return {name: future.result(timeout=0) for name, future in parts.items()}
 
 

@@ -174,7 +174,8 @@ class Fleet:
         if name not in self._places:
             if self._is_shared:
                 raise ResourceError(
-                    "the number of samplers is fixed while they share GPUs with learner ranks (cluster.colocate)"
+                    "the number of samplers is fixed while they share GPUs with learner ranks (cluster.colocate). "
+                    "Scaling needs a run with cluster.colocate=false."
                 )
             self._places[name] = Place(self._cluster.reserve(name, size.bundle))
         place, width = self._places[name], size.tensor_parallel_size if self._is_shared else 1

@@ -40,7 +40,10 @@ def ask_cluster(address: str, expression: str, seconds: float = 60) -> Any:
             f"The Ray cluster at {address} did not answer in {seconds:g} s. Check the address and the head node."
         ) from error
     if done.returncode:
-        raise ResourceError(f"Could not reach the Ray cluster at {address}: {_error_line(done.stderr)[:200]}")
+        raise ResourceError(
+            f"Could not reach the Ray cluster at {address} ({_error_line(done.stderr)[:200]}). "
+            "Check the address and that the head node is running."
+        )
     return json.loads(done.stdout.strip().splitlines()[-1])
 
 

@@ -232,7 +232,9 @@ def row_groups(path: Path, columns: Sequence[str] = (), row: int | None = None) 
                 rows = rows if columns else rows.cast(GROUP_SCHEMA)
                 yield rows if row is None else rows.slice(row - begin, 1)
     except (OSError, pa.ArrowException, ValueError, KeyError) as error:
-        raise DataError(f"{path} cannot be read as a group file: {error}") from error
+        raise DataError(
+            f"{path} cannot be read as a group file ({error}). Check the path, or restore the file."
+        ) from error
 
 
 def with_columns(rows: Any, names: Sequence[str]) -> Any:

@@ -175,7 +175,7 @@ def test_a_chat_template_that_refuses_a_prompt_names_its_row(tmp_path):
             raise RuntimeError("roles must alternate")
 
     path = write_jsonl(tmp_path / "a.jsonl", [{"prompt": "x"}])
-    assert "line 1: the tokenizer's chat template rejected the prompt: roles must alternate" in refusal(
+    assert "line 1: the tokenizer's chat template rejected the prompt (roles must alternate)" in refusal(
         source(path), tokenizer=Strict()
     )
 
