@@ -37,7 +37,7 @@ PHASES = {
     "sync": ("always", "sync"),
     "score": ("always", "score"),
 }
-"""For each moment at which memory can peak, the phases whose parts are allocated then."""
+"""Maps each moment at which memory can peak to the phases whose memory is allocated at that moment."""
 
 
 @dataclass(frozen=True, slots=True)

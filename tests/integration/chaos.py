@@ -97,7 +97,7 @@ class Chaos:
                 self._let_grow()
 
     def _let_grow(self) -> None:
-        """Wait until the ledger has grown, or the run is over."""
+        """Wait until the ledger has grown or the run has ended."""
         ledger = self.run / "ledger.jsonl"
         wanted = len(read_rows(ledger)) + self.apart
         while len(read_rows(ledger)) < wanted and not self._ended.wait(0.05):

@@ -1,5 +1,8 @@
-"""A Ray cluster as `ray start` makes it: a head with its job server on loopback, and workers; each node has a folder
-of its own, as on machines of their own. Token authentication is on, with this user's token or a given one."""
+"""A test cluster started with `ray start`: a head node with a job server on loopback, and worker nodes.
+
+Each node has a separate folder, as it would on a separate machine. Token authentication is on. The token is generated
+unless the test provides one.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ RAY = str(Path(sys.executable).with_name("ray"))
 
 @dataclass
 class JobCluster:
-    """A running cluster, and `quorum` with its address and token in the environment."""
+    """A running cluster, with methods that run `quorum` with the cluster's address and token in the environment."""
 
     port: int
     dashboard_port: int
@@ -33,14 +36,14 @@ class JobCluster:
     env: dict[str, str]
     num_nodes: int = 0
     marks: dict[int, str] = field(default_factory=dict)
-    """Of all processes of a node, by its index."""
+    """The watchdog mark that identifies all processes of a node, by node index."""
 
     @property
     def url(self) -> str:
         return f"http://127.0.0.1:{self.dashboard_port}"
 
     def add_node(self, num_cpus: int) -> int:
-        """Start another node. Returns its index; the head is 0."""
+        """Start another node and return its index. The head node has index 0."""
         index = self.num_nodes
         self.num_nodes += 1
         mark = self.marks[index] = watchdog.new_mark(f"node{index}")
@@ -61,32 +64,32 @@ class JobCluster:
         return index
 
     def kill_node(self, index: int) -> None:
-        """SIGKILL all processes of a node, as when its machine is taken away."""
+        """Kill all processes of a node with SIGKILL, to simulate the loss of its machine."""
         watchdog.end_marked(self.marks.pop(index))
 
     def quorum(self, *arguments: str, timeout: float = 240.0) -> Finished:
-        """Run `quorum ARGUMENTS` against the cluster to its end."""
+        """Run `quorum ARGUMENTS` against the cluster and wait for it to exit."""
         return quorum(*arguments, env=self.env, timeout=timeout)
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:
-        """`quorum ARGUMENTS` against the cluster, in the background; see `end`."""
+        """Start `quorum ARGUMENTS` against the cluster in the background. Use `end` to wait for it."""
         return start(*arguments, env=self.env)
 
     def end(self, process: subprocess.Popen[str], timeout: float = 240.0) -> Finished:
-        """Wait for a command of `start`."""
+        """Wait for a process that `start` returned, and return its result."""
         return finish(process, time.monotonic(), timeout)
 
 
 def free_port() -> int:
-    """A port that nobody listens on now."""
+    """Return a loopback port that is currently unused."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         return int(server.getsockname()[1])
 
 
 @contextmanager
 def job_cluster(*cpus: int, env: Mapping[str, str] | None = None) -> Iterator[JobCluster]:
-    """A cluster with one node per entry of `cpus`, the head first. All its processes are gone on leaving."""
-    folder = Path(tempfile.mkdtemp(prefix="qj-"))  # short: Ray's sockets are below it
+    """Start a cluster with one node per CPU count in `cpus`, head node first. Kill all its processes on exit."""
+    folder = Path(tempfile.mkdtemp(prefix="qj-"))  # Ray's socket paths must be short.
     token = folder / "token"
     token.write_text("t" * 8 + os.urandom(16).hex())
     token.chmod(0o600)
@@ -115,5 +118,5 @@ def job_cluster(*cpus: int, env: Mapping[str, str] | None = None) -> Iterator[Jo
 
 
 def repository() -> str:
-    """What is uploaded in tests."""
+    """Return the directory that tests upload as a job's working directory."""
     return str(ROOT)

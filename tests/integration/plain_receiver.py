@@ -1,4 +1,4 @@
-"""A sampler that takes weights in plain torch, as `TransferInit` describes the wire: like an engine of a user."""
+"""A weight receiver in plain torch. Like a user's engine, it follows only the protocol of `TransferInit`."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from quorum.types import TransferInit, WeightReceipt, WeightUpdate
 
 
 class PlainReceiver:
-    """A Ray actor; two threads, so that it says how far it is while it receives."""
+    """A Ray actor that receives weights. It needs two threads, so that it can report its progress during a transfer."""
 
     def __init__(self, name: str, pause: float = 0.0) -> None:
-        import torch.distributed  # noqa: F401 - seconds that a join may not have
+        import torch.distributed  # noqa: F401 - imported early, because the join has a short timeout
 
         self._name, self._pause = name, pause
         self._buckets = 0
@@ -57,7 +57,7 @@ class PlainReceiver:
 
 
 def start_receivers(ray: Any, count: int, pause: float = 0.0, first: int = 0) -> list[Any]:
-    """As members of a transfer, with names from s`first` on."""
+    """Start `count` receivers and return them as transfer members, named s0, s1 and so on, counting from `first`."""
     from quorum.learner.transfer import Member
 
     actor_class = ray.remote(num_cpus=0, max_concurrency=2)(PlainReceiver)

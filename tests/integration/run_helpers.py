@@ -64,7 +64,7 @@ def finish(process: subprocess.Popen[str], began: float, timeout: float = RUN_SE
 def quorum(
     *arguments: str, timeout: float = RUN_SECONDS, env: Mapping[str, str] | None = None, cwd: Path = ROOT
 ) -> Finished:
-    """Run `quorum ARGUMENTS` to its end."""
+    """Run `quorum ARGUMENTS` and wait for it to exit."""
     began = time.monotonic()
     return finish(start(*arguments, env=env, cwd=cwd), began, timeout)
 

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
 
 @pytest.mark.parametrize("zero_stage", [2, 3, *others(0)])
 def test_the_average_is_the_lerp_computed_by_hand_from_the_exported_weights(model, tmp_path, zero_stage):
-    """After two steps: d * (d * w0 + (1 - d) * w1) + (1 - d) * w2."""
+    """With decay d, the average after two steps is d * (d * w0 + (1 - d) * w1) + (1 - d) * w2."""
     with Ranks(make_config(model, zero_stage=zero_stage, average_decay=0.75), AveragingRank) as ranks:
         weights = [read_weights(model).double().numpy()]
         base_logprobs = ranks.all("average_logprobs")
@@ -29,15 +29,15 @@ def test_the_average_is_the_lerp_computed_by_hand_from_the_exported_weights(mode
         moved_logprobs = ranks.all("average_logprobs")
     expected = 0.75 * (0.75 * weights[0] + 0.25 * weights[1]) + 0.25 * weights[2]
     assert np.array_equal(found[0], found[1])
-    assert np.abs(found[0] - expected).max() <= 2.5e-7  # two float32 roundings around 1
+    assert np.abs(found[0] - expected).max() <= 2.5e-7  # Allow two float32 rounding errors near 1.
     assert np.abs(found[0] - weights[0]).max() > 1e-4
     assert moved_logprobs[0] == moved_logprobs[1]
-    assert np.abs(np.subtract(moved_logprobs[0], base_logprobs[0])).max() > 1e-4  # the forward pass sees the new ones
+    assert np.abs(np.subtract(moved_logprobs[0], base_logprobs[0])).max() > 1e-4  # The new average is used.
 
 
 @pytest.mark.parametrize("zero_stage", [2, *others(3)])
 def test_updates_below_bfloat16_resolution_still_move_the_average(model, tmp_path, zero_stage):
-    """At 1e-6 an Adam step is far below the spacing of bfloat16 around the weights of 0.02 (6e-5 to 1.2e-4)."""
+    """At a learning rate of 1e-6, an Adam step is far below the bfloat16 spacing near 0.02 (6e-5 to 1.2e-4)."""
     config = make_config(model, zero_stage=zero_stage, precision="bfloat16", learning_rate=1e-6, average_decay=0.5)
     with Ranks(config, AveragingRank) as ranks:
         before, start = ranks.weights(tmp_path / "before").numpy(), ranks.all("average_weights")[0]

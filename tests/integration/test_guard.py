@@ -60,7 +60,7 @@ def test_collapse_is_rolled_back_once_then_stops_the_run_even_after_a_resume(tmp
     assert rates[1, back] == pytest.approx(0.9 * rates[0, back])
     hashes = {(row.branch, row.group_id): row.tokens_hash for row in read_ledger(run)}
     redrawn = [(hashes[0, group], hashes[1, group]) for branch, group in hashes if branch and (0, group) in hashes]
-    assert redrawn and all(old != new for old, new in redrawn), "a new branch draws with other seeds"
+    assert redrawn and all(old != new for old, new in redrawn), "a rollback must sample with new seeds"
 
     recorded = (run / FILE_NAME).read_bytes()
     again = quorum("train", "--resume", str(run), timeout=300)

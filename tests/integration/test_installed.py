@@ -1,5 +1,7 @@
-"""Installed as a package, in a project that has packages `data`, `configs`, `learner` and `utils` of its own; its model
-comes from a hub."""
+"""Tests of the installed wheel, in a user's project that loads its model from a hub.
+
+The project has packages named `data`, `configs`, `learner` and `utils`, which Quorum must not shadow.
+"""
 
 import json
 import os
@@ -45,7 +47,7 @@ EXTRACTORS[NAME] = Entry(read)
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory):
-    """Built from a copy, so that nothing is written into the checkout."""
+    """Build the wheel from a copy of the source, so that nothing is written into the checkout."""
     source = tmp_path_factory.mktemp("source") / "quorum"
     source.mkdir()
     for name in ("pyproject.toml", "README.md", "LICENSE"):
@@ -60,7 +62,7 @@ def wheel(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def python(wheel, tmp_path_factory):
-    """Of an environment that has the wheel, and the stack of the one that runs the tests without its checkout."""
+    """Return the interpreter of an environment with the wheel and the tests' dependencies, but without the checkout."""
     environment = tmp_path_factory.mktemp("environment")
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(environment)], check=True, timeout=100)
     [packages] = environment.glob("lib/python*/site-packages")
@@ -120,7 +122,7 @@ PLUGGED = ("run.plugins=[my_votes]", "voting.extractor=mine", *SMALL)
 
 @pytest.fixture(scope="module")
 def trained(python, project, tmp_path_factory):
-    """What a command said that trained a model by its hub name, and the weight files that the hub gave out."""
+    """Train a model by its hub name. Return the command's output and the weight files that the hub served."""
     with own_hub(ROOT / "data/demo/base", seconds=2) as hub:
         words = ("run.dir=runs/command", f"model.path={NAME}", *PLUGGED)
         env = hub.environment(tmp_path_factory.mktemp("home"))

@@ -30,7 +30,7 @@ def config_of(model, layout, **section):
 
 @pytest.fixture(scope="module")
 def saved(model, tmp_path_factory):
-    """For a layout and precision, provide a checkpoint after two steps and the weights after two and four steps."""
+    """Provide a checkpoint after two steps, and the weights after two and four steps, for a layout and precision."""
     made = {}
 
     def save(layout, precision):

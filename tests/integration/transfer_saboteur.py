@@ -1,7 +1,8 @@
-"""A plug-in for tests of weight transfers whose parties die: SIGKILL at a named moment of a transfer.
+"""A test plug-in that kills a sampler or a learner rank with SIGKILL in a chosen phase of a weight transfer.
 
-`SABOTAGE` in the environment names a directory. A file WHO-PHASE there ends the first process that finds it: WHO is
-sampler, rank0 or rank1; PHASE is init (the epoch is joined), start, update (bytes are on their way) or finish.
+The environment variable `SABOTAGE` names a directory. A file WHO-PHASE in it kills the first matching process that
+finds it. WHO is sampler, rank0 or rank1. PHASE is init (joining the transfer group), start, update (sending the
+weights) or finish.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ from quorum.rollout.engines.vllm import VllmEngine
 from tests.integration.saboteur import VARIABLE
 
 _SAMPLER_PHASES = {"join": "init", "start": "start", "update": "update", "finish": "finish"}
-"""First word of the engine's phase -> ours."""
+"""Maps the first word of the engine's phase name to the PHASE in the file name."""
 
 
 def hit(who: str, phase: str, seconds: float = 0.0) -> None:
-    """End this process if a file wants that."""
+    """Kill this process after `seconds` if the sabotage directory has a file for `who` and `phase`."""
     folder, name = Path(os.environ[VARIABLE]), f"{who}-{phase}"
     try:
         (folder / name).rename(folder / f"taken-{name}")
@@ -75,7 +76,7 @@ def _rank(self: Any) -> str:
 
 
 _before(Connection, "_connect", lambda connection: hit("rank0", "init") if not connection._rank else None)
-# Rank 1 has no part in the joining: it dies while rank 0 waits for the others.
+# Rank 1 does not join the transfer group, so it is killed while rank 0 waits for the samplers to join.
 _after(Rank, "describe_version", lambda rank: hit("rank1", "init", 0.05) if rank.settings.rank == 1 else None)
 _before(Rank, "send", lambda rank: hit(_rank(rank), "start"))
 _before(GlooTrainer, "_finish", lambda engine: hit("rank0", "update"))

@@ -1,4 +1,4 @@
-"""Jobs of a stand-in for Ray."""
+"""Shared fixtures of the unit tests, which provide jobs on a fake Ray job server."""
 
 from __future__ import annotations
 

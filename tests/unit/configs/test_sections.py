@@ -153,7 +153,7 @@ def test_invalid_guard_and_checkpoint_settings_are_rejected(sections, said):
 
 
 def test_valid_guard_and_checkpoint_settings_are_accepted():
-    assert config().guard.actions == frozenset(), "it only speaks by default"
+    assert config().guard.actions == frozenset(), "by default, the guard only raises alarms"
     assert config(guard={"on_alarm": ["rollback"]}, **KEPT).guard.actions == {"rollback"}
     assert config(guard={"on_alarm": ["switch_vote", "rollback"]}, **KEPT).guard.safe_labels.name == "anchored"
     assert config(guard={"on_alarm": ["raise_kl"]}, learner={"kl": {"coefficient": 0.01}}).guard.actions == {"raise_kl"}

@@ -1,4 +1,4 @@
-"""Weight sync over real sampler actors with the fake engine, and a learner that stands in for the ranks."""
+"""Tests of weight sync with real sampler actors, the fake engine and a simulated learner."""
 
 from __future__ import annotations
 
@@ -46,18 +46,18 @@ def ray_cluster() -> Any:
 
 @pytest.fixture(autouse=True)
 def _answers_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody here is busy: who has not answered in some seconds never will."""
+    """Shorten the reply timeout. These samplers are idle, so a few seconds without a reply mean a failure."""
     monkeypatch.setattr("quorum.orchestration.driver.weight_sync.REPLY_SECONDS", 3.0)
     monkeypatch.setattr("quorum.learner.transfer.REPLY_SECONDS", 3.0)
 
 
 class Learner(SimulatedLearner):
-    """Tells real samplers of versions whose bytes need not travel."""
+    """A simulated learner that announces versions to real samplers without sending any weights."""
 
     def __init__(self) -> None:
         super().__init__(0.0, METAS)
         self.sent: list[tuple[int, list[str]]] = []
-        """(version, samplers)"""
+        """The version and the sampler IDs of each transfer."""
         self.checksums: dict[str, str] = {}
         self.before_send: Callable[[], None] = lambda: None
 

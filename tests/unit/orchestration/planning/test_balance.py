@@ -188,7 +188,7 @@ def test_cpu_steps_are_small_by_default(monkeypatch) -> None:
         assert sizes_of(settled_config) == expected, given
         assert with_auto_defaults(settled_config) == settled_config
     config = run_config()
-    assert sizes_of(with_defaults_of_run(config, config)) == large, "a run goes on as it began"
+    assert sizes_of(with_defaults_of_run(config, config)) == large, "a resumed run keeps its layout"
 
 
 OVERLAP = ["rollout.max_off_policy_steps=1", "learner.importance.mode=truncate"]

@@ -47,7 +47,7 @@ class Writer:
 
 @dataclass
 class Desk:
-    """An `GroupWriteQueue` with a fake writer, which records the result reported for each group."""
+    """A `GroupWriteQueue` with a fake writer, which records the result reported for each group."""
 
     keeps: bool = False
     limit_seconds: float = 60.0
