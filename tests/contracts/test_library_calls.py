@@ -38,7 +38,9 @@ def test_library_calls_match_installed_signatures() -> None:
             found = _called(call.func, imported, held)
             if found is not None:
                 function, is_method, missing = found
-                problem = f"there is no {missing}" if missing else _misfit(function, call, is_method=is_method)
+                problem = (
+                    f"there is no {missing}" if missing else _signature_mismatch(function, call, is_method=is_method)
+                )
                 fitting += problem == ""
                 problems += [f"{name}:{call.lineno}: {ast.unparse(call.func)}: {problem}"] if problem else []
     assert problems == []
@@ -93,7 +95,7 @@ def _is_set_in_init(owner: type, name: str) -> bool:
     return any(f"self.{name}" in inspect.getsource(base) for base in owner.__mro__[:-1])
 
 
-def _misfit(function: Any, call: ast.Call, *, is_method: bool) -> str | None:
+def _signature_mismatch(function: Any, call: ast.Call, *, is_method: bool) -> str | None:
     """Return why a call does not match the function's signature, "" if it does, or None if that cannot be checked."""
     if any(isinstance(one, ast.Starred) for one in call.args) or any(word.arg is None for word in call.keywords):
         return None

@@ -69,7 +69,7 @@ def test_an_average_that_was_saved_and_loaded_continues_bit_for_bit(model, tmp_p
         assert np.array_equal(ranks.all("average_weights")[0], base), "it begins with the policy that was loaded"
 
 
-def test_an_average_is_loaded_by_other_ranks_at_another_stage(model, tmp_path):
+def test_average_loads_with_another_rank_count_and_zero_stage(model, tmp_path):
     with Ranks(make_config(model, num_ranks=2, zero_stage=3), AveragingRank) as ranks:
         ranks.step(batches(1)[0])
         ranks.all("save_average", str(tmp_path))

@@ -131,7 +131,9 @@ def directed(run: Path, folder: Path, kills: tuple[str, ...], wait_rows: int) ->
 
 
 @pytest.mark.parametrize("phase", PHASES)
-def test_deaths_in_every_phase_of_a_transfer_change_nothing(undisturbed: Path, tmp_path: Path, phase: str) -> None:
+def test_process_death_in_any_transfer_phase_does_not_change_results(
+    undisturbed: Path, tmp_path: Path, phase: str
+) -> None:
     kills = tuple(f"{who}-{phase}" for who in WHO)
     directed(tmp_path / "run", tmp_path / "sabotage", kills, wait_rows=0 if phase == "init" else PROMPTS)
     assert_same(tmp_path / "run", undisturbed)

@@ -108,7 +108,7 @@ def test_training_ends_with_the_update_that_reaches_the_token_limit(run: Path, t
     assert (made.num_updates, made.num_tokens) == (2, 40), "4 completions of 5 tokens each per update"
 
 
-def test_scpo_weighs_each_pair_by_its_lead_and_equals_dpo_where_all_weights_are_one() -> None:
+def test_scpo_weights_pairs_by_vote_margin_and_equals_dpo_at_weight_one() -> None:
     import torch
     from torch import tensor
 

@@ -43,14 +43,14 @@ SMALL = (f"rollout.prompts_per_step={FEW}", "rollout.num_samplers=1", *SIMULATED
 
 
 @pytest.fixture(scope="module")
-def unread(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Finished]:
+def unparsed_run(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Finished]:
     """Return a run in which no answer could be extracted."""
-    run = tmp_path_factory.mktemp("unread") / "run"
+    run = tmp_path_factory.mktemp("unparsed_run") / "run"
     return run, quorum(*plain_arguments(run, *SMALL, "rollout.engine.options.answers=[He has 7 apples]"))
 
 
-def test_a_run_of_unreadable_answers_ends_before_its_second_step(unread: tuple[Path, Finished]) -> None:
-    run, ended = unread
+def test_run_without_extractable_answers_ends_before_its_second_step(unparsed_run: tuple[Path, Finished]) -> None:
+    run, ended = unparsed_run
     assert ended.code == 3, ended.output[-3000:]
     assert ended.output.count("| He has 7 apples") == 3 and "voting.extractor=auto" in ended.output
     assert f"quorum train --resume {run}" in ended.output and "Traceback" not in ended.output
@@ -60,9 +60,9 @@ def test_a_run_of_unreadable_answers_ends_before_its_second_step(unread: tuple[P
 
 
 def test_ctrl_c_after_a_resume_saves_prints_the_resume_command_and_leaves_no_process(
-    unread: tuple[Path, Finished],
+    unparsed_run: tuple[Path, Finished],
 ) -> None:
-    run, _ = unread
+    run, _ = unparsed_run
     process = start("train", "--resume", str(run), "run.num_steps=200", "run.max_empty_steps=200")
     wait_for_ledger(run, 3 * FEW, limit=200)
     pids, began = descendants(process.pid), time.monotonic()
@@ -79,7 +79,7 @@ def test_ctrl_c_after_a_resume_saves_prints_the_resume_command_and_leaves_no_pro
     assert len(rows) == len({row.group_id for row in rows})
 
 
-def everyone(driver: int) -> list[int]:
+def process_tree(driver: int) -> list[int]:
     """Return the process IDs of the driver, its descendants and the detached watchdogs."""
     family = [driver, *descendants(driver)]
     found = set(family)
@@ -97,9 +97,9 @@ def begin(run: Path, *words: str) -> subprocess.Popen[str]:
     return start(*plain_arguments(run, *unsaved, "rollout.completions_per_prompt=4", *words))
 
 
-def tell_all(process: subprocess.Popen[str]) -> Finished:
+def terminate_all_processes(process: subprocess.Popen[str]) -> Finished:
     """Send SIGTERM to all processes at once, as systemd, `timeout` and Slurm do. Check that none survives."""
-    pids, began = everyone(process.pid), time.monotonic()
+    pids, began = process_tree(process.pid), time.monotonic()
     for pid in pids:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)
@@ -116,7 +116,7 @@ def test_sigterm_to_all_processes_always_leaves_a_checkpoint(tmp_path: Path) -> 
         process = start("train", "--resume", str(run)) if trial else begin(run)
         wait_for_ledger(run, PROMPTS * (seen + 1), limit=240)
         time.sleep(chance.uniform(0, 6))
-        output = tell_all(process).output
+        output = terminate_all_processes(process).output
         assert "--resume" in output
         saved = max(checkpoint_steps(run), default=0)
         assert saved > seen, f"trial {trial}: nothing saved after {seen} steps\n{output[-3000:]}"
@@ -130,7 +130,7 @@ def test_stop_before_the_first_step_reports_nothing_to_save(tmp_path: Path) -> N
     while not processes(process.pid, "voter"):  # Wait until Ray is running, but before any group finishes.
         assert process.poll() is None and time.monotonic() - began < 240, finish(process, began, 10.0).output[-3000:]
         time.sleep(0.1)
-    assert "before the first step finished" in tell_all(process).output
+    assert "before the first step finished" in terminate_all_processes(process).output
 
 
 @pytest.mark.all
@@ -153,7 +153,7 @@ def test_a_full_disk_ends_the_run_and_keeps_what_was_written(undisturbed: Path, 
 
 @pytest.mark.all
 @pytest.mark.parametrize(("after_seconds", "signum"), [(6.0, signal.SIGTERM), (20.0, signal.SIGINT)])
-def test_a_signal_while_actors_start_ends_the_run_soon_and_leaves_nothing(
+def test_signal_during_actor_startup_ends_the_run_and_leaves_no_process(
     tmp_path: Path, after_seconds: float, signum: signal.Signals
 ) -> None:
     run = tmp_path / "run"

@@ -56,7 +56,7 @@ def test_identical_arms_give_identical_results_and_the_summary_matches_the_runs(
     assert again.result["final"] == result["final"]
 
 
-def test_an_offline_arm_learns_from_the_bases_groups_and_is_measured_like_the_others(tmp_path: Path) -> None:
+def test_offline_arm_trains_on_base_model_groups_and_is_evaluated_like_other_arms(tmp_path: Path) -> None:
     file, out = tmp_path / "offline.yaml", tmp_path / "offline"
     arms = {"sft": {"distill": {"method": "sft", "learning_rate": 3e-4}}}
     figures = {"won": {"name": "gain", "options": {"arm": "sft"}}}

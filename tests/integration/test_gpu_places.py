@@ -98,7 +98,7 @@ def test_sixteen_colocated_pairs_are_numbered_by_node(nodes: RayNodes) -> None:
         assert sampler_nodes(cluster, places, config) == where
 
 
-class Seer:
+class GpuReporter:
     """An actor that looks up its GPUs as a sampler does."""
 
     async def see(self, bundles: tuple[int, ...]) -> list[str]:
@@ -120,7 +120,7 @@ def test_colocated_tensor_parallel_sampler_sees_the_gpus_of_its_ranks(nodes: Ray
         seen = ray.remote(lambda: ray.get_gpu_ids())
         ranks = [seen.options(**one).remote() for one in places.ranks[4 * sampler : 4 * sampler + 4]]
         fleet = sampler_fleet(config, cluster.plan, cluster, 0, places)
-        actor = ray.remote(Seer).options(**fleet.options(sampler)).remote()
+        actor = ray.remote(GpuReporter).options(**fleet.options(sampler)).remote()
         gpus = ray.get(actor.see.remote(fleet.settings(sampler).gpu_bundles), timeout=100)
         assert gpus == [str(gpu) for [gpu] in ray.get(ranks, timeout=100)] and len(set(gpus)) == 4
 

@@ -40,13 +40,13 @@ class Stage:
     perturbed: list[tuple[str, Any]]
     sender: EngineSender
     warm: WarmEngine
-    calm: list[RolloutGroup]
+    undisturbed: list[RolloutGroup]
 
     async def groups(self, requests: list[GroupRequest], version: int = 0) -> list[RolloutGroup]:
         drawn = await asyncio.wait_for(asyncio.gather(*[self.engine.generate(r, version) for r in requests]), 120)
         return [group for group, _ in drawn]
 
-    async def under_way(self, requests: list[GroupRequest]) -> asyncio.Task[list[RolloutGroup]]:
+    async def start_generating(self, requests: list[GroupRequest]) -> asyncio.Task[list[RolloutGroup]]:
         """Start generating groups, and return their task once the completions have about 10 tokens each."""
         num_completions = sum(len(request.drawn) for request in requests)
         before = self.engine.probe().tokens_generated
@@ -60,7 +60,7 @@ class Stage:
     async def through_update(
         self, weights: list[tuple[str, Any]], version: int, kv_cache: KvCache
     ) -> list[RolloutGroup]:
-        task = await self.under_way(REQUESTS)
+        task = await self.start_generating(REQUESTS)
         await self.sender.push(weights, version, kv_cache=kv_cache)
         return await task
 
@@ -72,7 +72,7 @@ REQUESTS = [request(i, allows_newer=True) for i in range(4)]
 def stage(warm_engine: WarmEngine) -> Stage:
     warm = warm_engine
     stage = Stage(warm.engine, warm.run, warm.base, warm.perturbed, warm.renew(), warm, [])
-    stage.calm = stage.run(stage.groups(REQUESTS))
+    stage.undisturbed = stage.run(stage.groups(REQUESTS))
     return stage
 
 
@@ -82,10 +82,10 @@ def back_to_base(stage: Stage) -> Iterator[None]:
     stage.run(stage.sender.push(stage.base, 0, keeps_requests=False))
 
 
-def pairs(calm: list[RolloutGroup], disturbed: list[RolloutGroup]) -> list[tuple[Any, Any]]:
+def pairs(undisturbed: list[RolloutGroup], disturbed: list[RolloutGroup]) -> list[tuple[Any, Any]]:
     return [
         pair
-        for one, other in zip(calm, disturbed, strict=True)
+        for one, other in zip(undisturbed, disturbed, strict=True)
         for pair in zip(one.completions, other.completions, strict=True)
     ]
 
@@ -93,7 +93,7 @@ def pairs(calm: list[RolloutGroup], disturbed: list[RolloutGroup]) -> list[tuple
 @pytest.mark.parametrize("kv_cache", KV_CACHE)
 def test_update_with_identical_weights_changes_no_bit(stage: Stage, kv_cache: KvCache) -> None:
     disturbed = stage.run(stage.through_update(stage.base, 1, kv_cache))
-    assert [group.content_hash() for group in disturbed] == [group.content_hash() for group in stage.calm]
+    assert [group.content_hash() for group in disturbed] == [group.content_hash() for group in stage.undisturbed]
     changed = [c for group in disturbed for c in group.completions if len(c.spans) > 1]
     assert len(changed) >= 3
     assert all([span.version for span in completion.spans] == [0, 1] for completion in changed)
@@ -107,14 +107,14 @@ def test_update_keeps_earlier_tokens_and_changes_later_ones(
         disturbed = stage.run(stage.through_update(stage.perturbed, 1, kv_cache))
     assert [record.message for record in caplog.records] == []
     num_changed = num_other = 0
-    for calm, completion in pairs(stage.calm, disturbed):
+    for undisturbed, completion in pairs(stage.undisturbed, disturbed):
         ours = completion.spans[-1]
         num_kept = ours.start if ours.version == 1 else len(completion.token_ids)
         assert num_kept > 0
-        assert np.array_equal(completion.token_ids[:num_kept], calm.token_ids[:num_kept])
-        assert np.array_equal(completion.rollout_logprobs[:num_kept], calm.rollout_logprobs[:num_kept])
+        assert np.array_equal(completion.token_ids[:num_kept], undisturbed.token_ids[:num_kept])
+        assert np.array_equal(completion.rollout_logprobs[:num_kept], undisturbed.rollout_logprobs[:num_kept])
         num_changed += ours.version == 1
-        num_other += ours.version == 1 and not np.array_equal(completion.token_ids, calm.token_ids)
+        num_other += ours.version == 1 and not np.array_equal(completion.token_ids, undisturbed.token_ids)
     assert num_changed >= 3 and num_other >= 0.8 * num_changed
 
 
@@ -158,15 +158,13 @@ def tail_gap(stage: Stage, group: RolloutGroup, completion: Any) -> np.ndarray:
     return np.abs(own[start:] - completion.rollout_logprobs[start:])
 
 
-def test_requests_after_an_update_that_kept_the_cache_never_hit_blocks_of_the_old_weights(
-    stage: Stage, back_to_base: None
-) -> None:
+def test_new_requests_never_reuse_cache_blocks_of_old_weights(stage: Stage, back_to_base: None) -> None:
     stage.run(stage.sender.push(stage.perturbed, 1, keeps_requests=False))
     expected = [group.content_hash() for group in stage.run(stage.groups(REQUESTS, 1))]
     stage.run(stage.sender.push(stage.base, 0, keeps_requests=False))
 
     async def later() -> tuple[list[RolloutGroup], bool]:
-        task = await stage.under_way(REQUESTS)
+        task = await stage.start_generating(REQUESTS)
         await stage.sender.push(stage.perturbed, 1, kv_cache="keep")
         was_running = not task.done()
         groups, _ = await asyncio.gather(stage.groups(REQUESTS, 1), task)
@@ -188,7 +186,7 @@ def test_queued_requests_do_not_leak_old_cache_blocks_to_newer_requests(stage: S
 
     async def later() -> tuple[RolloutGroup, RolloutGroup]:
         # Overfill the engine. When many completions end together, queued and newer requests start together.
-        others = await stage.under_way([request(8, k=440, tokens=40, allows_newer=True)])
+        others = await stage.start_generating([request(8, k=440, tokens=40, allows_newer=True)])
         waits = asyncio.ensure_future(stage.groups([waiting]))
         await asyncio.sleep(0)
         await stage.sender.push(stage.perturbed, 1, kv_cache="keep")
@@ -211,12 +209,12 @@ def test_health_check_detects_a_frozen_engine_which_later_recovers(stage: Stage)
     assert time.monotonic() - began < 20, "the check must not wait for the frozen process"
     os.kill(stage.warm.pid, signal.SIGCONT)
     stage.run(stage.engine.check(10))
-    assert stage.run(stage.groups(REQUESTS[:1]))[0].content_hash() == stage.calm[0].content_hash()
+    assert stage.run(stage.groups(REQUESTS[:1]))[0].content_hash() == stage.undisturbed[0].content_hash()
 
 
 def test_a_killed_engine_process_ends_every_wait_within_seconds(stage: Stage) -> None:
     async def kill() -> dict[str, tuple[BaseException, float]]:
-        task = await stage.under_way(REQUESTS)
+        task = await stage.start_generating(REQUESTS)
         # This update gets no buckets, so the worker is still waiting for one when the process dies.
         update = asyncio.ensure_future(stage.sender.push(stage.base, 1, num_buckets=0))
         await asyncio.sleep(0.3)

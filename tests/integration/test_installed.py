@@ -110,7 +110,7 @@ def test_the_wheel_has_one_package(wheel):
     assert {name for name in names if not name.endswith(".dist-info")} == {"quorum", "quorum-old-names.pth"}
 
 
-def test_old_names_work_where_nobody_else_has_them(python, tmp_path):
+def test_old_import_names_work_unless_another_package_uses_them(python, tmp_path):
     code = "from voting import vote; import quorum, orchestration; print(vote is quorum.vote, quorum.__file__)"
     same, file = run(tmp_path, python, "-c", code).split()
     assert same == "True" and Path(file).is_relative_to(python.parents[1])

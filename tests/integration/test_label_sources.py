@@ -86,7 +86,7 @@ def test_dropped_groups_are_replaced_and_recorded_in_the_ledger(taught_run: Fini
     assert all(row["learn/num_tokens"] > 0 for row in metrics)
 
 
-def test_views_label_each_other(root: Path) -> None:
+def test_prompt_and_paraphrase_label_each_other(root: Path) -> None:
     rows = [json.loads(line) for line in (root / "data" / "train.jsonl").read_text().splitlines()]
     data = root / "views"
     data.mkdir()

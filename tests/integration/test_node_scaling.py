@@ -60,7 +60,7 @@ def start_pool(config: RunConfig, fleet: Fleet) -> SamplerPool:
     return SamplerPool.start(fleet, num_samplers=count, section=config.rollout, deadlines=config.deadlines)
 
 
-def pump_until(pool: SamplerPool, is_done: Callable[[], object]) -> None:
+def poll_until(pool: SamplerPool, is_done: Callable[[], object]) -> None:
     deadline = time.monotonic() + WAIT_SECONDS
     while not is_done():
         assert time.monotonic() < deadline, [*pool.describe(), *pool.supervisor.history]
@@ -93,7 +93,7 @@ def test_scaling_from_16_samplers_to_4_releases_three_of_four_nodes(nodes: RayNo
             "unpinned ranks would take a smaller node"
         )
         pool.resize(4)
-        pump_until(pool, lambda: len(idle()) == 3)
+        poll_until(pool, lambda: len(idle()) == 3)
         assert sampler_nodes(pool) == dict.fromkeys(added - idle(), 4) and pool.num_ready == 4
         pool.stop(10)
 
@@ -103,14 +103,14 @@ def test_sampler_on_draining_node_works_until_its_replacement_is_ready(nodes: Ra
     with connected(nodes, "drained", "rollout.num_samplers=1") as (config, cluster, fleet):
         pool = start_pool(config, fleet)
         drain(cluster, leaving)
-        pump_until(pool, lambda: len(pool.samplers) == 2)
+        poll_until(pool, lambda: len(pool.samplers) == 2)
         assert pool.supervisor.num_wanted == 1 and not cluster.is_learner_draining()
 
         pool.submit(make_request(1))
         assert [group.receipt.sampler_id for group in pool.poll(WAIT_SECONDS)] == ["sampler-0"]
 
         joined = nodes.add_node(2, 2, {"role": "drained"})
-        pump_until(pool, lambda: sampler_nodes(pool) == {joined: 1})
+        poll_until(pool, lambda: sampler_nodes(pool) == {joined: 1})
         assert pool.num_ready == 1 and pool.supervisor.num_lost == 0
         assert joined in cluster.checked_nodes
         pool.stop(10)
@@ -132,11 +132,11 @@ def test_late_node_with_another_quorum_version_is_excluded(nodes: RayNodes, tmp_
         pool = start_pool(config, fleet)
         bad = nodes.add_node(8, 8, {"role": "late"}, outdated)
         pool.resize(2)
-        pump_until(pool, lambda: cluster.rejected_nodes)
+        poll_until(pool, lambda: cluster.rejected_nodes)
         assert f"node {bad[:8]}" in pool.supervisor.history[-1] and "it has Quorum 0.0.0" in pool.supervisor.history[-1]
 
         good = nodes.add_node(1, 1, {"role": "late"})
-        pump_until(pool, lambda: pool.num_ready == 2)
+        poll_until(pool, lambda: pool.num_ready == 2)
         assert sampler_nodes(pool) == {first: 1, good: 1} and len(pool.supervisor.history) == 1
         pool.stop(10)
 
@@ -155,9 +155,9 @@ def test_download_on_a_late_node_may_outlast_the_start_timeout(nodes: RayNodes, 
         pool.supervisor._deadlines = config.deadlines.model_copy(update={"start_seconds": start_seconds})
         nodes.add_node(2, 2, {"role": "slow"}, hub.environment(tmp_path / "home"))
         pool.resize(3)
-        pump_until(pool, lambda: pool.num_ready > 1)
+        poll_until(pool, lambda: pool.num_ready > 1)
         assert list((tmp_path / "home").glob("hub/*/snapshots/*/model.safetensors")), "a sampler started too early"
-        pump_until(pool, lambda: pool.num_ready == 3)
+        poll_until(pool, lambda: pool.num_ready == 3)
         assert hub.fetched == ["model.safetensors"], "both samplers share one download"
         assert [sampler.sampler_id for sampler in pool.samplers] == ["sampler-0", "sampler-1", "sampler-2"]
         pool.stop(10)

@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(600)]
 STEPS, PROMPTS, K, DELTA = 4, 8, 8, 0.25
 
 
-def remedied(run: Path, data: Path) -> list[str]:
+def mitigation_arguments(run: Path, data: Path) -> list[str]:
     """Return arguments for a run with RESTRAIN, an entropy filter and a scheduled agreement filter.
 
     Every step uses the same prompts, so that they have a label history.
@@ -60,12 +60,12 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def whole(root: Path) -> Finished:
-    done = quorum(*remedied(root / "whole", root / "data"))
+    done = quorum(*mitigation_arguments(root / "whole", root / "data"))
     assert done.code == 0, done.output[-3000:]
     return done
 
 
-def test_groups_are_weighed_penalised_filtered_and_their_labels_remembered(whole: Finished, root: Path) -> None:
+def test_groups_are_weighted_penalised_and_filtered_and_label_history_is_kept(whole: Finished, root: Path) -> None:
     rows = [row for row in rows_of(root / "whole") if row["rewards"] is not None]
     weights, penalties = {row["weight"] for row in rows}, {row["penalty"] for row in rows}
     assert 1.0 in weights and len(weights) > 1 and all(0 < weight <= 1 for weight in weights)
@@ -93,7 +93,7 @@ def test_replay_restores_the_label_history(whole: Finished, root: Path, capsys: 
 
 def test_killed_and_resumed_run_gives_the_same_results(whole: Finished, root: Path) -> None:
     run = root / "killed"
-    process = start(*remedied(run, root / "data"))
+    process = start(*mitigation_arguments(run, root / "data"))
     wait_for_ledger(run, 2 * PROMPTS, 200)
     pids = descendants(process.pid)
     os.kill(process.pid, signal.SIGKILL)

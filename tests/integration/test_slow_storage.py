@@ -54,11 +54,11 @@ def group_of(ray: Any, tmp_path: Path, **rank: Any) -> LearnerRanks:
 
 
 @pytest.fixture(autouse=True)
-def _looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_poll_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorum.learner.rank_group.POLL_SECONDS", 0.2)
 
 
-def test_a_checkpoint_that_grows_is_waited_for(ray: Any, tmp_path: Path) -> None:
+def test_slow_checkpoint_does_not_time_out_while_it_grows(ray: Any, tmp_path: Path) -> None:
     group, began = group_of(ray, tmp_path, num_bytes=10, hangs=False), time.monotonic()
     assert group.save(str(tmp_path), {}).description == {"format": 1}
     assert time.monotonic() - began > 4, "twice the deadline"

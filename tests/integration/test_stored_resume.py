@@ -16,7 +16,7 @@ from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.run_dir import read_info
 from tests.integration.exact_runs import assert_same, plain_arguments
 from tests.integration.run_helpers import RUN_SECONDS, Finished, finish, quorum, start, wait_for_ledger
-from tests.integration.test_exits import tell_all
+from tests.integration.test_exits import terminate_all_processes
 from tests.stored_run import unpack
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(900)]
@@ -29,7 +29,7 @@ def resumed(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, A
     expected, run = unpack(folder), folder / "runs/old"
     process = start("train", "--resume", "runs/old", "run.num_steps=100000", cwd=folder)
     wait_for_ledger(run, len(read_ledger(run)) + 1, limit=240)
-    return run, expected, tell_all(process)
+    return run, expected, terminate_all_processes(process)
 
 
 def test_resumed_old_run_takes_the_expected_next_step(resumed: tuple[Path, dict[str, Any], Finished]) -> None:

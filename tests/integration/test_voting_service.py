@@ -15,8 +15,8 @@ from quorum.errors import ResourceError, VotingError
 from quorum.voting.resolve import resolve
 from quorum.voting.service import VotingService
 from tests.builders import make_group
+from tests.captured_log import CapturedLog
 from tests.integration.local_ray import local_ray
-from tests.told import Told
 from tests.votes import CATASTROPHE
 from tests.worker_processes import left_after
 
@@ -75,7 +75,7 @@ def test_groups_are_tallied_resolved_and_rewarded_across_replicas() -> None:
 
 
 def test_dead_worker_loses_no_group_and_leaves_no_process() -> None:
-    told, service = Told(), start(section(num_replicas=2))
+    told, service = CapturedLog(), start(section(num_replicas=2))
     try:
         before = service.pids
         tickets = [service.tally(group) for group in references(40, TEXTS)]
@@ -139,7 +139,7 @@ def test_excess_groups_queue_in_the_driver_and_a_worker_is_added(monkeypatch: An
         extractor=Plugin(name="regex", options={"pattern": CATASTROPHE[0], "group": 0}),
         service={"cpu_seconds": 0.25, "max_open_groups": 2, "max_replicas": 2},
     )
-    told, service = Told(), start(chosen)
+    told, service = CapturedLog(), start(chosen)
     try:
         tickets = [service.tally(group) for group in references(12, [CATASTROPHE[1], "aaa"])]
         assert sum(ticket.ref is not None for ticket in tickets) == 2

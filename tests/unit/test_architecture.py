@@ -218,7 +218,7 @@ def test_every_wait_has_a_timeout() -> None:
         "async def f():\n    async with self.semaphore:\n        pass",
     ],
 )
-def test_a_wait_without_a_deadline_is_found(snippet: str) -> None:
+def test_wait_without_a_timeout_is_detected(snippet: str) -> None:
     assert len(rules.endless_waits(ast.parse(snippet))) == 1
 
 
@@ -241,7 +241,7 @@ def test_a_wait_without_a_deadline_is_found(snippet: str) -> None:
         "async def f():\n    await asyncio.wait(tasks, timeout=3)",
     ],
 )
-def test_a_wait_with_a_deadline_passes(snippet: str) -> None:
+def test_wait_with_a_timeout_is_accepted(snippet: str) -> None:
     assert rules.endless_waits(ast.parse(snippet)) == []
 
 
@@ -262,7 +262,7 @@ def test_a_swallowed_error_is_found(snippet: str) -> None:
     assert len(rules.swallowed_errors(ast.parse(snippet))) == 1
 
 
-def test_files_and_functions_stay_readable() -> None:
+def test_files_and_functions_stay_within_size_limits() -> None:
     long_files = [name(path) for path in rules.sources() if len(path.read_text().splitlines()) > MAX_FILE_LINES]
     assert long_files == []
     long_functions = [
@@ -311,7 +311,7 @@ assert "quorum._compat.names" not in sys.modules
     assert done.returncode == 0, done.stderr[-2000:]
 
 
-def test_importing_the_package_loads_none_of_its_parts() -> None:
+def test_importing_the_package_loads_no_subpackage() -> None:
     code = "import sys, quorum; print(sorted(name for name in sys.modules if name.startswith('quorum.')))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, cwd=ROOT)
     assert [module for module in ast.literal_eval(done.stdout) if not module.startswith("quorum._compat")] == []

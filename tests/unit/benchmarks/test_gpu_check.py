@@ -173,7 +173,7 @@ def test_update_flops_match_a_worked_example() -> None:
 
 
 @pytest.mark.parametrize("gap", [{}, {"sync/logprob_gap_mean": None}, {"sync/logprob_gap_mean": float("nan")}])
-def test_a_step_with_updates_whose_gap_was_not_measured_meets_no_bound(gap: dict[str, float | None]) -> None:
+def test_unmeasured_logprob_mismatch_fails_the_bound(gap: dict[str, float | None]) -> None:
     times = {"time/step_seconds": 1.0}
     measured = {"learn/num_updates": 1.0, "sync/logprob_gap_mean": 0.01, **times}
     assert step_figures([measured, {**times, "learn/num_updates": 1.0, **gap}])["logprob_gap_max"] == float("inf")

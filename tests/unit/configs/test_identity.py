@@ -67,7 +67,7 @@ def test_only_settings_that_affect_training_change_the_identity(change):
     assert all(difference.startswith(name) for difference in found)
 
 
-def test_ranks_and_stages_are_allowed_but_end_bit_equality():
+def test_changing_ranks_or_zero_stage_is_allowed_but_not_bitwise_reproducible():
     new = config(learner__num_ranks=2, learner__zero_stage=3, rollout__num_samplers=3)
     assert bit_differences(config(), new) == ["learner.num_ranks", "learner.zero_stage"]
 

@@ -279,7 +279,7 @@ def test_extends_merges_a_file_over_its_parent(tmp_path):
     assert (deepened.voting.rule.name, deepened.voting.rule.options) == ("majority", {"weight": "x"})
 
 
-def test_a_file_may_extend_a_preset_and_a_preset_s_base_another(tmp_path):
+def test_extends_accepts_presets_and_can_be_chained(tmp_path):
     path = write(tmp_path, {"extends": "paper/rg-base", "run": {"dir": "runs/mine"}})
     config = load_config(path, ["learner.learning_rate=3e-6"])
     assert (config.model.path, config.rollout.completions_per_prompt) == ("Qwen/Qwen3-4B-Base", 32)

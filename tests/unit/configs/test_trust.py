@@ -80,7 +80,7 @@ def test_commands_do_not_execute_modules_inside_an_untrusted_run(words, theirs, 
 
 
 @pytest.mark.parametrize("words", ["report runs/old", "top runs/old --once", "guard --replay runs/old"])
-def test_reading_a_run_needs_no_consent(words, theirs, home):
+def test_reading_a_run_needs_no_approval(words, theirs, home):
     assert code_of(*words.split()) == 0
     assert not (home / "MARK").exists()
 
@@ -105,7 +105,7 @@ def test_approval_is_stored_outside_the_run_and_expires_when_the_code_changes(th
         import_plugins(["runs.old.plug"])
 
 
-def test_modules_of_the_user_need_no_consent(theirs, home):
+def test_users_own_modules_need_no_approval(theirs, home):
     (home / "own_votes.py").write_text("")
     change(theirs, run={"plugins": ["own_votes"]})
     assert load_run_config(theirs / "config.yaml").run.plugins == ("own_votes",)

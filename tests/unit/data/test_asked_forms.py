@@ -61,13 +61,13 @@ def test_mentioning_a_format_is_not_a_request_for_it(prompt):
     assert compatible_suffix(BOX, prompt, "auto") == BOX
 
 
-def test_only_the_sentences_that_ask_for_a_form_are_left_out():
+def test_only_sentences_that_request_an_answer_format_are_removed():
     ttrl = "\nPlease reason step by step, and put your final answer within \\boxed{}. /no_think"
     assert compatible_suffix(ttrl, GSM8K, "auto") == " /no_think"
     assert compatible_suffix(" Think hard.", GSM8K, "auto") == " Think hard."
 
 
-def test_an_extractor_of_one_form_keeps_the_suffix_that_asks_for_it():
+def test_single_format_extractor_keeps_the_suffix_that_requests_its_format():
     assert compatible_suffix(BOX, GSM8K, "boxed") == BOX
     assert compatible_suffix(BOX, "Box your answer: \\boxed{}. How many?", "boxed") == ""
 
@@ -78,7 +78,7 @@ def texts(path, extractor=None, own=None, **section):
     return [prompt.text for prompt in made.prompts], made.facts.remarks
 
 
-def test_a_prompt_is_asked_for_one_form_of_answer(tmp_path):
+def test_prompt_requests_only_one_answer_format(tmp_path):
     path = write_jsonl(tmp_path / "a.jsonl", [{"prompt": GSM8K}, {"prompt": "How many?"}, {"prompt": DAPO}])
     mixed, remarks = texts(path, "auto")
     assert mixed == [f"<user>{text}<assistant>" for text in (GSM8K, "How many?" + BOX, DAPO)]

@@ -48,7 +48,7 @@ def test_answers_are_parsed_from_every_storage_form(tmp_path):
     assert answers_of(DataSource(path=str(path))) == [*given.values(), None]
 
 
-def test_rows_without_an_answer_in_the_named_column_have_none_and_a_column_without_any_is_an_error(tmp_path):
+def test_missing_answers_are_allowed_but_an_empty_answer_column_is_an_error(tmp_path):
     rows = [{"prompt": "a"}, {"prompt": "b", "label": None}, {"prompt": "c", "label": 3}]
     path = str(write_jsonl(tmp_path / "a.jsonl", rows))
     assert answers_of(DataSource(path=path, columns=ColumnNames(answer="label"))) == [None, None, "3"]

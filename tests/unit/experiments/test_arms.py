@@ -41,7 +41,7 @@ def test_runs_are_ordered_by_seed_then_by_arm(tmp_path: Path) -> None:
     assert {(run.seed, run.config.run.seed, run.path.name) for run in later} == {(n, n, f"seed-{n}") for n in (10, 11)}
 
 
-def test_a_run_is_new_then_begun_then_done(tmp_path: Path) -> None:
+def test_run_status_moves_from_new_to_begun_to_done(tmp_path: Path) -> None:
     run = runs_in(tmp_path)[0]
     assert run.status() == "new"
     leave(run, "interrupted")

@@ -20,8 +20,8 @@ from quorum.rollout.pool import MOST_LOSSES_ALONE, Backlog, SamplerPool, join_pa
 from quorum.rollout.supervisor import SamplerSupervisor, stragglers
 from quorum.types import RolloutGroup, RolloutMetadata
 from tests.builders import make_completion, make_group
+from tests.captured_log import CapturedLog
 from tests.rollouts import ListedPlacements, fake_sampler, make_request
-from tests.told import Told
 
 
 def receipt(group_id: int, tokens_per_completion: int, k: int = 4) -> RolloutMetadata:
@@ -122,7 +122,7 @@ def test_the_least_loaded_sampler_with_room_gets_the_next_group() -> None:
 
 
 def test_rejected_group_moves_to_another_sampler_without_blocking_others() -> None:
-    pool, told = make_pool(2), Told()
+    pool, told = make_pool(2), CapturedLog()
     pool.submit(make_request(0))
     pool.samplers[1].enter(SamplerState.STARTING)
     finish(pool.samplers[0], pool, RolloutError("no"))
@@ -159,7 +159,7 @@ def test_group_runs_alone_after_two_failures_and_is_dropped_after_two_more() -> 
 
 def test_sampler_that_hung_while_idle_is_marked_failed(monkeypatch) -> None:
     """The sampler never answers a health check that was sent while it was idle."""
-    clock, told = [0.0], Told()
+    clock, told = [0.0], CapturedLog()
     monkeypatch.setattr("time.monotonic", lambda: clock[0])
     monkeypatch.setattr("quorum.rollout.supervisor.end", lambda actor, info: None)
     pool = make_pool(1)

@@ -18,17 +18,17 @@ from quorum.rollout import watchdog
 from quorum.rollout.engines.fake import FakeEngine, FakeOptions
 from quorum.rollout.pool import FinishedGroup, SamplerPool
 from quorum.types import GroupRequest
+from tests.captured_log import CapturedLog
 from tests.integration.local_ray import local_ray
 from tests.integration.run_helpers import seconds_until_gone
 from tests.rollouts import ListedPlacements, fake_sampler, make_request
-from tests.told import Told
 
-TOLD = Told()
+LOG = CapturedLog()
 
 
 @pytest.fixture(autouse=True)
-def nothing_told_yet():
-    TOLD.clear()
+def clear_captured_log():
+    LOG.clear()
 
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(300), pytest.mark.xdist_group("ray")]
@@ -108,7 +108,7 @@ def test_stalled_sampler_is_reported_and_its_groups_are_reassigned(ray_cluster: 
         pool.submit(*map(make_request, (5, 6)))
         assert hanging.calls
         began = time.monotonic()
-        done, told = drain(pool, 30), TOLD.take()
+        done, told = drain(pool, 30), LOG.take()
         assert {one.request.key.group_id for one in done if one.receipt} == {5, 6}
         assert time.monotonic() - began < 50, "the general 60 s timeout must not apply"
         assert any("produced no token for 2 s" in line and "responds, so the engine hangs" in line for line in told)
@@ -129,7 +129,7 @@ def test_replacement_regenerates_identical_groups(ray_cluster: Any) -> None:
         while pool.num_ready < 2 and time.monotonic() < deadline:
             pool.poll(0.2)
         assert [sampler.sampler_id for sampler in pool.samplers] == ["s1", "s0.1"]
-        [told] = TOLD.take()
+        [told] = LOG.take()
         assert told.startswith("sampler s0 is lost: ") and "another takes its place" in told
 
 
@@ -153,7 +153,7 @@ def test_dead_or_frozen_idle_sampler_is_detected(ray_cluster: Any) -> None:
         while pool.supervisor.num_lost < 2 and time.monotonic() < deadline:
             pool.poll(0.2)
         assert pool.supervisor.num_lost == 2
-        told = TOLD.take()
+        told = LOG.take()
         assert any("s1 is lost: it has not answered for" in line for line in told), told
     seconds_until_gone([stopped], 5)
 
@@ -162,7 +162,7 @@ def test_crashing_or_rejected_groups_are_dropped_and_others_finish(ray_cluster: 
     with started({"die_groups": (9,), "fail_groups": (3,), "seconds_per_group": 0.3}, max_restarts=20) as pool:
         pool.submit(make_request(3), make_request(4))
         done = drain(pool)
-        [told] = TOLD.take()
+        [told] = LOG.take()
         assert (
             told.startswith("Group 3 is dropped (quarantined): ")
             and "group 3 was rejected as set in fail_groups" in told
@@ -173,7 +173,7 @@ def test_crashing_or_rejected_groups_are_dropped_and_others_finish(ray_cluster: 
         assert {one.request.key.group_id for one in done if not one.receipt} == {3, 9}
         assert any(
             "9 is dropped (quarantined): 4 samplers failed while generating it, and 2 of them" in line
-            for line in TOLD.take()
+            for line in LOG.take()
         )
 
 
@@ -194,7 +194,7 @@ def test_a_pool_grows_and_shrinks_and_no_group_is_lost(ray_cluster: Any) -> None
             pool.resize(2)
         done += drain(pool)
         assert sorted(one.request.key.group_id for one in done) == list(range(8))
-        assert sum("has left" in line for line in TOLD.take()) == 2
+        assert sum("has left" in line for line in LOG.take()) == 2
 
 
 def test_unschedulable_replacement_waits_while_others_work(ray_cluster: Any) -> None:
@@ -205,7 +205,7 @@ def test_unschedulable_replacement_waits_while_others_work(ray_cluster: Any) -> 
         told, deadline = [], time.monotonic() + 60
         while len(told) < 4 and time.monotonic() < deadline:
             pool.poll(0.2)
-            told += [line for line in TOLD.take() if "It keeps waiting for a node" in line]
+            told += [line for line in LOG.take() if "It keeps waiting for a node" in line]
         assert len(told) == 4 and "s0.1 could not be placed" in told[0]
         assert pool.supervisor.num_wanted == 2, "waiting for resources is not a failed start"
         assert (pool.supervisor.num_starting, pool.supervisor.num_unschedulable) == (0, 1)

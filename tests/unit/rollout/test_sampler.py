@@ -167,7 +167,7 @@ async def test_after_a_failed_update_running_groups_wait_for_the_next_one_or_are
 
 
 @on_sampler()
-async def test_a_sampler_that_slept_holds_no_version_until_an_update(sampler: Sampler) -> None:
+async def test_sampler_has_no_version_after_sleep_until_a_weight_update(sampler: Sampler) -> None:
     await sampler.sleep()
     with pytest.raises(StaleSamplerError):
         await sampler.generate(make_request())

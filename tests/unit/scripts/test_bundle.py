@@ -96,7 +96,7 @@ def test_a_lock_whose_pins_resolve_to_others_or_have_no_hash_is_reported() -> No
     ]
 
 
-def test_the_set_carries_torch_and_the_cuda_libraries() -> None:
+def test_bundle_includes_torch_and_the_cuda_libraries() -> None:
     pins = bundle.carried_pins()
     carried = {bundle.normal(pin.partition("==")[0]) for pin in pins}
     assert {"torch", "triton", "nvidia-cudnn-cu13", "nvidia-nccl-cu13", "vllm", "ray", "deepspeed"} <= carried

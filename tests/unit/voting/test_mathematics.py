@@ -58,7 +58,7 @@ def test_similar_looking_answers_are_unequal(first: str, second: str) -> None:
     ["{}", r"\text{{{}}}", r"\mathrm{{{}}}", "${}$", "**{}**", "x = {}", r"3 \text{{ {}}}", "{}^2", "2{} + 1", "{}!"],
 )
 @pytest.mark.parametrize("strict", [True, False])
-def test_listen_never_equals_silent(form: str, strict: bool) -> None:
+def test_anagrams_are_not_equivalent(form: str, strict: bool) -> None:
     assert not equal(form.format("listen"), form.format("silent"), strict, 6, 15)
     assert equal(form.format("listen"), form.format("listen"), strict, 6, 15)
 

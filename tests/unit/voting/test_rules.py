@@ -39,7 +39,9 @@ from tests.votes import decide, section_of, tally_of
 ANSWERS = st.lists(st.sampled_from(["7", "8", "9", "10", None]), min_size=1, max_size=12)
 
 
-def _paid(tally: Tally, rule: str = "majority", options: Any = (), **fields: Any) -> tuple[Resolution, list[float]]:
+def _vote_and_reward(
+    tally: Tally, rule: str = "majority", options: Any = (), **fields: Any
+) -> tuple[Resolution, list[float]]:
     """Return the vote result and rewards of one tally. The rewards are zeros if the group receives none."""
     section = section_of(rule={"name": rule, "options": dict(options)}, **fields)
     made, chosen = make_rule(section.rule)
@@ -50,7 +52,7 @@ def _paid(tally: Tally, rule: str = "majority", options: Any = (), **fields: Any
 
 
 def _rewards(answers: Sequence[str | None], *rule: Any, **fields: Any) -> list[float]:
-    return _paid(tally_of(answers), *rule, **fields)[1]
+    return _vote_and_reward(tally_of(answers), *rule, **fields)[1]
 
 
 def _group(*lengths_and_logprobs: tuple[int, float]) -> RolloutGroup:
@@ -87,7 +89,7 @@ def test_answer_with_most_weight_wins_in_any_order(completions: Any, weight: str
     def vote(order: Sequence[int]) -> tuple[Resolution, dict[int, float]]:
         chosen = [completions[i] for i in order]
         weights = _weights(_group(*[(length, logprob) for _, length, logprob in chosen]), weight)
-        resolution, rewards = _paid(tally_of([answer for answer, _, _ in chosen], weights=weights), rule)
+        resolution, rewards = _vote_and_reward(tally_of([answer for answer, _, _ in chosen], weights=weights), rule)
         return resolution, dict(zip(order, rewards, strict=True))
 
     by_hand: dict[str, float] = {}
@@ -118,7 +120,7 @@ def test_learner_scores_set_vote_weights_when_present() -> None:
 
 def test_label_that_no_completion_gave_rewards_none() -> None:
     made = tally_of(["7", "7", "3"], jury=["9", "9", "9", "3"], provenance="teacher")
-    resolution, rewards = _paid(made, labels="teacher")
+    resolution, rewards = _vote_and_reward(made, labels="teacher")
     assert (resolution.pseudo_label, resolution.provenance, resolution.is_paid) == ("9", "teacher", True)
     assert made.sizes[resolution.label_cluster] == 0
     assert rewards == [0, 0, 0]
@@ -149,25 +151,25 @@ def test_resampled_rewards_match_enumeration_of_all_subsets(answers: str, share:
 
 
 def test_tie_gives_soft_rewards_without_a_label() -> None:
-    resolution, rewards = _paid(tally_of(["7", "3", "7", "3"]), "soft")
+    resolution, rewards = _vote_and_reward(tally_of(["7", "3", "7", "3"]), "soft")
     assert (resolution.pseudo_label, resolution.end_state, resolution.is_paid) == (None, None, True)
     assert (resolution.agreement, resolution.margin) == (0.5, 0.0)
     assert rewards == [0.5] * 4
     for threshold in ({"min_agreement": 0.6}, {"min_margin": 0.1}):
-        below, nothing = _paid(tally_of(["7", "3", "7", "3"]), "soft", elect=threshold)
+        below, nothing = _vote_and_reward(tally_of(["7", "3", "7", "3"]), "soft", elect=threshold)
         assert (below.end_state, nothing) == (EndState.BELOW_THRESHOLD, [0] * 4)
 
 
 def test_soft_rewards_use_the_fractions_of_external_votes() -> None:
     made = tally_of(["7", "3", "5", None], jury=["3", "3", "7", None], provenance="cross_view")
-    resolution, rewards = _paid(made, "soft", labels="cross_view")
+    resolution, rewards = _vote_and_reward(made, "soft", labels="cross_view")
     assert (resolution.pseudo_label, resolution.agreement) == ("3", 0.5)
     assert rewards == pytest.approx([1 / 3, 2 / 3, 0, 0])
 
 
 def test_random_rewards_depend_only_on_seed_group_and_index() -> None:
     def pay(answers: list[str | None], group_id: int = 0, **options: Any) -> list[float]:
-        return _paid(tally_of(answers, group_id=group_id), "random", options)[1]
+        return _vote_and_reward(tally_of(answers, group_id=group_id), "random", options)[1]
 
     assert pay(["7", "7", "3", None]) == pay([None, "3", "1", "2"])
     k = 500
@@ -183,7 +185,7 @@ def test_random_rewards_are_independent_of_the_trained_subset() -> None:
     for group_id in range(100):
         tally = tally_of([None] * 64, group_id=group_id)
         chosen = choose_trained(tally, TrainSubsetSection(num_completions=16, choose="random"))
-        rewards += np.array(_paid(tally, "random")[1])[chosen].tolist()
+        rewards += np.array(_vote_and_reward(tally, "random")[1])[chosen].tolist()
     assert 0.45 < np.mean(rewards) < 0.55
 
 
@@ -219,7 +221,7 @@ def _scored(answers: Sequence[str | None], entropies: Sequence[float], **fields:
 
 
 def test_restrain_rewards_each_answer_with_its_gaussian_weight() -> None:
-    decided, rewards = _paid(tally_of(["7", "7", "7", "8", None]), "restrain", {"sigma": 0.5, "kappa": 3})
+    decided, rewards = _vote_and_reward(tally_of(["7", "7", "7", "8", None]), "restrain", {"sigma": 0.5, "kappa": 3})
     seven, eight = math.exp(-(0.4**2) / 0.5), math.exp(-(0.8**2) / 0.5)
     assert (decided.pseudo_label, decided.penalty, decided.end_state) == ("7", 0.0, None)
     expected = [seven / (seven + eight)] * 3 + [eight / (seven + eight), 0.0]
@@ -227,12 +229,12 @@ def test_restrain_rewards_each_answer_with_its_gaussian_weight() -> None:
 
 
 def test_restrain_penalizes_a_group_below_kappa() -> None:
-    decided, rewards = _paid(tally_of(["7", "7", "8", "9"]), "restrain", {"kappa": 3, "delta": 0.25})
+    decided, rewards = _vote_and_reward(tally_of(["7", "7", "8", "9"]), "restrain", {"kappa": 3, "delta": 0.25})
     assert (decided.pseudo_label, decided.agreement, decided.penalty) == (None, 0.5, 0.25)
     assert (decided.end_state, decided.is_paid, rewards) == (None, True, [0.0] * 4)
-    kept, _ = _paid(tally_of(["7", "7", "8", "9"]), "restrain", {"kappa": 3}, batch={"no_signal": "drop"})
+    kept, _ = _vote_and_reward(tally_of(["7", "7", "8", "9"]), "restrain", {"kappa": 3}, batch={"no_signal": "drop"})
     assert kept.end_state is None
-    unpenalised, _ = _paid(
+    unpenalised, _ = _vote_and_reward(
         tally_of(["7", "7", "8", "9"]), "restrain", {"kappa": 3, "delta": 0}, batch={"no_signal": "drop"}
     )
     assert unpenalised.end_state is EndState.NO_SIGNAL
@@ -240,12 +242,12 @@ def test_restrain_penalizes_a_group_below_kappa() -> None:
 
 def test_restrain_accepts_a_single_ground_truth_vote() -> None:
     tally = tally_of(["7", "7", "8", "9"], jury=["7"], provenance="ground_truth")
-    decided, rewards = _paid(tally, "restrain", {"kappa": 3}, labels="ground_truth")
+    decided, rewards = _vote_and_reward(tally, "restrain", {"kappa": 3}, labels="ground_truth")
     assert (decided.pseudo_label, decided.penalty, rewards) == ("7", 0.0, [1.0, 1.0, 0.0, 0.0])
 
 
 def test_restrain_rewards_both_tied_answers_without_a_label() -> None:
-    decided, rewards = _paid(tally_of(["7", "7", "8", "8"]), "restrain", {"kappa": 2})
+    decided, rewards = _vote_and_reward(tally_of(["7", "7", "8", "8"]), "restrain", {"kappa": 2})
     assert (decided.pseudo_label, decided.is_paid, rewards) == (None, True, [0.5] * 4)
 
 
@@ -261,10 +263,10 @@ def test_restrain_reward_equals_the_weighted_sum_of_per_label_advantages(answers
     weights = answer_weights(count(tally, "own"), options)
     members = [np.array([float(c == j) for c in tally.cluster]) for j in range(len(weights))]
     for estimate, standardize in ((rloo_advantages, False), (mean_centered_advantages, False)):
-        _, rewards = _paid(tally, "restrain", {"kappa": 0, "standardize": standardize})
+        _, rewards = _vote_and_reward(tally, "restrain", {"kappa": 0, "standardize": standardize})
         summed = sum(w * estimate(r, everybody, Options()) for w, r in zip(weights, members, strict=True))
         assert np.asarray(estimate(np.array(rewards), everybody, Options())) == pytest.approx(summed, abs=1e-6)
-    _, rewards = _paid(tally, "restrain", {"kappa": 0, "standardize": True})
+    _, rewards = _vote_and_reward(tally, "restrain", {"kappa": 0, "standardize": True})
     exact = GRPOOptions(epsilon=1e-12)
     summed = sum(w * grpo_advantages(r, everybody, exact) for w, r in zip(weights, members, strict=True))
     assert np.asarray(mean_centered_advantages(np.array(rewards), everybody, Options())) == pytest.approx(
@@ -281,26 +283,26 @@ def _entropies(of_nine: float, of_ten: float) -> list[float]:
 
 
 def test_scrl_rewards_the_label_and_penalizes_negative_labels_and_abstentions() -> None:
-    decided, rewards = _paid(_scored(OF_32, _entropies(2.0, 0.5)), "scrl")
+    decided, rewards = _vote_and_reward(_scored(OF_32, _entropies(2.0, 0.5)), "scrl")
     assert (decided.pseudo_label, decided.agreement, decided.margin) == ("7", 0.375, 0.125)
     assert rewards == [1.0] * 12 + [0.0] * 8 + [-1.0] * 2 + [0.0] * 3 + [-1.0] * 7
 
 
 def test_scrl_applies_negative_labels_even_without_a_positive_label() -> None:
     answers = ["7"] * 11 + ["8"] * 9 + OF_32[20:]
-    decided, rewards = _paid(_scored(answers, _entropies(2.0, 2.0)), "scrl")
+    decided, rewards = _vote_and_reward(_scored(answers, _entropies(2.0, 2.0)), "scrl")
     assert (decided.pseudo_label, decided.is_paid, decided.end_state) == (None, True, None)
     assert rewards == [0.0] * 20 + [-1.0] * 12
-    nothing, _ = _paid(_scored(answers, _entropies(0.5, 0.5)), "scrl")
+    nothing, _ = _vote_and_reward(_scored(answers, _entropies(0.5, 0.5)), "scrl")
     assert (nothing.end_state, nothing.is_paid) == (EndState.BELOW_THRESHOLD, False)
     close = ["7"] * 12 + ["8"] * 9 + ["9"] * 11
-    assert _paid(_scored(close, [1.0] * 32), "scrl")[0].end_state is EndState.BELOW_THRESHOLD
+    assert _vote_and_reward(_scored(close, [1.0] * 32), "scrl")[0].end_state is EndState.BELOW_THRESHOLD
 
 
 def test_scrl_continuous_mode_subtracts_excess_entropy() -> None:
     tally = _scored(["7", "7", "7", "8", "8", "9"], [1.0, 1.0, 1.0, 2.0, 2.0, 5.0])
     options = {"mode": "continuous", "tau_pos": 0.4, "tau_low": 0.2, "tau_margin": 0.1, "entropy_weight": 0.1}
-    _, rewards = _paid(tally, "scrl", options)
+    _, rewards = _vote_and_reward(tally, "scrl", options)
     expected = [0.5 - 0.4 + 0.1] * 3 + [0.0] * 2 + [1 / 6 - 0.2 - 0.3]
     assert rewards == pytest.approx(expected, abs=1e-7)
 
@@ -321,7 +323,7 @@ def test_scrl_requests_entropies_only_when_needed() -> None:
         assert rule.needs_scores(made) is is_asked
 
 
-def _novelty_paid(texts: list[str], answers: list[str | None], **options: Any) -> list[float]:
+def _novelty_rewards(texts: list[str], answers: list[str | None], **options: Any) -> list[float]:
     tokens = [[ord(letter) for letter in text] for text in texts]
     group, made = make_group(tokens, texts=texts), tally_of(answers)
     section = section_of(rule={"name": "novelty", "options": options})
@@ -347,7 +349,7 @@ def test_novelty_scales_rewards_within_the_majority_and_minority_ranges() -> Non
     s = 1 / math.sqrt(2)
     twins, odd = 1 - (0.5 * (1 + s) / 2 + 0.5 * 1), 1 - (0.5 * s + 0.5 * s)
     assert odd > twins
-    rewards = _novelty_paid(["aa", "aa", "ab", "cc", "cd", "zz"], ["7", "7", "7", "8", "8", None], n=1)
+    rewards = _novelty_rewards(["aa", "aa", "ab", "cc", "cd", "zz"], ["7", "7", "7", "8", "8", None], n=1)
     assert rewards == pytest.approx([0.5, 0.5, 1.0, -0.75, -0.75, -1.0])
 
 
@@ -361,11 +363,13 @@ def test_novelty_uses_max_similarity_to_all_and_mean_similarity_to_own_side() ->
         1 - (0.5 * own + 0.5 * max(own, far / math.sqrt(3 * 10))),
     ]
     assert novelty[1] > novelty[0]
-    assert _novelty_paid(texts, answers, n=1)[:2] == [0.5, 1.0]
+    assert _novelty_rewards(texts, answers, n=1)[:2] == [0.5, 1.0]
     # If only the mean similarity counts, both are equally novel.
-    assert _novelty_paid(texts, answers, n=1, mean_share=1.0)[:2] == [0.75, 0.75]
+    assert _novelty_rewards(texts, answers, n=1, mean_share=1.0)[:2] == [0.75, 0.75]
 
 
 def test_novelty_can_use_token_ngrams() -> None:
     texts, answers = ["abcd", "abce", "vwxyz"], ["7", "7", "7"]
-    assert _novelty_paid(texts, answers, unit="tokens", n=2) == _novelty_paid(texts, answers, unit="characters", n=2)
+    assert _novelty_rewards(texts, answers, unit="tokens", n=2) == _novelty_rewards(
+        texts, answers, unit="characters", n=2
+    )

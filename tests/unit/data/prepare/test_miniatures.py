@@ -83,7 +83,7 @@ def test_the_base_model_is_the_same_for_the_same_seed_and_loads(tmp_path):
 ROW = re.compile(r"([0-9+=-]+)\.$")
 
 
-def reckoned(name, prompt):
+def computed_answer(name, prompt):
     """Compute the answer independently from the prompt's text."""
     row = ROW.search(prompt)[1]
     if name == "count":
@@ -111,7 +111,7 @@ def test_an_attempt_without_noise_ends_with_the_right_answer_in_a_box(name):
     for length in task.lengths:
         for _ in range(200):
             digits = task.draw(rng, length)
-            answer = reckoned(name, task.render(digits))
+            answer = computed_answer(name, task.render(digits))
             assert task.answer(digits) == answer
             assert task.trace(digits, rng, 0.0).endswith(f"\\boxed{{{answer}}}")
 

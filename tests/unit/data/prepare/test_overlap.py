@@ -37,7 +37,7 @@ def test_a_shared_run_of_13_words_is_contamination_and_12_are_not():
     assert overlaps(examples(own.replace("drives", "runs")), "test", test, OverlapOptions()) == []
 
 
-def test_a_short_test_prompt_counts_when_all_of_it_is_there_and_a_very_short_one_never():
+def test_short_test_prompt_must_match_in_full_and_very_short_ones_are_ignored():
     eight = "how many primes lie below one hundred twenty"
     own = examples(f"Think first. {eight}? Then answer.", "what is two plus three in base seven, dear reader?")
     assert found(overlaps(own, "test", examples(eight, "what is two plus three"), OverlapOptions())) == [

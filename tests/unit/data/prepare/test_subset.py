@@ -46,7 +46,7 @@ def subset(train, table=None, **options):
     return numbers(out)
 
 
-def test_the_easiest_third_by_agreement_in_the_set_s_order_or_sorted(train):
+def test_easiest_third_by_agreement_keeps_file_order_or_is_sorted(train):
     table = write_figures(train, {i: ((i * 7) % N) / N for i in range(N)})
     easiest = [i for i in range(N) if (i * 7) % N >= 40]
     assert subset(train, table, by="agreement", easiest=Fraction(1, 3)) == easiest

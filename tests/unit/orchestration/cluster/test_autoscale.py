@@ -13,7 +13,7 @@ from quorum.configs.rollout_sections import AutoscaleSection
 from quorum.configs.schema import RolloutSection
 from quorum.errors import ResourceError
 from quorum.orchestration.cluster.scaling import Autoscaler, Control, Scaling, StepWait, refusal
-from tests.told import Told
+from tests.captured_log import CapturedLog
 
 
 class Pool:
@@ -50,7 +50,7 @@ class Played:
 
 
 def make(num_samplers: int, autoscale: AutoscaleSection | None = None) -> tuple[Scaling, Pool, Played, list[str]]:
-    said = Told()
+    said = CapturedLog()
     pool, control = Pool(num_samplers), Played()
     actors = SimpleNamespace(
         cluster=SimpleNamespace(request_nodes=lambda demands: ""),

@@ -16,7 +16,7 @@ from quorum.orchestration.driver.guard_actions import GuardActions, RollbackOrde
 from quorum.orchestration.records.checkpoint import checkpoint_steps, latest_checkpoint, roll_back_checkpoints
 from quorum.orchestration.records.guard_record import GuardRecord, Intervention
 from quorum.orchestration.records.jsonl import append_rows
-from tests.told import Told
+from tests.captured_log import CapturedLog
 from tests.unit.orchestration.records.test_checkpoint import state
 
 ONLY = {"detectors": [{"name": "health", "options": {"loss": 0.1}}]}
@@ -27,7 +27,7 @@ def section(**fields: Any) -> GuardSection:
 
 
 def make(path: Path, guard: GuardSection, branch: int = 0, step: int = 0) -> tuple[GuardActions, list[str]]:
-    said = Told()
+    said = CapturedLog()
     return GuardActions(guard, path, branch, step, lambda: None), said
 
 

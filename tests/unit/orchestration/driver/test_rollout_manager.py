@@ -19,8 +19,8 @@ from quorum.orchestration.records.log_client import WriteAheadLog, is_lost
 from quorum.rollout.pool import FinishedGroup
 from quorum.types import GroupKey, Role
 from tests.builders import make_prompt
+from tests.captured_log import CapturedLog
 from tests.rollouts import make_request
-from tests.told import Told
 
 exceptions = pytest.importorskip("ray.exceptions")
 
@@ -109,7 +109,7 @@ def test_exhausted_stored_groups_error_names_the_setting(make_manager) -> None:
 
 def test_hanging_log_write_raises_an_error_with_the_path(make_manager, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rollout_manager, "STALL_SECONDS", 0.0)
-    said, manager = Told(), make_manager(Pool(), Future(), save_seconds=0.2)
+    said, manager = CapturedLog(), make_manager(Pool(), Future(), save_seconds=0.2)
     with pytest.raises(StorageError, match=r"runs/mine/groups .*deadlines\.save_seconds.*--resume"):
         manager.wait(lambda: [KEY])
     assert "train 0. Status: 1 generated groups are waiting to be written to the log; sampler-0 is idle" in said[0]

@@ -23,16 +23,16 @@ from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.handle import SamplerState
 from quorum.rollout.pool import SamplerPool
 from quorum.types import TensorMeta
+from tests.captured_log import CapturedLog
 from tests.integration.local_ray import local_ray
 from tests.rollouts import ListedPlacements, fake_sampler, make_request
-from tests.told import Told
 
-TOLD = Told()
+LOG = CapturedLog()
 
 
 @pytest.fixture(autouse=True)
-def nothing_told_yet():
-    TOLD.clear()
+def clear_captured_log():
+    LOG.clear()
 
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(300), pytest.mark.xdist_group("ray")]
@@ -45,7 +45,7 @@ def ray_cluster() -> Any:
 
 
 @pytest.fixture(autouse=True)
-def _answers_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_reply_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the reply timeout. These samplers are idle, so a few seconds without a reply mean a failure."""
     monkeypatch.setattr("quorum.orchestration.driver.weight_sync.REPLY_SECONDS", 3.0)
     monkeypatch.setattr("quorum.learner.transfer.REPLY_SECONDS", 3.0)
@@ -116,7 +116,7 @@ def test_a_version_reaches_every_sampler(ray_cluster: Any) -> None:
             sync.publish(1)
 
 
-def test_a_replacement_gets_the_weights_alone_while_the_others_work(ray_cluster: Any) -> None:
+def test_replacement_sampler_gets_weights_without_pausing_the_others(ray_cluster: Any) -> None:
     with started({"seconds_per_group": 0.2}, {"seconds_per_group": 0.2}) as (sync, pool, learner):
         sync.publish(0)
         survivor = pool.samplers[1]
@@ -139,32 +139,32 @@ def test_a_replacement_gets_the_weights_alone_while_the_others_work(ray_cluster:
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
-def test_one_that_ends_in_a_transfer_is_replaced_and_the_others_have_the_version(ray_cluster: Any, how: int) -> None:
+def test_sampler_lost_in_a_transfer_is_replaced_and_the_others_are_updated(ray_cluster: Any, how: int) -> None:
     with started({"sync_seconds": 0.5}, {"sync_seconds": 0.5}, sync_seconds=1) as (sync, pool, learner):
         victim = pool.samplers[0].info.pid
         learner.before_send = lambda: os.kill(victim, how) if os.path.exists(f"/proc/{victim}") else None
         sync.publish(0)
         learner.before_send = lambda: None
         assert [(s.sampler_id, s.version) for s in pool.alive] == [("s1", 0)]
-        assert any("s0 is lost: in the transfer of version 0" in event for event in TOLD.take())
+        assert any("s0 is lost: in the transfer of version 0" in event for event in LOG.take())
         until(lambda: pool.num_ready == 2, sync, pool)
 
 
-def test_one_whose_update_fails_again_and_again_is_replaced(ray_cluster: Any) -> None:
+def test_sampler_with_repeated_update_failures_is_replaced(ray_cluster: Any) -> None:
     with started({"fail_updates": (0,)}, {}, max_restarts=0) as (sync, pool, _):
         sync.publish(0)
         assert [(s.sampler_id, s.version) for s in pool.alive] == [("s1", 0)]
-        assert any("s0 is lost: it failed 3 transfers" in event for event in TOLD.take())
+        assert any("s0 is lost: it failed 3 transfers" in event for event in LOG.take())
 
 
-def test_a_transfer_that_fails_for_everybody_is_no_samplers_fault(ray_cluster: Any) -> None:
+def test_transfer_that_fails_on_all_samplers_raises_and_replaces_none(ray_cluster: Any) -> None:
     with started({"fail_updates": (0,)}, {"fail_updates": (0,)}) as (sync, pool, _):
         with pytest.raises(WeightSyncError, match="no sampler could take version 0.*failed as set in fail_updates"):
             sync.publish(0)
         assert pool.supervisor.num_lost == 0
 
 
-def test_who_waits_for_ranks_that_ended_is_replaced(ray_cluster: Any) -> None:
+def test_sampler_blocked_on_dead_learner_is_replaced(ray_cluster: Any) -> None:
     with started({"sync_seconds": 60}, {}) as (sync, pool, _):
         sync._learner.describe_version(0, 0)
         sync._manifest = sync._learner.describe_version(0, 0)
@@ -173,10 +173,10 @@ def test_who_waits_for_ranks_that_ended_is_replaced(ray_cluster: Any) -> None:
         time.sleep(1.0)
         sync.replace_blocked_samplers()
         assert [one.sampler_id for one in pool.alive] == ["s1"]
-        assert any("s0 is lost: it waits for a learner that ended" in event for event in TOLD.take())
+        assert any("s0 is lost: it waits for a learner that ended" in event for event in LOG.take())
 
 
-def test_samplers_on_their_way_out_hand_back_their_groups_before_a_new_version(ray_cluster: Any) -> None:
+def test_leaving_samplers_requeue_their_groups_before_a_weight_sync(ray_cluster: Any) -> None:
     with started({"seconds_per_group": 60}, {"seconds_per_group": 60}, bound=1) as (sync, pool, _):
         sync.publish(0)
         for i in range(2):

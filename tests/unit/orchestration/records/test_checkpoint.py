@@ -198,7 +198,7 @@ def test_protected_checkpoint_survives_pruning(tmp_path: Path) -> None:
     assert kept(tmp_path) == ["step-000001", "step-000003"]
 
 
-class Impatience(Learner):
+class InterruptedLearner(Learner):
     """A fake learner that receives Ctrl-C twice while it writes."""
 
     num_saves = 0
@@ -213,7 +213,7 @@ class Impatience(Learner):
 
 
 def test_a_second_ctrl_c_waits_until_the_ranks_have_written(tmp_path: Path) -> None:
-    learner = Impatience()
+    learner = InterruptedLearner()
     made = checkpoints(tmp_path, learner)
     with StopSignals() as signals, signals.deferred():
         with pytest.raises(Interrupted):

@@ -22,7 +22,7 @@ def test_flip_is_reported_only_when_the_label_changes() -> None:
     assert history.visit("p", {"7"}, "7") is True
 
 
-def test_groups_are_visited_in_order_with_every_answer_of_the_winning_cluster() -> None:
+def test_history_records_groups_in_order_with_all_answers_of_the_winning_cluster() -> None:
     tally = make_tally(0, ("0.5", "3", "0.5:a half", None))
     first = decide(tally)
     second = replace(first, label_cluster=1, pseudo_label="3")

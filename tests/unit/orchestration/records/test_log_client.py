@@ -46,7 +46,7 @@ class Writer:
 
 
 @dataclass
-class Desk:
+class RecordingWriteQueue:
     """A `GroupWriteQueue` with a fake writer, which records the result reported for each group."""
 
     keeps: bool = False
@@ -82,7 +82,7 @@ class Desk:
 
 
 def test_waiting_groups_are_batched_into_the_next_record() -> None:
-    desk = Desk()
+    desk = RecordingWriteQueue()
     desk.add(1, 2, 3)
     desk.answer()
     assert desk.writer.records == [(0, (1,)), (0, (2, 3))]
@@ -92,7 +92,7 @@ def test_waiting_groups_are_batched_into_the_next_record() -> None:
 
 
 def test_record_is_limited_to_one_step_one_role_and_a_maximum_size() -> None:
-    desk = Desk()
+    desk = RecordingWriteQueue()
     desk.add(0)
     desk.add(*range(1, MAX_GROUPS_PER_RECORD + 3))
     desk.add(90, step=1)
@@ -105,7 +105,7 @@ def test_record_is_limited_to_one_step_one_role_and_a_maximum_size() -> None:
 
 
 def test_groups_refer_to_the_writer_copies_when_keeps_is_set() -> None:
-    desk = Desk(keeps=True)
+    desk = RecordingWriteQueue(keeps=True)
     desk.add(1, 2, 3)
     desk.answer()
     assert desk.writer.num_returns == 3
@@ -114,7 +114,7 @@ def test_groups_refer_to_the_writer_copies_when_keeps_is_set() -> None:
 
 
 def test_lost_group_does_not_fail_the_rest_of_its_batch() -> None:
-    desk = Desk()
+    desk = RecordingWriteQueue()
     desk.add(1, 2, 3)
     desk.answer()
     desk.answer(lost())
@@ -128,7 +128,7 @@ def test_lost_group_does_not_fail_the_rest_of_its_batch() -> None:
 
 
 def test_write_error_is_reported_for_every_group_in_the_batch() -> None:
-    desk = Desk()
+    desk = RecordingWriteQueue()
     desk.add(1, 2, 3)
     desk.answer()
     desk.answer(OSError("full"))

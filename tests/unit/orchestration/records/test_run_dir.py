@@ -43,7 +43,7 @@ from quorum.orchestration.records.start_times import (
 )
 from quorum.storage import write_atomic
 from tests.builders import run_config
-from tests.told import Told
+from tests.captured_log import CapturedLog
 
 
 def test_existing_directory_is_rejected_with_the_applicable_fixes(tmp_path: Path) -> None:
@@ -87,7 +87,7 @@ def test_only_one_of_two_concurrent_drivers_creates_the_run(tmp_path: Path, monk
     winner.close()
 
 
-def test_a_second_driver_is_refused_while_the_first_lives(tmp_path: Path) -> None:
+def test_second_driver_is_refused_while_the_first_is_running(tmp_path: Path) -> None:
     run = RunDir.create(run_config(tmp_path / "run"))
     with pytest.raises(ResourceError, match=f"pid {os.getpid()}"):
         RunDir.resume(run.path, run.config)
@@ -191,7 +191,7 @@ def started(clock: Clock) -> StartTimes:
 
 
 def test_startup_phases_sum_to_the_time_of_the_first_update(clock: Clock, tmp_path: Path) -> None:
-    times, said = started(clock), Told()
+    times, said = started(clock), CapturedLog()
     clock.now += 3.0
     times.mark(GROUPS)
     clock.now += 1.0
@@ -205,7 +205,7 @@ def test_startup_phases_sum_to_the_time_of_the_first_update(clock: Clock, tmp_pa
 
 
 def test_startup_timing_stops_after_the_first_update(clock: Clock, tmp_path: Path) -> None:
-    times, said = started(clock), Told()
+    times, said = started(clock), CapturedLog()
     times.end(tmp_path)
     before = read_start(tmp_path)
     clock.now += 50.0

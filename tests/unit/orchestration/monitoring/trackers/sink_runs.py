@@ -12,7 +12,7 @@ from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.monitoring.trackers.registry import SINKS
 from quorum.orchestration.monitoring.trackers.sink import StepFacts
 from tests.builders import run_config
-from tests.told import Told
+from tests.captured_log import CapturedLog
 
 
 def writer_for(path: Path, *sinks: Any, registry: Any = SINKS, tensorboard: bool = False) -> MetricsWriter:
@@ -24,7 +24,7 @@ def writer_for(path: Path, *sinks: Any, registry: Any = SINKS, tensorboard: bool
 
 def log(path: Path, *sinks: Any, failed: bool = False) -> list[str]:
     """Log two steps and then a late audit value for the first. Return the log messages that the writer emitted."""
-    said = Told()
+    said = CapturedLog()
     writer = writer_for(path, *sinks)
     writer.log(0, 0, 0, {"learn/loss": 1.0, "learn/kl_mean": None})
     writer.observe(StepFacts(step=0, tokens_per_second={"s0": 5.0}, devices={"s0": "cpu"}, ages=[0, 1]))

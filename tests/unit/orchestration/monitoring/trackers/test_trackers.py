@@ -26,7 +26,7 @@ from quorum.orchestration.monitoring.trackers.prometheus import label
 from quorum.orchestration.monitoring.trackers.registry import temporary_store_problems
 from quorum.orchestration.monitoring.trackers.sink import SinkRun, StepFacts
 from quorum.registry import Entry
-from tests.told import Told
+from tests.captured_log import CapturedLog
 from tests.unit.orchestration.monitoring.trackers.sink_runs import exported_names, log, writer_for
 
 ROOT = Path(__file__).parents[5]
@@ -101,7 +101,7 @@ def until(is_so: Callable[[], bool]) -> None:
 
 
 def test_tracker_receives_missed_rows_once_and_in_order_after_an_outage(tmp_path: Path, tracker: type[Tracker]) -> None:
-    said = Told()
+    said = CapturedLog()
     writer = started(tmp_path / "run", tracker)
     steps(writer, 0, 1)
     until(lambda: tracker.observed == [0, 1])
@@ -121,7 +121,7 @@ def test_tracker_receives_missed_rows_once_and_in_order_after_an_outage(tmp_path
 
 @pytest.mark.parametrize("down_from", [0, 2])
 def test_tracker_receives_missed_rows_after_a_resume(tmp_path: Path, tracker: type[Tracker], down_from: int) -> None:
-    said = Told()
+    said = CapturedLog()
     writer = started(tmp_path / "run", tracker)
     steps(writer, *range(down_from))
     until(lambda: len(tracker.observed) == down_from)
@@ -139,7 +139,7 @@ def test_tracker_receives_missed_rows_after_a_resume(tmp_path: Path, tracker: ty
 
 
 def test_permanently_rejected_row_does_not_block_later_rows(tmp_path: Path, tracker: type[Tracker]) -> None:
-    said = Told()
+    said = CapturedLog()
     tracker.refused = 1
     writer = started(tmp_path / "run", tracker)
     steps(writer, 0, 1, 2, 3)
@@ -160,7 +160,7 @@ def test_hanging_sink_does_not_block_logging_and_close_times_out(
 
     monkeypatch.setattr(tracker, "write", hang)
     monkeypatch.setattr(fan_out, "CLOSE_SECONDS", 0.2)
-    said = Told()
+    said = CapturedLog()
     writer = started(tmp_path / "run", tracker)
     steps(writer, *range(20))
     assert reached.wait(timeout=60)

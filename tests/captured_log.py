@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 
 
-class Told(list[str]):
+class CapturedLog(list[str]):
     """Collects the messages that are logged after it is created."""
 
     def __init__(self) -> None:
