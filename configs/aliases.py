@@ -20,7 +20,10 @@ ALIASES = {
     "voting.batch.max_rounds": "max_resample_rounds",
     "voting.batch.no_signal": "filter_zero_advantage",
 }
-"""Maps a setting to an alias that is accepted in the same section. Stored configurations use the canonical name."""
+"""Maps a setting's canonical name to an alias that users may write instead, within the same section.
+
+Stored configurations always use the canonical name.
+"""
 _THEIRS = {
     "checkpoint.every_steps": "ckpt.interval save_freq save_steps",
     "checkpoint.keep": "keep_last",
@@ -73,9 +76,9 @@ _THEIRS = {
     "voting.batch.no_signal": "dynamic_filtering filter_groups online_difficulty_filtering",
     "voting.rule": "custom_reward_function remote_rm_url reward_funcs",
 }
-"""Maps a Quorum setting to its space-separated equivalents in other trainers.
+"""Maps a Quorum setting to the names of the same setting in other trainers, separated by spaces.
 
-Each equivalent is the shortest unambiguous suffix of its dotted name.
+Each foreign name is shortened to the last parts of its dotted name that are needed to identify it.
 """
 HERE = {theirs: ours for ours, names in _THEIRS.items() for theirs in names.split()}
 

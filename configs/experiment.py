@@ -28,11 +28,14 @@ _OWNED = {
     "run.seed": "`first_seed` and `seeds` of the experiment's file, or --seeds N",
     "evaluation.": "the section `evaluation` of the experiment's file",
 }
-"""Maps each setting that the experiment controls to the place where it is set. Arms may not override these."""
+"""Maps each setting that arms may not override to where the user should set it instead, for error messages."""
 
 
 class BaseSection(Section):
-    """The configuration that all arms share, including the base model. A plain string is read as `preset`."""
+    """The training configuration that all arms (the variants being compared) share, including the base model.
+
+    In the experiment file, `base: NAME` is short for `base: {preset: NAME}`.
+    """
 
     preset: str
     """Name of a preset, or path of a YAML file."""
@@ -46,16 +49,22 @@ class BaseSection(Section):
 
 
 class DistillSection(Section):
-    """Offline training, as in `quorum distill`, on as many groups from the frozen base model as other arms generate."""
+    """Settings for an experiment variant that trains offline on the base model's completions, as `quorum distill` does.
+
+    The frozen base model generates as many groups as a reinforcement learning variant does, so their budgets are equal.
+    """
 
     method: Literal["sft", "dpo", "scpo"]
-    """The offline training objective."""
+    """The offline objective: supervised fine-tuning, DPO, or self-consistency preference optimization (`scpo`)."""
     learning_rate: PositiveFloat = 1e-5
     """Constant learning rate."""
 
 
 class ArmSection(Section):
-    """One variant in an experiment. A plain list or a single string is read as `overrides`."""
+    """One arm of an experiment, which is a variant of the base configuration.
+
+    In the experiment file, an arm written as a list or a single string is short for `{overrides: ...}`.
+    """
 
     preset: str | None = None
     """A different preset or YAML file for this arm, such as another task. None uses the base preset."""
@@ -72,18 +81,20 @@ class ArmSection(Section):
 
 
 class ManifestSection(Section):
-    """Evaluation settings, which are the same for every arm."""
+    """Evaluation settings, which are the same for every arm (variant) of the experiment."""
 
     data: tuple[DataSource, ...] = ()
     """Evaluation sets with ground-truth answers. Empty uses those of the base configuration."""
     completions: PositiveInt = 16
     """Number of completions per prompt, which is the n in avg@n and maj@n."""
     temperatures: Annotated[tuple[EvalTemperature, ...], Field(min_length=1)] = (1.0,)
-    """Sampling temperatures; 0 is greedy. The first is used during training, the others only for the final models."""
+    """Sampling temperatures for evaluation, where 0 is greedy decoding. Evaluations during training use the first
+    temperature. The other temperatures are used only to evaluate the final models.
+    """
     every_steps: NonNegativeInt = 0
     """Evaluate every N steps. 0 evaluates only before the first step and after the last."""
     on_warning: bool = False
-    """The value of `evaluation.on_warning` for every run."""
+    """Whether each run also evaluates when the collapse guard warns. This sets `evaluation.on_warning`."""
 
 
 class ExperimentConfig(Section):
@@ -94,15 +105,15 @@ class ExperimentConfig(Section):
     source: str = ""
     """The published result that the experiment reproduces, such as a figure in a paper."""
     base: BaseSection
-    """The configuration that all arms share."""
+    """The configuration that all arms (the variants being compared) share."""
     arms: Annotated[dict[str, ArmSection], Field(min_length=1)]
     """The variants to compare, keyed by name."""
     seeds: PositiveInt = 1
-    """Number of runs per arm. They use `run.seed` values `first_seed`, `first_seed` + 1 and so on."""
+    """Number of runs per arm (variant), each with a different `run.seed`. The seeds count up from `first_seed`."""
     first_seed: NonNegativeInt = 0
-    """Seed of each arm's first run. Set it to use seeds that an earlier experiment did not."""
+    """Seed of the first run of each arm (variant). Raise it to repeat an experiment with fresh seeds."""
     evaluation: ManifestSection = ManifestSection()
-    """Evaluation settings for all arms."""
+    """Evaluation settings for all arms (the variants being compared)."""
     figures: dict[str, Plugin] = {}
     """Summary metrics to report, by name. Each is a function from `quorum.experiments.figures` with options."""
 
@@ -144,20 +155,23 @@ class ExperimentConfig(Section):
 
     @property
     def run_seeds(self) -> range:
-        """The `run.seed` values of each arm's runs."""
+        """The `run.seed` values with which each arm (variant) of the experiment is run."""
         return range(self.first_seed, self.first_seed + self.seeds)
 
     @property
     def needs_models(self) -> bool:
-        """Whether the results need saved models as well as metrics, for offline training or extra temperatures."""
+        """Whether the experiment needs saved models in addition to the metrics that its runs log.
+
+        Models are needed if a variant trains offline, or if the final models are evaluated at further temperatures.
+        """
         return len(self.evaluation.temperatures) > 1 or any(arm.distill for arm in self.arms.values())
 
     def preset_of(self, arm: str) -> str:
-        """Return the preset that an arm's overrides apply to."""
+        """Return the preset that an arm (variant) starts from: the arm's own if it names one, else the base preset."""
         return self.arms[arm].preset or self.base.preset
 
     def overrides_of(self, arm: str, seed: int, run_dir: Path) -> list[str]:
-        """Return all overrides for one run, in the order in which they are applied to the arm's preset."""
+        """Return the overrides for running one arm (variant) with one seed, in the order in which they apply."""
         manifest = self.evaluation
         words = [f"run.dir={json.dumps(str(run_dir))}", f"run.seed={seed}"]
         if manifest.data:
@@ -175,7 +189,10 @@ class ExperimentConfig(Section):
     def config_of(
         self, arm: str, seed: int, run_dir: Path, registries: Mapping[str, Registry] | None = None
     ) -> RunConfig:
-        """Load the configuration of one run with `load_config`. Raises ConfigError with the arm's name as a prefix."""
+        """Load the configuration for running one arm (variant) with one seed.
+
+        Raises ConfigError if the configuration is invalid. The messages start with the arm's name.
+        """
         try:
             return load_config(self.preset_of(arm), self.overrides_of(arm, seed, run_dir), registries=registries)
         except ConfigError as error:
@@ -222,7 +239,10 @@ def load_experiment(
 
 
 def _check_global_override(word: str, arms: Mapping[str, ArmSection]) -> list[str]:
-    """Return an error message if an override for all arms targets a setting that some arms set themselves."""
+    """Check that the override `word`, given for the whole experiment, changes no setting that an arm (variant) sets.
+
+    Return a list with one error message if it does, and an empty list otherwise.
+    """
     field = _field(word)
     own = [name for name, arm in arms.items() if any(_field(other) == field for other in arm.overrides)]
     if not own:

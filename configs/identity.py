@@ -1,4 +1,8 @@
-"""Separates the settings that define a run's identity, which a resume may not change, from operational settings."""
+"""Decides which settings may change when a run is resumed.
+
+Identity settings, such as the model, data and algorithm, define the run and must stay the same. Operational settings,
+such as the number of samplers, may change.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ _BIT_AFFECTING = (
     "voting.service.cpu_seconds",
     "voting.service.group_seconds",
 )
-"""Operational settings that a resume may change, but whose change ends bitwise reproducibility."""
+"""Settings that may change on resume, although the run then no longer matches an uninterrupted run bit for bit."""
 
 _OPERATIONAL = (
     *_BIT_AFFECTING,
@@ -53,10 +57,10 @@ _OPERATIONAL = (
     "deadlines",
     "report",
 )
-"""Settings and sections that a resume may change. All others, including any new setting, are part of the identity."""
+"""Settings and sections that may change on resume. Any setting that is not listed here must stay the same."""
 
 _MEASURED = ("run.num_steps", "evaluation", "guard")
-"""Operational settings that nevertheless affect a run's reported results."""
+"""Settings that may change on resume but that affect the reported results, so `result_hash` includes them."""
 
 _PATHS = (
     "model.path",
@@ -71,11 +75,14 @@ _PATHS = (
     "evaluation.data.*.path",
     "evaluation.data.*.references",
 )
-"""Path settings. Only their last component is compared, so files may move but a model cannot be swapped."""
+"""Settings that hold a path. On resume, only the last component of each path is compared with the stored one.
+
+Files can therefore move to another directory, but a model with a different name is rejected.
+"""
 
 
 def config_identity(config: RunConfig) -> dict[str, Any]:
-    """Return the settings that define a run's identity, as JSON values keyed by dotted name."""
+    """Return the settings that must stay the same when a run is resumed, as JSON values keyed by dotted name."""
     fields = flattened(config.model_dump(mode="json"))
     kept = {name: value for name, value in fields if not _is_under(name, _OPERATIONAL)}
     if not config.learner.kl.coefficient:  # the estimator has no effect without a KL penalty
@@ -92,34 +99,42 @@ def config_identity_hash(config: RunConfig) -> str:
 
 
 def identity_differences(old: RunConfig, new: RunConfig) -> list[str]:
-    """Return the sorted dotted names of identity settings that differ. It is empty exactly if the hashes are equal."""
+    """Return the sorted dotted names of the settings that differ although a resume may not change them.
+
+    The list is empty exactly when both configurations have the same `config_identity_hash`.
+    """
     return _differing(config_identity(old), config_identity(new))
 
 
 def bit_differences(old: RunConfig, new: RunConfig) -> list[str]:
-    """Return the dotted names of changed settings that a resume allows but that end bitwise reproducibility."""
+    """Return the dotted names of changed settings that are allowed on resume but break bitwise reproducibility."""
     before, after = (dict(flattened(config.model_dump(mode="json"))) for config in (old, new))
     return [name for name in _differing(before, after) if _is_under(name, _BIT_AFFECTING)]
 
 
 def result_hash(config: RunConfig) -> str:
-    """Hash the settings that determine a run's results (identity, length, evaluation and guard) to 32 hex digits.
+    """Hash the settings that determine a run's results to 32 hex digits.
 
-    Runs with equal hashes are interchangeable in an experiment. Paths are compared by their last two components, so
-    `reverse/base` and `sort/base` count as different models.
+    The hash covers the training settings, the number of steps, evaluation and the collapse guard. An experiment treats
+    runs with equal hashes as interchangeable. Paths are compared by their last two components, so `reverse/base` and
+    `sort/base` count as different models.
     """
     return _hash(result_fields(config))
 
 
 def result_differences(old: RunConfig, new: RunConfig) -> list[str]:
-    """Return the sorted dotted names of result settings that differ. It is empty exactly if the hashes are equal."""
+    """Return the sorted dotted names of the settings that differ and that affect a run's results.
+
+    The list is empty exactly when both configurations have the same `result_hash`.
+    """
     return _differing(result_fields(old), result_fields(new))
 
 
 def has_result_fields(config: RunConfig, stored: Mapping[str, Any]) -> bool:
-    """Return whether `stored` matches the configuration's `result_fields`.
+    """Return whether a configuration has the same result-affecting settings as `stored`, a saved `result_fields`.
 
-    `stored` may come from an earlier release. A setting that it lacks matches if the configuration uses the default.
+    An earlier release may have saved `stored` without some newer settings. Such a setting counts as equal if `config`
+    leaves it at its default.
     """
     fields = result_fields(config)
     given = dict(flattened(config.model_dump(mode="json", exclude_defaults=True)))

@@ -1,6 +1,7 @@
 """Settings for the learner: the training objective, the optimizer and DeepSpeed ZeRO.
 
-Advantage estimators and policy losses are plug-ins with separate options. Settings common to all of them are here.
+Each advantage estimator and policy loss is a plug-in that defines its own options. This module holds only the settings
+that apply whichever plug-ins are chosen.
 """
 
 from __future__ import annotations
@@ -14,7 +15,10 @@ from .sections import NonNegativeFloat, NonNegativeInt, Plugin, PositiveFloat, P
 
 
 class KLSection(Section):
-    """KL penalty against a reference model. With coefficient 0, the reference is loaded only if `measure` is set."""
+    """KL penalty against a reference model.
+
+    If `coefficient` is 0 and `measure` is false, the reference model is not loaded.
+    """
 
     coefficient: NonNegativeFloat = 0.0
     """Weight of the KL penalty. 0 disables it. The SRT paper uses 0.001."""
@@ -25,9 +29,12 @@ class KLSection(Section):
     estimator: Literal["k1", "k2", "k3"] | None = None
     """Schulman's per-token KL estimator. With d = reference logprob - policy logprob, k1 = -d, k2 = d^2 / 2 and k3 =
     exp(d) - d - 1. k1 and k3 are unbiased estimates of the KL's value, while k2 is biased. In the reward, only k1 gives
-    the gradient of KL(policy || reference). In the loss, k2 gives that gradient per token, k3 gives the gradient of
-    KL(reference || policy), and k1 has zero expected gradient. None uses k1 in the reward and k3 in the loss. The SRT
-    scripts use k3 in the reward.
+    the gradient of KL(policy
+
+     reference). In the loss, k2 gives that gradient per token, k3 gives the gradient of KL(reference
+
+     policy), and k1 has zero expected gradient. If unset, a penalty in the reward uses k1 and a penalty in the loss
+    uses k3. The SRT authors' scripts use k3 in the reward.
     """
     reference: UserPath = "base"
     """Reference model for the KL penalty. `base` is the initial model, and `average` is an exponential moving average
@@ -42,8 +49,8 @@ class KLSection(Section):
     horizon: PositiveInt = 10000
     """Horizon of the adaptive KL coefficient, in completions. Larger values adapt more slowly."""
     measure: bool = False
-    """Log the KL to the reference even if the coefficient is 0. This costs the reference's memory and a
-    forward pass.
+    """Log the KL to the reference model even if the coefficient is 0. This costs memory for the reference model and an
+    extra forward pass.
     """
 
     @property
@@ -60,8 +67,8 @@ class ImportanceSection(Section):
 
     mode: Literal["off", "truncate", "mask"] = "off"
     """Importance sampling correction for off-policy tokens and training-inference mismatch. `truncate` caps the weights
-    at `high` (TIS). `mask` excludes tokens whose weight is outside [low, high]. The section can also be written as
-    `rollout_correction`.
+    at `high` (truncated importance sampling). `mask` excludes tokens whose weight is outside [low, high]. The section
+    can also be written as `rollout_correction`.
     """
     level: Literal["token", "sequence"] = "token"
     """`token` gives each token an importance weight. `sequence` gives each completion one weight, the product over its
@@ -86,9 +93,9 @@ class CovarianceSection(Section):
     share: Annotated[float, Field(gt=0, le=1)] = 0.0002
     """Fraction of an update's tokens that Clip-Cov or KL-Cov selects."""
     low: float = 1.0
-    """Minimum covariance of the tokens from which Clip-Cov samples."""
+    """Clip-Cov picks tokens at random among those whose covariance lies in a range. This is the lower bound."""
     high: float = 5.0
-    """Maximum covariance of the tokens from which Clip-Cov samples."""
+    """Clip-Cov picks tokens at random among those whose covariance lies in a range. This is the upper bound."""
     coefficient: PositiveFloat = 1.0
     """Weight of KL-Cov's penalty, |logprobs - old_logprobs|, on the selected tokens."""
 
@@ -99,8 +106,8 @@ class OverlongSection(Section):
     mask: bool = False
     """Whether to exclude truncated completions from training (DAPO's overlong filtering)."""
     penalty_tokens: NonNegativeInt = 0
-    """Length penalty: over this many tokens before the length limit, the reward falls linearly by up to `penalty`. 0
-    disables it.
+    """Number of tokens before the length limit at which a length penalty starts. The penalty grows linearly from 0 at
+    that point to `penalty` at the limit. 0 disables the penalty.
     """
     penalty: PositiveFloat = 1.0
     """Amount subtracted from the reward of a completion that reaches the length limit, if `penalty_tokens` is set."""
@@ -170,8 +177,8 @@ class LearnerSection(Section):
     algorithm: Plugin = Plugin(name="rloo")
     """The advantage estimator, such as RLOO or GRPO. Alias: `advantage_estimator`."""
     loss: Plugin = Plugin(name="ppo_clip")
-    """The policy loss. With one update per step and `old_logprobs: auto`, every ratio is exactly 1 and nothing is
-    clipped.
+    """The policy loss. With one update per step and `old_logprobs: auto`, the old policy is the current policy. Every
+    probability ratio is then exactly 1, so PPO clipping has no effect.
     """
     aggregation: Literal["token_mean", "sequence_mean", "sequence_constant"] = "token_mean"
     """How token losses are averaged in an update. `token_mean` averages over all tokens. `sequence_mean` averages
@@ -181,16 +188,16 @@ class LearnerSection(Section):
     aggregation_length: PositiveInt | None = None
     """Constant length by which `sequence_constant` divides. None uses `rollout.max_completion_tokens`."""
     updates_per_step: PositiveInt = 1
-    """Number of optimizer updates (mini-batches) per step. The step's groups are split evenly, in order. SRT uses 1 and
-    TTRL uses 8.
+    """Number of optimizer updates (mini-batches) per step. The step's groups are divided evenly among the updates, in
+    order. The SRT paper uses 1, and the TTRL (test-time reinforcement learning) paper uses 8.
     """
     epochs_per_step: PositiveInt = 1
     """Number of passes over a step's groups (PPO epochs). It must divide `updates_per_step`."""
     old_logprobs: Literal["auto", "current", "rollout", "recompute"] = "auto"
-    """Source of the old log-probabilities in the policy ratio. `current` detaches the current ones, so the ratio is 1;
-    it requires one update per step. `rollout` uses the samplers' values. `recompute` runs an extra forward pass before
-    the first update, which a KL penalty in the reward also uses. `auto` is `current` with one update per step, and
-    `rollout` otherwise.
+    """Source of the old log-probabilities in the policy ratio. `current` uses the current log-probabilities without
+    gradient, so the ratio is 1; it requires one update per step. `rollout` uses the samplers' values. `recompute` runs
+    an extra forward pass before the first update. A KL penalty in the reward reuses that pass. `auto` means `current`
+    if there is one update per step, and `rollout` otherwise.
     """
     importance: ImportanceSection = ImportanceSection()
     """Importance sampling correction. Alias: `rollout_correction`."""
@@ -215,8 +222,8 @@ class LearnerSection(Section):
     Alias: `lr_schedule`.
     """
     warmup_steps: NonNegativeInt = 0
-    """Length of the linear learning rate warm-up, in optimizer updates (each step has `updates_per_step`). Alias:
-    `warmup_updates`.
+    """Length of the linear learning rate warm-up. Despite the name, it counts optimizer updates, of which each training
+    step makes `updates_per_step`. Alias: `warmup_updates`.
     """
     decay_updates: PositiveInt | None = None
     """Number of optimizer updates, including warm-up, at which the decay ends. Required for `linear` and `cosine`."""
@@ -238,7 +245,8 @@ class LearnerSection(Section):
     """
     max_tokens_per_micro_batch: PositiveInt = 16384
     """Micro-batch size: the maximum number of prompt and completion tokens packed into one forward pass. A longer
-    sequence gets a micro-batch to itself. On CPUs, the limit is capped at 2048, which is faster.
+    sequence gets a micro-batch to itself. On CPUs, the limit is capped at 2048, because smaller micro-batches are
+    faster there.
     """
     precision: Literal["float32", "bfloat16"] = "bfloat16"
     """Training precision. `bfloat16` is mixed precision with float32 master weights. If unset, runs on CPUs without
@@ -255,9 +263,10 @@ class LearnerSection(Section):
 
     @property
     def stage(self) -> int:
-        """The effective ZeRO stage. It is 0 for a single float32 rank without offloading.
+        """The ZeRO stage that is actually used: `zero_stage`, or 0 for a single float32 rank without offloading.
 
-        In that case, partitioning would only duplicate the weights and gradients.
+        Such a rank has nothing to partition, and a higher stage would only keep extra copies of the weights and
+        gradients.
         """
         is_alone = self.num_ranks == 1 and self.precision == "float32" and self.offload == "none"
         return 0 if is_alone else self.zero_stage
@@ -286,8 +295,9 @@ class LearnerSection(Section):
         elif until < total and not self.min_learning_rate:
             yield (
                 f"the learning rate is 0 after learner.decay_updates={until} updates, but the run makes up to {total} "
-                "(run.num_steps x learner.updates_per_step); set decay_updates to that, or learner.min_learning_rate "
-                "above 0. To train beyond a finished schedule, start a new run from the exported model."
+                "(run.num_steps x learner.updates_per_step). Raise learner.decay_updates to cover the whole run, or "
+                "set learner.min_learning_rate above 0. To train beyond a finished schedule, start a new run from the "
+                "exported model."
             )
 
     def _objective_problems(self) -> Iterator[str]:

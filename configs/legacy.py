@@ -1,6 +1,6 @@
-"""Keeps runs from earlier releases on their original answer extraction and prompt rendering.
+"""Makes runs from earlier releases keep extracting answers and rendering prompts as they originally did.
 
-The legacy implementations are selected by names that end in `_1`.
+Each old implementation is still available under its name plus `_1`, such as `boxed_1` for the extractor `boxed`.
 """
 
 from __future__ import annotations
@@ -12,13 +12,17 @@ from .schema import DataSource, Plugin, RunConfig
 from .sections import changed
 
 EXTRACTION_VERSION = 4
-"""Current version of answer extraction and prompt rendering. run.json stores it, and a missing value means 1.
+"""Current version of the logic that extracts answers and renders prompts.
 
-Runs below version 2 extract answers as the first release did, and runs below version 3 render prompts as it did. Runs
-below `SINGLE_FORMAT_VERSION` append the full suffix to every prompt.
+Each run stores its version in run.json, so that it keeps its original behavior. A run without one has version 1.
+Version 2 changed answer extraction, and version 3 changed prompt rendering. Version 4 stopped adding a second answer
+format instruction to prompts that already have one.
 """
 SINGLE_FORMAT_VERSION = 4
-"""First version in which `data.prompt_suffix` adds no format instruction to a prompt that already has one."""
+"""First `EXTRACTION_VERSION` that avoids asking for two answer formats in one prompt.
+
+From this version on, the format instruction in `data.prompt_suffix` is left out if the prompt already has one.
+"""
 _EXTRACTORS = frozenset(
     ("answer_tags", "boxed", "chain", "choice", "final_answer", "json_field", "last_number", "reasoning_gym")
 )
@@ -27,9 +31,11 @@ _EQUIVALENCES = frozenset(("exact", "math_verify", "numeric", "reasoning_gym"))
 
 
 def with_legacy_names(config: RunConfig, readers: int, overrides: Sequence[str] = ()) -> RunConfig:
-    """Return the configuration with the legacy components that a run of version `readers` (from run.json) used.
+    """Return a configuration that selects the answer extraction and prompt rendering that an older run used.
 
-    An extractor or equivalence that is set explicitly in `overrides` is left unchanged.
+    `readers` is the `EXTRACTION_VERSION` stored in the run's run.json. Components that have changed since that version
+    get the suffix `_1`, so `boxed` becomes `boxed_1`. An extractor or equivalence check that the user sets in
+    `overrides` keeps its name.
     """
     named = [text.partition("=")[0].strip() for text in overrides]
     kept = {field for field in ("voting.extractor", "voting.equivalence") if any(n.startswith(field) for n in named)}
@@ -37,8 +43,7 @@ def with_legacy_names(config: RunConfig, readers: int, overrides: Sequence[str] 
 
 
 def without_legacy_names(config: RunConfig, readers: int) -> RunConfig:
-    """Undo `with_legacy_names` by removing the `_1` suffixes, so that stored and displayed names are the
-    original ones."""
+    """Undo `with_legacy_names`, turning `boxed_1` back into `boxed`, so that a run stores its original names."""
     return _renamed(config, readers, lambda name, known: one if (one := name.removesuffix("_1")) in known else name)
 
 

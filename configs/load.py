@@ -105,10 +105,11 @@ def read_yaml(text: str) -> Any:
 
 
 def _with_spaces(text: str) -> str:
-    """Convert tab indentation, which YAML forbids, to two spaces per tab.
+    """Repair whitespace that YAML does not accept: tab indentation and non-breaking spaces.
 
-    Text that mixes tabs and spaces keeps its tabs, because their width is unknown. Non-breaking spaces in indentation
-    or after a colon, as copied from web pages, become normal spaces.
+    Each indenting tab becomes two spaces, unless the text also indents with spaces, in which case the intended tab
+    width is unknown. Non-breaking spaces, which come with text copied from web pages, become normal spaces in
+    indentation and after a colon.
     """
     text = re.sub(r"^[ \xa0]+|(?<=:)\xa0", lambda found: " " * len(found.group()), text, flags=re.MULTILINE)
     indents = set(re.findall(r"^[ \t]+(?=[^\s#])", text, re.MULTILINE))
@@ -126,11 +127,14 @@ def write_yaml(value: Any) -> str:
 
 PRESET_DIR = Path(__file__).parent / "presets"
 ONE_VIEW = "evaluation.data.0.columns.paraphrase=null"
-"""Override that disables paraphrases, so that commands that sample `evaluation.data` use each question only once."""
+"""Override that disables paraphrases in the first evaluation set, so that each question gives only one prompt."""
 _SHIPPED_ROOT = PRESET_DIR.parent.parent
-"""Fallback directory for a preset's relative paths that do not exist under the working directory."""
+"""Root of the installed package. A relative path that is missing from the working directory is looked up here."""
 _DEMO = "data/demo/"
-"""Path prefix of the packaged demo files. It is used to find them again from a path stored by another installation."""
+"""Location of the demo files within the package.
+
+If a stored path contains this text but no longer exists, the file is looked up in the current installation.
+"""
 _SAMPLING_FIELDS = ("size", "seed", "share")
 """Data source fields that control how much data is used, as opposed to how it is read."""
 _COMMENT = re.compile(r"\s#")
@@ -180,7 +184,9 @@ def load_config(
 
 
 def source_like(source: str | Path, path: str, *, is_evaluated: bool = False) -> str:
-    """Return a data source for `path` as an override value, reusing the read options from an existing configuration.
+    """Describe the data set at `path` as JSON, for use as the value of an override such as `evaluation.data=[...]`.
+
+    If the configuration `source` already lists this path, the result reads the data with the same options.
 
     Args:
         source: Preset name or YAML file. If it has a data source with this path, its options (such as columns, split
@@ -354,7 +360,11 @@ def _read_chain(path: Path, chain: tuple[Path, ...] = ()) -> tuple[dict[str, Any
 
 
 def _merge_trees(base: dict[str, Any], tree: dict[str, Any]) -> dict[str, Any]:
-    """Merge `tree` over `base` recursively. Lists are replaced, and so is a plug-in whose name changes."""
+    """Merge the settings in `tree` over those in `base`, recursively.
+
+    A list in `tree` replaces the whole list in `base`. If `tree` selects a different plug-in for a setting, the options
+    of the plug-in in `base` are discarded.
+    """
     merged = dict(base)
     for key, value in tree.items():
         old = merged.get(key)
@@ -370,9 +380,10 @@ def _merge_trees(base: dict[str, Any], tree: dict[str, Any]) -> dict[str, Any]:
 
 
 def _anchor_shipped_paths(tree: dict[str, Any]) -> None:
-    """Redirect model and data paths that do not exist to the matching packaged files, modifying `tree` in place.
+    """Replace each missing model or data path in `tree` with the file of that name in the package, if there is one.
 
-    This handles presets used from another working directory, and demo runs created by a removed installation.
+    Built-in presets therefore work from any working directory, and a demo run still finds its files after Quorum is
+    reinstalled elsewhere.
     """
     holders = [tree.get("model"), *_sources(tree, "data", "train"), *_sources(tree, "evaluation", "data")]
     for holder in holders:
@@ -395,8 +406,8 @@ def _sources(tree: dict[str, Any], section: str, key: str) -> list[Any]:
 def check_overrides(overrides: Sequence[str]) -> None:
     """Validate overrides without a base configuration. Raises ConfigError for unknown settings or invalid values.
 
-    Checks that need the base configuration happen when it is loaded. They cover list items, conflicts between settings,
-    and settings that a resume may not change.
+    Three checks need the base configuration and are left until it is loaded: overrides of list items, conflicts between
+    settings, and changes that a resume does not allow.
     """
     problems: list[str] = []
     for override in overrides:
@@ -482,10 +493,11 @@ def _validate(tree: dict[str, Any]) -> tuple[RunConfig | None, list[str]]:
 
 
 def _contradictions(tree: dict[str, Any], error: ValidationError) -> list[str]:
-    """Report conflicts between settings in a tree that also has invalid fields, which would hide them from pydantic.
+    """Return messages for conflicts between settings in a configuration that already failed validation with `error`.
 
-    The invalid values are replaced by defaults. Conflicts that mention those fields are skipped, because the defaults
-    may have caused them.
+    Pydantic checks for conflicts only when every field is valid, so this function validates again with the invalid
+    fields reset to their defaults. It omits conflicts that mention a reset field, because the default may be their
+    cause.
     """
     known = RunConfig.model_fields
     sections = {name: dict(value) for name, value in tree.items() if name in known and isinstance(value, dict)}

@@ -20,8 +20,8 @@ class DispatchSection(Section):
     prompts whose earlier completions were long.
     """
     split_groups: Literal["never", "tail"] = "never"
-    """`tail` splits a group's completions across samplers that would otherwise be idle. Each of them computes
-    the prompt prefix.
+    """`never` generates each group on one sampler. `tail` splits a group's completions across samplers that would
+    otherwise be idle, at the cost that each of these samplers processes the prompt.
     """
 
 
@@ -31,8 +31,8 @@ class RestartSection(Section):
     max_restarts: NonNegativeInt = 100
     """Maximum number of sampler restarts per hour, over all samplers. Beyond it, failed samplers are not replaced."""
     backoff_seconds: NonNegativeFloat = 1.0
-    """Delay before restarting a sampler whose previous replacement failed without doing any work. It doubles with each
-    further failure.
+    """Delay before restarting a sampler that failed again right after a restart, without doing any work. The delay
+    doubles with each further failure.
     """
     max_backoff_seconds: PositiveFloat = 60.0
     """Maximum delay before restarting a sampler."""
@@ -46,8 +46,9 @@ class AutoscaleSection(Section):
     max_samplers: PositiveInt
     """Maximum number of samplers that autoscaling starts."""
     target_wait_ratio: Annotated[float, Field(gt=0, lt=1)] = 0.1
-    """Add samplers when the learner waits for them for more than this fraction of a step. Remove samplers when they are
-    idle for more than this fraction and the learner waits for less than half of it.
+    """Acceptable waiting time, as a fraction of the step time. Samplers are added if the learner waits longer than this
+    for completions. Samplers are removed if they are idle for longer than this and the learner's wait is below half of
+    this value.
     """
     interval_steps: PositiveInt = 2
     """Number of steps over which waiting times are averaged before each scaling decision."""
@@ -56,7 +57,7 @@ class AutoscaleSection(Section):
 
 
 class FleetSection(Section):
-    """One kind of sampler in a heterogeneous set of samplers."""
+    """One kind of sampler, for a run whose samplers differ in device or tensor-parallel size."""
 
     num_samplers: PositiveInt
     """Number of samplers of this kind."""
@@ -77,7 +78,7 @@ class RolloutSection(Section):
     rank on each GPU if possible, and otherwise gives the samplers a quarter of the GPUs.
     """
     min_samplers: PositiveInt = 1
-    """If fewer samplers are alive and no restart is pending, the run saves a checkpoint and stops."""
+    """Minimum number of live samplers. With fewer, and no restart pending, the run saves a checkpoint and stops."""
     tensor_parallel_size: PositiveInt = 1
     """Tensor-parallel size, which is the number of workers (GPUs) per sampler."""
     fleet: tuple[FleetSection, ...] = ()
@@ -91,13 +92,14 @@ class RolloutSection(Section):
     asynchronous training: the samplers keep generating during the learner's update and load new weights in flight.
     """
     carried_groups: NonNegativeInt = 0
-    """In asynchronous training, the number of slow groups that a step may defer to a later step, within
-    `max_off_policy_steps`. The step trains on the groups that finish first, and the buffer holds this many fewer
-    groups. Values above 0 make the run non-reproducible. Alias: `max_deferred_groups`.
+    """In asynchronous training, the number of slow groups that a step may leave to a later step. The step then trains
+    on the groups that finish first. To keep deferred groups within `max_off_policy_steps`, the samplers generate this
+    many fewer groups ahead. Values above 0 make the run non-reproducible. Alias: `max_deferred_groups`.
     """
     stop_decided: bool = False
-    """Early stopping: once the vote's winner is certain, abort the completions that vote but are not trained on (see
-    `voting.train.num_completions`). The reported agreement is then a lower bound.
+    """Save generation time by aborting a group's unfinished completions once they can no longer change the vote's
+    winner. Completions that are trained on always finish (see `voting.train.num_completions`). Aborted completions cast
+    no vote, so the reported agreement is a lower bound.
     """
     speculate: Literal["auto", True, False] = False
     """Speculative decoding on CPUs, with earlier completions of the same prompt as drafts. It gives the same
@@ -143,7 +145,7 @@ class RolloutSection(Section):
             yield (
                 f"rollout.carried_groups {self.carried_groups} is too high: with max_off_policy_steps "
                 f"{self.max_off_policy_steps} and prompts_per_step {self.prompts_per_step}, at most {most} groups can "
-                "be deferred"
+                "be deferred. Lower rollout.carried_groups, or raise rollout.max_off_policy_steps."
             )
         if not self.fleet and "num_samplers" not in self.model_fields_set:
             return

@@ -1,7 +1,8 @@
-"""The typed, immutable configuration of a run. This module imports no pipeline stage and no heavy library.
+"""The typed, immutable configuration of a run.
 
-Derived values are properties instead of separate settings. Checks that need the model, the data or the cluster run in
-the driver before training starts.
+A value that follows from other settings is a property, not a separate setting. This module imports no pipeline stage
+and no heavy library, so it cannot inspect the model, the data or the cluster. The driver checks those before training
+starts.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class RunSection(Section):
     """Number of training steps. Each step trains on one batch of groups and produces one new policy version."""
     plugins: tuple[str, ...] = ()
     """Python modules that register custom plug-ins. They are imported in the driver, the samplers, the voting workers,
-    the learner ranks and the audit process.
+    the learner ranks and the process that scores against the ground truth.
     """
     max_empty_steps: PositiveInt = 5
     """End the run with an error after this many consecutive steps without a trainable group. A value above `num_steps`
@@ -68,14 +69,13 @@ class ColumnNames(Section):
     `instruction` and `text`.
     """
     answer: str | None = None
-    """Column that holds the ground-truth answer for evaluation and the audit. None tries common names such as `answer`,
-    `reward_model.ground_truth`, `ground_truth` and `solution`. For a worked solution, the final answer is extracted,
-    for example from the last box or after a closing "####".
+    """Column that holds the ground-truth answer for measuring accuracy. If unset, Quorum tries common names such as
+    `answer`, `reward_model.ground_truth`, `ground_truth` and `solution`. For a worked solution, the final answer is
+    extracted, for example from the last box or after a closing "####".
     """
     paraphrase: str | None = None
-    """Column that holds a paraphrase of the prompt, for `voting.labels: cross_view`.
-
-    Each row then gives two prompts.
+    """Column that holds a paraphrase of the prompt. Each row then gives two prompts, the original and the paraphrase.
+    `voting.labels: cross_view` requires this column.
     """
     id: str | None = None
     """Column that holds a unique, stable ID for each row. None uses the row index."""
@@ -103,8 +103,8 @@ class DataSource(Section):
     task_options: dict[str, Any] = {}
     """Options of a reasoning-gym task, under the names that reasoning-gym uses."""
     size: PositiveInt | None = None
-    """Use only this many rows from the start. For a reasoning-gym task, it is the required number of prompts to
-    generate.
+    """Read only this many rows from the start of the data. A reasoning-gym task requires this setting and generates
+    this many prompts.
     """
     seed: NonNegativeInt = 0
     """Random seed for generating a reasoning-gym task."""
@@ -133,8 +133,8 @@ class DataSection(Section):
     """System prompt for every prompt that does not already have one."""
     prompt_suffix: str = ""
     """Text appended to the last user turn, such as "Think step by step and put the final answer in a box." It is not
-    appended if the prompt already ends with it. If the prompt already requests an answer format, the suffix's format
-    instruction is omitted.
+    appended if the prompt already ends with it. If the prompt already requests an answer format, the sentences of the
+    suffix that request a format are left out.
     """
     max_prompt_tokens: PositiveInt = 1024
     """Maximum prompt length in tokens. `on_long_prompt` decides what happens to longer prompts."""
@@ -148,7 +148,7 @@ class DataSection(Section):
 
     @property
     def renders_as_first(self) -> bool:
-        """Whether the first release's prompt rendering and stop tokens are used."""
+        """Whether `chat_template` (`auto_1` or `never_1`) selects the first release's rendering and stop tokens."""
         return self.is_template_named and self.chat_template.endswith("_1")
 
     @field_validator("chat_template_kwargs")
@@ -172,7 +172,8 @@ class DataSection(Section):
             )
         if None in shares and total >= 1:
             raise ValueError(
-                f"the shares of data.train add up to {total:g}, which leaves nothing for the other sources"
+                f"the shares of data.train add up to {total:g}, which leaves nothing for the other sources; lower the "
+                "shares, or remove the sources that have no share"
             )
         return self
 
@@ -189,8 +190,9 @@ class SyncSection(Section):
     loading.
     """
     port: Annotated[int, Field(ge=0, le=65535)] = 0
-    """First port on which the learner accepts samplers for weight sync. It alternates between this port and the next.
-    CPU samplers in a `rollout.fleet` use the two ports after those. 0 picks free ports.
+    """First port on which the learner accepts samplers for weight sync. Each time the learner reconnects to the
+    samplers, it switches between this port and the next, because the old port may still be in use. CPU samplers in a
+    `rollout.fleet` use the two ports after those. 0 picks free ports.
     """
     verify_every: NonNegativeInt = 1
     """Compare the learner's and the samplers' weight checksums every N syncs, starting with the first. 0 disables the
@@ -218,8 +220,8 @@ class EvaluationSection(Section):
     every_steps: NonNegativeInt = 0
     """Evaluate every N steps. 0 evaluates only before the first step and after the last."""
     on_warning: bool = False
-    """Also evaluate while the collapse guard warns, or after a step in which the KL jumped, at most once every
-    `guard.patience_steps`. This reveals a decline before the next scheduled evaluation.
+    """Run extra evaluations while the collapse guard warns and after a step in which the KL jumped. They reveal a
+    decline before the next scheduled evaluation. They happen at most once every `guard.patience_steps` steps.
     """
     completions_per_prompt: PositiveInt = 16
     """Number of completions per evaluation prompt, which is the n in avg@n and maj@n."""
@@ -241,15 +243,15 @@ class CheckpointSection(Section):
     keep: PositiveInt = 2
     """Number of most recent checkpoints to keep."""
     keep_best: NonNegativeInt = 0
-    """Number of additional checkpoints to keep for the best `best_metric` values. A checkpoint is saved as soon as an
-    evaluation ranks among them.
+    """Number of best checkpoints to keep, ranked by `best_metric`, in addition to the most recent ones. Whenever an
+    evaluation result is among the best, a checkpoint is saved immediately.
     """
     best_metric: Literal[
         "eval/health", "eval/agreement_mean", "eval/average_accuracy", "eval/majority_accuracy", "eval/pass_accuracy"
     ] = "eval/health"
     """Metric that ranks checkpoints for `keep_best`. `eval/health` (estimated accuracy) and `eval/agreement_mean` need
-    no labels, but agreement is highest after a collapse. The accuracy metrics need ground-truth answers and
-    `report.audit`.
+    no labels. Agreement is a risky choice, because it is highest after a collapse. The accuracy metrics need
+    ground-truth answers and `report.audit`.
     """
 
 
@@ -265,8 +267,8 @@ class GuardSection(Section):
     warn_at: Annotated[float, Field(gt=0, le=1)] = 0.5
     """Combined detector score, from 0 to 1, at which the guard issues a warning."""
     alarm_at: Annotated[float, Field(gt=0, le=1)] = 1.0
-    """Combined detector score at which the guard raises an alarm. Reaching 1 takes one strong detector, or two weak
-    ones that watch different metrics.
+    """Combined score of the collapse detectors, from 0 to 1, at which the guard raises an alarm. A strong detector can
+    reach 1 alone. Weak detectors reach 1 only if two of them fire on different metrics.
     """
     on_warning: tuple[GuardAction, ...] = ()
     """Actions to take on a warning; several can be combined. `lower_lr` multiplies the learning rate by
@@ -277,16 +279,16 @@ class GuardSection(Section):
     on_alarm: tuple[GuardAction, ...] = ()
     """Actions to take on an alarm, as for `on_warning`. If empty, the alarm is only logged."""
     patience_steps: PositiveInt = 20
-    """Number of steps after which a warning or alarm that is still active triggers its actions again."""
+    """Interval, in steps, at which the guard repeats its actions while a warning or alarm stays active."""
     max_rollbacks: NonNegativeInt = 2
     """Maximum number of rollbacks in the whole run. Rolling back does not reset the count."""
     when_spent: Literal["stop", "log"] = "stop"
-    """Action that replaces a rollback once `max_rollbacks` is reached: stop the run, or only log it."""
+    """What to do if a rollback is due but `max_rollbacks` is used up: stop the run, or log this and continue."""
     learning_rate_factor: Annotated[float, Field(gt=0, lt=1)] = 0.5
     """Factor by which each `lower_lr` action multiplies the learning rate."""
     safe_labels: Plugin = Plugin(name="anchored")
-    """Label source to use after `switch_vote`. It must be a `voting.labels` source that uses a teacher model. The
-    teacher's samplers start with the run and stay idle until needed.
+    """Source of the labels after the guard's `switch_vote` action. It must be one of the `voting.labels` choices that
+    use a teacher model. The teacher's samplers start with the run and stay idle until the switch.
     """
     kl_factor: Annotated[float, Field(gt=1)] = 2.0
     """Factor by which each `raise_kl` action multiplies the KL coefficient."""
@@ -306,12 +308,12 @@ class ClusterSection(Section):
     device: Literal["auto", "cpu", "cuda"] = "auto"
     """Device to train and generate on. `auto` uses CUDA if the cluster has GPUs."""
     cpus_per_sampler: PositiveInt = 1
-    """Logical CPUs per tensor-parallel worker of a sampler. On CPUs, this is also its thread count. If unset, samplers
-    that alternate with the learner on the local machine share all of its cores.
+    """Logical CPUs reserved for each tensor-parallel worker of a sampler. In a CPU run, this is also the worker's
+    thread count. If unset in a local run where generation and training take turns, the samplers share all cores.
     """
     cpus_per_rank: PositiveInt = 1
-    """Logical CPUs per learner rank. On CPUs, this is also its thread count. If unset, ranks that alternate with the
-    samplers on the local machine share all of its cores.
+    """Logical CPUs reserved for each learner rank. In a CPU run, this is also the rank's thread count. If unset in a
+    local run where generation and training take turns, the ranks share all cores.
     """
     colocate: bool = False
     """Whether samplers and learner ranks are colocated on the same GPUs, alternating between generation and training.
@@ -335,8 +337,9 @@ class ClusterSection(Section):
 
 
 class DeadlineSection(Section):
-    """Timeouts in seconds. Those for long operations measure the time without progress. The section can also be written
-    as `timeouts`.
+    """Timeouts in seconds. For long operations, a timeout limits the time without progress, not the total time.
+
+    The section can also be written as `timeouts`.
     """
 
     start_seconds: PositiveFloat = 600
@@ -346,14 +349,17 @@ class DeadlineSection(Section):
     probe_seconds: PositiveFloat = 15
     """Timeout for an idle sampler's engine to answer a health check. It is also the interval between checks."""
     vote_seconds: PositiveFloat = 120
-    """Timeout for voting on one group and computing its rewards, and for the audit to score an evaluation."""
+    """Timeout for voting on one group and computing its rewards. It also limits the time for scoring an evaluation
+    against the ground truth.
+    """
     learn_seconds: PositiveFloat = 1800
     """Timeout for the learner to finish one micro-batch."""
     sync_seconds: PositiveFloat = 300
     """Timeout for each bucket of a weight sync, and for a colocated engine to sleep or wake up."""
     save_seconds: PositiveFloat = 600
-    """Timeout for writing one record to the group log, and for a checkpoint or export that has stopped growing.
-    The final upload to `run.copy_to` fails after this long without progress."""
+    """Timeout for storage operations. It limits the time for writing one group to the run's log. It also limits how
+    long a checkpoint, a model export or the final upload to `run.copy_to` may go without progress.
+    """
     stop_seconds: PositiveFloat = 30
     """Timeout for actors to shut down at the end of the run. After it, they are killed."""
 
@@ -410,8 +416,9 @@ class RunConfig(Section):
     def has_policy_pass(self) -> bool:
         """Whether the learner runs an extra forward pass over the completions before a step's updates.
 
-        The pass is needed for `old_logprobs=recompute`. A KL penalty in the reward also needs it, unless the samplers'
-        log-probabilities can be used instead, which requires on-policy tokens and `top_p` 1.
+        The pass computes the policy's log-probabilities for `old_logprobs=recompute` or for a KL penalty in the reward.
+        The KL penalty needs no pass if the tokens are on-policy and `top_p` is 1, because the samplers then already
+        report the same log-probabilities.
         """
         learner, rollout = self.learner, self.rollout
         samplers_know = rollout.top_p == 1 and self.run.mode == "train" and not any(rollout.off_policy_reasons())
@@ -444,7 +451,7 @@ class RunConfig(Section):
     def problems(self) -> list[str]:
         """Return an error message for each conflict between settings.
 
-        Unset settings that are chosen later are skipped.
+        A setting that the user left unset and that is chosen automatically at startup is not checked yet.
         """
         rollout, vote_seconds = self.rollout, self.deadlines.vote_seconds
         return [
@@ -470,9 +477,10 @@ class RunConfig(Section):
         needed = self.data.max_prompt_tokens + self.rollout.max_completion_tokens
         if self.rollout.max_model_len is not None and self.rollout.max_model_len < needed:
             yield (
-                f"prompt {self.data.max_prompt_tokens:,} + completion {self.rollout.max_completion_tokens:,} tokens = "
-                f"{needed:,} exceed rollout.max_model_len {self.rollout.max_model_len:,}: raise it, or lower "
-                "data.max_prompt_tokens or rollout.max_completion_tokens"
+                f"the context length is too short: prompt {self.data.max_prompt_tokens:,} + completion "
+                f"{self.rollout.max_completion_tokens:,} tokens = {needed:,} exceed rollout.max_model_len "
+                f"{self.rollout.max_model_len:,}. Raise rollout.max_model_len, or lower data.max_prompt_tokens or "
+                "rollout.max_completion_tokens."
             )
 
     def _transfer_problems(self) -> Iterator[str]:
@@ -499,7 +507,7 @@ class RunConfig(Section):
             yield "sync.lora=adapters needs LoRA, which is off; set learner.lora.rank, or set sync.lora=merged"
 
     def _overlap_problems(self) -> Iterator[str]:
-        """Yield conflicts with asynchronous training, other off-policy sampling and deferred groups."""
+        """Yield an error message for each setting that conflicts with asynchronous or otherwise off-policy training."""
         rollout, learner = self.rollout, self.learner
         has_ratio = learner.loss.name != "policy_gradient"  # a ratio to the sampling policy is itself a correction
         is_corrected = learner.importance.mode != "off" or (has_ratio and learner.old_source == "rollout")
@@ -535,8 +543,8 @@ class RunConfig(Section):
             )
         if section.best_metric not in ("eval/agreement_mean", "eval/health") and not self.report.audit:
             yield (
-                f"checkpoint.best_metric {section.best_metric} is measured by the audit, which is off; set "
-                "report.audit=true, or use eval/health"
+                f"checkpoint.best_metric {section.best_metric} needs scoring against the ground truth, which is off; "
+                "set report.audit=true, or use eval/health"
             )
 
     def _guard_problems(self) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Rejects secrets in a configuration, which is saved in the run directory, logged and passed as arguments."""
+"""Rejects a configuration that contains secrets, because configurations are saved, logged and passed as arguments."""
 
 from __future__ import annotations
 

@@ -59,9 +59,9 @@ class Plugin(Section):
 
 
 class Ramp(Section):
-    """A schedule that moves a fraction from `start` to `end` over a range of steps, and is constant outside it.
+    """A fraction that changes over the course of training, moving from `start` to `end` during a range of steps.
 
-    A plain number in the configuration means a constant value.
+    The value is constant before and after that range. A plain number in the configuration gives a constant value.
     """
 
     start: Share

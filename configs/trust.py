@@ -1,9 +1,12 @@
 """Requires the user's approval before a stored run executes code, downloads files or writes outside its directory.
 
-Run directories are shared between people, so their contents are untrusted. Approval is needed for remote model code,
-modules inside a run directory, Hub downloads, remote copies and symlinks that point outside the run. Approvals are
-stored outside the run, one per line in `consent_file`, and are passed to other processes in an environment variable.
-Starting a run approves what its configuration names. `quorum trust RUN` approves a run from another person.
+A run directory may come from someone else, so its contents are untrusted. Approval is needed for a model's custom code,
+Python modules inside a run directory, Hub downloads, uploads to an object store and symlinks that point outside the
+run.
+
+Starting a run approves everything that its configuration names. `quorum trust RUN` approves someone else's run.
+Approvals are stored outside the run, one per line in the file that `consent_file` returns. Other processes receive them
+in an environment variable.
 """
 
 from __future__ import annotations
@@ -25,11 +28,14 @@ from quorum.terminal import shell_quote
 from .schema import RunConfig
 
 TRUSTED = "QUORUM_TRUSTED"
-"""Environment variable that holds the space-separated keys of approved actions, or `all`."""
+"""Environment variable that lists the user's approvals as space-separated hashes. `all` approves everything."""
 EVERYTHING = "all"
 _RUN_FILES = ("run.json", "config.yaml")
 _FILE_SUFFIX = re.compile(r"\.[A-Za-z]\w*$")
-"""Matches a file extension. It must start with a letter, because Hub names contain dots before digits."""
+"""Matches a file extension, to tell file names from Hub names.
+
+The extension must start with a letter, so that the ".5B" of a name such as Qwen2.5-1.5B does not match.
+"""
 _GENERATED = "reasoning_gym:"
 PLACEHOLDER = "model"
 """Placeholder value of `model.path` in presets whose model is supplied by a command."""
@@ -39,12 +45,15 @@ _MODEL_FILES = ("*.py", "config.json", "tokenizer_config.json")
 """Files that contain a model's custom code or specify where it is downloaded from."""
 
 _unapproved: dict[str, Path] = {}
-"""Maps unapproved model and data set names, from stored runs read by this process, to their run directory."""
+"""Maps each model or data set that the user has not approved to the stored run that names it.
+
+`ask` adds entries when it reads a stored run, and `check_name` refuses to load them.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ApprovalRequest:
-    """One action that requires the user's approval."""
+    """One action of a stored run that requires the user's approval, such as executing code or downloading a model."""
 
     subject: str
     """The model, data set, file or URL involved, as the run names it."""
@@ -68,7 +77,10 @@ def consent_file() -> Path:
 
 
 def needs(config: RunConfig, home: Path | None = None) -> list[ApprovalRequest]:
-    """List the actions that need approval in a configuration, including symlinks out of the run directory `home`."""
+    """List the actions of a configuration that need the user's approval, such as executing code or downloading.
+
+    If the run directory `home` is given, the list also includes each symlink that points out of it.
+    """
     return list(dict.fromkeys([*_needs(config), *(_links_out_of(home) if home is not None else ())]))
 
 
@@ -109,9 +121,9 @@ def missing(wanted: Iterable[ApprovalRequest]) -> list[ApprovalRequest]:
 
 
 def agree(wanted: Sequence[ApprovalRequest]) -> bool:
-    """Record approvals in the environment and in the approvals file. Return False if the file cannot be written.
+    """Record the user's approval of these actions, both in an environment variable and in the approvals file.
 
-    This process and its children keep the approvals even in that case.
+    Return False if the file cannot be written. The approvals then apply only to this process and its children.
     """
     held = _approved_keys()
     new = [need for need in wanted if need.key not in held]
@@ -136,7 +148,9 @@ def consents() -> str:
 
 
 def ask(config: RunConfig, source: str | Path | None, words: Sequence[str], *, is_used: bool) -> None:
-    """Approve a configuration that the user supplied, or check that a stored run's configuration is approved.
+    """Check that the user has approved the downloads, code execution and outside writes that a configuration causes.
+
+    A configuration that the user supplied is approved automatically. One from a stored run needs explicit approval.
 
     Args:
         config: The loaded configuration.
@@ -200,7 +214,10 @@ def _approved_keys() -> set[str]:
 
 
 def _modules_in(options: Any) -> Iterator[str]:
-    """Yield the strings in engine options that could be module names, because vLLM imports custom classes by name."""
+    """Yield each string in the engine options that could be a module name.
+
+    vLLM imports classes that its options name, so these strings can cause code to be executed.
+    """
     if isinstance(options, dict):
         options = list(options.values())
     if isinstance(options, list | tuple):
@@ -231,9 +248,9 @@ def with_working_directory(folders: Sequence[str]) -> list[str]:
 
 
 def module_files_in_runs(module: str) -> list[ApprovalRequest]:
-    """Return an approval request for each file of a module or its parent packages that is inside a run directory.
+    """Return an approval request for each file inside a run directory that importing `module` would execute.
 
-    Nothing is imported.
+    This includes the files of the module's parent packages. The check itself imports nothing.
     """
     found: list[ApprovalRequest] = []
     folders = with_working_directory(sys.path)

@@ -26,9 +26,9 @@ def dotted(location: Iterable[str | int]) -> str:
 
 
 def field_names(model: type[BaseModel] = RunConfig, prefix: str = "") -> Iterator[str]:
-    """Yield the dotted name of every field in the schema, each section before its fields.
+    """Yield the dotted name of every section and setting in the schema. A section comes before its settings.
 
-    List indices appear as `0`.
+    The settings of a list item are named with the index 0, as in `data.train.0.path`.
     """
     for name, field in model.model_fields.items():
         yield prefix + name
@@ -140,7 +140,10 @@ def suggest_override_syntax(word: str) -> str:
 
 
 def _guess_setting(name: str) -> str | None:
-    """Return the Quorum setting meant by another trainer's name, or by a name with a missing or wrong section."""
+    """Return the Quorum setting that an unknown `name` probably means, or None.
+
+    `name` may be another trainer's setting, or a Quorum setting written without its section or in the wrong one.
+    """
     leaf = name.rpartition(".")[2]
     own = (field for field in field_names() if field.count(".") == 1 and field.endswith(f".{leaf}"))
     return translate_foreign_name(name) or next(own, None)

@@ -24,7 +24,9 @@ class ElectionSection(Section):
     """Settings for selecting a group's pseudo-label from its votes."""
 
     denominator: Literal["all", "parsed"] = "all"
-    """Denominator of the agreement: `all` counts every voter, and `parsed` only those with an extracted answer."""
+    """Which completions count when agreement (the winner's share of the votes) is computed. `all` counts every
+    completion that may vote. `parsed` counts only those from which an answer was extracted.
+    """
     tie: Literal["nobody", "first", "seeded"] = "nobody"
     """How to break a tie for the most votes. `nobody` selects no label, `first` takes the answer that appears first
     among the completions, and `seeded` picks one at random.
@@ -60,8 +62,8 @@ class TrainSubsetSection(Section):
     num_completions: PositiveInt | None = None
     """Number of completions per group to train on. None uses all of them."""
     choose: Literal["first", "random", "stratified"] = "first"
-    """How to choose the completions. `first` takes the lowest indices, as TTRL does. `random` samples uniformly, and
-    `stratified` samples in proportion to the answer counts.
+    """How to choose the completions to train on. `first` takes them in index order. `random` samples uniformly.
+    `stratified` gives each answer about the same share of the chosen completions as it has in the whole group.
     """
     seed: int = 0
     """Random seed for `random` and `stratified`. It is combined with the group ID."""
@@ -73,10 +75,11 @@ class TrainSubsetSection(Section):
 
 
 class GateSection(Section):
-    """An agreement filter that drops groups that are too ambiguous or too easy (arXiv 2505.21444, appendix I.7).
+    """A filter that drops groups whose agreement is too low (ambiguous prompts) or too high (easy prompts).
 
-    It applies after the pseudo-label is selected, and the label is still recorded. Groups with a ground-truth label
-    always pass. Each bound is a number or a schedule `{start, end, steps, begin, shape}` over the training steps.
+    The method is from arXiv 2505.21444, appendix I.7. A dropped group's pseudo-label is still selected and recorded.
+    Groups that train on a ground-truth label are never dropped. Each bound is a number, or a schedule
+    `{start, end, steps, begin, shape}` over the training steps.
     """
 
     min_agreement: Ramp = Ramp.constant(0.0)
@@ -86,7 +89,7 @@ class GateSection(Section):
 
     @property
     def is_open(self) -> bool:
-        """Whether every group passes at every step."""
+        """Whether the agreement filter is effectively off, because its bounds let every group pass at every step."""
         return self.min_agreement.greatest == 0 and self.max_agreement.least == 1
 
     def problems(self) -> Iterator[str]:
@@ -100,10 +103,11 @@ class GateSection(Section):
 
 
 class FlipSection(Section):
-    """Down-weights prompts whose pseudo-label changes between occurrences (TTRL-Guard, arXiv 2605.19444).
+    """Down-weights prompts whose pseudo-label keeps changing during training (TTRL-Guard, arXiv 2605.19444).
 
-    An occurrence is a step in which the prompt got a label. The flip rate is the fraction of the last `window`
-    occurrences, including the current one, whose label differed from the previous one. A new prompt has weight 1.
+    An occurrence of a prompt is a step in which it got a pseudo-label. A flip is an occurrence whose label differs from
+    the previous one. The flip rate is the fraction of flips among the last `window` occurrences, including the current
+    one. A prompt that occurs for the first time has weight 1.
     """
 
     window: PositiveInt = 5
@@ -111,21 +115,30 @@ class FlipSection(Section):
     threshold: Share = 0.3
     """A prompt counts as flipping if its pseudo-label changed in more than this fraction of its recent occurrences."""
     discount: Share = 0.5
-    """Strength of the down-weighting. A group's weight is 1 - discount * flip rate."""
+    """Strength of the down-weighting. A group's weight is 1 - discount * flip rate, where the flip rate is the fraction
+    of the prompt's recent occurrences in which its pseudo-label changed.
+    """
     confident_discount: Share = 0.3
-    """If a flipping prompt has agreement above `confident`, its weight is also multiplied by 1 - confident_discount."""
+    """Extra down-weighting for a prompt whose pseudo-label keeps changing although its agreement is above `confident`.
+    The group's weight is multiplied by 1 - confident_discount.
+    """
     confident: Share = 0.6
-    """Agreement above which a flipping prompt counts as overconfident and gets `confident_discount`."""
+    """Agreement above which a prompt with an unstable pseudo-label also gets `confident_discount`."""
     minority_share: Share = 0.3
-    """Fraction of a flipping prompt's reward that is divided among its minority answers by votes. 0 disables this."""
+    """For a prompt with an unstable pseudo-label, the fraction of the reward that goes to minority answers, in
+    proportion to their votes. 0 rewards only the majority answer.
+    """
     minority_votes: Share = 0.25
     """Minimum fraction of the completions that a minority answer needs to receive part of `minority_share`."""
     skip_share: Share = 0.7
-    """Probability of dropping a prompt whose label has become stable again after a flip, with mean agreement above
-    `locked` over a full window. Such groups are recorded as `dropped:relocked`. 0 disables skipping.
+    """Probability of dropping a group whose pseudo-label changed earlier but is now stable again. Stable means that the
+    prompt's mean agreement over its last `window` occurrences is above `locked`. Dropped groups are recorded as
+    `dropped:relocked`. 0 drops none.
     """
     skip_at_most: Share = 0.25
-    """Maximum fraction of the groups in a generation round that `skip_share` may drop. One group is always allowed."""
+    """Maximum fraction of the groups in a generation round that `skip_share` may drop. The limit is never less than one
+    group.
+    """
     locked: Share = 0.7
     """Mean agreement above which a prompt's pseudo-label counts as stable, for `skip_share`."""
     seed: NonNegativeInt = 0
@@ -138,15 +151,18 @@ class FlipSection(Section):
 
 
 class PromptSection(Section):
-    """Settings that weight a group's loss using information about its prompt from outside the current step."""
+    """Settings that weight a group's loss by how consistently the model has answered its prompt in the past."""
 
     table: UserPath | None = None
-    """Path of a table that `quorum label` made with the run's initial model. Each group gets the weight exp(-(1 -
-    agreement)^2 / (2 sigma^2)), using its prompt's agreement in that table (u_x in RESTRAIN, arXiv 2510.02172). Prompts
-    missing from the table have weight 1. None disables this weighting.
+    """Path of a label table that `quorum label` made with the run's initial model. Prompts on which that model agreed
+    less with itself get a lower weight in the loss. With the agreement a from the table, the weight is exp(-(1 - a)^2 /
+    (2 sigma^2)), as in RESTRAIN (arXiv 2510.02172). Prompts missing from the table have weight 1. None disables this
+    weighting.
     """
     sigma: PositiveFloat = 0.5
-    """Width of the Gaussian weighting by `table`. Smaller values down-weight low-agreement prompts more."""
+    """Width of the Gaussian that turns a prompt's agreement in `table` into its loss weight. Smaller values down-weight
+    low-agreement prompts more.
+    """
     flips: FlipSection | None = None
     """Weight prompts by how often their pseudo-label changes (TTRL-Guard). None disables this weighting."""
 
@@ -157,21 +173,20 @@ class VotingServiceSection(Section):
     num_replicas: PositiveInt = 1
     """Number of voting workers (Ray actors)."""
     max_replicas: PositiveInt | None = None
-    """Autoscaling limit for voting workers, which are added while groups wait and removed when idle. None keeps
-    `num_replicas` fixed.
+    """Maximum number of voting workers under autoscaling. Workers are added while groups wait for a vote, and removed
+    when they are idle. None keeps the number fixed at `num_replicas`.
     """
     max_open_groups: PositiveInt = 64
     """Maximum number of groups that one voting worker processes concurrently. Others wait in the driver."""
     num_workers: PositiveInt = 1
-    """Number of subprocesses per voting worker and job queue. They run parsing and comparisons that might hang, and are
-    killed on timeout.
+    """Number of subprocesses in which each voting worker parses and compares answers, so that a hung job can be killed.
+    Slow jobs get a second set of this many subprocesses, which starts on first use.
     """
     cpu_seconds: PositiveFloat = 2.0
     """CPU time limit for parsing one answer or comparing two answers in a subprocess."""
     group_seconds: PositiveFloat = 60.0
-    """Time limit for the subprocess work on one group, excluding queueing.
-
-    Answers left after that count as timed out.
+    """Time limit for parsing and comparing all answers of one group in subprocesses. Time spent waiting in a queue does
+    not count. Answers that are still unprocessed at the limit count as timed out.
     """
 
 
@@ -190,8 +205,8 @@ class AlarmSection(Section):
     error: Share = 0.01
     """Raise an alarm if answer extraction or comparison fails for more than this fraction of completions."""
     doubtful: Share = 0.3
-    """Raise an alarm if the most common answer was probably misextracted for more than this fraction of prompts. That
-    means it is implausible or part of a longer expression.
+    """Raise an alarm if the most common answer looks wrongly extracted for more than this fraction of prompts. An
+    answer looks wrongly extracted if it is implausible or is only part of a longer expression.
     """
 
 
@@ -238,8 +253,9 @@ class VotingSection(Section):
             )
         if batch.keep_fraction < 1 and batch.max_rounds > 1:
             yield (
-                "voting.batch: keep_fraction drops groups that max_rounds would replace; use one of the two "
-                "(elect.min_agreement with max_rounds, or keep_fraction with more prompts per step)"
+                "voting.batch: keep_fraction drops groups that max_rounds would replace, so the two cannot be "
+                "combined. To replace low-agreement groups, use voting.elect.min_agreement with max_rounds. To only "
+                "drop them, use keep_fraction and raise rollout.prompts_per_step."
             )
         if batch.unlabeled == "zero_reward" and (batch.no_signal == "drop" or batch.max_rounds > 1):
             yield (
@@ -250,21 +266,23 @@ class VotingSection(Section):
             yield f"voting.service.max_replicas {service.max_replicas} is below num_replicas {service.num_replicas}"
         if batch.keep_fraction < 1 and not self.gate.is_open:
             yield (
-                "voting.gate and voting.batch.keep_fraction both drop groups by agreement; use one of the two (gate "
-                "with batch.max_rounds, or keep_fraction with more prompts per step)"
+                "voting.gate and voting.batch.keep_fraction both drop groups by agreement; remove one of them. To "
+                "keep the batch full, combine voting.gate with voting.batch.max_rounds, or keep_fraction with a "
+                "higher rollout.prompts_per_step."
             )
         if flips is not None and flips.skip_share and flips.skip_at_most < 1 and batch.max_rounds > 1:
             yield (
-                "voting.prompts.flips.skip_at_most limits skipping in a batch that is not refilled, but "
-                "voting.batch.max_rounds replaces skipped groups; set skip_at_most=1 or skip_share=0"
+                "voting.prompts.flips.skip_at_most keeps skipped groups from shrinking the batch too much, but "
+                "voting.batch.max_rounds already replaces skipped groups; set skip_at_most=1 to remove the limit, or "
+                "skip_share=0 to skip no groups"
             )
         yield from self.gate.problems()
         yield from self._stop_problems(k) if stop_decided else ()
 
     def _stop_problems(self, k: int) -> list[str]:
-        """Return an error message for each setting that conflicts with `rollout.stop_decided`.
+        """Return an error message for each setting that conflicts with early stopping (`rollout.stop_decided`).
 
-        The vote rule and the equivalence check are validated separately.
+        Conflicts with `voting.rule` and `voting.equivalence` are checked elsewhere.
         """
         m = self.train.num_completions
         unfit = {

@@ -44,9 +44,9 @@ def is_no_answer(value: Any) -> bool:
 def accepted_answers(value: Any) -> tuple[str, ...]:
     """Return every string that counts as correct for a ground-truth cell. The first one is used for display.
 
-    A list of strings is a list of alternatives. A list of numbers is also accepted as a whole, because it may be a
-    single answer, such as the two roots of an equation. For a worked solution, the answer is taken from the last box, a
-    closing "the answer is" or "####", or the last sentence.
+    The items of a list are alternative answers. A list of numbers may also be a single answer, such as the two roots of
+    an equation, so the whole list is accepted too. For a worked solution, the answer is taken from the last box, from a
+    closing "the answer is" or "####", or from the last sentence.
     """
     if isinstance(value, str):
         inner = parsed(value)
@@ -72,8 +72,10 @@ def accepted_answers(value: Any) -> tuple[str, ...]:
 
 
 def _final_number(text: str) -> str | None:
-    """Return the result stated in the last sentence of a worked solution, or None unless there is
-    exactly one number.
+    """Return the final result of a worked solution, such as "20" for "So she has 8 + 12 = 20 apples."
+
+    Only the last sentence is searched, after its last "=" if it has one. Return None unless that part has exactly one
+    number, or if the text is not a worked solution.
     """
     if not (_WORKED_SOLUTION.search(text) and _PLAIN_WORD.search(text)):
         return None
@@ -110,7 +112,10 @@ def last_box(text: str) -> str | None:
 AUTO_EXTRACTOR = "auto"
 """Name of the answer extractor that accepts every answer format."""
 MARKS = ("####", "\\boxed{", "</answer>", '"Answer:"', "Answer: $")
-"""Substrings found in most prompts that request a format. Jinja templates use them because they lack regexes."""
+"""Substrings that indicate that a prompt requests an answer format.
+
+Exported chat templates search for these, because Jinja has no regular expressions.
+"""
 _QUOTE = r"[\"'`\u2018\u201c]"
 _PLACEHOLDER = r"(?:(?:your|the|my|final|correct|option)[\s_-]+)*(?:answer|number|result|solution|letter|value|x|n)?"
 _FORMS = {
@@ -190,11 +195,11 @@ def requested_formats(prompt: str) -> tuple[RequestedFormat, ...]:
 
 
 def compatible_suffix(suffix: str, prompt: str, extractor: str) -> str:
-    r"""Return the part of `suffix` to append to a prompt, avoiding conflicting format instructions.
+    r"""Return the part of `suffix` to append to a prompt, so that the prompt does not request two answer formats.
 
-    If the prompt already requests an answer format, suffix sentences that request a format are removed. An `extractor`
-    other than `auto` reads only certain formats, so in that case a sentence is kept if it requests a format that the
-    prompt does not.
+    If the prompt already requests a format, the suffix's sentences that request a format are removed. There is one
+    exception. An `extractor` other than `auto` may be unable to read the prompt's format, so a sentence that requests a
+    different format is then kept.
 
     Example:
         >>> compatible_suffix(r" Think. Put the answer within \boxed{}.", 'How many? Answer after "####".', "auto")

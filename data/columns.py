@@ -1,4 +1,4 @@
-"""Finds the columns of a row: resolves dotted names, row keys and the data set name.
+"""Finds values in the rows of a data set: the prompt, the row's key and the data set's name.
 
 This module never reads answers. `data.references` looks up the answer column separately.
 """
@@ -27,14 +27,18 @@ ANSWER_COLUMNS = (
 )
 """Answer columns, tried in this order when `columns.answer` is unset.
 
-`reward_model` is verl's layout. The SRT authors' files for label-free training put a placeholder in `ground_truth` and
-the real answer in `solution_hidden_during_training`. The `solution` column holds a worked solution.
+The `reward_model` columns come from verl's data format. `solution_hidden_during_training` is tried before
+`ground_truth` because the SRT authors' label-free files keep the real answer there and a placeholder in `ground_truth`.
+The `solution` column holds a worked solution, from which the final answer is extracted.
 """
 PROMPT_COLUMNS = ("prompt", "problem", "question", *RECORDS, "query", "instruction", "text")
 """Prompt columns, tried in this order when `columns.prompt` is unset."""
 PICTURE_COLUMNS = frozenset(("images", "image", "videos", "video", "audio", "audios"))
 _SYSTEM_COLUMNS = ("system_prompt", "system")
-"""Columns that hold a row's system prompt. The ambiguous name `system` is used only with conversation columns."""
+"""Columns that hold a row's system prompt.
+
+A column named `system` could hold anything, so it is used only if the prompt column holds whole conversations.
+"""
 _INPUT_COLUMN = "input"
 """Column that holds the input for an `instruction` column, as in Alpaca-style data."""
 SEPARATE_QUESTION_COLUMNS = (
@@ -46,7 +50,10 @@ SEPARATE_QUESTION_COLUMNS = (
     {"option1", "option2"},
     {"choice1", "choice2"},
 )
-"""Sets of columns that hold part of a question outside the prompt column, such as choices or a passage."""
+"""Sets of column names that suggest that the prompt column holds only part of the question.
+
+For example, a data set may keep the answer choices or a reading passage in another column.
+"""
 DATA_SOURCE_COLUMN = "data_source"
 """Column read when `columns.data_source` is unset. verl uses the same name."""
 MAX_LISTED_COLUMNS = 12
@@ -58,7 +65,7 @@ class Row(NamedTuple):
     where: str
     """Location of the row for error messages, such as "train.jsonl line 3"."""
     key: str
-    """Stable key of the row within its source. It is used when no ID column is configured."""
+    """Stable key based on the row's index in its source. It identifies the row if no ID column is configured."""
     values: Mapping[str, Any]
     columns: tuple[str, ...]
     """Names of all columns in the source, including unread ones. They are listed in error messages."""
@@ -138,10 +145,11 @@ def prompt_columns(source: DataSource) -> frozenset[str]:
 def read_question(
     values: Mapping[str, Any], value: Any, prompt_column: str, where: str, *, is_text: bool = False
 ) -> ParsedPrompt:
-    """Parse a row's prompt, together with its system prompt and instruction input.
+    """Parse a row's prompt and add the parts that other columns hold: a system prompt or an Alpaca-style `input`.
 
-    `value` is the content of `prompt_column`, or its paraphrase. The name `prompt_column` decides which other columns
-    of `values` belong to the prompt. Raises DataError under the same conditions as `read_prompt`.
+    `value` is the prompt or its paraphrase, and `values` is the whole row. Which other columns are used depends on the
+    name of `prompt_column`; for example, `input` is used only with `instruction`. Raises DataError if `value` is not a
+    valid prompt.
     """
     beside = {name: values.get(name) for name in _companion_columns(prompt_column)}
     instruction_input = beside.pop(_INPUT_COLUMN, None)
@@ -152,7 +160,10 @@ def read_question(
 
 
 def first_column(there: Sequence[str], names: Sequence[str]) -> str | None:
-    """Return the column in `there` that matches the earliest of `names` after normalization, or None."""
+    """Return the first of the candidate `names` that is among the columns `there`, spelled as in `there`, or None.
+
+    Differences in case, spaces and hyphens are ignored.
+    """
     known = {fold(name): name for name in reversed(there)}
     return next((known[one] for one in names if one in known), None)
 

@@ -13,7 +13,7 @@ from quorum.errors import DataError
 from quorum.types import Message
 
 _KEYS = (("role", "content"), ("from", "value"))
-"""The (role, content) key pairs of a chat turn: the usual pair, then ShareGPT's."""
+"""Key names under which a chat turn stores its role and its text, in the usual format and in ShareGPT's."""
 _ROLES = {
     "human": "user",
     "developer": "system",
@@ -54,14 +54,15 @@ class ParsedPrompt(NamedTuple):
     is_answer_left_out: bool = False
     """Whether trailing assistant turns were removed to keep the answer out of the prompt."""
     begun: str = ""
-    """Prefilled start of the assistant's answer, which is a tag such as <think>."""
+    """Text with which the data already starts the assistant's answer, such as <think>. Empty if there is none."""
     system: str = ""
     """The row's system prompt, if it is stored in a separate column."""
 
     def turns(self, system: str = "") -> tuple[Message, ...]:
         """Return the prompt as chat turns.
 
-        If it has no system turn, prepend the row's system prompt or else `system`.
+        If the prompt has no system turn, one is added from the row's system prompt. If the row has none either, the
+        `system` argument is used.
         """
         turns, system = self.messages or (Message(role="user", content=self.text or ""),), self.system or system
         return (Message(role="system", content=system), *turns) if system and turns[0].role != "system" else turns
@@ -118,7 +119,10 @@ def read_prompt(value: Any, where: str, *, is_record: bool = False, is_text: boo
 
 
 def _turns_from_mapping(value: Mapping[str, Any]) -> list[Any]:
-    """Convert a mapping to a list of turns. It holds one turn, or one list per field as `datasets` stores them."""
+    """Convert a mapping to a list of chat turns.
+
+    The mapping is either a single turn, or a whole chat as `datasets` stores it: {"role": [...], "content": [...]}.
+    """
     if value and all(isinstance(one, list) for one in value.values()):
         return [dict(zip(value, turn, strict=True)) for turn in zip(*value.values(), strict=True)]
     return [value]

@@ -1,7 +1,7 @@
-"""Builds stable prompt IDs from the source name and row key, so that IDs survive moving the files.
+"""Builds prompt IDs from the data set's name and the row's key, so that IDs stay the same when files are moved.
 
-A prompt file written by `quorum data` has a metadata note that names the set and its ground-truth file. A bare path is
-therefore enough to configure it as a data source. Explicit settings of the source override the note.
+A prompt file written by `quorum data` stores the data set's name and the name of its ground-truth file as metadata. Its
+path alone is therefore enough to configure it as a data source. Explicit settings override the metadata.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ class PreparedNote:
     """Metadata that `quorum data` stores in a prepared prompt file."""
 
     name: str
-    """Data set name used in prompt IDs. A subset keeps its parent's name, so label and pass-rate tables still match."""
+    """Data set name used in prompt IDs.
+
+    A subset keeps the name of the full data set, so tables keyed by prompt ID, such as label tables, apply to both.
+    """
     references: str | None
     """Name of the ground-truth file in the same directory as the prompts, or None if there is none."""
 
@@ -59,10 +62,10 @@ def read_note(path: str | Path) -> PreparedNote | None:
 
 
 def resolved(source: DataSource) -> DataSource:
-    """Fill in a source's unset ID column and ground-truth file from the metadata of its prepared file.
+    """Return the source with its ID column and ground-truth file taken from the prompt file's metadata, if unset.
 
-    A ground-truth file named only in the metadata may be missing, because prompts can be copied without their answers.
-    One named in the configuration must exist.
+    Only files written by `quorum data` have this metadata. If the ground-truth file that it names does not exist, that
+    file is ignored, because prompts may be copied without their answers.
     """
     note = read_note(source.path)
     if note is not None and source.columns.id is None:
@@ -74,10 +77,11 @@ def resolved(source: DataSource) -> DataSource:
 
 
 def source_identities(sources: Sequence[DataSource]) -> list[str]:
-    """Return the name that identifies each source in prompt IDs. Moving the files together does not change it.
+    """Return, for each data source, the name that its prompt IDs contain.
 
-    The name is the last path component, or the full path if different sources share that component. The split is
-    appended for formats that have splits. A prepared file uses the name in its metadata.
+    The name is the last component of the path, so that IDs stay the same when files are moved. If two paths end in the
+    same component, the full paths are used. Hub and `datasets` sources add the split, as in `gsm8k#train`. A file
+    written by `quorum data` uses the name stored in its metadata.
     """
     ends = Counter(_last_part(path) for path in {source.path for source in sources})
 

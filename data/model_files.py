@@ -1,4 +1,4 @@
-"""Loads a base model's tokenizer, validates its files before a run starts, and completes exported models."""
+"""Loads and validates a base model's files, and adds the run's prompt format to an exported model."""
 
 from __future__ import annotations
 
@@ -221,8 +221,8 @@ def _count_parameters(directory: Path) -> int | None:
         files = sorted({directory / part for part in _read_json(index).get("weight_map", {}).values()})
         if missing := [file.name for file in files if not file.is_file()]:
             raise DataError(
-                f"{directory}: weight file {missing[0]} is missing ({len(missing)} missing of the files listed in "
-                f"{index.name}). Copy the model again."
+                f"{directory}: weight file {missing[0]} is missing. In total, the directory lacks {len(missing)} of "
+                f"the files listed in {index.name}. Copy the model again."
             )
     else:
         files = [file for file in files if file.name == name] or files
@@ -248,9 +248,10 @@ def _count_safetensors(file: Path) -> int:
 
 
 def require_hub(model: ModelSection) -> None:
-    """Fail within seconds if the model needs the Hub and it is unreachable. The Hub client retries for about a minute.
+    """Raise an error within seconds if the model must be downloaded and the Hugging Face Hub is unreachable.
 
-    The check is skipped for local directories, for cached models and in offline mode.
+    Without this check, the Hub client would retry for about a minute. The check is skipped for local directories, for
+    cached models and in offline mode.
 
     Raises:
         DataError: The model is not available locally and the Hub is unreachable.
@@ -297,9 +298,10 @@ def _send_head_request(url: str) -> None:
 # ---- Saving the training prompt format with an exported model: chat template, stop tokens and model card
 
 EXPORT_MARKER = "{#- Asks as the model was trained to be asked. -#}\n"
-"""First line of an exported chat template that includes the run's suffix, system prompt or template arguments.
+"""First line of an exported model's chat template, if the template applies the run's prompt settings.
 
-Existing exports are recognized by this exact text, so it must not change.
+Those settings are the prompt suffix, the system prompt and the template arguments. Quorum recognizes existing exports
+by this exact line, so it must not change.
 """
 _TURNS = """\
 {{%- set asked = namespace(turns=[]) -%}}
@@ -347,9 +349,7 @@ print(ask([{{"role": "user", "content": "..."}}], max_new_tokens={tokens})[0]["g
 
 
 def has_training_template(model: str) -> bool:
-    """Return whether a model directory has an exported chat template that already applies the training
-    prompt format.
-    """
+    """Return whether `model` is a Quorum export whose chat template already applies the run's prompt settings."""
     template = Path(model) / "chat_template.jinja"
     return template.is_file() and template.read_text(encoding="utf-8").startswith(EXPORT_MARKER)
 
@@ -359,7 +359,8 @@ def write_prompt_format(
 ) -> None:
     """Write the run's prompt format, stop tokens and a model card into the trained model in `directory`.
 
-    `path` is the model's final location, which the card shows. `extractor` has the same meaning as in `load_prompts`.
+    `path` is the model's final location, which the card shows. `extractor` is the name of the run's answer extractor.
+    If it is given, the exported template adds no answer format instruction that conflicts with one in the prompt.
 
     Raises:
         DataError: The tokenizer or chat template cannot be read.
@@ -383,7 +384,10 @@ def write_prompt_format(
 
 
 def _build_export_template(tokenizer: Any, section: DataSection, extractor: str | None) -> str | None:
-    """Build a chat template that reproduces the run's prompt format. Return None if the tokenizer's already does."""
+    """Build a chat template for an exported model that formats prompts as the run did during training.
+
+    Return None if the tokenizer's own template already formats them that way.
+    """
     suffix, system = restore_backslashes(section.prompt_suffix), restore_backslashes(section.system_prompt)
     is_plain = not uses_chat_template(tokenizer, section)
     switches = {} if is_plain else section.chat_template_kwargs

@@ -41,7 +41,10 @@ from .rows import columns_of, content_fingerprint, read_rows
 # ---- Prompt order: a pure function of the seed and the position, so resuming needs only an index
 
 TURNS = 1000
-"""Length of the repeating schedule that mixes data sources. Shares are rounded to multiples of 1 / TURNS."""
+"""Length of the repeating pattern that decides which data source supplies each prompt.
+
+Each source's share of the prompts is therefore rounded to a multiple of 1 / TURNS.
+"""
 
 
 class Part(NamedTuple):
@@ -54,18 +57,27 @@ class Part(NamedTuple):
 
 
 class PromptOrder:
-    """An endless sequence of prompts over many epochs. It depends only on the seed, so resuming needs only an index.
+    """The order in which a run trains on its prompts, repeating them for any number of epochs.
 
-    If sources set a `share`, each source runs through separate epochs and the sources are interleaved evenly.
+    For given prompts and a given seed, the prompt at each position is fixed. A resumed run therefore only needs to know
+    its position.
+
+    If any data source sets a `share`, the sources are interleaved according to their shares. Each source then starts
+    its next epoch whenever its own prompts run out.
     """
 
     def __init__(
         self, prompts: Sequence[Prompt], seed: int, shuffle: bool, unit: int = 1, parts: Sequence[Part] = ()
     ) -> None:
-        """Create the order. Blocks of `unit` adjacent prompts stay together; `unit` must divide each part's size."""
+        """Create the order. `parts` gives the index range and the share of each data source within `prompts`.
+
+        Prompts are shuffled in blocks of `unit` neighbours; for example, 2 keeps each prompt next to its paraphrase.
+        The number of prompts in each source must be a multiple of `unit`.
+        """
         if not prompts or len(prompts) % unit:
             raise ValueError(
-                f"a prompt order needs at least one prompt and a count divisible by {unit}, got {len(prompts)}"
+                f"cannot order {len(prompts)} prompts: there must be at least one prompt, and their number must be a "
+                f"multiple of the block size {unit}"
             )
         self._prompts, self._seed, self._shuffle, self._unit = prompts, seed, shuffle, unit
         is_mixed = any(part.share is not None for part in parts)
@@ -95,9 +107,10 @@ def _permutation(seed: int, epoch: int, index: int, size: int) -> np.ndarray:
 
 
 def _mixing_schedule(parts: Sequence[Part]) -> list[int]:
-    """Return the mixing schedule: about `TURNS` part indices, with each part spread evenly according to its share.
+    """Return the repeating pattern of data sources to take prompts from, as about `TURNS` indices into `parts`.
 
-    Parts without a share divide the remainder in proportion to their sizes.
+    Each source appears in proportion to its share and is spread evenly, so two equal shares give 0, 1, 0, 1 and so on.
+    Sources without a share divide the remainder in proportion to their sizes.
     """
     left = max(0.0, 1.0 - sum(part.share or 0.0 for part in parts))
     others = sum(part.stop - part.start for part in parts if part.share is None)
@@ -121,11 +134,11 @@ SCHEMA = pa.schema([*((name, pa.string()) for name in _TEXTS), ("token_ids", pa.
 """Arrow schema of the `Prompt` fields. `messages` is JSON, [[role, content], ...], or null for plain text."""
 _FACTS = b"quorum.facts"
 FOLDER = ".prompts"
-"""Name of the cache folder, which is created next to the run directory."""
+"""Name of the folder that caches tokenized prompts. It is created next to the run directory."""
 FORMAT = 2
 """Version of the cache format and the rendering logic. Increase it to invalidate existing cache files."""
 MIN_CACHED_BYTES = 1 << 18
-"""Minimum data size for caching. Smaller data sets render in a second or two."""
+"""Minimum size of a data set whose tokenized prompts are cached. Smaller ones take only a second or two to redo."""
 MAX_CACHE_FILES = 8
 
 
@@ -137,7 +150,7 @@ class PromptFacts:
     """Number of distinct prompt texts."""
     num_dropped_too_long: int
     remarks: Mapping[str, int]
-    """Number of prompts for which each `render.Remark` was recorded."""
+    """Number of prompts affected by each likely problem or automatic correction, keyed by `render.Remark`."""
     end_token_ids: tuple[int, ...]
     """Token IDs that end a completion, in addition to the tokenizer's EOS token."""
     template_notes: tuple[str, ...]
@@ -208,9 +221,10 @@ def _write_cache(path: Path, batches: Iterable[pa.RecordBatch], facts: Callable[
 def _cache_path(
     folder: Path, sources: Sequence[DataSource], section: DataSection, tokenizer: Any, *others: Any
 ) -> Path | None:
-    """Return the cache file for these prompts. `others` are further JSON values that affect rendering.
+    """Return the path of the cache file for these prompts, or None if they should not be cached.
 
-    Returns None if the data is small, the tokenizer cannot be fingerprinted, or the folder is not writable.
+    `others` are further JSON values that affect rendering and so belong in the cache key. Prompts are not cached if the
+    data is small, the tokenizer cannot be fingerprinted, or the folder is not writable.
     """
     if (backend := getattr(tokenizer, "backend_tokenizer", None)) is None:
         return None
@@ -253,7 +267,7 @@ class PromptSet:
         return (getattr(prompt, name) for prompt in self.prompts)
 
     def content_hash(self) -> str:
-        """Hash the prompts' IDs, extractors, tokens and order to 32 hex digits. Resuming requires an equal hash."""
+        """Hash the prompts' IDs, extractors, tokens and order to 32 hex digits, to detect changed data on resume."""
         digest = hashlib.blake2b(digest_size=16)
         for prompt_id, extractor, token_ids in zip(
             self.column("prompt_id"), self.column("extractor"), self.column("token_ids"), strict=True
@@ -276,7 +290,10 @@ class PromptSet:
         return max(map(len, self.column("token_ids")), default=0)
 
     def first_token_from(self, token: int) -> tuple[int, int] | None:
-        """Find the first token whose ID is at least `token`. Return (prompt index, token ID), or None."""
+        """Find the first token whose ID is at least `token`, such as a token outside the model's vocabulary.
+
+        Return (prompt index, token ID), or None if there is no such token.
+        """
         beyond = ((place, ids[ids >= token]) for place, ids in enumerate(self.column("token_ids")))
         return next(((place, int(ids[0])) for place, ids in beyond if len(ids)), None)
 
@@ -491,9 +508,9 @@ class PromptSample:
     asks_for: tuple[str, ...] = ()
     """Names of the answer formats that the prompt requests."""
     is_read: bool | None = None
-    """Whether the answer extractor supports a requested format, or free-form answers if none is requested.
+    """Whether the configured answer extractor can read the answer format that the prompt requests.
 
-    None means that this has not been checked.
+    If the prompt requests no format, whether the extractor accepts any format. None if this has not been checked.
     """
 
 

@@ -1,7 +1,7 @@
 """Loads ground-truth answers ("references") separately from the prompts.
 
-Evaluation and the audit score against them. Training sees an answer only if the run is configured to use labels, and
-only as a `RevealedLabel` issued by `Dispenser`.
+The answers are used to measure the accuracy of evaluations and pseudo-labels. Training sees an answer only if the run
+is configured to use labels, and then only through the `Dispenser` class.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from .rows import read_rows
 LABEL_COLUMNS = ("prompt_id", "label", "agreement")
 """Required columns of a label table written by `quorum label`."""
 REVEAL = "reveal"
-"""Hash salt for the random choice of prompts whose label is revealed to training."""
+"""Hash salt for randomly choosing the prompts that train on their ground-truth label."""
 
 
 class References:
-    """Ground-truth answers by prompt ID. Instances can be pickled and sent to the audit process."""
+    """Ground-truth answers by prompt ID. Instances can be pickled and sent to the process that measures accuracy."""
 
     def __init__(self, answers: Mapping[str, str | tuple[str, ...]]) -> None:
         """Store answers by prompt ID. If a prompt has several accepted answers, the first is the canonical one."""
@@ -50,7 +50,10 @@ class References:
 
 
 class Dispenser:
-    """The only provider of labels for training. It reveals answers only for an explicit list of prompts."""
+    """Provides known labels, such as ground-truth answers, to training, but only for an explicit list of prompts.
+
+    Training has no other access to these labels.
+    """
 
     def __init__(
         self,
@@ -93,13 +96,16 @@ class Dispenser:
 
 
 def is_in_random_fraction(prompt_id: str, share: float, seed: int, purpose: str) -> bool:
-    """Return whether a prompt is in a random fraction `share` of all prompts, determined by `seed` and `purpose`."""
+    """Return whether a prompt belongs to a reproducible random subset that holds a fraction `share` of all prompts.
+
+    The choice hashes the prompt ID with `seed` and `purpose`, so different purposes get independent subsets.
+    """
     digest = hashlib.blake2b(f"{purpose}/{seed}/{prompt_id}".encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") < share * 2**64
 
 
 def _with_noise(answers: dict[str, str], noise: float, seed: int) -> dict[str, str]:
-    """Replace a fraction `noise` of the answers with the next different answer in a seeded random order."""
+    """Corrupt a random fraction `noise` of the answers by replacing each with a different answer of another prompt."""
     shuffled = sorted(answers, key=lambda prompt_id: hashlib.blake2b(f"{seed}/{prompt_id}".encode()).digest())
     ring, noisy = [answers[prompt_id] for prompt_id in shuffled], dict(answers)
     for place, prompt_id in enumerate(shuffled):
@@ -109,9 +115,9 @@ def _with_noise(answers: dict[str, str], noise: float, seed: int) -> dict[str, s
 
 
 def next_different_answer(answers: Sequence[str], place: int) -> str | None:
-    """Return the next answer after index `place` that differs from it, wrapping around.
+    """Return the first answer after index `place` that differs from `answers[place]`, wrapping around at the end.
 
-    Return None if all are equal.
+    Return None if all answers are equal.
     """
     others = (answers[(place + step) % len(answers)] for step in range(1, len(answers)))
     return next((answer for answer in others if answer != answers[place]), None)

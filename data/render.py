@@ -29,7 +29,7 @@ TEMPLATE_DATE = datetime(2024, 7, 26)
 The value is Llama 3.1's default.
 """
 _ASKED, _ANSWERED, _ASKED_AGAIN = "quorumasks", "quorumanswers", "quorumasksagain"
-"""Placeholder turn contents. Their positions in the rendered text reveal the template's delimiters."""
+"""Dummy messages for analyzing a chat template. The text rendered around them shows the template's delimiters."""
 _SIGN = re.compile(r"[<\[｜|#]")
 _KNOWN_USER_TURN = re.compile(
     r"<\|im_start\|>|<\|start_header_id\|>|<\|header_start\|>|<start_of_turn>|\[INST\]|<\|user\|>|<｜User｜>|<\|start\|>|"
@@ -43,7 +43,7 @@ _KNOWN_USER_TURN = re.compile(
 class Delimiters(NamedTuple):
     """The delimiters that a chat template puts around turns.
 
-    A field is empty if absent or if it cannot be determined.
+    A field is empty if the template has no such delimiter, or if the delimiter cannot be determined.
     """
 
     before_user: str = ""
@@ -52,7 +52,7 @@ class Delimiters(NamedTuple):
     """The generation prompt, which starts the assistant's turn."""
     after_answer: str = ""
     lacks_header: bool = False
-    """Whether assistant turns have a header that the template fails to add as a generation prompt."""
+    """Whether the template starts assistant turns with a header but fails to add that header after a prompt."""
 
 
 class ChatTemplate:
@@ -123,10 +123,10 @@ class ChatTemplate:
             return ""
 
     def split_templated(self, text: str) -> tuple[str, str] | None:
-        """Split an already templated text at the end of its last user message, dropping any finished answer.
+        """Split a prompt that is already formatted with this chat template, at the end of its last user message.
 
-        Returns (text through the user message, text up to the start of the answer), or None if the text does not use
-        this template.
+        Return (the text through that message, the rest of the text). If the rest contains a finished answer, it is cut
+        off where the answer starts. Return None if the text does not use this template.
         """
         signs = self.signs
         before, header, end = signs.before_user.strip(), signs.header.strip(), signs.after_answer.strip()
@@ -265,7 +265,10 @@ class Renderer:
         return fitting
 
     def _render_pretemplated(self, asked: ParsedPrompt, extractor: str | None) -> RenderedText | None:
-        """Render an already templated prompt by adding the suffix to its last user turn. Return None for others."""
+        """Render a prompt that is already formatted with the chat template, by adding the suffix to its last user turn.
+
+        Return None if the prompt is not formatted with the template.
+        """
         if len(asked.messages) > 1:
             return None
         text = asked.messages[0].content if asked.messages else asked.text or ""
@@ -309,7 +312,7 @@ def uses_chat_template(tokenizer: Any, section: DataSection) -> bool:
 def append_once(text: str, end: str) -> str:
     """Append `end` to a text unless the text already ends with it.
 
-    Data prepared for other trainers may already have the suffix, and a template may already start the answer.
+    This avoids repeating a prompt suffix that the data already has, or a tag such as <think> that the template adds.
     """
     return text if text.rstrip().endswith(end.strip()) else text + end
 

@@ -1,7 +1,7 @@
 """Reads rows from JSON, CSV, Parquet, a `datasets` directory, the Hugging Face Hub or a generated task.
 
-`data.columns` interprets the columns. Compression and binary formats are detected from a file's first bytes, regardless
-of its name. `datasets` and reasoning-gym are imported lazily.
+This module only reads rows; `data.columns` finds the prompt in them. Compression and binary formats are detected from a
+file's first bytes, regardless of its name. `datasets` and reasoning-gym are imported only when needed.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _DECOMPRESSORS: dict[bytes, Callable[..., Any]] = {
     b"\x28\xb5\x2f\xfd": _open_zstd,
 }
 _TABLES = {b"PAR1": "parquet", b"ARROW1": "arrow", b"\xff\xff\xff\xff": "arrow stream"}
-"""Maps magic bytes to binary table formats. `datasets` caches and saves data as Arrow streams."""
+"""Maps a file's first bytes to its binary table format. "arrow stream" is the format that `datasets` writes."""
 _REFUSED = {
     b"PK\x03\x04": "a ZIP archive or an Excel workbook; unpack it, or save the sheet as CSV (UTF-8)",
     b"\xd0\xcf\x11\xe0": "an old Excel workbook; save the sheet as CSV (UTF-8)",
@@ -60,7 +60,7 @@ _REFUSED = {
     b"<!doctype html": "a web page, not data; download the file itself (on a hub by its /resolve/ address)",
     b"<html": "a web page, not data; download the file itself (on a hub by its /resolve/ address)",
 }
-"""Maps the first bytes of unsupported files that users commonly pass to an error hint. HTML keys are lowercase."""
+"""Maps the first bytes of common unsupported file types, such as ZIP, to the explanation that the error gives."""
 _HEAD_BYTES = 512
 
 
@@ -116,13 +116,19 @@ def _decompression_errors(path: Path) -> Iterator[None]:
 
 _SEPARATORS = ",;\t|"
 _NO_SEPARATOR = "\x1f"
-"""Separator used for single-column files. This control character does not occur in normal text."""
+"""CSV separator for files with a single column. Normal text never contains it, so no line is split."""
 _SAMPLE_LINES = 200
 _BLANK = " \t\r\n\ufeff"
-"""Characters stripped from cells: whitespace and the byte order mark, which concatenated files contain midway."""
+"""Characters stripped from both ends of a cell: whitespace and the byte order mark.
+
+A byte order mark can occur in the middle of a file that was made by concatenating other files.
+"""
 _RULER = re.compile(r":?-{3,}:?").fullmatch
 _NOTE = re.compile(r"#(?!\s*[,;\t|])|```|sep=|\s*$", re.IGNORECASE)
-"""Matches a line above the table that is not part of it. A header whose first column is named "#" does not match."""
+"""Matches a line to skip above a CSV header: a comment, a code fence, Excel's `sep=` line or a blank line.
+
+A line such as "#,prompt" does not match, because it is a header whose first column is named "#".
+"""
 _LONGEST_CELL = 1 << 24
 _KNOWN = frozenset(map(fold, (*PROMPT_COLUMNS, *ANSWER_COLUMNS, DATA_SOURCE_COLUMN, "id")))
 
@@ -162,9 +168,10 @@ def csv_rows(text: TextIO, path: Path, wanted: frozenset[str]) -> Iterator[tuple
 
 
 def _layout(sample: Sequence[str], known: frozenset[str]) -> tuple[str, int] | None:
-    """Detect the separator and the number of lines above the header (a title, comments or Excel's `sep=` line).
+    """Return (separator, number of lines above the header) for the first lines of a CSV file, or None if unclear.
 
-    The header is the first record that contains a known column name, or else the first record of full width.
+    A title, comments or Excel's `sep=` line may come before the header. The header is the first line that contains one
+    of the `known` column names. If there is no such line, it is the first line with the most non-empty cells.
     """
     declared = next((line.strip()[4:5] for line in sample[:1] if line.lower().startswith("sep=")), "")
     first = next((place for place, line in enumerate(sample) if not _NOTE.match(line)), len(sample))
@@ -185,7 +192,10 @@ def _layout(sample: Sequence[str], known: frozenset[str]) -> tuple[str, int] | N
 def _records(
     lines: Iterable[str], separator: str, num_above: int, path: Path | None = None
 ) -> Iterator[tuple[int, list[str]]]:
-    """Yield (line number, cells) for each record. Invalid CSV raises DataError, or just stops if `path` is None."""
+    """Yield (line number, cells) for each CSV record. `num_above` is the number of lines already skipped.
+
+    On invalid CSV, raise a DataError that names `path`. If `path` is None, stop without an error instead.
+    """
     reader = csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=path is not None)
     number = num_above + 1
     try:
@@ -208,9 +218,10 @@ _DECODER = json.JSONDecoder()
 
 
 def json_rows(text: TextIO, path: Path, split: str) -> Iterator[tuple[int, dict[str, Any]]]:
-    """Yield (line number, columns) for each row. `split` selects the list if the file is an object of several lists.
+    """Yield (line number, values by column name) for each row of a JSON or JSONL file.
 
-    Raises DataError, with the line number, for invalid JSON or a value that is not a row.
+    If the file has several lists of rows, as in {"train": [...], "test": [...]}, `split` names the list to read. Raises
+    DataError, with the line number, for invalid JSON or a value that is not a row.
     """
     values = _values(text, path)
     head = list(islice(values, 2))
@@ -277,7 +288,7 @@ def _skip_filler(text: str, place: int) -> int:
 
 
 def _begins_with_a_turn(text: str, place: int) -> bool:
-    """Return whether the list at index `place` is a conversation, which makes it a single row."""
+    """Return whether the JSON list at `text[place]` holds chat turns, and so is one row instead of a list of rows."""
     try:
         return is_conversation([_DECODER.raw_decode(text, _skip_filler(text, place + 1))[0]])
     except json.JSONDecodeError:
@@ -293,8 +304,9 @@ def _no_json(path: Path, line: int, error: json.JSONDecodeError) -> DataError:
 def _rows_in_object(holder: dict[str, Any], path: Path, split: str) -> Sequence[Any]:
     """Return the rows of a file that contains a single JSON object.
 
-    The supported layouts are {"data": [...]}, {"train": [...], "test": [...]}, {"id": {...}}, an object of columns, and
-    an object that is itself a row.
+    The object may hold a list of rows, as in {"data": [...]}, or one list per split, as in
+    {"train": [...], "test": [...]}. It may also map IDs to rows, map column names to their values, or be a single row
+    itself.
     """
     if any(isinstance(one, str) and fold(key) in ("prompt", "problem", "question") for key, one in holder.items()):
         return [holder]  # a single row; any lists are its fields, such as choices
@@ -325,9 +337,9 @@ def _has_prompts(value: Any) -> bool:
 
 
 def _by_column(holder: Mapping[str, Any], path: Path) -> Sequence[dict[str, Any]]:
-    """Convert an object of columns to rows, or return an empty list for any other layout.
+    """Convert a JSON object that maps column names to their values into rows. Return [] for any other layout.
 
-    Each column is a list, or a mapping from row name to value as pandas writes it.
+    Each column is either a list or, as pandas writes it, a mapping from row name to value.
     """
     own = next((value for key, value in holder.items() if fold(key) in PROMPT_COLUMNS), None)
     if isinstance(own, dict):
@@ -339,7 +351,10 @@ def _by_column(holder: Mapping[str, Any], path: Path) -> Sequence[dict[str, Any]
     columns = {key: list(one.values()) if isinstance(one, dict) else one for key, one in holder.items()}
     lengths = {len(column) for column in columns.values() if isinstance(column, list)}
     if len(lengths) > 1:
-        raise DataError(f"{path}: the columns must have equal lengths, got {sorted(lengths)} rows")
+        raise DataError(
+            f"{path}: the columns must have equal lengths, but their lengths are {sorted(lengths)}. Give every column "
+            "one value per row."
+        )
     return [
         {key: column[row] if isinstance(column, list) else column for key, column in columns.items()}
         for row in range(lengths.pop())
@@ -382,15 +397,15 @@ def read_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row
 
 
 def columns_of(source: DataSource) -> tuple[str, ...]:
-    """Return a source's column names. Raises DataError like `read_rows`."""
+    """Return a source's column names. Raises DataError if the source is missing, unreadable or empty."""
     return next(read_rows(changed(source, {"size": 1}), frozenset())).columns
 
 
 def content_fingerprint(source: DataSource) -> tuple[float, list[str]]:
-    """Return (approximate size in bytes, content fingerprint) of a source.
+    """Return a data source's approximate size in bytes and a fingerprint of its content, for use as a cache key.
 
-    The fingerprint depends on neither the location of the files nor the source's settings. Raises DataError like
-    `read_rows`.
+    The fingerprint of local files stays the same when they move to another directory. Raises DataError if the source is
+    missing or cannot be loaded.
     """
     kind = source_format(source)
     if kind in ("hub", "reasoning_gym"):
@@ -489,7 +504,10 @@ def _matching_files(source: DataSource) -> list[Path]:
 
 
 def _name_inside(source: DataSource, path: Path) -> str:
-    """Return a file's path relative to the fixed prefix of the source's glob, so that the data can be moved."""
+    """Return a file's path relative to the part of the source's glob pattern that comes before any wildcard.
+
+    For `data/*/x.jsonl`, the file `data/a/x.jsonl` gives `a/x.jsonl`, which stays the same if `data` is moved.
+    """
     fixed = Path(*takewhile(lambda part: not glob.has_magic(part), Path(source.path).parts))
     return path.relative_to(fixed).as_posix()
 
@@ -607,7 +625,10 @@ def import_datasets(name: str) -> Any:
 def _generated_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row]:
     """Yield the entries of a reasoning-gym task with the columns `prompt` and `answer`, discarding their metadata."""
     if source.columns != ColumnNames():
-        raise DataError(f"{source.path}: a generated task has no columns to name; remove `columns`")
+        raise DataError(
+            f"{source.path}: a generated task has fixed columns, so the `columns` setting does not apply; remove "
+            "`columns`"
+        )
     options = json.dumps(source.task_options, sort_keys=True)
     for index, entry in enumerate(generate_rows(source)):
         values = {"prompt": entry["question"], "answer": entry["answer"]}

@@ -1,7 +1,7 @@
-"""Builds a prepared data set from the Hugging Face Hub, a local copy or a task generator.
+"""Implements `quorum data prepare`: builds a data set from the Hugging Face Hub, a local copy or a task generator.
 
-Rows are filtered and given stable keys. `write_prepared` then stores the prompts and the ground-truth answers in
-separate files. The metadata of generated tasks can reveal answers and is never read.
+Rows are filtered and given stable keys. The prompts and the ground-truth answers are then written to separate files.
+The metadata of generated tasks is never read, because it can reveal the answers.
 """
 
 from __future__ import annotations
@@ -93,7 +93,10 @@ def prepare(
     elif size is not None:
         raise DataError(f"{recipe.name} is not generated, so its size is fixed; remove --size")
     elif unknown := sorted(columns.keys() - set(COLUMN_ROLES)):
-        raise DataError(f"--columns {', '.join(unknown)}: expected {', '.join(COLUMN_ROLES)}")
+        raise DataError(
+            f"--columns {', '.join(unknown)}: unknown column role. The valid roles are {', '.join(COLUMN_ROLES)}, as "
+            "in --columns prompt=COLUMN."
+        )
     else:
         if local is None:
             origin, rows, read_from = read_hub(recipe, split, hub, revision)
@@ -115,11 +118,11 @@ def prepare(
 def read_hub(
     recipe: Recipe, split: str | None = None, hub: str | None = None, revision: str | None = None
 ) -> tuple[Origin | None, Rows, dict[str, Any]]:
-    """Download the unfiltered rows of the first of a recipe's repositories that is available.
+    """Download a data set's unfiltered rows, trying each Hub repository that the recipe lists until one loads.
 
     Returns:
-        A tuple (origin, rows, provenance). The origin is None if `hub` is not in the catalog. The provenance names the
-            repository, configuration, split and commit.
+        Three values. The first is the catalog's description of the repository, or None if `hub` is not in the catalog.
+            The second is the rows. The third names the repository, configuration, split and commit for the manifest.
 
     Raises:
         DataError: No repository could be loaded. The message gives each failure and shows how to pass a local copy.
@@ -152,7 +155,7 @@ def _read_local(path: Path, splits: Sequence[str]) -> tuple[Rows, dict[str, Any]
     If a directory has splits, the first of `splits` that exists is read. Otherwise all rows are read.
 
     Returns:
-        The rows and their provenance, which holds file names and hashes but no directory or date.
+        The rows, and the names and hashes of the files that they came from, for the manifest.
     """
     split, root = splits[0], path
     if path.is_file() or any((path / marker).exists() for marker in DATASETS_MARKERS):
@@ -170,7 +173,10 @@ def _read_local(path: Path, splits: Sequence[str]) -> tuple[Rows, dict[str, Any]
 
 
 def _files_in(path: Path, splits: Sequence[str]) -> list[Path]:
-    """Return the data files of the first of `splits` that exists, or all data files if no name indicates a split."""
+    """Return the data files in the directory `path` that belong to the first of `splits` that has any.
+
+    A file's split is inferred from its path, as in `test-00000.parquet`. If no path names a split, return all files.
+    """
     files = sorted(file for file in path.rglob("*") if format_of_name(file) is not None)
     if not files:
         what = f"no file in this directory ends in {', '.join(chain(*SUFFIXES.values()))}"
@@ -218,8 +224,9 @@ def _make_examples(
         wanted = {**origin.where, **{name: list(bounds) for name, bounds in origin.between.items()}}
         got = {name: _values(rows, name) for name in wanted}
         raise DataError(
-            f"{recipe.name}: none of the {len(rows):,} rows passes the filter; wanted {wanted or 'any row'}, got "
-            f"{got}. To use every row, pass a local copy (--from) without the filter columns."
+            f"{recipe.name}: none of the {len(rows):,} rows passes the filter. The filter requires "
+            f"{wanted or 'any row'}, but the rows have {got}. To use every row, pass a local copy (--from) without the "
+            "filter columns."
         )
     names = {"prompt": columns.get("prompt", origin.prompt), "answer": columns.get("answer", origin.answer)}
     texts, answers, sources = [], [], []
@@ -228,13 +235,16 @@ def _make_examples(
         value = lookup(row, names["prompt"])
         if value is MISSING or value is None:
             raise DataError(
-                f"{where}: column {names['prompt']!r} has no prompt; the row has {', '.join(map(str, row))} "
-                "(--columns prompt=COLUMN,answer=COLUMN)"
+                f"{where}: column {names['prompt']!r} has no prompt. The row's columns are {', '.join(map(str, row))}. "
+                "Select the right ones with --columns prompt=COLUMN,answer=COLUMN."
             )
         prompt = _as_text(read_question(row, value, names["prompt"], where)).strip()
         answer = read_reference(lookup(row, names["answer"]), is_whole=not recipe.is_own)
         if answer is None and not recipe.is_own:
-            raise DataError(f"{where}: column {names['answer']!r} must hold an answer (--columns answer=COLUMN)")
+            raise DataError(
+                f"{where}: column {names['answer']!r} must hold an answer, but it is missing or empty. Select the "
+                "answer column with --columns answer=COLUMN."
+            )
         if origin.choices:
             prompt, answer = _with_choices(prompt, str(answer), [_text(row, name, where) for name in origin.choices])
         texts.append(prompt)
@@ -248,10 +258,11 @@ def _make_examples(
 
 
 def _origin_of(recipe: Recipe, rows: Sequence[Mapping[str, Any]], columns: Mapping[str, str]) -> Origin:
-    """Return the recipe's origin whose columns match the rows, with only the filters that apply to them.
+    """Decide which columns and row filters to use for a copy of a data set whose source repository is unknown.
 
-    A filter is skipped if the copy appears to be filtered already. That is the case if its column is missing, or has a
-    single value that the catalog does not know. For example, verl's files have `math_dapo` in every row.
+    The columns are those of the first repository in the recipe whose column names the rows have. A filter is skipped if
+    the copy appears to be filtered already. That is assumed if the filter's column is missing, or if all rows have one
+    value that no filter in the catalog uses. For example, verl's files have `math_dapo` in every row.
     """
     there, plain = tuple(rows[0]) if rows else (), Origin("a local copy")
     origins = recipe.origins if any(one.choices for one in recipe.origins) else (*recipe.origins, plain)
@@ -273,8 +284,8 @@ def _origin_of(recipe: Recipe, rows: Sequence[Mapping[str, Any]], columns: Mappi
             return replace(origin, where=where, between=between)
     expected = "; ".join(f"{one} has {one.prompt} and {one.answer}" for one in recipe.origins)
     raise DataError(
-        f"{recipe.name}: the copy has columns {', '.join(sorted(there)) or 'none'}, but {expected}. Select the "
-        "columns with --columns prompt=COLUMN,answer=COLUMN"
+        f"{recipe.name}: the expected columns are missing. This copy has columns {', '.join(sorted(there)) or 'none'}, "
+        f"but {expected}. Select the columns with --columns prompt=COLUMN,answer=COLUMN"
     )
 
 
@@ -309,7 +320,7 @@ def _answer_column(there: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> s
 
 
 def _as_text(asked: ParsedPrompt, suffix: str = "") -> str:
-    """Append `suffix` to a prompt and serialize it: as plain text for a single user turn, otherwise as JSON turns."""
+    """Append `suffix` to a prompt and convert it to one string: plain text for a single user turn, else JSON turns."""
     messages = append_suffix(asked.turns(), suffix, "the set")
     if asked.begun:
         messages = (*messages, Message(role="assistant", content=asked.begun))
@@ -319,14 +330,15 @@ def _as_text(asked: ParsedPrompt, suffix: str = "") -> str:
 
 
 def suffixed(prompt: str, suffix: str) -> str:
-    """Append `suffix` to a serialized prompt, unless the prompt already ends with it."""
+    """Append `suffix` to a stored prompt (plain text, or chat turns as JSON), unless it already ends with `suffix`."""
     return _as_text(read_prompt(prompt, "the set"), suffix)
 
 
 def read_reference(value: Any, *, is_whole: bool = False) -> str | None:
-    """Serialize a ground-truth cell as text, or as a JSON list of alternatives. Return None if it has no answer.
+    """Convert a ground-truth cell to the string that is stored in the answer file. Return None if it has no answer.
 
-    With `is_whole`, a list is one answer with several parts, which are joined with commas.
+    A cell with several accepted answers becomes a JSON list. With `is_whole`, a list is instead treated as one answer
+    with several parts, so [1, 2] becomes "1, 2".
     """
     if isinstance(value, str) and is_whole:
         return value.strip() or None
@@ -343,12 +355,18 @@ def read_reference(value: Any, *, is_whole: bool = False) -> str | None:
 def _text(row: Mapping[str, Any], name: str, where: str) -> str:
     value = lookup(row, name)
     if not isinstance(value, str) or not value.strip():
-        raise DataError(f"{where}: column {name!r} must hold a text; the row has {', '.join(map(str, row))}")
+        raise DataError(
+            f"{where}: column {name!r} must hold a text value. Correct this row or the column name. The row's columns "
+            f"are {', '.join(map(str, row))}."
+        )
     return value.strip()
 
 
 def _with_choices(question: str, right: str, wrong: Sequence[str]) -> tuple[str, str]:
-    """Build a multiple-choice prompt, shuffled with the question as seed. Return it with the correct letter."""
+    """Build a multiple-choice prompt and return it with the letter of the correct choice.
+
+    The choices are shuffled with a seed derived from the question, so their order is reproducible.
+    """
     choices = [right, *wrong]
     seed = int.from_bytes(hashlib.blake2b(question.encode(), digest_size=8).digest(), "big")
     random.Random(seed).shuffle(choices)
@@ -393,7 +411,10 @@ def _generate(recipe: Recipe, generated: Generated, say: Callable[[str], None]) 
 
 
 def _entries(name: str, generated: Generated, say: Callable[[str], None]) -> list[dict[str, Any]]:
-    """Generate all entries in chunks, reporting progress. Chunking is safe because entry i depends only on seed + i."""
+    """Generate the entries of a reasoning-gym task in chunks, so that progress can be reported between chunks.
+
+    The chunk size does not affect the result, because entry i depends only on the seed plus i.
+    """
     entries: list[dict[str, Any]] = []
     last_report = time.monotonic()
     while len(entries) < generated.size:

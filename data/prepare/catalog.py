@@ -1,6 +1,7 @@
-"""Catalog of the training and test sets of arXiv 2505.21444 and 2504.16084, with their sources and filters.
+"""Catalog of the data sets used by the SRT (arXiv 2505.21444) and TTRL (arXiv 2504.16084) papers.
 
-This module reads no data. A source that the papers' authors did not publish has a note that explains the choice.
+Each entry says where to get a data set and how to filter it; this module reads no data itself. If a paper does not say
+where its data came from, the entry has a note that explains which source was chosen.
 """
 
 from __future__ import annotations
@@ -15,9 +16,15 @@ from quorum.errors import DataError, nearest
 SUFFIX = " Let's think step by step and output the final answer within \\boxed{}."
 """The text that arXiv 2505.21444 appends to every question. Presets append it through `data.prompt_suffix`."""
 TRAIN_SEED, EVAL_SEED = 0, 1_000_000_000
-"""First seeds of generated sets. Entry i uses seed + i, so the large gap keeps training and evaluation seeds apart."""
+"""First seeds of the generated training and evaluation sets.
+
+Entry i of a set uses the first seed plus i, so the values are far apart to keep the two sets from sharing seeds.
+"""
 TRAIN_SIZE, EVAL_SIZE = 10_000, 500
-"""Default sizes of generated sets. The paper uses 10,000 to 100,000 training and under 1,000 evaluation prompts."""
+"""Default numbers of generated training and evaluation prompts.
+
+The SRT paper uses 10,000 to 100,000 training prompts and fewer than 1,000 evaluation prompts.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +58,10 @@ class Generated:
     size: int
     seed: int
     avoid: Generated | None = None
-    """Another generated set whose questions are excluded from this one. Their seed ranges must not overlap."""
+    """Another generated set, such as the evaluation set, whose questions must not appear in this one.
+
+    The two sets must use separate ranges of seeds.
+    """
 
 
 Role = Literal["train", "test"]
@@ -79,9 +89,9 @@ def _set(name: str, what: str, *origins: Origin, rows: int | None = None, role: 
 
 
 def _test(name: str, what: str, *others: Origin, rows: int | None = None) -> Recipe:
-    """Define a test set that is read from the SRT authors' combined test repository, with `others` as fallbacks.
+    """Define a test set that is read from the SRT authors' repository of all test sets, with `others` as fallbacks.
 
-    That repository has a single split, named "train".
+    The test set is read from the split "train", because that is the repository's only split.
     """
     compiled = Origin("ftajwar/srt_test_dataset", "Problem", "Answer", where={"data_source": name})
     return _set(name, what, compiled, *others, rows=rows, role="test")

@@ -25,7 +25,10 @@ ERRORS = (-10, -2, -1, 1, 2, 10)
 NUM_TERMS, MAX_TERM = 5, 10
 """Number of terms and largest term in the demo's prompts. reasoning-gym samples "one-digit" terms from [0, 10]."""
 SKEWED_SHARE = 0.5
-"""Fraction of traces in which each term is the maximum, or each is the minimum, of two uniform samples."""
+"""Fraction of the training examples whose terms are biased to be all large or all small.
+
+In these examples, every term is the larger of two uniform samples, or every term is the smaller of two.
+"""
 STAGES = (
     Stage(num_steps=1500, learning_rate=2e-3, noise=0.1, clean_share=0.5),
     Stage(num_steps=400, learning_rate=1e-3, noise=0.085),
@@ -52,10 +55,10 @@ def noisy_trace(terms: Sequence[int], rng: random.Random, noise: float) -> str:
 
 
 def sample_terms(rng: random.Random, held_out: frozenset[str]) -> list[int]:
-    """Sample the terms of a prompt that is not held out, oversampling very large and very small totals.
+    """Sample the numbers to add in a training prompt, avoiding the `held_out` prompts.
 
-    Uniform terms rarely sum to nearly 0 or above 40. A model that has seen few such totals guesses at them, and
-    self-training then converges to one wrong answer for all of them.
+    Very large and very small totals are oversampled, because uniform terms rarely sum to nearly 0 or above 40. A model
+    that has seen few such totals guesses at them, and self-training then converges to one wrong answer for all of them.
     """
     while True:
         skew = rng.random()

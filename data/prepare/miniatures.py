@@ -39,7 +39,7 @@ WARMUP_STEPS = 50
 MAX_REPEATED_SAMPLES = 1000
 """Number of consecutive duplicate samples after which a task is considered to have no new prompts."""
 TRAIN_SEED_OFFSET, TEST_SEED_OFFSET = 1_000_000, 2_000_000
-"""Offsets added to the seed, so that prompts and supervised traces use different random streams."""
+"""Offsets added to the seed, so that training prompts, test prompts and supervised examples are independent."""
 
 Digits = tuple[int, ...]
 Steps = Callable[[Digits, random.Random, float], list[str]]
@@ -72,7 +72,10 @@ def repeated(digits: Sequence[int], rng: random.Random, noise: float) -> str:
 
 
 def count_steps(digits: Digits, rng: random.Random, noise: float) -> list[str]:
-    """Return the running count of the first digit in the rest. Each occurrence is missed with probability `noise`."""
+    """Count how often the first digit occurs among the other digits, and return the running count after each digit.
+
+    Each occurrence is overlooked with probability `noise`.
+    """
     wanted, *row = digits
     return list(map(str, accumulate(int(digit == wanted and rng.random() >= noise) for digit in row)))
 
@@ -106,7 +109,10 @@ def uniform_digits(rng: random.Random, length: int) -> Digits:
 
 
 def count_problem(rng: random.Random, length: int) -> Digits:
-    """Sample a digit to count, followed by a row in which it occurs a uniform 1 to `length` times."""
+    """Sample a counting problem: the digit to count, followed by `length` digits to search.
+
+    The correct count is uniformly distributed from 1 to `length`.
+    """
     wanted, num_hits = rng.randint(0, 9), rng.randint(1, length)
     row = [wanted] * num_hits + [(wanted + rng.randint(1, 9)) % 10 for _ in range(length - num_hits)]
     rng.shuffle(row)
@@ -114,7 +120,7 @@ def count_problem(rng: random.Random, length: int) -> Digits:
 
 
 def walk_problem(rng: random.Random, length: int) -> Digits:
-    """Sample a start position, followed by `length` moves encoded as indices into "+-="."""
+    """Sample a walk on the digits 0 to 9: a start position, then `length` moves (0 is up, 1 is down, 2 is stay)."""
     return rng.randint(0, 9), *(rng.randrange(3) for _ in range(length))
 
 
@@ -139,7 +145,7 @@ class Task:
     """Samples a problem, given an RNG and the number of digits."""
 
     def trace(self, digits: Digits, rng: random.Random, noise: float) -> str:
-        """Return the reasoning steps and boxed answer of one attempt. It is always correct if `noise` is 0."""
+        """Return a worked solution: the reasoning steps and a boxed answer. It is always correct if `noise` is 0."""
         *before, answer = self.steps(digits, rng, noise)
         return f"{''.join(before)}\\boxed{{{answer}}}"
 
@@ -253,7 +259,10 @@ def draw_problem(task: Task, level: int, rng: random.Random, *, held_out: bool) 
 
 
 def trace_drawer(task: Task, levels: Sequence[int]) -> DrawTrace:
-    """Return a function that samples supervised traces for prompts outside the test set, uniformly over `levels`."""
+    """Return a function that samples (prompt, worked solution) pairs for supervised training of the toy model.
+
+    The function picks one of the difficulty `levels` uniformly and never returns a test prompt.
+    """
 
     def draw(rng: random.Random, noise: float) -> tuple[str, str]:
         level = rng.choice(levels) if len(levels) > 1 else levels[0]

@@ -34,7 +34,10 @@ class OverlapOptions:
     """Criteria for treating two prompts as duplicates."""
 
     kinds: tuple[Kind, ...] = KINDS
-    """Kinds of match to look for. Use only `exact` for prompts made from one template, which share most n-grams."""
+    """Kinds of match to look for: `exact` (equal text), `near` (similar text) and `ngram` (a long shared passage).
+
+    For prompts made from one template, use only `exact`, because different prompts then share most of their words.
+    """
     shingle: int = 3
     """Length, in words and symbols, of the n-grams used to find near-duplicates."""
     threshold: float = 0.9
@@ -54,7 +57,10 @@ class Match:
     other_set: str
     """Name of the data set that contains the other prompt."""
     similarity: float
-    """Jaccard similarity of the n-grams. For kind `ngram`, the fraction of the other prompt's n-grams in this one."""
+    """Jaccard similarity of the two prompts' n-grams.
+
+    For a match of kind `ngram`, it is instead the fraction of the test prompt's n-grams that the training prompt has.
+    """
     prompt: str
     other_prompt: str
 
@@ -126,7 +132,7 @@ def normalized(text: str) -> str:
 
 
 def duplicates(name: str, examples: Sequence[Example], options: OverlapOptions) -> list[Match]:
-    """Find rows that duplicate an earlier row of the same set. Each is reported once, against an earlier original."""
+    """Find the rows that duplicate an earlier row of the same data set. Return one match for each duplicate row."""
     kind = next((kind for kind in ("exact", "near") if kind in options.kinds), None)
     if kind is None:
         return []
@@ -149,7 +155,10 @@ def duplicates(name: str, examples: Sequence[Example], options: OverlapOptions) 
 def overlaps(
     examples: Sequence[Example], name: str, against: Sequence[Example], options: OverlapOptions
 ) -> list[Match]:
-    """Find training prompts that match the test set `against`. Each is reported once, with its strongest match."""
+    """Find the training prompts that match a prompt of the test set `against`. Return one match for each.
+
+    An exact match is preferred to a near match, and a near match to a shared n-gram.
+    """
     theirs = [normalized(one.prompt) for one in against]
     exact = {text: number for number, text in reversed(list(enumerate(theirs)))}
     index = SimilarityIndex([_shingles(text, options.shingle) for text in theirs], options.threshold)

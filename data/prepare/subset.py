@@ -1,7 +1,8 @@
 """Creates subsets of a prepared data set by agreement or pass rate, and label tables with noisy or partial labels.
 
-The selection depends only on the data, the seed and the prompt IDs, not on row order or file names. Ground-truth
-answers stay unchanged for the audit. Noisy or partial labels go into a separate table for `voting.labels: table`.
+The selection depends only on the data, the seed and the prompt IDs, not on row order or file names. Noisy or partial
+labels go into a separate table, which a run trains on with `voting.labels: table`. The ground-truth answers stay
+unchanged, so accuracy is still measured against the correct answers.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class SubsetOptions:
     """Options that select prompts and control the generated labels."""
 
     by: Measure | None = None
-    """Column of the label table that ranks the prompts. A higher value means an easier prompt."""
+    """Difficulty measure that ranks the prompts, read from a `quorum label` table. A higher value means easier."""
     easiest: Fraction | None = None
     """Keep this fraction of the prompts, choosing those with the highest `by` value."""
     quantiles: tuple[float, float] | None = None
@@ -52,7 +53,7 @@ class SubsetOptions:
     share: float = 1.0
     """Keep this random fraction of the prompts, chosen by seed and prompt ID."""
     invert: bool = False
-    """Whether to keep the prompts that `share` would remove instead."""
+    """Whether to keep the complement of the random fraction that `share` selects, for example as a held-out set."""
     noise: float = 0.0
     """Fraction of the labels that are deliberately corrupted."""
     noise_kind: Literal["swap", "plus_one"] = "swap"
@@ -152,9 +153,10 @@ def id_of(ours: PreparedSet, example: Example) -> str:
 
 
 def choose(examples: Sequence[Example], figures: Mapping[str, float], options: SubsetOptions) -> Sequence[Example]:
-    """Select examples by their score in `figures`, which maps keys to agreement or pass rate.
+    """Select the examples that `options` asks for, ranked by their agreement or pass rate.
 
-    Examples without a score are dropped. Ties are broken by seed and key, so row order has no effect.
+    `figures` maps each example's key to that value, and examples without a value are dropped. Ties are broken by the
+    seed and the key, so row order has no effect.
     """
     have = [one for one in examples if one.key in figures]
     ranked = sorted(have, key=lambda one: (figures[one.key], _random_rank(options.seed, one.key)))
@@ -211,7 +213,10 @@ def _truth(examples: Sequence[Example]) -> dict[str, str]:
 
 
 def _write_labels(path: Path, ours: PreparedSet, examples: Sequence[Example], options: SubsetOptions) -> dict[str, int]:
-    """Write labels in the format of `quorum label`, with agreement 1. Return the counts of all and of wrong labels."""
+    """Write a label table in the format of `quorum label`, giving every label an agreement of 1.
+
+    Return the number of labels written and the number of those that are wrong.
+    """
     labels, truth = make_labels(ours, examples, options), _truth(examples)
     if not labels:
         raise DataError(f"{path}: --labelled {options.labelled:g} leaves no label. Raise --labelled.")

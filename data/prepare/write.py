@@ -1,4 +1,7 @@
-"""Writes and reads prepared data sets, which consist of a prompt file, an answer file and a reproducible manifest."""
+"""Writes and reads the data sets that `quorum data` prepares.
+
+Each consists of a prompt file, an answer file and a JSON manifest that records where the rows came from.
+"""
 
 from __future__ import annotations
 
@@ -44,9 +47,9 @@ class PreparedSet:
 
 
 def content_keys(prompts: Sequence[str]) -> list[str]:
-    """Return a key of 16 hex digits for each prompt. It hashes only the text, so it survives reordering the data.
+    """Return a key of 16 hex digits for each prompt. The key hashes only the text, so reordering rows keeps it.
 
-    Repeated texts get a counter: `KEY`, `KEY.1` and so on.
+    If a text is repeated, its later copies get the keys `KEY.1`, `KEY.2` and so on.
     """
     seen: Counter[str] = Counter()
     keys = []
@@ -65,7 +68,7 @@ def prepared_paths(path: Path) -> tuple[Path, Path, Path]:
 
 
 def check_no_overwrite(outputs: Iterable[Path], inputs: Iterable[Path]) -> None:
-    """Raise ConfigError if an output would overwrite an input or one of its companion files."""
+    """Raise ConfigError if an output would overwrite an input, or the answer file or manifest of an input."""
     read: set[Path] = set()
     for path in inputs:
         whole = path.rglob("*") if path.is_dir() else prepared_paths(path) if path.suffix == ".parquet" else (path,)
@@ -82,12 +85,12 @@ def write_prepared(
     Args:
         path: Path of the prompt file.
         examples: The rows, in order.
-        provenance: JSON values that describe where the rows came from. They must not include a date.
+        provenance: JSON values that describe where the rows came from. Omit dates, so the manifest is reproducible.
         name: Data set name used in prompt IDs. Defaults to the file name.
 
     Returns:
-        The manifest, with the provenance, row counts and hashes. The hashes cover row contents, because the file bytes
-            depend on the pyarrow version.
+        The manifest, which holds the origin of the rows, their number and their hashes. The rows are hashed instead of
+            the files, because the bytes of a file depend on the pyarrow version.
 
     Raises:
         DataError: There are no rows, a key is repeated, or the path is not writable.
@@ -96,7 +99,9 @@ def write_prepared(
     if not examples:
         raise DataError(f"{path}: nothing to write: no prompt is left. Check the input, or use less strict filters.")
     if len({one.key for one in examples}) < len(examples):
-        raise DataError(f"{path}: keys of prompts must be unique")
+        raise DataError(
+            f"{path}: the keys of prompts must be unique, but two prompts have the same key. Remove one of them."
+        )
     prompts = [{ID_COLUMN: one.key, PROMPT_COLUMN: one.prompt, DATA_SOURCE_COLUMN: one.data_source} for one in examples]
     references = [{ID_COLUMN: one.key, ANSWER_COLUMN: one.answer} for one in examples if one.answer is not None]
     note = PreparedNote(name or path.name, references_path.name if references else None)
@@ -140,9 +145,10 @@ def rows_hash(rows: Iterable[Mapping[str, Any]]) -> str:
 
 
 def read_prepared(path: Path) -> PreparedSet:
-    """Load a prepared set with its answers. This is for data preparation only; training runs must not call it.
+    """Load a data set that `quorum data` wrote, including its ground-truth answers.
 
-    Raises DataError if the file is missing, damaged or was not written by `quorum data`.
+    Only data preparation may call this function, because the answers must stay hidden from training. Raises DataError
+    if the file is missing or damaged, or was not written by `quorum data`.
     """
     import pyarrow
     from pyarrow import parquet
