@@ -1,4 +1,4 @@
-"""Collects the plug-in registries of all stages, and loads configurations that are validated against them."""
+"""Loads run configurations and checks that the plug-ins they name exist and have valid options."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from quorum.registry import Registry
 
 
 def registries() -> Mapping[str, Registry]:
-    """Return each plug-in registry, keyed by the setting that selects its entries."""
+    """Return each registry of plug-ins, keyed by the setting that chooses from it, such as `voting.rule`."""
     from quorum.learner.algorithms import ALGORITHMS, LOSSES
     from quorum.rollout.engines import ENGINES
     from quorum.voting.equivalence import EQUIVALENCES

@@ -1,4 +1,7 @@
-"""The buffer of training groups, which enforces the staleness bound."""
+"""The buffer of training groups. A group is one prompt with the completions sampled for it.
+
+The buffer limits staleness: the number of steps between starting to generate a group and training on it.
+"""
 
 from __future__ import annotations
 
@@ -15,17 +18,19 @@ from ..records.group_state import Group, Groups, GroupState
 
 @dataclass
 class Buffer:
-    """Decides when training groups may start and which step trains on them. It alone enforces the staleness bound.
+    """Decides when each training group may start generating and which step trains on it.
 
-    In synchronous training, a step's groups start when the step does. In asynchronous training (`max_off_policy_steps`
-    > 0), a group starts as soon as a slot is free, while the learner still works on earlier groups. There are
-    (max_off_policy_steps + 1) * prompts_per_step slots. A slot is freed when its group is dropped, or when the weights
-    trained on the group have been synced. Steps take groups in the order of admission, so every group is used within
-    `max_off_policy_steps` steps and none has to be discarded as stale.
+    A group occupies one slot of the buffer from the time that it is admitted to generate. The slot is freed when the
+    group is dropped, or when the samplers have the weights that were trained on the group. There are
+    (max_off_policy_steps + 1) * prompts_per_step slots.
 
-    With `num_carried` > 0, a step takes the groups that finished first and defers slow ones to later steps. It still
-    waits for any old group that later steps could not take within the bound. If all slots were in use, that would apply
-    to every old group. The buffer therefore leaves `num_carried` slots unused.
+    In synchronous training, the slots hold exactly one step. In asynchronous training (`max_off_policy_steps` > 0),
+    later groups are generated while the learner works on earlier ones. Steps take groups in the order of admission, so
+    every group is used within `max_off_policy_steps` steps. No other class enforces this staleness bound.
+
+    With `num_carried` > 0, a step takes the groups that finished first and defers slow groups to later steps. A step
+    still waits for a slow group if deferring it would exceed the bound. In a completely full buffer, the later steps
+    would have no room for a deferred group, so the buffer leaves `num_carried` slots unused.
     """
 
     prompts_per_step: int
@@ -33,11 +38,11 @@ class Buffer:
     num_carried: int = 0
     """Number of slow groups that later groups may overtake. With 0, groups are taken in the order of admission."""
     next_group_id: int = 0
-    """The ID of the next group to admit. A resumed run sets it to the checkpoint's `first_unended`."""
+    """The ID of the next group to start. A resumed run begins at the lowest ID not yet trained on or dropped."""
     ended_ahead: frozenset[int] = frozenset()
-    """Higher IDs that were already trained on or dropped before a resume. They are not admitted again."""
+    """IDs above `next_group_id` whose groups were trained on or dropped before a resume. The buffer skips them."""
     groups: Groups = field(default_factory=Groups)
-    """The driver's group table. Training groups stay in it, in the order of admission, until they are released."""
+    """The driver's table of active groups. A training group stays in the table until its slot is freed."""
     _ended: set[int] = field(default_factory=set)
 
     @property
@@ -62,12 +67,18 @@ class Buffer:
 
     @property
     def ended_beyond(self) -> tuple[int, ...]:
-        """The group IDs above `first_unended` that have already been trained on or dropped."""
+        """The IDs of groups that were trained on or dropped out of order, while a lower ID is still outstanding.
+
+        A checkpoint stores these IDs so that a resumed run does not repeat the groups.
+        """
         first = self.first_unended
         return tuple(sorted(group_id for group_id in self._ended | self.ended_ahead if group_id > first))
 
     def admit(self, branch: int, step: int) -> Group:
-        """Reserve a slot for the next group ID and return its record. `step` is the number of completed steps."""
+        """Reserve a slot for the next training group and return the group's record.
+
+        `branch` is the number of rollbacks so far, and `step` is the number of completed steps.
+        """
         assert len(self._held) < self.capacity, "Admitting another group would exceed the staleness bound."
         while self.next_group_id in self.ended_ahead:
             self._ended.add(self.next_group_id)
@@ -78,7 +89,10 @@ class Buffer:
         return group
 
     def pending_groups(self, count: int, step: int) -> list[GroupKey]:
-        """Return the groups that must finish before `step` can take `count` more. Empty means that it need not wait."""
+        """Return the unfinished groups that `step` must wait for before it can take `count` groups.
+
+        An empty list means that the step does not have to wait.
+        """
         if not self.num_carried:
             return [group.key for group in self.in_flight[:count] if group.place is None]
         chosen, late = self._choose(count, step)
@@ -128,5 +142,5 @@ class Buffer:
 
     @property
     def in_flight(self) -> list[Group]:
-        """The admitted groups that no step has taken yet."""
+        """The groups that hold a slot but are not yet assigned to a step, whether or not they have finished."""
         return [group for group in self._held.values() if group.state is not GroupState.TAKEN]

@@ -1,7 +1,8 @@
-"""Generates, tallies and logs evaluation groups, using the same samplers and voting workers as training.
+"""Generates, votes on and stores evaluation groups, using the same samplers and voting workers as training.
 
-The driver never sees ground truth. The audit process scores the logged groups and writes `audit/eval.jsonl`. The
-metrics computed here only compare the model's answers with each other and with earlier evaluations.
+The driver never sees ground truth, so the metrics computed here only compare the model's answers with each other and
+with earlier evaluations. A separate process, the audit, compares the stored groups with ground truth and writes the
+accuracy to `audit/eval.jsonl`.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ from .sampling import evaluation_sampling
 
 
 class Evaluator:
-    """Runs the evaluations of one run. A group's ID is its prompt's index, so every evaluation uses the same seeds."""
+    """Runs the evaluations of one training run.
+
+    Every evaluation samples with the same seeds, because a group's seed depends on its ID, which is the prompt's index.
+    """
 
     def __init__(
         self,
@@ -45,7 +49,7 @@ class Evaluator:
         section, limit, stop = config.evaluation, config.rollout.max_completion_tokens, config.rollout.stop
         how = partial(evaluation_sampling, max_completion_tokens=limit, stop=stop)
         self._draws = {Role.EVAL: how(section)}
-        """The sampling settings for each pass over the prompts, by the role of its groups."""
+        """The sampling settings of the main pass over the prompts (EVAL) and of any second-temperature pass (PROBE)."""
         self._book = None
         if is_compared and prompts:
             second = section.second_temperature
@@ -56,11 +60,14 @@ class Evaluator:
 
     @property
     def roles(self) -> tuple[Role, ...]:
-        """The roles of an evaluation's groups: EVAL, and also PROBE if a second temperature is configured."""
+        """The passes over the prompts: EVAL for the main pass, and PROBE for a pass at a second temperature, if set."""
         return tuple(self._draws)
 
     def is_due(self, step: int, *, is_suspect: bool = False) -> bool:
-        """Return whether to evaluate after `step` steps. `is_suspect` means that the guard wants an evaluation."""
+        """Return whether an evaluation is due once `step` steps are complete.
+
+        `is_suspect` means that the collapse guard has asked for an extra evaluation.
+        """
         section = self._config.evaluation
         if not self._prompts:
             return False
@@ -74,9 +81,10 @@ class Evaluator:
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None = None,
         show_progress: Callable[[int], None] = lambda done: None,
     ) -> dict[str, float]:
-        """Evaluate policy `version` after `step` steps and write the groups to disk.
+        """Evaluate policy `version`, write the groups to disk and return the metrics that need no ground truth.
 
-        See `RolloutManager.run` for `recovered` and `show_progress`. The returned metrics need no ground truth.
+        `step` is the number of completed steps. `recovered` holds groups that were generated before a restart and can
+        be reused. `show_progress` is called with the number of finished groups.
         """
         drawn = {role: self._draw(role, step, version, recovered, show_progress) for role in self.roles}
         tallies = drawn[Role.EVAL]
@@ -100,7 +108,7 @@ class Evaluator:
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None,
         show_progress: Callable[[int], None],
     ) -> dict[int, Tally]:
-        """Generate one group per prompt and write the groups to disk. Return their tallies by prompt index."""
+        """Generate one group per prompt and write the groups to disk. Return their vote counts by prompt index."""
         requests = [
             self._rollout.request(GroupKey(self._branch, role, index), prompt, self._draws[role], version)
             for index, prompt in enumerate(self._prompts)

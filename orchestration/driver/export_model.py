@@ -38,13 +38,13 @@ def write_model(learner: LearnerRanks, final: Path, config: RunConfig) -> None:
 
 
 def export(run: str, out: str | Path, *, step: int | None = None, overrides: Sequence[str] = ()) -> LoopState:
-    """Export a run's checkpoint as a Hugging Face directory. Of the run's actors, only the learner ranks are started.
+    """Export a checkpoint of a run as a Hugging Face model directory. This starts the learner but no samplers.
 
     Args:
         run: the run's directory or name.
         out: the directory to create.
         step: the step of the checkpoint. None selects the latest one.
-        overrides: operational settings in the form `section.field=value`, such as where the ranks run.
+        overrides: settings in the form `section.field=value` that do not affect results, such as where the ranks run.
 
     Returns:
         The training loop's state in that checkpoint.

@@ -1,7 +1,8 @@
-"""Connects the collapse guard to the training loop and carries out its actions.
+"""Connects the collapse guard to the training loop and carries out the guard's actions.
 
-The guard sees every row of metrics before it is written, and acts only between steps. It can log an alarm, scale the
-learning rate or the KL coefficient, or end the attempt by raising `RollbackOrdered` or `StoppedByGuard`.
+The guard sees every row of metrics before it is written, and acts only between steps. It can log an alarm, or scale the
+learning rate or the KL coefficient. It can also end the training loop by raising `RollbackOrdered` or `StoppedByGuard`.
+An "attempt" is the part of a run between two starts, learner restarts or rollbacks.
 """
 
 from __future__ import annotations
@@ -25,9 +26,12 @@ _LOG = logging.getLogger(__name__)
 
 WARNING, ALARM = "warning", "alarm"
 KL_JUMP = DriftOptions(metric="learn/kl_mean", factor=3.0, change=0.02, sigmas=0.0, window=10, min_history=6)
-"""Detects a sudden change of the KL from recent steps. A jump does not prove a collapse, but most begin with one."""
+"""Detector settings for a sudden change in the KL divergence, compared with recent steps.
+
+Most collapses begin with such a jump. A jump is no proof of a collapse, so it only triggers an extra evaluation.
+"""
 ATTEMPT_ENDING_ACTIONS = frozenset({"stop", "rollback", "switch_vote"})
-"""The guard actions that end the current attempt."""
+"""The guard actions that leave the training loop, either to stop the run or to restart it from a checkpoint."""
 
 
 class RollbackOrdered(Exception):  # noqa: N818
@@ -39,7 +43,7 @@ class RollbackOrdered(Exception):  # noqa: N818
 
 
 class GuardActions:
-    """Runs the collapse detectors during one attempt and applies the configured actions."""
+    """Feeds a run's metrics to the collapse detectors and applies the configured actions when they fire."""
 
     def __init__(
         self,
@@ -52,15 +56,18 @@ class GuardActions:
     ) -> None:
         """Restore the detectors' state by replaying the stored metrics of the steps before `step`.
 
-        `finish_checkpoint` waits for a checkpoint that is being written, so that the rollback target does not depend on
-        disk speed.
+        `finish_checkpoint` must wait until any checkpoint in progress is complete. The guard calls it before choosing a
+        checkpoint to roll back to, so that the choice does not depend on disk speed.
         """
         self._section, self._run_path, self._branch, self._incarnation = section, run_path, branch, incarnation
         self._finish_checkpoint = finish_checkpoint
         self._record = GuardRecord(run_path)
         self._guard = Guard(section.detectors, section.alarm_at)
         self._active_alerts: dict[str, tuple[int, int]] = {}
-        """Maps an active warning or alarm to the step of the last action on it and `Verdict.newest` then."""
+        """Maps an active "warning" or "alarm" to (step, `Verdict.newest`) when the guard last acted on it.
+
+        The guard acts on the same alert again only after both values have advanced.
+        """
         self._verdict: Verdict | None = None
         self._kl, self._has_jumped = Drift(KL_JUMP), False
         self._evaluated_at = 0
@@ -68,10 +75,10 @@ class GuardActions:
         rows = rows_of_run(run_path, branch)
         self._replay([(at, row) for at, row in rows if at < step])
         self._evaluation_here = next((row for at, row in rows if at == step and is_evaluation(row)), None)
-        """The metrics of an earlier attempt's evaluation at this attempt's first step, or None."""
+        """The metrics of an evaluation that ran at this starting step before the run was restarted, or None."""
 
     def _replay(self, rows: Rows) -> None:
-        """Replay stored rows of metrics without acting on them, to reach the state of the attempt that wrote them."""
+        """Feed stored metrics to the detectors to restore their state after a restart. No action is taken."""
         done = 0
         for at, row in rows:
             now = at if is_evaluation(row) else at + 1
@@ -81,7 +88,10 @@ class GuardActions:
             self.see(at, row)
 
     def see(self, step: int, values: Mapping[str, float | None]) -> float:
-        """Feed one row of metrics to the detectors and return its `guard/score`. Call this before writing the row."""
+        """Feed one row of metrics to the detectors and return the collapse score, which is logged as `guard/score`.
+
+        Call this before writing the row.
+        """
         self._verdict = self._guard.update(values, step)
         if is_evaluation(values):
             self._evaluated_at = step
@@ -92,19 +102,19 @@ class GuardActions:
         return self._verdict.score
 
     def replay_evaluation(self, step: int) -> None:
-        """Feed the detectors the evaluation that an earlier attempt ran at `step`, if there is one.
+        """Feed the detectors the stored evaluation of `step` from before the restart, if there is one.
 
-        Call this at an attempt's first step if that evaluation is not repeated, for example when a finished run is
-        extended.
+        Call this at the first step after a restart if the evaluation will not run again, for example when a finished
+        run is extended. Otherwise the detectors would miss that evaluation.
         """
         if self._evaluation_here is not None:
             self.see(step, self._evaluation_here)
 
     def needs_evaluation(self, step: int) -> bool:
-        """Return whether the guard wants an extra evaluation after `step` steps.
+        """Return whether the guard wants an extra evaluation once `step` steps are complete.
 
-        It does if a warning is active or the KL has just jumped, and the last evaluation is at least `patience_steps`
-        old. It does not during an alarm for which no actions are configured.
+        The guard wants one if a warning is active or the KL divergence has just jumped, provided that the last
+        evaluation is at least `patience_steps` old. During an alarm, it wants none if `guard.on_alarm` is empty.
         """
         verdict = self._verdict
         if verdict is None or (verdict.is_alarmed and not self._section.on_alarm):
@@ -113,19 +123,20 @@ class GuardActions:
         return is_hinted and step - self._evaluated_at >= self._section.patience_steps
 
     def factors(self, step: int) -> StepFactors:
-        """Return the guard's learning rate and KL coefficient multipliers for the update after `step` steps."""
+        """Return the multipliers that the guard applies to the learning rate and the KL coefficient at `step`."""
         return self._record.factors(self._section, self._branch, step)
 
     @property
     def first_reusable_attempt(self) -> int:
-        """The last attempt in which the guard changed the learning rate or the KL coefficient, or 0.
+        """The earliest attempt whose stored groups may be reused. Each restart of a run begins a new attempt.
 
-        Groups from earlier attempts may come from a differently trained policy and must not be reused.
+        This is the last attempt in which the guard changed the learning rate or the KL coefficient, or 0 if it never
+        did. Groups from before that change may come from a differently trained policy.
         """
         return self._record.first_reusable_attempt(self._branch)
 
     def act(self, step: int) -> None:
-        """Log, record and carry out the actions for any warning or alarm that is due after `step` steps.
+        """Log, record and carry out the actions for any warning or alarm that is due once `step` steps are complete.
 
         Raises:
             RollbackOrdered: the run must continue from an earlier step. The rollback is already recorded.
@@ -135,7 +146,8 @@ class GuardActions:
         due = self._take_due_alerts(step)
         if self._record.withdraw(self._branch, step, due[-1] if due else None, self._incarnation):
             _LOG.info(
-                f"guard: the actions taken after {step} steps are undone. The repeated steps did not trigger them."
+                f"guard: the actions taken after {step} steps are undone, because their warning or alarm did not "
+                "recur when those steps were repeated after the restart."
             )
         if not due or self._verdict is None:
             return
@@ -167,9 +179,9 @@ class GuardActions:
             raise StoppedByGuard(self._stop_message(step, due, row, best), best)
 
     def _configured_actions(self, due: Sequence[str]) -> list[str]:
-        """Return the configured actions for the due warning and alarm.
+        """Return the actions from `guard.on_warning` and `guard.on_alarm` for the alerts named in `due`.
 
-        If both would end the attempt, only the alarm's way of ending it is kept.
+        If the alarm's actions stop or roll back the run, the warning's stop, rollback and switch_vote are left out.
         """
         alarm = self._section.on_alarm if ALARM in due else ()
         warning = self._section.on_warning if WARNING in due else ()
@@ -178,9 +190,9 @@ class GuardActions:
         return [*warning, *alarm]
 
     def _take_due_alerts(self, step: int) -> list[str]:
-        """Return which of "warning" and "alarm" need action now, in that order, and mark them as handled at `step`.
+        """Return the alerts ("warning", then "alarm") that need action now, and mark them as handled at `step`.
 
-        Each needs action when it is new, and again after it has lasted `patience_steps`.
+        An alert needs action when it first appears, and again when it has lasted another `patience_steps` steps.
         """
         verdict = self._verdict
         if verdict is None:
@@ -234,7 +246,10 @@ class GuardActions:
             return max(one for one in kept if one <= max(verdict.healthy_until, 0))
 
         def rank(one: int) -> tuple[float, bool, int]:
-            """Rank a checkpoint by the latest evaluation up to its step. On ties, prefer an evaluated checkpoint."""
+            """Return a checkpoint's sort key: the estimated accuracy from the last evaluation at or before its step.
+
+            A tie goes to a checkpoint that was evaluated itself, and then to the later checkpoint.
+            """
             measured = max((at for at in health if at <= one), default=None)
             return (0.0 if measured is None else health[measured], measured == one, one)
 
@@ -254,9 +269,9 @@ class GuardActions:
 
 
 def complete_rollback(run_path: Path) -> None:
-    """Complete a recorded rollback: remove the checkpoints after its target and point `latest` at the target.
+    """Delete the checkpoints that the guard's last rollback discarded, and point `latest` at the restored one.
 
-    The call does nothing if there is no rollback, or if the run has saved a checkpoint since. It may raise
+    The call does nothing if the run never rolled back, or if it has saved a checkpoint since the rollback. It may raise
     `StorageError`.
     """
     record = GuardRecord(run_path)
@@ -266,7 +281,10 @@ def complete_rollback(run_path: Path) -> None:
 
 
 def with_safe_labels(config: RunConfig, run_path: Path) -> RunConfig:
-    """Return the configuration with `guard.safe_labels` as its label source if the guard has applied `switch_vote`."""
+    """Return the configuration with the label source that the run currently uses.
+
+    The source is `guard.safe_labels` if the guard has taken its `switch_vote` action. Otherwise it is unchanged.
+    """
     return switched(config) if GuardRecord(run_path).is_vote_switched else config
 
 

@@ -1,6 +1,7 @@
-"""Determines which inputs a vote needs besides the group's own answers.
+"""Checks and loads what a vote needs besides the completions of the prompt itself.
 
-These can be a paraphrase's answers, the learner's scores, a label table or ground truth.
+Depending on `voting.labels`, a vote can need the answers to a paraphrase of the prompt, a table of precomputed labels,
+or ground truth.
 """
 
 from __future__ import annotations
@@ -16,12 +17,14 @@ from quorum.voting.sources import GroundTruthOptions, TableOptions, make_source
 
 
 def needs_pairs(config: RunConfig) -> bool:
-    """Return whether a prompt and its paraphrase must be in the same step, because each votes on the other."""
+    """Return whether each prompt is labeled by the answers to its paraphrase, so that both must be in one step."""
     return make_source(config.voting.labels)[0].supply == "views"
 
 
 def check_pairs(config: RunConfig) -> None:
-    """Reject settings that could separate a prompt from its paraphrase, which would leave both without votes.
+    """Reject settings that could put a prompt and its paraphrase into different steps.
+
+    The check applies only if each of the two is labeled by the other's answers. Both would then get no label.
 
     Raises:
         ConfigError: a step or an extra sampling round could take an odd number of groups.
@@ -52,9 +55,9 @@ def check_label_table(labels: Plugin) -> None:
 
 
 def make_label_provider(config: RunConfig, prompts: PromptSet | Sequence[Prompt]) -> Dispenser | None:
-    """Create the provider of ground-truth or table labels for training, or return None if the run uses neither.
+    """Create the object that looks up a prompt's training label in a label table or in the ground truth.
 
-    Ground truth is read only if the label source is `ground_truth`.
+    Return None if `voting.labels` uses neither. Ground truth is read only with `voting.labels=ground_truth`.
 
     Raises:
         DataError: none of the selected training prompts has a label.

@@ -1,8 +1,8 @@
 """The training loop. It runs the stages of each step and contains no algorithm-specific code.
 
-A step generates groups, selects pseudo-labels, computes rewards, updates the policy and syncs the weights. It writes
-one ledger entry per group, one Parquet file and one row of metrics. Every wait for a sampler, voting worker or learner
-rank has a timeout.
+A step generates groups, selects pseudo-labels, computes rewards, updates the policy and syncs the weights. It then
+writes the groups to a Parquet file, each group's outcome to `ledger.jsonl`, and one row of metrics. Every wait for a
+sampler, voting worker or learner rank has a timeout.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from .weight_sync import Weights
 
 
 class TrainingLoop:
-    """Runs one attempt of a training run, from the latest checkpoint until the last step, a failure or a rollback."""
+    """Trains from the latest checkpoint until the last step, a failure or a rollback. A restart builds a new loop."""
 
     def __init__(self, run: Run, cleanup: ExitStack) -> None:
         """Restore the driver's state from the latest checkpoint. Resources that need closing are added to `cleanup`."""
@@ -89,7 +89,11 @@ class TrainingLoop:
             config, self.rollout, order, self.weights, branch, buffer, available, run.teacher
         )
         self.can_checkpoint = True
-        """Whether the weights and `state` belong to the same step. It is False from an update until its commit."""
+        """Whether a checkpoint would be consistent now.
+
+        It is False from the start of a weight update until the step has been recorded, because the weights are then one
+        step ahead of `state`.
+        """
         self._eval_metrics: Mapping[str, float] = {}
         """The metrics of the evaluation at the current step, or an empty mapping if there was none."""
 
@@ -209,7 +213,10 @@ class TrainingLoop:
             raise unread(self.config, vote, self.log)
 
     def _learn(self, vote: StepVote) -> UpdateStats:
-        """Update the policy on the groups that passed filtering. Raise after too many steps without an update."""
+        """Update the policy on the groups that passed filtering.
+
+        Raise an error if `run.max_empty_steps` steps in a row have made no update.
+        """
         step = self.state.step
         groups, receipts = tuple(group.ref for group in vote.kept), tuple(vote.receipts)
         self.run.display.phase("learn", f"step {step}: {len(groups)} groups")
@@ -238,7 +245,7 @@ class TrainingLoop:
         return stats
 
     def _give_gpus_to_learner(self, check: Callable[[], None] = lambda: None) -> None:
-        """Wait for weight transfers to new samplers, then put colocated engines to sleep."""
+        """Free the shared GPUs for the learner: finish any weight transfer, then put colocated samplers to sleep."""
         for sync in self.weights.syncs:
             sync.finish_joining()
         self.actors.give_gpus_to_learner(check)
@@ -249,9 +256,9 @@ class TrainingLoop:
             return self.weights.publish(self.weights.version + 1) if stats.num_updates else {}
 
     def _commit_step(self, vote: StepVote, stats: UpdateStats) -> list[Visit]:
-        """Write the step to disk and advance the loop state and the label history, so that it can be checkpointed.
+        """Write the step to disk and advance the loop state and label history, so that a checkpoint can be saved.
 
-        The step's buffer slots are freed. In asynchronous training, new groups start in them immediately.
+        This also frees the buffer slots of the step's groups. In asynchronous training, new groups start immediately.
 
         Returns:
             For each group, how its vote compares with the earlier votes on the same prompt.
@@ -297,7 +304,7 @@ class TrainingLoop:
         self.run.times.mark(WEIGHTS)
 
     def _evaluate_if_due(self) -> None:
-        """Evaluate the current policy and log the results, if the schedule or the guard calls for an evaluation."""
+        """Evaluate the policy and log the results, if an evaluation is scheduled or the collapse guard asks for one."""
         step = self.state.step
         is_same_again = self.config.run.mode == "rollout_only" and step > 0
         if is_same_again or not self.evaluator.is_due(step, is_suspect=self.guard.needs_evaluation(step)):
@@ -315,7 +322,7 @@ class TrainingLoop:
         self._eval_metrics = self.reporter.report_evaluation(step, values)
 
     def _recover_evaluation_groups(self) -> Mapping[GroupKey, RecoveredGroup | None]:
-        """Return the groups of this evaluation that an earlier attempt finished with the same policy."""
+        """Return the evaluation groups that the same policy finished before a restart, so that they can be reused."""
         since = max(first_comparable_attempt(self.run_dir.path), self.guard.first_reusable_attempt)
         # With deferred groups, a repeated step may train on other groups and so produce a different policy.
         is_other_policy = self.config.rollout.carried_groups > 0 and self.state.step != self._first_step
@@ -334,7 +341,7 @@ class TrainingLoop:
     def save(self) -> None:
         """Checkpoint the completed steps of a run that is stopping, and wait until the checkpoint is complete.
 
-        The finished groups of an incomplete step are already in the write-ahead log.
+        An incomplete step needs no saving, because its finished groups are already in the write-ahead log.
         """
         if self.state.step:
             if self._saving_needs_gpus and self.actors.pool is not None:
@@ -346,11 +353,11 @@ class TrainingLoop:
 
     @property
     def _saving_needs_gpus(self) -> bool:
-        """Whether the ranks must bring offloaded state back onto GPUs that they share with the engines."""
+        """Whether saving moves offloaded learner state back onto shared GPUs, so that the samplers must sleep."""
         return self.actors.plan.colocate and self.actors.plan.offloads_learner
 
     def _begin_save(self) -> None:
-        """Have the ranks write a checkpoint. Its files are hashed and flushed during the next steps."""
+        """Have the learner write a checkpoint. Its files are hashed and flushed while training continues."""
         self.log.flush()
         self.run.display.phase("checkpoint", f"after {self.state.step} steps")
         state = replace(self.state, alarms=self.reporter.alarms.raised, first_gaps=self.reporter.gaps.first)

@@ -58,7 +58,7 @@ from .votes import load_base_agreements
 
 
 def check_weights(config: RunConfig, mode: str) -> None:
-    """Raise `DataError` if the learner would have to load a quantized model. Only samplers support those."""
+    """Raise `DataError` if a model that the learner must load is quantized. Only samplers can load such models."""
     if mode == "rollout_only":
         return
     check_trainable(config.model)
@@ -81,7 +81,11 @@ def check_tokens(sets: Sequence[PromptSet | None], model: ModelFacts, tokenizer:
 
 
 def check_fit(config: RunConfig, model: ModelFacts) -> None:
-    """Raise `ConfigError` if the parallel sizes do not divide the attention heads, or the context is too long."""
+    """Raise `ConfigError` if the settings do not suit the model's architecture.
+
+    The tensor and sequence parallel sizes must divide the number of attention heads. A prompt and its completion must
+    fit in the model's context length.
+    """
     sizes = {
         "rollout.tensor_parallel_size": config.rollout.tensor_parallel_size,
         "learner.sequence_parallel_size": config.learner.sequence_parallel_size,
@@ -114,7 +118,10 @@ def check_fit(config: RunConfig, model: ModelFacts) -> None:
 # ---- Checks that the extractor can read the answer format that the prompts request
 
 _REASONING = "3 + 4"
-"""The reasoning text in the example completions. An extracted answer that contains it is wrong."""
+"""The reasoning part of the example completions that test the answer extractor.
+
+If the extracted answer contains this text, the extractor has failed to isolate the final answer.
+"""
 _FREE_FORM_EXAMPLE = RequestedFormat("", f"{_REASONING} = 7.", "7")
 """An example completion for a prompt that requests no answer format."""
 
@@ -122,13 +129,15 @@ _FREE_FORM_EXAMPLE = RequestedFormat("", f"{_REASONING} = 7.", "7")
 def asked_answers(
     config: RunConfig, prompts: PromptSet, sources: Sequence[DataSource], section: str
 ) -> tuple[tuple[str, ...], bool, list[str]]:
-    """Check whether the extractor can read the answer format that the first prompt of each source requests.
+    """Check that the answer extractor can read the format that the prompts ask for, such as a boxed answer.
 
-    `section` is the name of the setting that lists `sources`, for use in the notes.
+    Only the first prompt of each data source is examined. `section` is the setting that lists `sources`, such as
+    `data.train`. The warnings mention it.
 
     Returns:
-        The formats that the first source requests (possibly none), whether its extractor reads at least one of them,
-            and a note for each source whose requested formats cannot be read.
+        A tuple (formats, is_readable, warnings). `formats` names the formats that the first source asks for, if any.
+            `is_readable` says whether that source's extractor can read at least one of them. `warnings` has one entry
+            for each source whose formats cannot be read.
     """
     parts = prompts.facts.parts if prompts.facts is not None else ()
     firsts = [(index, part.start) for index, part in enumerate(parts) if part.stop > part.start] or [(0, 0)]
@@ -158,7 +167,7 @@ def _is_read(form: RequestedFormat, tally: Tally) -> bool:
 # ---- All checks
 
 MAX_DISTINCT_FRACTION = 0.8
-"""A note about duplicate prompts is shown if the fraction of distinct texts is at most this value."""
+"""The user is warned about duplicate prompts if distinct texts make up at most this fraction of all prompts."""
 _REMARK_NOTES = {
     Remark.CARRIES_TEMPLATE: "training prompts already contain the chat template. They are used unchanged, except "
     "for data.prompt_suffix.",
@@ -181,7 +190,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Preflight:
-    """The resource plan, prompts and notes that the pre-run checks produce for the run."""
+    """The results of the pre-run checks: the resource plan, the loaded prompts and warnings for the user."""
 
     plan: ResourcePlan
     model: ModelFacts
@@ -193,7 +202,7 @@ class Preflight:
     source: GroupSource | None = None
     """The stored groups to train on in `train_only` mode."""
     base_agreements: Mapping[str, float] = field(default_factory=dict)
-    """The agreement of each prompt ID in `voting.prompts.table`, used to weight prompts."""
+    """Maps each prompt ID to its vote agreement as stored in `voting.prompts.table`. Used to weight the prompts."""
     notes: tuple[str, ...] = ()
     """Warnings for the user that do not prevent the run."""
     memory: tuple[str, ...] = ()
@@ -217,7 +226,7 @@ class _Problems:
     def attempt(self, check: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T | None:
         """Run a check and return its result. If it raises a `QuorumError`, record the error and return None.
 
-        An `ImportError` also gives None if a problem with this machine has already been recorded.
+        An `ImportError` is ignored if a problem with this machine, such as a missing package, is already recorded.
         """
         try:
             return check(*args, **kwargs)
@@ -297,7 +306,7 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True) ->
 def _sample(
     config: RunConfig, train: PromptSet, evaluation: PromptSet | None, tokenizer: Any
 ) -> tuple[PromptSample | None, list[str]]:
-    """Return a preview of the first prompt, and a note for each source whose answer format cannot be extracted."""
+    """Return a preview of the first prompt, and a warning for each data source whose answers cannot be extracted."""
     for name, prompts, sources in (
         ("data.train", train, config.data.train),
         ("evaluation.data", evaluation, config.evaluation.data),
@@ -325,7 +334,10 @@ def _combine_errors(problems: list[QuorumError]) -> QuorumError:
 
 
 def _find_machine_problems(config: RunConfig, plan: ResourcePlan | None, mode: str) -> list[QuorumError]:
-    """Return an error for each requirement of a local run that this machine lacks. Cluster nodes are checked later."""
+    """Return an error for each requirement of a local run that this machine does not meet.
+
+    The nodes of a Ray cluster are not checked here.
+    """
     if config.cluster.address != "local":
         return []
     without = unneeded_packages(config, draws=mode != "train_only", learns=mode != "rollout_only")
@@ -363,7 +375,10 @@ def _plan(config: RunConfig, mode: str, num_teachers: int) -> tuple[ResourcePlan
 
 
 def _teacher(config: RunConfig) -> Teacher | None:
-    """Return the run's teacher model, if any. Raise `ConfigError` if the vote needs a stage that `run.mode` omits."""
+    """Return the teacher model that supplies labels, or None if the run has no teacher.
+
+    Raise `ConfigError` if the voting settings need samplers or a learner, but `run.mode` does not start them.
+    """
     check_pairs(config)
     teacher, mode, labels = teacher_of(config), config.run.mode, config.voting.labels.name
     if mode == "train_only" and (teacher is not None or needs_pairs(config)):
@@ -386,11 +401,15 @@ def _teacher(config: RunConfig) -> Teacher | None:
 
 
 def _safe_teacher(config: RunConfig, teacher: Teacher | None) -> Teacher:
-    """Return the teacher that the guard's `switch_vote` action uses, after checking that the switched vote is valid."""
+    """Return the teacher that will supply the labels if the collapse guard takes its `switch_vote` action.
+
+    Raise `ConfigError` if the voting settings would be invalid after that switch.
+    """
     labels, safe = config.voting.labels.name, config.guard.safe_labels.name
     if teacher is not None or needs_pairs(config):
         raise ConfigError(
-            f"voting.labels={labels} already uses external votes. Remove switch_vote from the guard's actions."
+            f"voting.labels={labels} already uses external votes. Remove switch_vote from the guard's actions, "
+            "because it cannot replace labels that come from a teacher or a paraphrase."
         )
     after, rollout = switched(config), config.rollout
     found = teacher_of(after)
@@ -427,7 +446,7 @@ def _load(config: RunConfig, sources: Sequence[DataSource], tokenizer: Any) -> P
 
 
 def _with_teacher_prompts(config: RunConfig, teacher: Teacher | None) -> Teacher | None:
-    """Return the teacher with the training prompts in its own tokenization, if it is not the policy's model."""
+    """Give a teacher that is a separate model the training prompts, tokenized with the teacher's tokenizer."""
     if teacher is None or teacher.model == config.model.path:
         return teacher
     section = ModelSection(path=teacher.model, trust_remote_code=config.model.trust_remote_code)
@@ -437,7 +456,7 @@ def _with_teacher_prompts(config: RunConfig, teacher: Teacher | None) -> Teacher
 
 
 def _check_engine(config: RunConfig, plan: ResourcePlan | None) -> None:
-    """Validate the user's vLLM options. The check imports vLLM, so it is skipped if there are none."""
+    """Validate the user's vLLM options. Without such options, the check is skipped to avoid importing vLLM."""
     if config.rollout.engine.name != "vllm" or not config.rollout.engine.options:
         return
     from quorum.rollout.engines.vllm_options import validate_engine_options
@@ -528,9 +547,10 @@ def _duplicate_notes(prompts: PromptSet, kind: str) -> list[str]:
 
 
 def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
-    """Return notes on settings that are probably mistakes, such as a huge learning rate or a step larger than the data.
+    """Return warnings about settings that are probably mistakes.
 
-    There are no notes if `num_prompts` is 0, as in a standalone evaluation.
+    Examples are a huge learning rate, or more prompts per step than the data contains. There are no warnings if
+    `num_prompts` is 0, as in a standalone evaluation.
     """
     if not num_prompts:
         return []
@@ -568,9 +588,10 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
 
 
 def answer_notes(trained: Iterable[DataSource], evaluated: Iterable[DataSource] = ()) -> list[str]:
-    """Return a note for each source whose first row has no ground-truth column, so that accuracy cannot be measured.
+    """Return a warning for each data source that lacks a ground-truth column, so that accuracy cannot be measured.
 
-    Training data needs no ground truth, so it gets a note only if `columns.answer` is set.
+    Only the first row is checked. Training data needs no ground truth, so a training source is checked only if its
+    `columns.answer` names a column.
     """
     notes = []
     for given, is_evaluated in [*((one, False) for one in trained), *((one, True) for one in evaluated)]:

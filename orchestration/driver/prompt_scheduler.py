@@ -40,7 +40,7 @@ class PromptScheduler:
     branch: int
     buffer: Buffer
     recovered: Mapping[GroupKey, RecoveredGroup | None]
-    """Groups that need no generation: those that an earlier attempt finished, or all groups in `train_only` mode."""
+    """Stored groups that need no generation: those finished before a restart, or all groups in `train_only` mode."""
     teacher: Teacher | None = None
     _failure: VotingError | None = None
     """A voting error that occurred during a learner update. The next `next_groups` call raises it."""
@@ -62,7 +62,7 @@ class PromptScheduler:
                 group.admitted_at -= self._staleness(group.receipt)
 
     def next_groups(self, count: int, step: int, show_progress: Callable[[int], None]) -> list[Group]:
-        """Schedule new groups, wait for the step's next `count` groups and make sure that their tallies have started.
+        """Start new groups, wait for the step's next `count` groups and make sure that vote counting has begun.
 
         `show_progress` is called with the number of groups that are still pending.
 
@@ -85,7 +85,7 @@ class PromptScheduler:
         return groups
 
     def teacher_groups(self, groups: Iterable[Group]) -> list[Group]:
-        """Return the finished teacher groups that supplied the votes for the given training groups."""
+        """Return the teacher model's completions for the prompts of these training groups, as one group per prompt."""
         judges = (self.buffer.groups.get(group.key._replace(role=Role.TEACHER)) for group in groups)
         return [group for group in judges if group is not None and group.is_generated]
 
@@ -104,9 +104,10 @@ class PromptScheduler:
             self._failure = error
 
     def _oldest_versions(self, requests: list[GroupRequest], ahead: int) -> dict[GroupKey, int]:
-        """Return the oldest policy version that each requested group may contain without exceeding the staleness bound.
+        """Return, for each request, the oldest policy version whose stored completions are still fresh enough.
 
-        `ahead` is the number of groups queued before the first request. In `train_only` mode there is no limit.
+        The limit follows from `rollout.max_off_policy_steps` and the step that will train on the group. `ahead` is the
+        number of groups queued before the first request. In `train_only` mode there is no limit.
         """
         if self.config.run.mode == "train_only":
             return {}

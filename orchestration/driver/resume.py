@@ -162,7 +162,7 @@ def dtype_notes(config: RunConfig, device: str, *, has_units: bool) -> list[str]
 
 
 def mode_notes(config: RunConfig, checked: Preflight) -> list[str]:
-    """Return notes on what the `rollout_only` and `train_only` modes skip."""
+    """Return notes that tell the user which parts of training the `rollout_only` or `train_only` mode skips."""
     if config.run.mode == "rollout_only":
         return ["run.mode=rollout_only: the run does not train, so all groups come from the base model."]
     if checked.source is None:
@@ -189,9 +189,9 @@ LEARNED_BUDGETS = "learned_budgets.json"
 
 
 def with_learned_budgets(config: RunConfig, run_path: Path) -> RunConfig:
-    """Return the configuration with the micro-batch budget that the run reduced after running out of memory.
+    """Return the configuration with the smaller micro-batch size that the run chose after running out of memory.
 
-    The reduction no longer applies if the user has since changed the configured budget.
+    The saved size is ignored if the user has since changed `learner.max_tokens_per_micro_batch`.
 
     Raises:
         DataError: learned_budgets.json cannot be read.
@@ -204,7 +204,7 @@ def with_learned_budgets(config: RunConfig, run_path: Path) -> RunConfig:
 
 
 def budget_note(config: RunConfig, run_path: Path) -> list[str]:
-    """Return a note if the run uses a reduced micro-batch budget."""
+    """Return a note for the user if the run has lowered its tokens per micro-batch after running out of memory."""
     held = config.learner.max_tokens_per_micro_batch
     learned = with_learned_budgets(config, run_path).learner.max_tokens_per_micro_batch
     if learned == held:
@@ -213,7 +213,9 @@ def budget_note(config: RunConfig, run_path: Path) -> list[str]:
 
 
 def learn_from_out_of_memory(run_path: Path, config: RunConfig, device: str, error: LearnerOutOfMemory) -> str:
-    """Halve the run's micro-batch budget and save it in the run directory. Return a message for the user.
+    """Halve the tokens per micro-batch (the budget) and save the new value in the run directory.
+
+    Return a message that tells the user about the change.
 
     Args:
         config: the configuration that ran out of memory.
@@ -243,7 +245,7 @@ def learn_from_out_of_memory(run_path: Path, config: RunConfig, device: str, err
 
 
 def _learned(run_path: Path) -> dict[int, int]:
-    """Return the saved budget as {configured: reduced}, or an empty dictionary if it was never reduced."""
+    """Return {configured: reduced} tokens per micro-batch, or an empty dictionary if the run never reduced them."""
     path = run_path / LEARNED_BUDGETS
     if not path.exists():
         return {}

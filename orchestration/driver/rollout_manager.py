@@ -6,7 +6,7 @@ A group passes through these methods of `RolloutManager`, in order:
 2. `poll` receives the generated group and passes it to `_queue_for_log`.
 3. `_on_log_write` runs inside a later `poll`, when the log writer replies.
 4. `_finish_and_start_vote` marks it as finished and hands it to the `VoteScheduler`.
-5. `prepare_votes` and `collect_tallies` complete its tally once a step or an evaluation has taken it.
+5. `prepare_votes` and `collect_tallies` finish counting its votes once a step or an evaluation has taken the group.
 """
 
 from __future__ import annotations
@@ -45,15 +45,15 @@ from .weight_sync import Weights
 _LOG = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.5
-"""Interval at which a wait checks for a stop signal."""
+"""How often the driver checks for a stop signal while it waits for groups."""
 SHARED_POLL_SECONDS = 0.05
-"""Shorter poll interval, used while several pools are busy or groups are being written to the log."""
+"""The poll interval while the driver has several things to watch: multiple sampler pools, or writes to the log."""
 STALL_SECONDS = 60.0
 """If no group finishes for this long, the driver logs what each sampler is doing."""
 
 
 class RolloutManager:
-    """Generates groups, writes them to the write-ahead log and starts their tallies, for training and evaluation.
+    """Generates training and evaluation groups, writes them to the write-ahead log and starts counting their votes.
 
     Groups advance only while the driver calls `poll` or `wait`. The manager holds each group's metadata and a Ray
     reference to its tokens, but never reads the tokens.
@@ -103,7 +103,10 @@ class RolloutManager:
         return GroupRequest(key=key, prompt=prompt, sampling=sampling, seed=seed, required_version=version)
 
     def voter(self) -> Any:
-        """Return a voting worker that samplers can ask whether a vote is decided, or None if none is ready."""
+        """Return a ready voting worker, or None.
+
+        Samplers ask that worker whether a vote is already decided, so that they can stop generating early.
+        """
         return self._actors.voting.any_replica()
 
     def submit(
@@ -118,7 +121,7 @@ class RolloutManager:
         Args:
             requests: the requests in group order, including those for a teacher.
             step: the step number under which the groups are written to the log.
-            recovered: groups that an earlier attempt finished. A value of None marks a group that it dropped.
+            recovered: groups that were stored before a restart. None marks a group that was dropped.
             oldest: the oldest policy version that each recovered group may contain. Staler groups are generated again.
                 Groups without an entry have no limit.
 
@@ -153,7 +156,7 @@ class RolloutManager:
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None = None,
         show_progress: Callable[[int], None] = lambda done: None,
     ) -> list[Group]:
-        """Generate groups and block until they and their tallies are on disk. Return all but the dropped groups.
+        """Generate groups and block until they and their vote counts are on disk. Return the groups that succeeded.
 
         `show_progress` is called with the number of finished groups. See `submit` for the other arguments and `wait`
         for the errors.
@@ -230,9 +233,10 @@ class RolloutManager:
         return len(self._log_queue) + sum(pool.num_unfinished for pool in self._actors.pools)
 
     def prepare_votes(self, groups: Sequence[Group]) -> None:
-        """Start the tally of every given group that has none yet, without waiting any longer for external votes.
+        """Start counting the votes of each given group for which counting has not begun.
 
-        If the vote rule needs the learner's scores, the learner computes them first.
+        A group that still lacks the answers of a teacher or a paraphrase is counted without them. If the vote rule
+        needs entropy or self-certainty scores, the learner computes those first.
 
         Raises:
             LearnerError: the learner could not score the groups.
@@ -250,14 +254,14 @@ class RolloutManager:
         self._votes.close(groups)
 
     def take_scoring_seconds(self) -> float:
-        """Return the seconds that the learner has spent scoring groups for the vote, and reset the counter."""
+        """Return the seconds that the learner spent on entropy and self-certainty scores since the previous call."""
         seconds, self._scoring_seconds = self._scoring_seconds, 0.0
         return seconds
 
     def collect_tallies(self, groups: Sequence[Group], step: int) -> list[Tally]:
-        """Wait for the groups' tallies, queue the new ones for the log and return all of them in the given order.
+        """Wait for each group's tally (its clustered and counted answers) and return the tallies in the given order.
 
-        The tallies are on disk only after the log has been flushed.
+        New tallies are also queued for the write-ahead log. They are on disk only after the log has been flushed.
 
         Raises:
             VotingError: a voting worker failed or timed out.
@@ -275,8 +279,8 @@ class RolloutManager:
     def flush_finished_groups(self) -> None:
         """Write all generated groups to the log before the run ends or the learner restarts.
 
-        The call waits for at most deadlines.save_seconds. It suppresses Quorum's errors, so that they do not hide the
-        failure that ended the attempt.
+        The call waits for at most deadlines.save_seconds. It suppresses any `QuorumError`, which would otherwise hide
+        the failure that interrupted training.
         """
         deadline = time.monotonic() + self._config.deadlines.save_seconds
         self._retries_lost_groups = False  # The next attempt requests every group that is missing from the log.
@@ -297,7 +301,7 @@ class RolloutManager:
         self._actors.pool_of(role).submit(*requests)
 
     def _queue_for_log(self, done: FinishedGroup) -> None:
-        """Queue a generated group for the write-ahead log, or mark the group as dropped if the pool gave up on it."""
+        """Queue a generated group for the write-ahead log. If generation kept failing, mark the group as dropped."""
         group = self.groups[done.request.key]
         self._last_finished = time.monotonic()
         if done.receipt is None:
@@ -321,13 +325,13 @@ class RolloutManager:
             raise storage_error(error, "append to the durable log") from error
 
     def _finish_and_start_vote(self, group: Group) -> None:
-        """Mark a group that is on disk as finished, keep it for speculative decoding and schedule its tally."""
+        """Mark a group that is on disk as finished, cache it for speculative decoding and schedule its vote count."""
         self.groups.finish(group.key)
         self._drafts.add(group)
         self._votes.add(group)
 
     def _restore_recovered(self, recovered: Mapping[GroupKey, RecoveredGroup], oldest: Mapping[GroupKey, int]) -> None:
-        """Load recovered groups with their stored tallies and finish them. Regenerate any that are too stale."""
+        """Load groups and vote counts that were stored before a restart. Generate any that are too stale again."""
         what = "load recovered groups from the log"
         receipts = self._log.values([group.receipt for group in recovered.values()], what)
         tallies = self._log.values([group.tally for group in recovered.values()], what)
@@ -341,13 +345,13 @@ class RolloutManager:
 
 
 MAX_DRAFT_TOKENS = 1 << 24
-"""Limit on the prompt and completion tokens of all cached groups, about 0.2 GB in Ray's object store."""
+"""The most prompt and completion tokens cached for speculative decoding: about 0.2 GB of Ray's object store."""
 
 
 class DraftCache:
-    """Keeps a reference to each prompt's latest group, from which samplers draft tokens for speculative decoding.
+    """Remembers each prompt's latest completions, which samplers use as drafts for speculative decoding.
 
-    The oldest entries are evicted first. The driver never reads the tokens.
+    The cache holds only Ray references, so the driver never reads the tokens. The oldest entries are evicted first.
     """
 
     def __init__(self, *, is_enabled: bool) -> None:
@@ -373,6 +377,6 @@ class DraftCache:
         self._num_tokens -= num_tokens
 
     def with_past(self, request: GroupRequest) -> GroupRequest:
-        """Return the request with the prompt's cached group attached, if there is one."""
+        """Return the request with the prompt's previous completions attached as drafts, if the cache has them."""
         ref, _ = self._drafts.get(request.prompt.prompt_id, (None, 0))
         return request if ref is None or request.key.role is Role.TEACHER else replace(request, past=(ref,))

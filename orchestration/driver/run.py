@@ -6,8 +6,8 @@ The driver's state is divided by lifetime:
 |---|---|---|
 | `Run` | one `train` call | actors, run directory, display, signal handlers |
 | `loop.TrainingLoop` | one attempt, until a learner failure or a rollback | loop state, label history, log |
-| `votes.StepVote` | one step | the step's groups with their tallies, labels and rewards |
-| `records.group_state.Group` | from its request to its update | its progress and a reference to its tokens |
+| `votes.StepVote` | one step | the step's groups with their vote counts, labels and rewards |
+| `records.group_state.Group` | one group, until it is trained on | its progress and a reference to its tokens |
 """
 
 from __future__ import annotations
@@ -32,7 +32,9 @@ class Run:
     """The resources of one `train` call that survive learner restarts and rollbacks."""
 
     config: RunConfig
-    """The configuration for the next attempt. It can change, for example to a smaller micro-batch after an OOM error.
+    """The configuration that the training loop uses at its next start or restart.
+
+    It can change during a run, for example to a smaller micro-batch after an out-of-memory error.
     """
     run_dir: RunDir
     checked: Preflight
@@ -47,8 +49,8 @@ class Run:
 
     @property
     def teacher(self) -> Teacher | None:
-        """The teacher model that votes on training prompts, or None.
+        """The teacher model whose answers label the training prompts, or None.
 
-        The guard's fallback teacher is returned only after the guard has switched the vote to it.
+        A teacher configured in `guard.safe_labels` is returned only after the collapse guard has switched to it.
         """
         return self.checked.teacher if teacher_of(self.config) is not None else None

@@ -1,4 +1,4 @@
-"""Builds the sampling settings and keys of training and evaluation groups."""
+"""Builds the sampling settings for training and evaluation."""
 
 from __future__ import annotations
 

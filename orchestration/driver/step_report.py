@@ -67,13 +67,16 @@ class StepClock:
 
     @contextmanager
     def between(self, metric: str) -> Iterator[None]:
-        """Time work between two steps. The next step reports the time under the name `metric`."""
+        """Time a block that runs between two steps. The next step reports the duration under the name `metric`."""
         began = time.monotonic()
         yield
         self._between[metric] = self._between.get(metric, 0.0) + time.monotonic() - began
 
     def metrics(self) -> dict[str, float]:
-        """Return the `time/` metrics in seconds. Time outside all phases is `wait`, so the parts add up to the step."""
+        """Return the `time/` metrics in seconds.
+
+        Time outside all phases is reported as `time/wait_seconds`, so that the parts add up to the step time.
+        """
         values = {f"time/{name}_seconds": 0.0 for name in self.PHASES}
         for span in self.spans:
             values[f"time/{span.name}_seconds"] += span.ended - span.began
@@ -124,7 +127,7 @@ class StepReporter:
     ) -> dict[str, float]:
         """Compute, write and display the metrics of a step, and return them.
 
-        Audit results that have arrived for earlier steps are written as well.
+        Ground-truth metrics for earlier steps are written too, if the audit process has delivered any in the meantime.
 
         Args:
             visits: For each group of the vote, how its label compares with earlier occurrences of its prompt.
@@ -169,7 +172,7 @@ class StepReporter:
         return values
 
     def report_evaluation(self, step: int, values: dict[str, float]) -> dict[str, float]:
-        """Write and display the evaluation after `step` steps, and return its metrics with the audited scores."""
+        """Write and display the evaluation at `step`. Return its metrics, with any available ground-truth accuracy."""
         values["guard/score"] = self._guard.see(step, values)  # The guard must not see ground-truth scores.
         audit = self._run.audit
         found: dict[str, float] | None = {}
@@ -184,7 +187,9 @@ class StepReporter:
         return values
 
     def write_audited(self, seconds: float = 0.0) -> dict[str, float]:
-        """Write the audit's results for finished steps, each under its own step, waiting up to `seconds` for more.
+        """Write the ground-truth metrics that the audit process has computed, each under the step that it describes.
+
+        The call waits up to `seconds` for results that are still outstanding.
 
         Returns:
             The metrics of the latest newly audited step, or an empty dictionary if there is none.
@@ -233,7 +238,7 @@ class StepReporter:
         }
 
     def _warn_of_many_answers(self, step: int, vote: StepVote) -> None:
-        """Warn once if a group has more distinct answers than the vote compares with each other."""
+        """Warn once if a group has so many distinct answers that only the most frequent are checked for equivalence."""
         num_answers = max((len(set(tally.answers)) for tally in vote.tallies), default=0)
         if num_answers > MAX_COMPARED and not self._has_warned:
             self._has_warned = True
@@ -315,7 +320,7 @@ def learn_metrics(stats: UpdateStats, has_kl: bool) -> dict[str, float]:
 def format_evaluation(step: int, values: Mapping[str, float], scores: Mapping[str, float] | None) -> str:
     """Format the log line of an evaluation.
 
-    `scores` holds the metrics that need ground truth. It is None if the audit has not finished them yet.
+    `scores` holds the metrics that need ground truth, such as accuracy. It is None if they are not computed yet.
     """
     shown = [f"{name} {values[f'eval/{name}']:.3f}" for name in EVAL_SHOWN if f"eval/{name}" in values]
     if scores is None:
@@ -345,7 +350,10 @@ def training_flops(config: RunConfig) -> int:
 
 
 def find_rank_accelerators(actors: RunActors) -> list[str]:
-    """Return Ray's accelerator type for the node of each learner rank, or nothing on CPUs or if a rank is silent."""
+    """Return the GPU type of each learner rank, as Ray names it.
+
+    The list is empty on CPUs, or if a rank does not reply in time.
+    """
     if actors.plan.device != "cuda" or actors.learner is None:
         return []
     import ray
@@ -367,9 +375,9 @@ def find_rank_accelerators(actors: RunActors) -> list[str]:
 
 
 def peak_seconds_per_token(config: RunConfig, accelerators: Sequence[str]) -> float | None:
-    """Return the seconds per trained token at an MFU of 1, given the accelerator type of each learner rank.
+    """Return the seconds that training on one token would take at the peak FLOP/s of the learner's GPUs.
 
-    The result is None if the peak of a rank's GPU or the size of the model is unknown.
+    `accelerators` holds the GPU type of each rank. The result is None if a GPU's peak or the model's size is unknown.
     """
     peaks = [device.flops if (device := known_device(kind)) else PEAK_FLOPS.get(kind, 0.0) for kind in accelerators]
     if not peaks or not all(peaks) or (num_parameters := count_parameters(config.model)) is None:
@@ -388,9 +396,10 @@ def count_devices(plan: ResourcePlan, num_samplers: int) -> int:
 
 
 def device_throughput(plan: ResourcePlan, values: Mapping[str, float], generating_seconds: float) -> dict[str, float]:
-    """Compute the completion tokens per second and device over the whole step, or nothing if none were generated.
+    """Compute the completion tokens per second per device, averaged over the whole step.
 
-    `values` holds the step's metrics, whose rollout throughput was measured over `generating_seconds`.
+    `values` holds the step's metrics. Their rollout throughput covers only the `generating_seconds` of the step. The
+    result is empty if no tokens were generated.
     """
     if not plan.samplers or "rollout/tokens_per_second" not in values:
         return {}
@@ -400,10 +409,10 @@ def device_throughput(plan: ResourcePlan, values: Mapping[str, float], generatin
 
 
 def utilization_metrics(plan: ResourcePlan, values: Mapping[str, float], needed: float | None) -> dict[str, float]:
-    """Compute the learner's idle fraction, the overall idle fraction and MFU, omitting any that cannot be measured.
+    """Compute the idle fractions of the learner and of all devices, and the model FLOPs utilization (MFU).
 
-    `values` holds the step's `time/`, `rollout/` and `learn/` metrics. `needed` is the time in seconds that the update
-    would take at the peak FLOP/s of the ranks' GPUs, or None if that is unknown.
+    A metric that cannot be measured is omitted. `values` holds the step's `time/`, `rollout/` and `learn/` metrics.
+    `needed` is the seconds that the update would take at the peak FLOP/s of the ranks' GPUs, or None if unknown.
     """
     if not plan.num_ranks:
         return {}
@@ -420,9 +429,10 @@ def utilization_metrics(plan: ResourcePlan, values: Mapping[str, float], needed:
 
 
 def trained_tokens(config: RunConfig, receipts: Sequence[ScoreReceipt]) -> float:
-    """Count the prompt and completion tokens of an update for MFU. Each prompt counts once per completion.
+    """Count the tokens of an update, for computing the model FLOPs utilization (MFU).
 
-    Groups without a gradient only need a forward pass, so their tokens are weighted by its share of the FLOP.
+    Each completion counts together with its prompt. A group without a gradient needs only a forward pass, so its tokens
+    count as a fraction: the cost of a forward pass divided by the cost of both passes.
     """
     table = StepTable.of(receipts, config.learner.overlong, config.rollout.max_completion_tokens)
     shares = np.where(table.groups_with_gradient(config.learner), 1.0, FORWARD_FLOPS / training_flops(config))
@@ -433,7 +443,7 @@ def trained_tokens(config: RunConfig, receipts: Sequence[ScoreReceipt]) -> float
 
 
 def write_step(log: WriteAheadLog, ledger: Ledger, state: LoopState, vote: StepVote, kept: Iterable[EndState]) -> None:
-    """Write a step's groups with their votes, and add a ledger row for each group.
+    """Write a step's groups with their votes, and record each group's outcome in `ledger.jsonl`.
 
     The group files are written in the background and are complete once `log` has been flushed.
 

@@ -1,8 +1,8 @@
 """Supplies another run's stored groups to a run that has no samplers (`run.mode=train_only`).
 
-The training loop treats them like groups recovered from an earlier attempt. An actor reads each group on demand, so the
-driver never holds completion tokens. Stored votes are ignored and every group is tallied again. No ground truth is
-read.
+The training loop treats these groups like those that it recovers after a restart. An actor reads each group on demand,
+so the driver never holds completion tokens. The stored votes are ignored, and every group is voted on again. No ground
+truth is read.
 """
 
 from __future__ import annotations
@@ -42,7 +42,10 @@ class GroupSource:
     prompts: PromptSet
     """The prompt of every group, in the same order. A prompt that was used twice appears twice."""
     content_hash: str
-    """The hash of the first step's prompts. It stays the same if the source run later adds more steps."""
+    """A hash that identifies the source run's data on resume.
+
+    It covers only the first step's prompts, so that it stays the same if the source run adds more steps.
+    """
 
 
 def find_groups(config: RunConfig, tokenizer: Any) -> GroupSource:
@@ -121,9 +124,9 @@ class StoredGroupReader:
         self._last: tuple[str, pa.Table] | None = None
 
     def fetch(self, key: GroupKey) -> tuple[RolloutMetadata, RolloutGroup, None]:
-        """Return the metadata and the stored group for `key`, renumbered for this run.
+        """Return the metadata and the completions of the stored group for `key`, with this run's group ID.
 
-        The third value, the tally, is always None because the group is voted on again.
+        The third value would hold stored vote counts. It is always None, because the group is voted on again.
 
         Raises:
             DataError: the file cannot be read.
@@ -139,7 +142,10 @@ class StoredGroupReader:
 def with_stored_groups(
     source: GroupSource | None, recovered: Mapping[GroupKey, RecoveredGroup | None], branch: int
 ) -> Mapping[GroupKey, RecoveredGroup | None]:
-    """Return all groups that need no generation. Those in `recovered` take precedence over those in `source`."""
+    """Merge the groups of another run (`source`) with the groups that this run recovered after a restart.
+
+    None of these groups needs generating. If a group is in both, the one in `recovered` is used.
+    """
     if source is None:
         return recovered
     import ray

@@ -1,10 +1,11 @@
 """The `train` entry point, which takes a new or resumed run from its configuration to a trained model and a report.
 
 A run consists of one or more attempts. If a learner rank fails, the ranks restart from the latest checkpoint as a new
-attempt with a new `TrainingLoop`. Samplers, voting workers and the audit process keep running.
+attempt with a new `TrainingLoop`. Samplers, voting workers and the process that measures accuracy keep running.
 
-The new attempt supersedes everything that happened after the checkpoint. It recovers finished groups from the log and
-repeats the remaining work. In synchronous training, the result is bitwise identical to that of a fault-free run.
+The new attempt repeats the steps after the checkpoint, and its records replace the earlier records of those steps. It
+reuses the groups that are already in the write-ahead log. In synchronous training, the result is bitwise identical to
+that of a fault-free run.
 """
 
 from __future__ import annotations
@@ -118,7 +119,7 @@ def run_training(
 
 
 def _drive(attempts: Attempts) -> int:
-    """Run attempts, restarting or rolling back between them, until one completes. Return the number of steps."""
+    """Train to the last step, restarting after learner failures and rollbacks. Return the number of steps."""
     while True:
         try:
             return _attempt(attempts)
@@ -159,24 +160,27 @@ def _attempt(attempts: Attempts) -> int:
 # ---- Restarts and rollbacks
 
 RESTARTABLE = (RankFailure, LearnerOutOfMemory)
-"""Errors that a learner restart may fix, unlike a damaged checkpoint, a non-finite loss or a full disk."""
+"""The errors after which the learner is restarted.
+
+A restart would not fix other errors, such as a damaged checkpoint, a non-finite loss or a full disk.
+"""
 
 
 @dataclass
 class Attempts(Run):
-    """Creates the successive attempts of one `train` call, and restarts the learner between them."""
+    """Creates the training loop of one `train` call, and a new loop after each learner restart or rollback."""
 
     num_restarts: int = 0
     """The number of learner restarts since the latest checkpoint."""
     restarted_from: int = 0
-    """The step of the checkpoint that `num_restarts` refers to."""
+    """The step of the checkpoint from which the last restart began. Restarts are counted per checkpoint."""
 
     @contextmanager
     def open(self) -> Iterator[TrainingLoop]:
         """Yield a training loop that is restored from the latest checkpoint.
 
-        If the body raises one of the following, finished groups are saved, running groups are abandoned and weight
-        transfers are ended before the exception propagates.
+        If the `with` block raises an error listed below, this method cleans up before the error propagates. It saves
+        the finished groups, abandons the running groups and ends any weight transfer.
 
         Raises:
             RankFailure, LearnerOutOfMemory: the caller should call `restart`.

@@ -20,11 +20,11 @@ from ..records.group_state import Group, Groups
 
 
 class VoteScheduler:
-    """Sends each finished group to a voting worker as soon as its external votes and learner scores are available.
+    """Sends each finished group to a voting worker as soon as all inputs of its vote are available.
 
-    The label source (`voting.sources`) defines which external votes a group needs: a ground-truth or table label, the
-    group of the prompt's paraphrase, or a teacher's group. The scheduler never blocks. It stores the pending result in
-    `Group.tally_future`.
+    Depending on `voting.labels`, a vote can need a ground-truth or table label, the answers to a paraphrase of the
+    prompt, or a teacher's answers. Some vote rules also need confidence scores from the learner. The scheduler never
+    blocks. It stores the pending result in `Group.tally_future`.
     """
 
     def __init__(self, config: RunConfig, voting: VotingService, dispenser: Dispenser | None, groups: Groups) -> None:
@@ -34,14 +34,15 @@ class VoteScheduler:
         self._needs_scores = needs_scores(config)
 
     def lacks_scores(self, group: Group) -> bool:
-        """Return whether the learner still has to score the group before it can be tallied."""
+        """Return whether the group's vote still needs entropy and self-certainty scores from the learner."""
         is_voted_on = self._needs_scores and group.key.role is Role.TRAIN
         return is_voted_on and not group.has_tally_started and group.scores is None
 
     def add(self, group: Group) -> None:
-        """Start the tallies that become possible now that `group` is finished or scored.
+        """Start every vote count that was waiting for `group` to finish or to get its confidence scores.
 
-        These are the group's own tally and that of any group that was waiting for its votes. No group is tallied twice.
+        This covers the group itself, and any group that takes its label from this group's answers. No group is counted
+        twice.
         """
         supply = self._source.supply if group.key.role in (Role.TRAIN, Role.TEACHER) else "none"
         if supply == "views":
@@ -56,16 +57,19 @@ class VoteScheduler:
             self._start(group, label.provenance if label else "", revealed=(label,) if label else ())
 
     def _reveal_label(self, group: Group) -> RevealedLabel | None:
-        """Return the label that the prompt may use in training, or None.
+        """Return the ground-truth or table label that the prompt may use in training, or None.
 
-        The step is derived from the group ID rather than from the time of the tally, so a resumed run uses the same
-        labels.
+        Whether a label may be used can depend on the step. The step is computed from the group ID, which does not
+        depend on timing, so a resumed run uses the same labels.
         """
         step = group.key.group_id // self._config.rollout.prompts_per_step
         return None if self._dispenser is None else self._dispenser.reveal(group.prompt.prompt_id, step)
 
     def close(self, groups: Iterable[Group]) -> None:
-        """Start the tallies of the groups that are still waiting for external votes, without those votes."""
+        """Stop waiting for answers from a teacher or a paraphrase, and count the votes of these groups without them.
+
+        Groups whose count has already started are skipped.
+        """
         for group in groups:
             if group.key.role is not Role.TEACHER and not group.has_tally_started:
                 self._start(group)
@@ -78,7 +82,10 @@ class VoteScheduler:
             self._start(group, self._config.voting.labels.name, jury_refs=(judge.ref,))
 
     def _start(self, group: Group, provenance: str = "", **jury: Any) -> None:
-        """Request a group's tally. `jury` holds the external votes, if any, and `provenance` names their source."""
+        """Ask a voting worker to cluster and count a group's answers.
+
+        `jury` holds any votes from outside the group, such as a teacher's answers. `provenance` names their source.
+        """
         group.tally_future = self._voting.tally(
             group.ref,
             group.prompt.extractor,

@@ -23,12 +23,15 @@ from ..records.log_client import WriteAheadLog
 
 @dataclass(slots=True)
 class StepVote:
-    """The groups of one step with their vote results, ordered by sampling round and then by group ID."""
+    """The groups of one step with their vote results.
+
+    Groups are in ID order within each sampling round. A step has further rounds if it replaces filtered groups.
+    """
 
     groups: list[Group] = field(default_factory=list)
-    """All groups that were voted on. Each has a tally and a vote result, and rewards if it passed filtering."""
+    """All groups that were voted on, with their vote results. Those that passed filtering also have rewards."""
     teachers: list[Group] = field(default_factory=list)
-    """The teacher groups that supplied external votes for `groups`."""
+    """The teacher model's completions that were used to label `groups`, as one group per prompt."""
     quarantined: list[Group] = field(default_factory=list)
     """Groups that were dropped after repeated sampler failures and so were never voted on."""
     num_rounds: int = 0
@@ -40,7 +43,7 @@ class StepVote:
 
     @property
     def receipts(self) -> list[ScoreReceipt]:
-        """The rewards of the groups in `kept`."""
+        """The rewards of the groups that passed filtering."""
         return [group.rewards for group in self.groups if group.rewards is not None]
 
     @property
@@ -59,10 +62,11 @@ class StepVote:
 def kept_states(
     config: RunConfig, receipts: Sequence[ScoreReceipt], *, has_learner: bool, left_out: Iterable[int] = ()
 ) -> list[EndState]:
-    """Return the final outcome of each group in the training batch.
+    """Return the outcome to record for each group in the training batch.
 
-    The outcome is `too_long` if all completions were masked for their length, `not_finite` if the group's index is in
-    `left_out`, and `trained` otherwise. Without a learner, every outcome is `vote_only`.
+    The outcome is `too_long` if all completions were masked for their length. It is `not_finite` for the indices in
+    `left_out`, which were skipped for a non-finite loss or gradient. Otherwise it is `trained`. In a run without a
+    learner, every outcome is `vote_only`.
     """
     if not has_learner:
         return [EndState.VOTE_ONLY] * len(receipts)
@@ -73,9 +77,9 @@ def kept_states(
 
 
 def label_history(section: VotingSection, state: Mapping[str, Any] | None = None) -> LabelHistory:
-    """Create the prompts' label history, either empty or from a checkpoint's `state`.
+    """Create the record of each prompt's earlier pseudo-labels, either empty or from a checkpoint's `state`.
 
-    Beyond each prompt's latest label, it keeps only what the voting settings need.
+    The latest label is always kept. Older votes are kept only if the voting settings use them.
     """
     memory = 0 if section.prompts.flips is None else section.prompts.flips.memory
     return LabelHistory.from_state(state or {}, memory, keeps_votes=uses_past_votes(section))
@@ -103,9 +107,9 @@ def load_base_agreements(config: RunConfig, prompts: PromptSet | Sequence[Prompt
 def prompt_histories(
     prompt_ids: Sequence[str], section: VotingSection, history: LabelHistory, base: Mapping[str, float]
 ) -> tuple[PromptPast, ...]:
-    """Return each prompt's voting history, or an empty tuple if the voting settings use no history.
+    """Return each prompt's earlier votes, or an empty tuple if the voting settings do not use them.
 
-    `base` is the result of `load_base_agreements`.
+    `base` maps prompt IDs to the agreement stored in `voting.prompts.table`.
     """
     if section.prompts.flips is None and section.prompts.table is None and not uses_past_votes(section):
         return ()
@@ -115,35 +119,42 @@ def prompt_histories(
 # ---- Errors for steps that provide nothing to train on
 
 MIN_GROUPS, MIN_COMPLETIONS = 8, 64
-"""Minimum sample size for concluding that answer extraction fails. A smaller step may just have hard prompts."""
+"""The fewest groups and completions from which to conclude that answer extraction is failing.
+
+In a smaller step, missing answers could just be due to hard prompts.
+"""
 ONE_IN = 20
 """Answer extraction counts as failing if fewer than one in this many completions has an answer."""
 NUM_EXAMPLES, HEAD, TAIL = 3, 60, 140
-"""The number of completions that an error shows, and the characters shown from the start and end of each."""
+"""The error about missing answers quotes NUM_EXAMPLES completions: the first HEAD and last TAIL characters of each."""
 _FINE = (Outcome.ANSWERED, Outcome.STOPPED)
 
 
 def has_too_few_answers(config: RunConfig, vote: StepVote) -> bool:
-    """Return whether almost no completion has a usable answer. Masked truncated completions are unusable."""
+    """Return whether almost no completion of the step has an answer that can be trained on.
+
+    With `learner.overlong.mask`, truncated completions count as having no answer.
+    """
     num_read, num_drawn = _count_usable_answers(config, vote)
     return len(vote.groups) >= MIN_GROUPS and num_drawn >= MIN_COMPLETIONS and num_read * ONE_IN < num_drawn
 
 
 def unread(config: RunConfig, vote: StepVote, log: WriteAheadLog) -> NothingToLearn:
-    """Build the error for a step with too few answers, with the count, examples and a setting to change."""
+    """Build the error for a step in which almost no answer was extracted. It quotes examples and suggests a fix."""
     num_read, num_drawn = _count_usable_answers(config, vote)
     why = Counter({"rollout/truncated_share": sum(map(_num_truncated, vote.groups))})
     why.update(OUTCOME_METRICS[outcome] for tally in vote.tallies for outcome in tally.outcomes if outcome not in _FINE)
     [(metric, count)] = why.most_common(1)
     shown = "".join(f"\n  | {text}" for text in _examples(vote, log))
     return NothingToLearn(
-        f"Only {num_read:,} of {num_drawn:,} completions have an answer to learn from. Examples of the others:{shown}\n"
+        f"Only {num_read:,} of {num_drawn:,} completions have an answer to learn from. "
+        f"Examples of completions without a usable answer:{shown}\n"
         f"{metric} is {count / num_drawn:.0%}: {ADVICE[metric]}"
     )
 
 
 def _count_usable_answers(config: RunConfig, vote: StepVote) -> tuple[int, int]:
-    """Return the number of completions with a usable answer, and the total without early-stopped completions."""
+    """Return (completions with a usable answer, all completions). The total omits those that were stopped early."""
     num_read = num_drawn = 0
     for group in vote.groups:
         outcomes = group.collected_tally.outcomes
@@ -158,7 +169,10 @@ def _num_truncated(group: Group) -> int:
 
 
 def _examples(vote: StepVote, log: WriteAheadLog) -> list[str]:
-    """Return one shortened completion from each of the groups with the fewest answers, preferring one that has none."""
+    """Return a shortened example completion from each of the groups with the fewest extracted answers.
+
+    Within a group, a completion without an answer is preferred.
+    """
     worst = sorted(vote.groups, key=lambda group: group.collected_tally.outcomes.count(Outcome.ANSWERED))[:NUM_EXAMPLES]
     try:
         groups = log.values([group.ref for group in worst], "fetch example completions")
@@ -180,7 +194,10 @@ def _short(text: str) -> str:
 
 
 def explain_empty_step(vote: StepVote, stats: UpdateStats) -> str:
-    """Explain why a step made no update and how to fix it. The text continues the phrase "N steps in a row"."""
+    """Explain why a step made no update and how to fix that.
+
+    The caller puts "N steps in a row" before the text, so the text starts with "had no ...".
+    """
     if stats.extra.get("learn/num_skipped_updates"):
         return (
             "had no update with a finite loss and gradient, so learner.non_finite=skip skipped them. Start a new run "

@@ -34,9 +34,9 @@ _POLL_SECONDS = 0.5
 
 
 def check_receipt(receipt: WeightReceipt, manifest: WeightManifest, sent: Mapping[str, str]) -> None:
-    """Raise WeightSyncError if a sampler's acknowledgement shows another version or other weights than were sent.
+    """Raise WeightSyncError if a sampler reports a policy version or checksums that differ from those sent to it.
 
-    `sent` maps tensor names to the learner's checksums. It is empty if this transfer is not verified.
+    `sent` maps tensor names to the learner's checksums. If it is empty, only the version is checked.
     """
     if receipt.version != manifest.version:
         raise WeightSyncError(
@@ -53,7 +53,10 @@ def check_receipt(receipt: WeightReceipt, manifest: WeightManifest, sent: Mappin
 
 
 def _shared_ranks(sampler: SamplerHandle) -> tuple[int, ...]:
-    """Return the learner ranks whose GPUs a colocated sampler uses. Samplers and ranks fill the GPUs in one order."""
+    """Return the learner ranks that share their GPUs with this sampler, or () if it is not colocated.
+
+    Samplers and ranks are assigned to GPUs in the same order. With two GPUs each, sampler 1 shares with ranks 2 and 3.
+    """
     first = sampler.slot * sampler.num_workers
     return tuple(range(first, first + sampler.num_workers)) if sampler.settings.shares_device else ()
 
@@ -137,7 +140,10 @@ class WeightSync:
             self._move_on(_POLL_SECONDS)
 
     def replace_blocked_samplers(self) -> None:
-        """Replace the samplers that are still blocked in a transfer shortly after the learner ranks have died."""
+        """Replace the samplers that are stuck waiting for weights from learner ranks that have died.
+
+        Each sampler first gets a short time to leave the transfer by itself.
+        """
         import ray
 
         (waiting, _), self._under_way = self._under_way or ((), None), None
@@ -269,9 +275,9 @@ class Weights:
 
     @contextmanager
     def overwritten(self) -> Iterator[None]:
-        """Block transfers to new samplers inside the `with` block, where the learner overwrites its weights.
+        """Keep new samplers from receiving weights during the `with` block, in which the learner updates its weights.
 
-        A transfer in progress is completed first. Samplers that join inside the block wait for the next version.
+        A transfer in progress is completed first. Samplers that join during the block wait for the next version.
         """
         for sync in self.syncs:
             sync.finish_joining()

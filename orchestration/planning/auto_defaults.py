@@ -26,8 +26,9 @@ _LAYOUT = (*_NUMBERS, "rollout.tensor_parallel_size", "cluster.colocate")
 MAX_AUTO_GPUS = 8
 """The most GPUs that a run takes by default, so that it leaves the rest of a shared cluster to others."""
 SAMPLERS_SHARE = 1 / 4
-"""The samplers' fraction of the GPUs when they are not colocated. An update takes about three times as long as
-generating its batch.
+"""The fraction of the GPUs that goes to the samplers if they do not share GPUs with the learner.
+
+The learner gets the larger part because an update takes about three times as long as generating its batch.
 """
 _CPU_DEFAULTS = {
     "rollout.prompts_per_step": 8,
@@ -42,9 +43,12 @@ _NAMES = (*_TYPES, *_CORES, *_CPU_DEFAULTS)
 def with_auto_defaults(config: RunConfig, *, with_learner: bool = True) -> RunConfig:
     """Return the configuration of a new run with its unset, hardware-dependent settings filled in.
 
-    Inside a Ray job, `cluster.address` defaults to the job's cluster. On GPUs, `with_gpu_layout` chooses the numbers of
-    samplers and ranks. On CPUs, the dtypes become float32 if any node lacks native bfloat16. Steps become small unless
-    that contradicts other settings. In a local synchronous run, the samplers and the learner each use all cores.
+    Inside a Ray job, `cluster.address` defaults to the job's cluster. On GPUs, the numbers of samplers and ranks follow
+    from the number of GPUs.
+
+    On CPUs, the dtypes become float32 if any node lacks native bfloat16. CPU runs also get fewer prompts and fewer,
+    shorter completions per step, unless those values conflict with other settings. In a local synchronous run, the
+    samplers and the learner take turns, so each side may use all cores.
 
     Args:
         config: The configuration as loaded.
@@ -59,7 +63,7 @@ def with_auto_defaults(config: RunConfig, *, with_learner: bool = True) -> RunCo
 
 
 def with_defaults_of_run(config: RunConfig, run: RunConfig) -> RunConfig:
-    """Fill the unset, hardware-dependent settings of `config` with the values from the configuration `run`.
+    """Fill the unset, hardware-dependent settings of `config` with the values that another configuration, `run`, has.
 
     Inside a Ray job, an unset `cluster.address` becomes the job's cluster.
 
@@ -81,17 +85,18 @@ def _on_job_cluster(config: RunConfig) -> RunConfig:
 
 
 def with_gpu_layout(config: RunConfig, num_gpus: int) -> RunConfig:
-    """Return the configuration with samplers and ranks for `num_gpus` GPUs, unless it already sets either number."""
+    """Choose the numbers of samplers and learner ranks for `num_gpus` GPUs, unless the user has set either number."""
     if _is_laid_out(config):
         return config
     return changed(config, layout_for(config, num_gpus, may_share=bool(_unset_settings(config, ("cluster.colocate",)))))
 
 
 def layout_for(config: RunConfig, num_gpus: int, *, may_share: bool = True) -> dict[str, Any]:
-    """Return the settings with which a run uses `num_gpus` GPUs, up to `MAX_AUTO_GPUS`.
+    """Return the settings that divide `num_gpus` GPUs between samplers and learner ranks.
 
-    Samplers and ranks are colocated on all GPUs if the schedule and the weight transfer allow it. Otherwise the
-    samplers get a quarter of the GPUs. With `may_share=False`, `cluster.colocate` keeps its configured value.
+    At most `MAX_AUTO_GPUS` are used. Samplers and ranks share all GPUs, unless the run is asynchronous, autoscales or
+    syncs weights with NCCL. In those cases the samplers get a quarter of the GPUs. With `may_share=False`, the
+    configured `cluster.colocate` decides whether GPUs are shared.
     """
     rollout, width, part = config.rollout, config.rollout.tensor_parallel_size, config.learner.sequence_parallel_size
     generates, learns = config.run.mode != "train_only", config.run.mode != "rollout_only"
@@ -114,7 +119,7 @@ def layout_for(config: RunConfig, num_gpus: int, *, may_share: bool = True) -> d
 
 
 def teacher_gpus(config: RunConfig) -> int:
-    """Return the number of GPUs for teacher samplers, which only produce labels and are needed in every layout."""
+    """Return the number of GPUs reserved for the teacher model, which the policy's samplers and ranks cannot use."""
     teacher = started_teacher(config)
     return 0 if teacher is None else teacher.num_samplers * config.rollout.tensor_parallel_size
 

@@ -1,4 +1,4 @@
-"""Checks disk space and memory before a run starts. A full disk would lose every update since the last checkpoint."""
+"""Checks before a run starts that it has enough disk space and memory."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def disk_lines(config: RunConfig, model: ModelFacts) -> list[str]:
 # ---- Memory
 
 SMALL_MODEL = 50e6
-"""The parameter count up to which a model's memory is negligible, so that its shape need not be read."""
+"""A model with at most this many parameters is assumed to need no memory, which saves reading its dimensions."""
 
 
 def check_memory(
@@ -115,7 +115,10 @@ def check_memory(
 
 
 def _check_gpus(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> tuple[list[str], list[str]]:
-    """Apply the checks of `quorum plan` to the largest GPUs. Return nothing if the GPU or model size is unknown."""
+    """Check that the run fits on the largest available GPUs. Return lines about memory use, and notes about speed.
+
+    Both lists are empty if the size of the GPUs or of the model is unknown.
+    """
     known = None if config.cluster.can_grow else _largest(config, plan, gpus)
     if known is None:
         return [], []
@@ -134,7 +137,11 @@ def _check_gpus(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> t
 
 
 def _with_mode_of(config: RunConfig, plan: ResourcePlan) -> RunConfig:
-    """Return the configuration with the mode that the plan has. An evaluation has no learner, whatever the mode is."""
+    """Return the configuration with `run.mode` set to match the processes that the plan actually starts.
+
+    Memory estimates depend on `run.mode`. A standalone evaluation starts no learner even with `run.mode=train`, so its
+    estimate must not include one.
+    """
     mode = "train" if plan.num_ranks and plan.num_samplers else "rollout_only" if plan.num_samplers else "train_only"
     return changed(config, {"run.mode": mode})
 
@@ -159,16 +166,16 @@ def _largest(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> tupl
 
 
 def _size(gpu: Gpu) -> float:
-    """Return the bytes of a GPU as it reports them, else from its data sheet, else infinity."""
+    """Return a GPU's memory in bytes: the reported size, or else the data sheet's, or infinity if neither is known."""
     device = known_device(gpu.name)
     return gpu.num_bytes or (math.inf if device is None else device.memory_gb * GB)
 
 
 def with_gpu_budget(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> ResourcePlan:
-    """Return the plan with each engine's memory limits and with the decision whether to offload the learner.
+    """Add to the plan each engine's GPU memory limits, and whether the learner offloads its state to the host.
 
-    The plan is returned unchanged if the GPU or model size is unknown. If an engine could land on a smaller GPU than
-    planned, it gets only a fraction of its GPU and no cache size in bytes.
+    The plan is returned unchanged if the GPU or model size is unknown. If Ray could place an engine on a smaller GPU
+    than planned, a fixed KV cache size might not fit. The engine's limit is then given only as a fraction of its GPU.
     """
     known = _largest(config, plan, gpus) if plan.device == "cuda" and plan.samplers else None
     if known is None:
@@ -213,7 +220,11 @@ def check_gpu_dtypes(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu])
 # ---- Memory of a CPU run on one machine
 
 RANK_BYTES, ENGINE_BYTES, REST_BYTES = 0.8 * GB, 1.8 * GB, 1.2 * GB
-"""Memory without a model: of a rank, of an engine, and of Ray, the driver, the voting workers and the log together."""
+"""The memory that processes need before a model is loaded.
+
+RANK_BYTES is for one learner rank and ENGINE_BYTES for one inference engine. REST_BYTES covers Ray, the driver, the
+voting workers and the log writer together.
+"""
 LESS_MEMORY = (
     "Lower rollout.num_samplers, learner.num_ranks or cluster.kv_cache_gib, set learner.gradient_checkpointing=true or "
     "learner.lora.rank=16, or use a smaller model"

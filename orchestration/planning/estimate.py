@@ -172,8 +172,8 @@ def rates_of_run(path: Path) -> Rates:
     rows = [row for row in rows[1:] if row.get("rollout/tokens_per_second") and row.get("learn/tokens_per_second")]
     if not rows:
         raise ConfigError(
-            f"--rates {path}: the run has no step after its first with both generation and training. Train it for at "
-            "least two steps."
+            f"--rates {path}: the run has no usable step to take rates from. The first step is ignored, and a step "
+            "must include both generation and training. Train the run for at least two steps."
         )
     config = read_config(path)
     overlaps = config.rollout.max_off_policy_steps > 0
@@ -205,7 +205,7 @@ OVERLAPPED = {
     "sync.kv_cache": "keep",
 }
 MIN_SUGGESTED_SPEEDUP = 4 / 3
-"""The speedup from which a faster layout is suggested before a run."""
+"""Another GPU layout is suggested before a run only if it is estimated to be at least this many times as fast."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -215,7 +215,7 @@ class Step:
     num_samplers: int
     num_ranks: int
     gpus: int
-    """The number of GPUs in use. The cost also includes idle GPUs."""
+    """The number of GPUs that this split uses. Cost estimates also charge for available GPUs that it leaves idle."""
     rollout_seconds: float
     learn_seconds: float
     sync_seconds: float
@@ -224,7 +224,10 @@ class Step:
 
     @property
     def seconds(self) -> float:
-        """The step time: weight sync plus the sum (synchronous) or maximum (asynchronous) of rollout and update."""
+        """The time of one step, including the weight sync.
+
+        Rollout and update add up in synchronous training. In asynchronous training, only the slower one counts.
+        """
         sides = self.rollout_seconds, self.learn_seconds
         return (max(sides) if self.overlaps else sum(sides)) + self.sync_seconds
 
@@ -235,10 +238,10 @@ class Step:
 
 
 def expected_step(config: RunConfig, rates: Rates, sync: float) -> Step:
-    """Estimate a step for the configured numbers of samplers and ranks.
+    """Estimate the step time for the configured numbers of samplers and ranks.
 
-    The rollout time is the step's tokens divided by the samplers' total rate. The wait for the longest completions is
-    included only as far as the rate reflects it. Voting overlaps with generation and is ignored.
+    The rollout time is the step's tokens divided by the combined rate of all samplers. No extra time is added for
+    waiting on the longest completions. Voting overlaps with generation and is ignored.
     """
     rollout, num_ranks = config.rollout, config.learner.num_ranks
     tokens = rollout.prompts_per_step * rollout.completions_per_prompt * rates.mean_completion_tokens
@@ -256,7 +259,7 @@ def expected_step(config: RunConfig, rates: Rates, sync: float) -> Step:
 
 
 Layout = tuple[dict[str, Any], Step]
-"""A set of overrides and the estimated step that results from them."""
+"""A way to use the GPUs: the setting overrides that select it, and the estimated step time with those overrides."""
 
 
 def splits(config: RunConfig, most_gpus: int, gpus_per_node: int) -> Iterator[tuple[int, int]]:
@@ -314,9 +317,9 @@ class Planner:
         return min(map(self.step, candidates[fits:]), key=lambda one: (one.seconds, one.num_ranks), default=None)
 
     def fastest_layout(self, config: RunConfig) -> Layout | None:
-        """Return the fastest layout that fits and keeps the run's training schedule, or None if none fits.
+        """Return the fastest GPU layout that fits in memory, or None. A synchronous run stays synchronous.
 
-        Measured rates hold for one tensor parallel size, so no other size is tried with them.
+        Measured rates apply only to the configured tensor parallel size, so other sizes are tried only without them.
         """
         found, width = [], config.rollout.tensor_parallel_size
         for values in layouts(config, self.shape, self.hardware.gpus):

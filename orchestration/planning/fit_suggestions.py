@@ -1,4 +1,4 @@
-"""Finds the phases of a run that do not fit in memory, and suggests the settings that fix this at least cost."""
+"""Finds the phases of a run that do not fit in memory, and suggests the settings that fix this with least slowdown."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Hardware:
 
     @property
     def usable(self) -> float:
-        """The bytes of each GPU that a plan may fill."""
+        """The bytes of each GPU that a run may plan to use. The rest is left for CUDA's overhead and fragmentation."""
         return HEADROOM * self.gpu_bytes
 
 
@@ -153,7 +153,11 @@ def _find_overrides(config: RunConfig, shape: ModelShape, room: Hardware) -> dic
 
 
 def layouts(config: RunConfig, shape: ModelShape, most_gpus: int) -> Iterator[dict[str, Any]]:
-    """Yield overrides for each GPU layout: default layouts before dedicated GPUs, small tensor parallel sizes first."""
+    """Yield the setting overrides for each candidate division of the GPUs between samplers and learner ranks.
+
+    The default layouts, which share GPUs where possible, come first. Layouts with dedicated GPUs follow. Within each of
+    the two sets, smaller tensor parallel sizes come first.
+    """
     widths = [{"rollout.tensor_parallel_size": width, "rollout.fleet": ()} for width in _tensor_parallel_sizes(shape)]
     yield from (usual | layout_for(changed(config, usual), most_gpus) for usual in widths)
     for apart in [one | {"cluster.colocate": False} for one in widths]:
@@ -183,7 +187,10 @@ def _engine_overrides(config: RunConfig, shape: ModelShape, gpu_bytes: float) ->
 
 
 def _rank_overrides(config: RunConfig) -> Iterator[dict[str, Any]]:
-    """Yield cumulative overrides that reduce a rank's memory, starting with those that slow training least."""
+    """Yield overrides that reduce a rank's memory, starting with those that slow training least.
+
+    Each override is meant to be applied on top of the previous ones.
+    """
     tokens = config.learner.max_tokens_per_micro_batch
     while tokens > config.max_model_len:  # Halve the micro-batch, down to one sequence of maximum length.
         yield {"learner.max_tokens_per_micro_batch": (tokens := max(config.max_model_len, tokens // 2))}

@@ -17,9 +17,15 @@ from .shape import ModelShape
 HEADROOM = 0.92
 """The fraction of a GPU that a plan may fill. CUDA contexts, NCCL's buffers and fragmentation take the rest."""
 RUNTIME_BYTES = 2.0e9
-"""An unmeasured allowance for an engine worker's CUDA graphs and workspaces. A sleeping engine keeps them."""
+"""The GPU memory reserved for the CUDA graphs and workspaces of one vLLM worker.
+
+This is an estimate, not a measurement. The memory stays allocated while the engine sleeps to let the learner run.
+"""
 BLOCK_TOKENS = 16
-"""Tokens in one block of vLLM's KV cache on a GPU. vLLM reserves one block and rounds every sequence up to blocks."""
+"""Tokens in one block of vLLM's KV cache on a GPU.
+
+Every sequence occupies a whole number of blocks, and vLLM reserves one more block for itself.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,7 +38,7 @@ class SamplerMemory:
     gpu_share: float
     """The largest fraction of the GPU that the engine may use, passed as vLLM's `gpu_memory_utilization`."""
     kv_cache_bytes: int | None
-    """The cache size if the run needs less than `gpu_share` allows. None lets vLLM measure what is left."""
+    """The KV cache size to request from vLLM. If None, vLLM fills the free part of `gpu_share` with its cache."""
     offloads_learner: bool
     """Whether the colocated rank must move its optimizer state to the host while this engine generates."""
     kv_bytes_per_token: float
@@ -53,7 +59,10 @@ def is_colocated(config: RunConfig) -> bool:
 
 
 def kv_bytes_per_token(shape: ModelShape, tensor_parallel_size: int, width: int) -> float:
-    """Return the KV cache bytes of one token on one worker. Heads are replicated if there are fewer than workers."""
+    """Return the KV cache bytes of one token on one tensor-parallel worker. `width` is the bytes per element.
+
+    Each worker holds at least one KV head, so heads are replicated if the workers outnumber them.
+    """
     heads = max(1.0, shape.kv_heads / tensor_parallel_size)
     return 2 * shape.kv_layers * heads * shape.head_dim * width
 
@@ -61,10 +70,11 @@ def kv_bytes_per_token(shape: ModelShape, tensor_parallel_size: int, width: int)
 def sampler_memory(
     config: RunConfig, shape: ModelShape, *, device_bytes: float, mean_completion_tokens: float = 1.0
 ) -> SamplerMemory:
-    """Plan one engine worker on a GPU of `device_bytes`.
+    """Estimate the memory and choose the KV cache size of one engine worker, on a GPU with `device_bytes` of memory.
 
-    The KV cache is as large as the run can use, if that much is free. A colocated learner is offloaded only if the
-    cache could not hold one training step otherwise. Limits in `rollout.engine.options` take precedence.
+    The cache is sized for the most sequences that the run generates at once, or to the free memory if that is less. A
+    learner on the same GPU is offloaded to the host only if the cache would otherwise be too small for one training
+    step. Limits in `rollout.engine.options` take precedence.
     """
     rollout, options = config.rollout, {**DEVICE_DEFAULTS["cuda"], **config.rollout.engine.options}
     width, max_sequences = FLOAT if rollout.dtype == "float32" else HALF, int(options["max_num_seqs"])
@@ -111,10 +121,10 @@ def _fixed_parts(config: RunConfig, shape: ModelShape, width: int, batch_tokens:
 
 
 def _concurrent_sequences(config: RunConfig, max_sequences: int) -> tuple[int, int]:
-    """Return how many sequences one engine runs at once: in a training step, and at most during the run.
+    """Return how many sequences one engine generates at once: (in a training step, at the peak of the whole run).
 
-    The number of colocated samplers is fixed, so each gets its part of a step. An evaluation, or a dedicated sampler
-    that remains after others have left, can fill the engine.
+    A step is divided evenly among the samplers. The peak is the engine's limit if the run has evaluations, which can be
+    larger than a step. It is also that limit for dedicated samplers, which take over the work of any that leave.
     """
     rollout = config.rollout
     most = min(max_sequences, max(rollout.dispatch.max_completions_per_sampler, rollout.completions_per_prompt))
@@ -123,15 +133,19 @@ def _concurrent_sequences(config: RunConfig, max_sequences: int) -> tuple[int, i
 
 
 def share_left(config: RunConfig, shape: ModelShape, gpu_bytes: float, *, offloads: bool) -> float:
-    """Return the fraction of a GPU that is left for the engine, rounded down to whole percent."""
+    """Return the fraction of a GPU's memory that the inference engine may use, rounded down to a whole percent.
+
+    This is what remains after a safety margin, weight transfer buffers and any learner rank on the same GPU. `offloads`
+    says whether that rank moves its optimizer state to the host during generation.
+    """
     left = HEADROOM * gpu_bytes - bytes_beside_engine(config, shape, offloads=offloads)
     return max(0.01, math.floor(100 * left / gpu_bytes) / 100)
 
 
 def bytes_beside_engine(config: RunConfig, shape: ModelShape, *, offloads: bool) -> float:
-    """Return the most memory that anything else uses on an engine's GPU while the engine is awake.
+    """Return the peak GPU memory that the learner and weight transfers use on the GPU of a running engine.
 
-    Weight transfers count, because a replacement sampler receives its weights while all KV caches are allocated.
+    Transfer buffers are included because a replacement sampler receives its weights while all KV caches are allocated.
     """
     receiving = transfer_bytes(config, shape).receiver if config.run.mode == "train" else 0.0
     if not is_colocated(config):
@@ -142,7 +156,7 @@ def bytes_beside_engine(config: RunConfig, shape: ModelShape, *, offloads: bool)
 
 
 def learner_gpu_bytes(config: RunConfig, shape: ModelShape) -> float:
-    """Return the peak on a rank's GPU while the rank starts, loads, trains or saves. A colocated engine sleeps then."""
+    """Return the peak memory on a learner rank's GPU, including what a sleeping engine on the same GPU keeps."""
     return learner_memory(config, shape, on_gpu=True).peak("device") + (RUNTIME_BYTES if is_colocated(config) else 0.0)
 
 
@@ -154,10 +168,11 @@ def offloaded_bytes(config: RunConfig, shape: ModelShape, gpu_bytes: float) -> f
 
 
 def host_bytes_per_node(config: RunConfig, shape: ModelShape, gpu_bytes: float, gpus_per_node: int) -> float:
-    """Return the most host memory that the learner ranks of one node use for tensors.
+    """Return the peak host memory that the learner ranks of one node use for tensors.
 
-    The peak is the larger of two moments. DeepSpeed reads a rank's whole checkpoint shard into host memory before the
-    rank offloads anything. At the end of a run, rank 0 collects the exported model beside all offloaded state.
+    The peak occurs either when a checkpoint is loaded or when the model is exported. During loading, DeepSpeed reads
+    each rank's whole shard into host memory. During export, rank 0 gathers the model while the ranks' offloaded state
+    is also in host memory.
     """
     section = config.learner
     ranks, permanent = min(section.num_ranks, gpus_per_node), learner_memory(config, shape, on_gpu=True).peak("host")

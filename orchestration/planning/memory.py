@@ -28,8 +28,11 @@ GIB = 2**30
 
 Place = Literal["device", "host"]
 Phase = Literal["always", "passes", "forward", "backward", "step", "sync", "score"]
-"""When a part is allocated. "passes" covers the forward and backward passes. "step" is the optimizer step, "sync" the
-weight transfer, and "score" the forward pass that some vote rules need before the vote."""
+"""The period of a training step during which an allocation exists.
+
+"passes" covers both the forward and the backward pass. "step" is the optimizer step, and "sync" is the weight transfer.
+"score" is the extra forward pass in which the learner computes confidence scores for some vote rules.
+"""
 PHASES = {
     "forward": ("always", "passes", "forward"),
     "backward": ("always", "passes", "backward"),
@@ -37,7 +40,10 @@ PHASES = {
     "sync": ("always", "sync"),
     "score": ("always", "score"),
 }
-"""Maps each moment at which memory can peak to the phases whose memory is allocated at that moment."""
+"""Maps each possible memory peak to the phases whose allocations add up to it.
+
+For example, the backward pass holds the allocations marked "always", "passes" and "backward".
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +68,10 @@ class Memory:
         return cls(tuple(part for part in parts if part.num_bytes > 0))
 
     def at_peak(self, *places: Place) -> tuple[str, list[Part]]:
-        """Return the phase with the highest memory use in `places`, and its parts. For CPU runs, pass both places."""
+        """Return the phase that uses the most memory, and the allocations that exist during that phase.
+
+        `places` selects "device" memory, "host" memory or both. Pass both for a CPU run.
+        """
         there = {
             phase: [part for part in self.parts if part.place in places and part.phase in phases]
             for phase, phases in PHASES.items()
@@ -70,7 +79,7 @@ class Memory:
         return max(there.items(), key=lambda one: _total(one[1]))
 
     def peak(self, *places: Place) -> float:
-        """Return the bytes in `places` during the phase with the highest memory use."""
+        """Return the peak bytes over all phases. `places` selects "device" memory, "host" memory or both."""
         return _total(self.at_peak(*places)[1])
 
     def without(self, *names: str) -> Memory:
@@ -103,9 +112,12 @@ class MicroBatchSize:
     num_tokens: int
     """The number of tokens that pass through the model."""
     num_completion_tokens: int
-    """The number of those tokens for which logits are computed."""
+    """The number of completion tokens in the micro-batch. Logits are computed only for these."""
     num_repeated_tokens: int = 0
-    """Prompt tokens that are shared between completions. Only their keys and values are copied."""
+    """Prompt tokens that skip the forward pass because several completions share the prompt.
+
+    They still need memory, because their keys and values are copied for each completion.
+    """
 
 
 def largest_micro_batch(config: RunConfig, device: str) -> MicroBatchSize:
@@ -212,7 +224,10 @@ class _Sharded:
 
     @property
     def is_reduced_late(self) -> bool:
-        """Whether each rank accumulates full gradients and reduces them once: at stage 1, and at stage 2 if small."""
+        """Whether each rank keeps full gradients and reduces them across ranks only at the optimizer step.
+
+        This is the case with ZeRO stage 1, and with stage 2 for a small float32 model.
+        """
         is_small = self.section.precision == "float32" and FLOAT * self.trained <= MAX_COALESCED_BYTES
         return self.section.stage == 1 or (self.section.stage == 2 and is_small)
 
@@ -273,7 +288,7 @@ def _scoring_bytes(policy: _Sharded, shape: ModelShape, load: MicroBatchSize, on
 
 
 def offloadable_bytes(memory: Memory, section: LearnerSection) -> float:
-    """Return the GPU bytes that only an update needs. A colocated rank can move them to the host in between."""
+    """Return the GPU bytes that only an update needs. A colocated rank can keep them on the host between updates."""
     names = {"master weights", "Adam's moments", "reference model", *(["gradients"] if section.stage == 3 else [])}
     return _total(p for p in memory.parts if p.place == "device" and p.name.removeprefix("critic: ") in names)
 
@@ -288,10 +303,10 @@ class TransferBytes(NamedTuple):
 
 
 def transfer_bytes(config: RunConfig, shape: ModelShape) -> TransferBytes:
-    """Return upper bounds for the buffers of a weight transfer, derived from vLLM's packed producer and consumer.
+    """Return upper bounds for the GPU buffers that vLLM's weight transfer allocates on the sender and the receiver.
 
-    A tensor is never split, so the largest one can exceed a bucket. Every worker receives whole tensors, whatever the
-    tensor parallel size is.
+    Tensors are sent in buckets and are never split, so the largest tensor can exceed the bucket size. Every sampler
+    worker receives whole tensors, regardless of the tensor parallel size.
     """
     width = FLOAT if config.rollout.dtype == "float32" else HALF
     bucket = min(min(config.sync.bucket_mib, DEVICES["cuda"].bucket_mib) * 2**20, width * shape.num_parameters)
@@ -309,7 +324,7 @@ def transfer_bytes(config: RunConfig, shape: ModelShape) -> TransferBytes:
 
 
 def _buckets(policy: _Sharded, shape: ModelShape, on_gpu: bool) -> Iterator[Part]:
-    """Yield the buffers for gradient reduction. On a GPU, stages 1 and 2 fill a second buffer during a reduction."""
+    """Yield the buffers for gradient reduction. On a GPU, ZeRO stages 1 and 2 use two, to fill one while reducing."""
     section = policy.section
     if section.stage == 0:
         return
@@ -325,7 +340,10 @@ def _buckets(policy: _Sharded, shape: ModelShape, on_gpu: bool) -> Iterator[Part
 
 
 def _other_models(config: RunConfig, policy: _Sharded, whole: int) -> Iterator[Part]:
-    """Yield the memory of the reference model, moving average and critic. ZeRO-3 gathers each like the policy."""
+    """Yield the memory of the KL reference model, the policy's moving average and the critic, if the run has them.
+
+    With ZeRO-3, each of these models also needs room for its gathered parameters.
+    """
     section, held = config.learner, whole * policy.weight_share
     live = min(LIVE_ELEMENTS, whole) if section.stage == 3 else 0
     kl, is_average = needs_reference(section.kl), section.kl.reference == "average"

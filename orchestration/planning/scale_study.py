@@ -1,7 +1,7 @@
 """Projects which shared resource limits a run first, on up to 1,000 GPUs. No figure here was measured on a GPU.
 
-Samplers and ranks scale with the number of GPUs. The driver, the log writer and the weight transfer do not, so their
-time per step is compared with the step time.
+More GPUs add samplers and learner ranks, but a run always has one driver, one log writer and one weight transfer. Such
+a shared resource becomes the bottleneck when its time per step exceeds the step time.
 """
 
 from __future__ import annotations
@@ -52,14 +52,14 @@ class DriverCost(NamedTuple):
 
 
 MEASURED = DriverCost(0.65, 0.0)
-"""The driver cost that `quorum bench scale` measured with 1,024 simulated samplers."""
+"""The driver's CPU time per group, as `quorum bench scale` measured it with 1,024 simulated samplers."""
 
 
 def fit_driver(costs: Mapping[int, float]) -> DriverCost:
-    """Fit a non-decreasing line to `costs`, which maps a number of samplers to CPU milliseconds per group.
+    """Fit a non-decreasing line to `costs`, which maps a number of samplers to the driver's CPU ms per group.
 
-    A mostly idle driver costs more per group. Points below 64 samplers are therefore ignored if at least two others
-    remain.
+    With few samplers, the driver is mostly idle and its cost per group is misleadingly high. Points below 64 samplers
+    are therefore ignored, provided that at least two points remain.
     """
     large = {size: cost for size, cost in costs.items() if size >= 64}
     points = large if len(large) > 1 else costs
@@ -68,7 +68,9 @@ def fit_driver(costs: Mapping[int, float]) -> DriverCost:
 
 
 def fit_of_file(path: Path) -> DriverCost:
-    """Fit the driver's cost to the RESULT line in a saved output of `quorum bench scale`.
+    """Fit the driver's CPU time per group to the measurements in a saved output of `quorum bench scale`.
+
+    The measurements are in the JSON line, starting with RESULT, that the command prints last.
 
     Raises:
         ConfigError: the file cannot be read or has no valid RESULT line.
@@ -85,7 +87,7 @@ def fit_of_file(path: Path) -> DriverCost:
 
 
 def study(cost: DriverCost = MEASURED) -> str:
-    """Return the projection as a Markdown table."""
+    """Return a Markdown table of the projected bottleneck for each model size and number of GPUs."""
     return "\n".join(
         [
             f"driver: {cost.at(1000):.2f} ms of CPU per group at 1,000 samplers; one dedicated core handles "

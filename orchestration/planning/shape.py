@@ -53,7 +53,7 @@ class ModelShape:
 
     @property
     def num_published(self) -> int:
-        """The number of tensors in a weight sync. A layer's fused experts are sent as separate tensors."""
+        """The number of tensors in a weight sync. MoE experts count separately, even if they are stored fused."""
         return sum(_num_saved_tensors(name, shape) for name, shape in self.parameters)
 
     @property
@@ -73,7 +73,10 @@ class ModelShape:
 
     @property
     def num_input_embedding(self) -> int:
-        """The size of an untied input embedding, which needs no matrix product. It is 0 for tied embeddings."""
+        """The number of parameters in the input embedding, or 0 if it is tied to the output layer.
+
+        FLOP estimates exclude these parameters, because an embedding lookup needs no matrix product.
+        """
         is_tied = not any(name.endswith("lm_head.weight") for name, _ in self.parameters)
         return 0 if is_tied else self.vocabulary * self.hidden
 
@@ -181,7 +184,9 @@ def shape_of(config: Any, name: str, *, trust_remote_code: bool = False) -> Mode
         with torch.device("meta"):
             model = AutoModelForCausalLM.from_config(config, trust_remote_code=trust_remote_code)
     except (ValueError, KeyError, ImportError) as error:
-        raise DataError(f"{name}: transformers cannot build a causal language model from it: {error}") from error
+        raise DataError(
+            f"{name}: transformers cannot build a causal language model from its configuration: {error}"
+        ) from error
     text = config.get_text_config()
     heads, hidden = getattr(text, "num_attention_heads", None), getattr(text, "hidden_size", None)
     if not heads or not hidden:
@@ -238,7 +243,7 @@ DEVICES = {
 
 
 def known_device(name: str) -> Device | None:
-    """Return the data sheet for a name from the driver or Ray, such as "NVIDIA H200". Return None if unknown."""
+    """Return the data sheet for a GPU name from CUDA or Ray, such as "NVIDIA H200", or None if it is unknown."""
     return next((DEVICES[word] for word in re.split(r"[^a-z0-9]+", name.lower()) if word in DEVICES), None)
 
 

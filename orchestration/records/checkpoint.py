@@ -29,8 +29,10 @@ FILE_NAME = "best"
 STATE_FILE = "state.json"
 LABELS_FILE = "labels.json"
 HASHED = (STATE_FILE, LABELS_FILE, f"{DIRECTORY}/{MANIFEST}")
-"""The files whose hashes the checkpoint's manifest records. The learner's files are covered by the learner's
-manifest."""
+"""The files whose hashes are recorded in a checkpoint's manifest.
+
+The learner's weights are covered indirectly: the learner has a separate manifest, which is one of these files.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,10 +53,15 @@ class LoopState:
     alarms: tuple[str, ...] = ()
     """Names of the metrics whose alarm has fired and has not been reset since."""
     first_gaps: tuple[float, ...] = ()
-    """The run's first measurements of the learner-sampler log-probability gap, which are the baseline for its alarm."""
+    """The run's first measurements of how far the learner's log-probabilities differ from the samplers'.
+
+    The alarm for this mismatch compares later measurements with them.
+    """
     ended_ahead: tuple[int, ...] = ()
-    """IDs above `next_group_id` of groups that are already done. Groups can finish out of order only with
-    `rollout.carried_groups`."""
+    """The IDs above `next_group_id` whose groups have already been trained on or dropped.
+
+    Groups are used out of order only with `rollout.carried_groups`.
+    """
 
 
 def _read_state(checkpoint: Path) -> LoopState:
@@ -91,14 +98,14 @@ class Checkpoints:
         self._protected: set[str] = set()
 
     def protect_from_pruning(self, step: int) -> None:
-        """Protect the checkpoint saved after `step` steps from pruning for the lifetime of this object."""
+        """Keep the checkpoint of `step` when old checkpoints are deleted, for as long as this object exists."""
         self._protected.add(f"step-{step:06d}")
 
     def is_due(self, step: int, values: Mapping[str, float]) -> bool:
-        """Return whether to save a checkpoint after `step` steps.
+        """Return whether to save a checkpoint once `step` steps are complete.
 
-        A checkpoint is due at the configured interval, and whenever the evaluation metrics in `values` rank among the
-        best.
+        A checkpoint is due at the configured interval. It is also due if the evaluation metrics in `values` would place
+        it among the `checkpoint.keep_best` best checkpoints.
         """
         if self._section.every_steps and step % self._section.every_steps == 0:
             return True
@@ -140,8 +147,10 @@ class Checkpoints:
             self._pending = _PendingCheckpoint(saving, final, values.get(self._section.best_metric))
 
     def poll(self) -> None:
-        """Complete the pending checkpoint if the ranks have finished hashing it. Raises the same errors
-        as `finish_pending`."""
+        """Complete the pending checkpoint if the ranks have finished hashing it.
+
+        Raises StorageError or LearnerError if the checkpoint cannot be completed.
+        """
         saving = None if self._pending is None else self._pending.saving
         if self._learner is None or saving is None or self._learner.has_hashed(saving):
             self.finish_pending()
@@ -182,7 +191,7 @@ class Checkpoints:
     def _prune(self) -> None:
         """Delete all checkpoints except the most recent, the best and the protected ones.
 
-        Checkpoints newer than the one named by `latest` are always deleted.
+        A checkpoint with a later step than the one named by `latest` is not part of the run and is always deleted.
         """
         latest = _latest_name(self._folder) or ""
         with storage_errors(self._folder):
@@ -259,10 +268,10 @@ def _by_step(folder: Path) -> dict[int, Path]:
 
 
 def roll_back_checkpoints(run_path: Path, step: int, branch: int) -> None:
-    """Roll the run's checkpoints back to the one saved after `step` steps. Step 0 stands for the base model.
+    """Make the checkpoint of `step` the latest one. Step 0 stands for the base model.
 
-    This points `latest` at that checkpoint and deletes later checkpoints whose rollback number is below `branch`. The
-    function is idempotent, so calling it again completes a rollback that a crash interrupted.
+    `branch` is the number of rollbacks, including this one. Checkpoints of later steps are deleted if they were saved
+    before this rollback. Calling the function again is safe, and completes a rollback that a crash interrupted.
 
     Raises:
         DataError: the newest checkpoint is unreadable or the target is missing. Nothing is deleted in that case.
@@ -288,7 +297,7 @@ def roll_back_checkpoints(run_path: Path, step: int, branch: int) -> None:
 
 
 def _is_from_older_branch(checkpoint: Path, branch: int) -> bool:
-    """Return whether a checkpoint's rollback number is below `branch`, or the checkpoint is partly deleted."""
+    """Return whether a checkpoint was saved before rollback number `branch`, or is already partly deleted."""
     try:
         return _read_state(checkpoint).branch < branch
     except (FileNotFoundError, ValueError, TypeError):
@@ -371,8 +380,10 @@ class _BestCheckpoints:
         return [*self._values, *self._others]
 
     def is_among(self, value: float | None) -> bool:
-        """Return whether a new checkpoint with this metric value would rank among the best. Ties favor the older
-        one."""
+        """Return whether a new checkpoint with this metric value would rank among the best.
+
+        In a tie, the older checkpoint ranks higher.
+        """
         self.names()
         return value is not None and sum(held >= value for held in self._values.values()) < self._count
 

@@ -36,11 +36,11 @@ FINISH = b"finish\n"
 ROUND_SECONDS = 20.0
 """Time between two scans for new files."""
 RETRY_SECONDS = 2.0
-"""Delay after a failure. It doubles with each further failure, up to `ROUND_SECONDS`."""
+"""The delay before retrying a failed upload. It doubles with each further failure, up to `ROUND_SECONDS`."""
 PROGRESS = "progress "
 """Prefix of the lines by which the process tells the driver how many more bytes it has sent."""
 PROGRESS_SECONDS = 0.1
-"""Minimum time between two such lines."""
+"""Minimum time between two progress reports from the copying process to the driver."""
 REPORT_SECONDS, REPORT_BYTES = 60.0, 100_000_000
 """During the final upload, the driver logs a line when this much time has passed and this many more bytes were sent."""
 MAX_FINAL_RESTARTS = 3
@@ -62,7 +62,7 @@ class CopyProcess:
         self._is_complete = False
         self._bytes_sent, self._progressed_at = 0, time.monotonic()
         self._lock = threading.Lock()
-        """Keeps a restart from overlapping with the requests to finish and to end the process."""
+        """Prevents the process from being restarted while another thread asks it to finish or kills it."""
         self._process = self._start()
         self._listener = threading.Thread(target=self._listen, name="copying", daemon=True)
         self._listener.start()
@@ -206,7 +206,10 @@ def background_copy(config: RunConfig, run: Path, phase: Callable[[str, str], No
 
 
 def follow(mirror: RemoteCopy, url: str, finish: threading.Event) -> None:
-    """Copy repeatedly, until a round that started after `finish` was set succeeds. Report each outage and recovery."""
+    """Copy new files repeatedly, and tell the driver when the store becomes unreachable or recovers.
+
+    Return after the first successful pass that began after `finish` was set, so that the copy has the final files.
+    """
     wait, is_failing = RETRY_SECONDS, False
     while True:
         is_last = finish.is_set()
@@ -247,7 +250,10 @@ class _ProgressReporter:
 
 
 def _watch_stdin(finish: threading.Event, mirror: RemoteCopy) -> None:
-    """Set `finish` when the driver requests it. Exit if the driver dies, because its successor will copy too."""
+    """Set `finish` when the driver writes to standard input, and exit the process if the driver dies.
+
+    Exiting matters because a resumed run starts a new copying process, and two must not write to one store.
+    """
     while os.read(sys.stdin.fileno(), len(FINISH)):  # Unbuffered, because a buffer's lock would be held at exit.
         mirror.forget_failures()
         finish.set()

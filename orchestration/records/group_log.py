@@ -1,8 +1,8 @@
 """The write-ahead log of rollout groups, which lets a resumed run reuse completions instead of generating them again.
 
-Finished groups are appended in small batches to an Arrow IPC stream (a "running" file) and fsynced. When a step ends,
-it is "closed": all its groups are written to one Parquet file together with their votes and rewards. Every complete
-record survives a kill -9 or a later failed write.
+Finished groups are appended in small batches to an Arrow IPC stream and fsynced. Every complete record survives a kill
+-9 or a later failed write. When a step ends, all its groups are written to one Parquet file together with their votes
+and rewards. The code calls a stream a "running" file and a Parquet file a "closed" file.
 
 `GroupLogWriter` runs as a Ray actor on the driver's node. The driver calls it through `log_client.py`.
 """
@@ -39,12 +39,14 @@ from .group_table import (
 )
 
 MAX_GROUPS_PER_RECORD = 16
-"""Maximum number of groups per log record. Each record costs one fsync and one Arrow conversion, and larger batches
-save little more."""
+"""Maximum number of groups in one log record.
+
+The groups of a record share the cost of one fsync and one Arrow conversion. Larger records would gain little.
+"""
 ROWS_PER_ROW_GROUP = 32
 """Number of groups per Parquet row group. It bounds the memory needed to write a step's file."""
 REPEATED = (Role.EVAL, Role.PROBE)
-"""Roles that reuse the same group IDs in every evaluation, because the ID is the prompt's index."""
+"""The kinds of group that belong to evaluations. Their IDs are prompt indices and so recur in every evaluation."""
 RECOVERED = "recovered"
 """Placeholder sampler ID in the metadata of a group that was restored from the log."""
 _LOGPROBS = "completions.list.element.rollout_logprobs.list.element"
@@ -86,15 +88,15 @@ def read_log_stream(path: Path) -> list[pa.RecordBatch]:
 
 @dataclass(slots=True)
 class _RecoveryIndex:
-    """An index of the groups recovered from the log, with the vote tallies that were logged for them."""
+    """An index of the groups found in the log after a restart, with any vote counts that were logged for them."""
 
     places: dict[GroupKey, tuple[pa.RecordBatch | Path, int]] = field(default_factory=dict)
     """Each group's location: a memory-mapped batch or a Parquet file, and the row index in it."""
     tallies: dict[GroupKey, tuple[int, Tally | None]] = field(default_factory=dict)
-    """Each group's logged tally, with the number of the run attempt that computed it."""
+    """Maps each group to (the number of the run attempt that counted its votes, the vote counts)."""
 
     def add(self, file: GroupFile) -> None:
-        """Index the groups and tallies in one file. Files must be added in order of attempt number."""
+        """Index the groups and vote counts in one file. Add older files first, so that newer entries replace theirs."""
         if file.is_closed:
             keys = keys_of(read_file(file.path, ("branch", "role", "group_id")))
             self.places |= {key: (file.path, row) for row, key in enumerate(keys)}
@@ -123,7 +125,10 @@ class GroupLogWriter:
         self._folder = self._run_dir / "groups"
         self._found: dict[Role, _RecoveryIndex] = {}
         self._last_read: dict[Role, tuple[Path, pa.Table]] = {}
-        """The most recently read file of each role. Reads alternate between training groups and teacher groups."""
+        """The most recently read file for each kind of group.
+
+        Reads alternate between training and teacher groups, so a single cached file would be evicted every time.
+        """
         with storage_errors(self._folder):
             self._folder.mkdir(parents=True, exist_ok=True)
             for cut_off in self._folder.glob("*.parquet.tmp"):
@@ -137,12 +142,16 @@ class GroupLogWriter:
             for file in list_group_files(run_dir)
             if not file.is_closed
         }
-        """The groups in each log stream (also from earlier writers) that are not yet in a step's Parquet file."""
+        """For each log stream, the groups that are not yet in a step's Parquet file.
+
+        Streams from before a restart are included. A stream is deleted when no such group remains.
+        """
 
     def append_all(self, step: int, *groups: RolloutGroup) -> None:
         """Append finished groups to the log and fsync, so that they survive a kill -9 or a power failure.
 
-        The groups must share one step, branch and role. They form one record, or several if they are large.
+        All groups must have the same step, rollback number (`branch`) and role, such as training or evaluation. They
+        are written as one record, or as several if they are large.
 
         Raises:
             StorageError: the write failed. Earlier groups are preserved and the writer remains usable.
@@ -151,15 +160,18 @@ class GroupLogWriter:
             self._append(step, [group.key for group in groups[part]], to_batch(step, self._incarnation, groups[part]))
 
     def keep_all(self, step: int, *groups: RolloutGroup) -> tuple[RolloutGroup | None, ...]:
-        """Log groups like `append_all`, then return None followed by the groups.
+        """Append groups to the log, and return them so that Ray stores a copy of each on this node.
 
-        Ray stores the returned copies on this node, so they survive the loss of the sampler's node.
+        The copies survive the loss of the sampler's node. The result is `(None, *groups)`. The caller can wait for the
+        leading None to learn that the write has finished, without fetching any tokens.
         """
         self.append_all(step, *groups)
         return None, *groups
 
     def append_tallies(self, tallies: Sequence[tuple[GroupKey, Tally]], step: int) -> None:
-        """Log the vote tallies of groups with the same branch and role, so that a resumed run reuses them.
+        """Log the vote counts of groups, so that a resumed run does not have to count them again.
+
+        All groups must have the same rollback number (`branch`) and role.
 
         Raises:
             StorageError: the write failed.
@@ -174,7 +186,7 @@ class GroupLogWriter:
         self._unclosed[file].update(keys)
 
     def _open_stream(self, step: int, branch: int, incarnation: int, role: Role) -> GroupFile:
-        """Create a log stream, choosing a file name that no earlier writer of this attempt has used."""
+        """Create a log stream under a file name that is not in use yet."""
         stem = file_stem(step, branch, incarnation, role)
         names = [f"{stem}.running.arrow", *(f"{stem}.running-{part}.arrow" for part in range(1, 1000))]
         path = next(self._folder / name for name in names if not (self._folder / name).exists())
@@ -195,8 +207,8 @@ class GroupLogWriter:
     ) -> str:
         """Atomically write a step's groups and their votes to one Parquet file, in the order of `records`.
 
-        A log stream is deleted once all its groups are in such files. For an evaluation, `step` is the number of
-        training steps completed before it.
+        A write-ahead log stream is deleted once all of its groups are in Parquet files. For an evaluation, `step` is
+        the number of training steps completed before it.
 
         Returns:
             The path of the Parquet file.
@@ -230,11 +242,14 @@ class GroupLogWriter:
         return str(path)
 
     def recover(self, branch: int, role: Role, from_step: int, since: int = 0) -> list[GroupKey]:
-        """Find the logged groups of `branch` and `role` from step `from_step` onward, for use after a restart.
+        """Find the stored groups from step `from_step` onward, so that a restarted run can reuse them.
 
-        Only run attempts numbered `since` or higher are searched. Evaluations reuse group IDs, so for the roles in
-        REPEATED only the step `from_step` is searched. If a group was logged several times, the latest attempt takes
-        precedence, and within an attempt the Parquet file takes precedence over a log stream.
+        Only groups with this rollback number (`branch`) and role are considered. Each restart begins a new attempt, and
+        attempts numbered below `since` are ignored. For evaluation groups, only the step `from_step` is searched,
+        because every evaluation uses the same group IDs.
+
+        If a group was stored several times, the copy from the latest attempt is used. Within one attempt, a Parquet
+        file is preferred to a log stream.
 
         Returns:
             The group keys in ID order. Pass each key to `fetch` to load its group.
@@ -248,7 +263,7 @@ class GroupLogWriter:
         return sorted(found.places)
 
     def fetch(self, key: GroupKey) -> tuple[RolloutMetadata, RolloutGroup, Tally | None]:
-        """Load a recovered group exactly as it was logged, with its metadata and its vote tally (or None).
+        """Load a recovered group exactly as it was logged. Return its metadata, the group and its vote counts or None.
 
         The three values are separate Ray results, so the driver can read the metadata without loading any tokens.
 
@@ -268,6 +283,6 @@ class GroupLogWriter:
         return RolloutMetadata.of(group, sampler_id=RECOVERED, num_prefilled_tokens=0, seconds=0.0), group, tally
 
     def close(self) -> None:
-        """Close the open log streams. Their files stay on disk for the next run attempt to recover."""
+        """Close the open log streams. Their files stay on disk, so that a restarted run can recover the groups."""
         while self._opened:
             self._opened.popitem()[1].close()

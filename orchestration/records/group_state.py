@@ -62,9 +62,12 @@ class Group:
     scores: GroupScores | None = None
     """The learner's entropy and self-certainty scores, if the vote rule needs them."""
     tally_future: Any = None
-    """The voting service's future for the group's tally. It is None unless the tally is pending."""
+    """The future for the group's vote counts. It is set only while the driver has yet to collect them."""
     tally: Tally | None = None
-    """The group's clustered and counted answers. It is None until they are collected, and for a teacher's group."""
+    """The group's clustered and counted answers.
+
+    It is None until the driver collects them from a voting worker. It stays None for a teacher's group.
+    """
     resolution: Resolution | None = None
     """The vote result, including the pseudo-label."""
     rewards: ScoreReceipt | None = None
@@ -74,8 +77,7 @@ class Group:
     admitted_at: int = 0
     """Number of completed steps when the group was scheduled. None of its tokens comes from an older policy."""
     place: int | None = None
-    """The group's position in the order of completion, or None until it and its teacher group (if any) have
-    finished."""
+    """The group's rank by finishing time. It is None until the group and any teacher group for it have finished."""
     age: int = 0
     """Staleness: the number of policy versions between its oldest token and the policy that trains on it."""
 
@@ -86,12 +88,12 @@ class Group:
 
     @property
     def has_tally_started(self) -> bool:
-        """Whether the group's tally is pending or already collected."""
+        """Whether a voting worker has been asked to count the group's votes, whether or not it has finished."""
         return self.tally_future is not None or self.tally is not None
 
     @property
     def collected_tally(self) -> Tally:
-        """The group's tally, for callers that know that it has been collected."""
+        """The group's vote counts. Use this only after the driver has collected them from the voting worker."""
         assert self.tally is not None, f"The tally of group {self.key.group_id} has not been collected yet."
         return self.tally
 
@@ -157,18 +159,19 @@ class Visit(NamedTuple):
     """How a prompt's latest vote compares with its earlier votes. A field is None if there is nothing to compare."""
 
     has_flipped: bool | None
-    """Whether the pseudo-label differs from the prompt's previous one. See `LabelHistory.visit`."""
+    """Whether the pseudo-label differs from the prompt's previous one. An equivalent answer is not a change."""
     is_supported: bool | None
     """Whether the current majority answer was among the answers sampled when the prompt first occurred."""
 
 
 class LabelHistory:
-    """Tracks the voting history of every prompt across its occurrences in training.
+    """Tracks how each prompt was voted on, across the times that it occurs in training.
 
-    It stores the latest pseudo-label and the answers from the first occurrence. For the last `memory` occurrences, it
-    also stores the agreement and whether the label flipped. With `keeps_votes`, it accumulates vote counts per answer.
+    For each prompt, the history stores the latest pseudo-label and the answers from the first occurrence. For the last
+    `memory` occurrences, it also stores the agreement and whether the label changed (a "flip"). With `keeps_votes`, it
+    accumulates the vote counts per answer.
 
-    An occurrence without a label is not a flip. The next label is compared with the most recent one.
+    A vote that selects no label is not a flip. The following label is compared with the last label that was selected.
     """
 
     def __init__(self, memory: int = 0, *, keeps_votes: bool = False) -> None:
@@ -205,7 +208,10 @@ class LabelHistory:
     def visit_groups(
         self, prompt_ids: Sequence[str], tallies: Sequence[Tally], resolutions: Sequence[Resolution]
     ) -> list[Visit]:
-        """Record the votes of a step's groups in order, including filtered groups. Return one `Visit` per group."""
+        """Record the votes of a step's groups in order, including the groups that were filtered out.
+
+        Return, for each group, how its vote compares with the earlier votes on its prompt.
+        """
         visits = []
         for prompt_id, tally, made in zip(prompt_ids, tallies, resolutions, strict=True):
             winners = winning_answers(tally.answers, tally.cluster, made.label_cluster)

@@ -92,7 +92,7 @@ _TALLY_FIELDS = (
 )
 _RESOLUTION_FIELDS = ("label_cluster", "pseudo_label", "provenance", "agreement", "margin", "is_paid")
 _REWARD_FIELDS = ("rewards", "kl_mask", "num_unjudged", "weight", "penalty")
-"""The reward fields that are stored in columns of the same name. The two tuples above do the same for vote fields."""
+"""The fields of a group's reward result that are stored in table columns of the same name."""
 GROUP_SCHEMA = pa.schema(
     [
         ("step", pa.int64()),
@@ -125,7 +125,10 @@ class StepRecord:
 
 
 class GroupFile(NamedTuple):
-    """A file in a run's `groups/` directory. Files sort by step, and a file sorts after those that it supersedes."""
+    """A file in a run's `groups/` directory.
+
+    Files sort by step. If a restart or rollback repeated a step, the newer file sorts after the older one.
+    """
 
     step: int
     branch: int
@@ -144,7 +147,8 @@ _FILE_NAME = re.compile(
 def file_stem(step: int, branch: int, incarnation: int, role: Role) -> str:
     """Return a group file's name without its extension, such as `step-000123.b00.i00`.
 
-    Roles other than training add a prefix, as in `eval-step-000123.b00.i00`.
+    The number after `b` counts rollbacks, and the number after `i` counts restarts of any kind. Groups that are not for
+    training add a prefix, as in `eval-step-000123.b00.i00`.
     """
     prefix = "" if role is Role.TRAIN else f"{role.value}-"
     return f"{prefix}step-{step:06d}.b{branch:02d}.i{incarnation:02d}"
@@ -166,7 +170,7 @@ def _parse_file_name(path: Path) -> GroupFile | None:
 
 
 class ClosedFiles:
-    """Incrementally discovers the Parquet files of a run's completed steps, and tracks which are superseded."""
+    """Finds the Parquet files of completed steps as they appear, and tracks which of them are obsolete."""
 
     def __init__(self, run_dir: str | Path) -> None:
         self._folder = Path(run_dir) / "groups"
@@ -187,16 +191,17 @@ class ClosedFiles:
         return found
 
     def is_current(self, file: GroupFile) -> bool:
-        """Return whether a file is current, meaning that no file seen so far supersedes it.
+        """Return whether a file is still part of the run, judging by the files found so far.
 
-        A file is superseded by a later attempt at the same step, or by a rollback to that step or an earlier one.
+        A file becomes obsolete when a restart repeats its step, or when the run rolls back to that step or an earlier
+        one.
         """
         later = (begin for branch, begin in self._begins[file.role].items() if branch > file.branch)
         return self._newest[file.role, file.step] == file and not any(begin <= file.step for begin in later)
 
 
 def closed_files(run_dir: str | Path, role: Role = Role.TRAIN) -> dict[int, GroupFile]:
-    """Return each completed step's Parquet file in step order, skipping files superseded by a restart or rollback."""
+    """Return each completed step's Parquet file in step order, without files made obsolete by a restart or rollback."""
     files = ClosedFiles(run_dir)
     return {file.step: file for file in files.find_new() if file.role is role and files.is_current(file)}
 
@@ -238,8 +243,7 @@ def row_groups(path: Path, columns: Sequence[str] = (), row: int | None = None) 
 
 
 def with_columns(rows: Any, names: Sequence[str]) -> Any:
-    """Select the named columns of a table or record batch, filling any that an older release did not write with
-    nulls."""
+    """Select the named columns of a table or record batch. Columns that an older release did not write are null."""
     for name in names:
         if name not in rows.schema.names:
             rows = rows.append_column(name, pa.nulls(len(rows), GROUP_SCHEMA.field(name).type))
@@ -253,7 +257,7 @@ def read_file(path: Path, columns: Sequence[str] = (), row: int | None = None) -
 
 
 def read_groups(run_dir: str | Path, step: int | None = None, role: Role = Role.TRAIN) -> pa.Table:
-    """Read the stored groups of a run's completed steps, skipping those superseded by a restart or rollback.
+    """Read the stored groups of a run's completed steps, without those made obsolete by a restart or rollback.
 
     Args:
         step: the step to read, or None for all steps.
@@ -378,12 +382,12 @@ def _batch(rows: Sequence[Mapping[str, Any]], large: Mapping[str, pa.Array]) -> 
 
 
 def tally_batch(step: int, incarnation: int, tallies: Sequence[tuple[GroupKey, Tally]]) -> pa.RecordBatch:
-    """Build write-ahead log rows that hold only vote tallies. The groups' completions are logged in separate rows."""
+    """Build write-ahead log rows that hold only vote counts. The groups' completions are logged in separate rows."""
     return _batch([_row(step, incarnation, StepRecord(key, tally)) for key, tally in tallies], {})
 
 
 def tally_at(rows: pa.Table | pa.RecordBatch, index: int) -> Tally | None:
-    """Return the vote tally stored in row `index`, or None if that group was not tallied."""
+    """Return the clustered and counted answers stored in row `index`, or None if the row has none."""
     held = {name: rows.column(name)[index].as_py() for name in ("group_id", *_TALLY_FIELDS)}
     if held["answers"] is None:
         return None
@@ -457,6 +461,6 @@ def group_at(rows: pa.Table | pa.RecordBatch, index: int) -> RolloutGroup:
 
 
 def keys_of(rows: pa.Table | pa.RecordBatch) -> list[GroupKey]:
-    """Return the key (branch, role and group ID) of each row."""
+    """Return the key of each row's group: its rollback number, its role (such as training) and its group ID."""
     columns = (rows.column(name).to_pylist() for name in ("branch", "role", "group_id"))
     return [GroupKey(branch, Role(role), group_id) for branch, role, group_id in zip(*columns, strict=True)]

@@ -28,8 +28,11 @@ class Intervention:
     step: int
     """Number of completed steps at the time of the intervention."""
     kind: str
-    """Either "warning", "alarm" or "withdrawn". A withdrawal means that a later attempt repeated the step without the
-    intervention, which undoes its hyperparameter changes."""
+    """One of "warning", "alarm" and "withdrawn".
+
+    "withdrawn" means that the step was repeated after a restart and the earlier warning or alarm did not recur. The
+    changes that it made to the learning rate or KL coefficient are then undone.
+    """
     score: float
     reason: str
     actions: tuple[str, ...] = ()
@@ -37,9 +40,9 @@ class Intervention:
     rollback_to: int | None = None
     """Step count of the checkpoint that the run rolled back to, where 0 is the base model. None without a rollback."""
     wanted: tuple[str, ...] = ()
-    """The actions that the configuration requested at that time."""
+    """The actions that the configuration asked for. They differ from `actions` if no rollbacks were left."""
     incarnation: int = 0
-    """Number of the run attempt in which the intervention happened."""
+    """The attempt in which the intervention happened. Each resume, learner restart or rollback begins an attempt."""
 
 
 class GuardRecord:
@@ -65,16 +68,17 @@ class GuardRecord:
         return next((row for row in reversed(self.rows) if row.rollback_to is not None), None)
 
     def at(self, branch: int, step: int, kind: str) -> list[Intervention]:
-        """Return the recorded interventions of this kind at the given branch and step, excluding withdrawn ones.
+        """Return the interventions of this kind that are in force at `step`. `branch` is the number of rollbacks.
 
         There can be several if the run was resumed with additional guard actions.
         """
         return [row for row in self.standing if (row.branch, row.step, row.kind) == (branch, step, kind)]
 
     def withdraw(self, branch: int, step: int, kind: str | None, incarnation: int) -> bool:
-        """Undo the hyperparameter changes that an earlier attempt made at this step, if their cause did not recur.
+        """Undo the guard's hyperparameter changes at this step if the step was repeated and their cause did not recur.
 
-        `kind` is the kind of intervention that occurs at this step now, or None if there is none.
+        Steps are repeated after a restart. `kind` is what the guard raises at this step now: "warning", "alarm" or
+        None.
 
         Returns:
             Whether a withdrawal was recorded.
@@ -93,7 +97,7 @@ class GuardRecord:
 
     @property
     def standing(self) -> list[Intervention]:
-        """The interventions that have not been withdrawn."""
+        """The interventions that are still in force, without those that were undone after a restart."""
         left: list[Intervention] = []
         for row in self.rows:
             if row.kind == WITHDRAWN:
@@ -103,9 +107,10 @@ class GuardRecord:
         return left
 
     def first_reusable_attempt(self, branch: int) -> int:
-        """Return the last attempt on `branch` in which the guard changed the learning rate or KL coefficient, or 0.
+        """Return the earliest attempt whose stored groups may be reused. Each restart begins a new attempt.
 
-        Groups logged by earlier attempts may come from a differently trained policy and must not be reused.
+        This is the last attempt since rollback number `branch` in which the guard changed the learning rate or KL
+        coefficient, or 0 if there is none. Groups from before that change may come from a differently trained policy.
         """
         turned = [row for row in self.rows if row.kind == WITHDRAWN or _TUNING_ACTIONS & {*row.actions}]
         own = [row for row in turned if row.branch == branch]
@@ -117,11 +122,11 @@ class GuardRecord:
         self.rows.append(row)
 
     def factors(self, section: GuardSection, branch: int, step: int) -> StepFactors:
-        """Return the guard's cumulative multipliers for the learning rate and KL coefficient after `step` steps.
+        """Return the guard's cumulative multipliers for the learning rate and the KL coefficient at `step`.
 
-        On earlier branches, all interventions up to the rollback count, even those after the restored checkpoint. On
-        the current branch, only interventions up to `step` count, because a failed attempt may have recorded later
-        ones.
+        `branch` is the number of rollbacks so far. A rollback does not undo the changes made before it. Among the
+        changes since the last rollback, only those up to `step` count, because the run may have reached later steps
+        before it crashed and restarted.
         """
         ends = {row.branch: row.step for row in self.rows if row.rollback_to is not None} | {branch: step}
         counted = [row for row in self.standing if row.branch <= branch and row.step <= ends.get(row.branch, row.step)]

@@ -93,7 +93,10 @@ def read_last_rows(path: Path, num_bytes: int) -> list[dict[str, Any]]:
 
 
 def supersession(row: Row) -> tuple[int, int]:
-    """Return a row's (rollback number, attempt number). Among rows for the same step, the highest pair is current."""
+    """Return a row's (rollback number, attempt number), by which the rows of a repeated step are ordered.
+
+    If a restart or rollback wrote a step again, only the rows with the highest pair are valid.
+    """
     return int(row.get("branch", 0)), int(row.get("incarnation", 0))
 
 
@@ -103,25 +106,25 @@ def is_evaluation(row: Row) -> bool:
 
 
 def supersession_fields(row: Row) -> dict[str, Any]:
-    """Reduce a row to the fields that `current_rows` needs to decide whether it is superseded."""
+    """Reduce a row to the fields that determine whether a later restart or rollback has made it obsolete."""
     return {key: row[key] for key in (*PLACE, _EVALUATION_MARKER) if key in row}
 
 
 def needs_reference(name: str) -> bool:
-    """Return whether a metric is computed from ground-truth answers. Label-free components must not read such
-    metrics."""
+    """Return whether a metric is computed from ground truth, so that label-free components must not read it."""
     stage, _, what = name.partition("/")
     return stage == "audit" or (stage == "eval" and what in _GROUND_TRUTH_METRICS)
 
 
 def current_rows(rows: Iterable[Row]) -> dict[int, list[Row]]:
-    """Drop the rows that a restart or rollback has superseded, and group the rest by step in ascending order.
+    """Drop the rows that a restart or rollback has made obsolete, and group the rest by step in ascending order.
 
-    For each step, only the rows with the highest (branch, incarnation) are kept, in the order written. A new branch
-    supersedes all rows of older branches from its first step onward, including steps that it has not reached yet.
+    For each step, only the rows with the highest rollback number (`branch`) and then the highest attempt number
+    (`incarnation`) are kept, in the order written. A rollback makes all older rows obsolete from the step at which
+    training resumed, including steps that have not been repeated yet.
 
-    Evaluation rows and training rows do not supersede each other. A finished run that is extended trains step N, but
-    does not necessarily repeat the evaluation after N steps.
+    Evaluation rows and training rows never replace each other. This matters when a run that finished with N steps is
+    extended: it writes a training row numbered N, but may not repeat the evaluation numbered N.
     """
     rows = list(rows)
     begins: dict[int, int] = {}
@@ -184,8 +187,7 @@ class LedgerRow:
 
 
 class Ledger:
-    """Appends group outcomes to `ledger.jsonl`. If a resumed run repeats a step, its rows supersede the earlier
-    ones."""
+    """Appends each group's outcome to `ledger.jsonl`. If a step is repeated, readers use only the newer rows."""
 
     def __init__(self, run_path: Path, incarnation: int) -> None:
         self._path = run_path / FILE_NAME
@@ -197,10 +199,10 @@ class Ledger:
 
 
 def quarantined_groups(run_path: Path, branch: int, prompts_per_step: int) -> list[GroupKey]:
-    """Return the training groups on `branch` that any attempt dropped after repeated sampler failures.
+    """Return the training groups that were dropped after repeated sampler failures, since rollback number `branch`.
 
-    A resumed run skips these groups, because they would crash samplers again. If a whole step's groups were dropped,
-    the samplers were at fault, so those groups are not returned and will be generated again.
+    A resumed run skips these groups, because they would crash samplers again. The exception is a step in which every
+    group was dropped. That points to faulty samplers rather than faulty prompts, so those groups are not returned.
     """
     rows = [row for row in stream_rows(run_path / FILE_NAME, EndState.QUARANTINED) if row["branch"] == branch]
     counts = Counter((row["incarnation"], row["step"]) for row in rows)
@@ -209,9 +211,9 @@ def quarantined_groups(run_path: Path, branch: int, prompts_per_step: int) -> li
 
 
 def read_ledger(run_path: str | Path, steps: range | None = None) -> list[LedgerRow]:
-    """Read a run's ledger and return each training group's outcome, ordered by branch and group ID.
+    """Read `ledger.jsonl` and return each training group's outcome, ordered by rollback number and group ID.
 
-    If several attempts recorded a group, the latest attempt's row is returned. A partly written last line is ignored.
+    If a restart recorded a group again, the newest row is returned. A partly written last line is ignored.
 
     Args:
         steps: return only the groups that ended in these steps, or all groups if None.

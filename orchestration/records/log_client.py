@@ -1,5 +1,4 @@
-"""The driver's interface to the write-ahead log of rollout groups, for writing groups and recovering them on
-restart."""
+"""The driver's interface to the write-ahead log, for storing rollout groups and recovering them after a restart."""
 
 from __future__ import annotations
 
@@ -44,12 +43,14 @@ class WriteAheadLog:
         return cls(actor.remote(str(run_path), incarnation), seconds)
 
     def append_tallies(self, tallies: Sequence[tuple[GroupKey, Tally]], step: int) -> None:
-        """Start logging the vote tallies of groups with one step, branch and role. They are on disk after `flush`."""
+        """Start logging the vote counts of groups. They are on disk once `flush` returns.
+
+        All groups must have the same step, rollback number (`branch`) and role.
+        """
         self._in_flight.append(self.writer.append_tallies.remote(tallies, step))
 
     def close_step(self, step: int, branch: int, role: Role, groups: Sequence[Group]) -> None:
-        """Start writing a step's Parquet file with its groups, votes and outcomes. The file is complete after
-        `flush`."""
+        """Start writing a step's groups, votes and outcomes to Parquet. The file is complete once `flush` returns."""
         records = [StepRecord(one.key, one.tally, one.resolution, one.end_state, one.rewards) for one in groups]
         refs = [group.ref for group in groups]
         self._in_flight.append(self.writer.close_step.remote(step, branch, role, records, *refs))
@@ -64,9 +65,9 @@ class WriteAheadLog:
     ) -> RecoveredGroups:
         """Return the logged groups from step `step` onward, so that a restarted run can reuse them.
 
-        Only run attempts numbered `since` or higher are searched. For `Role.EVAL` and `Role.PROBE`, only the evaluation
-        after `step` steps is returned. The keys in `quarantined` map to None, so that those groups are not generated
-        again.
+        Each restart begins a new attempt, and attempts numbered below `since` are ignored. For evaluation groups, only
+        the evaluation at `step` is returned. `quarantined` lists groups that were dropped after repeated sampler
+        failures. They map to None, so that they are not generated again.
 
         Raises:
             StorageError: the log cannot be read.
@@ -94,7 +95,7 @@ class WriteAheadLog:
             raise storage_error(exc, what) from exc
 
     def close(self) -> None:
-        """Wait for the writer's pending calls and stop the actor. Each run attempt starts a new writer."""
+        """Wait for the writer's pending calls and stop the actor. A restarted training loop starts a new writer."""
         import ray
 
         with suppress(StorageError):  # Even if the writer died or timed out, its completed writes are on disk.
@@ -133,7 +134,7 @@ class GroupWriteQueue:
         self._folder, self._limit_seconds, self._keeps = folder, limit_seconds, keeps
         self._waiting: deque[Group] = deque()
         self._retries: deque[Group] = deque()
-        """Groups from batches that failed because one member was lost with its node. Each is retried separately."""
+        """Groups to write again, one at a time. Their batch failed because one of its groups was lost with a node."""
         self._in_flight: list[Group] = []
         self._sent_at = 0.0
 
@@ -184,8 +185,11 @@ class GroupWriteQueue:
         self._inbox.expect(answer, on_reply)
 
     def _next_batch(self) -> list[Group]:
-        """Dequeue the next batch, which is one group to retry or up to MAX_GROUPS_PER_RECORD with the same step, branch
-        and role."""
+        """Remove and return the next groups to write.
+
+        A group that needs a retry is returned alone. Otherwise the batch has up to MAX_GROUPS_PER_RECORD groups with
+        the same step, rollback number and role.
+        """
         if self._retries:
             return [self._retries.popleft()]
         groups: list[Group] = []
@@ -209,18 +213,18 @@ def _file_of(group: Group) -> tuple[int, int, str]:
 
 
 class RecoveredGroup(NamedTuple):
-    """Ray object references to a group that an earlier run attempt logged, and to its metadata and vote tally."""
+    """Ray object references to a group that was logged before a restart, and to its metadata and vote counts."""
 
     receipt: Any
     group: Any
     tally: Any
-    """Reference to the group's `Tally`. It resolves to None if the group was not tallied."""
+    """Reference to the group's vote counts (a `Tally`). It resolves to None if the votes were not counted."""
 
 
 class RecoveredGroups(Mapping[GroupKey, RecoveredGroup | None]):
     """A mapping of the groups recovered from the log. A group that was dropped after repeated failures maps to None.
 
-    Groups are loaded on access, because a crash long after a checkpoint can leave gigabytes of them.
+    Groups are loaded only on access, because the log can hold gigabytes if the crash came long after a checkpoint.
     """
 
     def __init__(self, writer: Any, keys: Iterable[GroupKey], quarantined: Iterable[GroupKey] = ()) -> None:

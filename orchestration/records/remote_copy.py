@@ -44,9 +44,10 @@ def is_url(text: str) -> bool:
 
 
 class Store:
-    """The files under one URL, addressed by relative name. Methods raise the storage library's own exceptions.
+    """The files under one remote URL, addressed by relative name.
 
-    That library reads credentials and the server address from the environment.
+    Access goes through fsspec, which reads credentials and the server address from the environment. The methods pass on
+    fsspec's exceptions unchanged.
     """
 
     def __init__(self, url: str) -> None:
@@ -138,19 +139,26 @@ TABLE = "copied.json"
 """The file in the store that records the signature of every uploaded file."""
 LATEST = "checkpoints/latest"
 LOOK_SECONDS = 5.0
-"""Time between scans for other new files during a checkpoint's upload. A scan is slow for a long run, so it is not
-repeated after every file.
+"""How often a checkpoint's upload pauses to look for other new files, such as metrics.
+
+Scanning the directory of a long run is slow, so it is not done after every uploaded file.
 """
 MAX_FAILED_UPLOADS = 3
-"""After this many uploads of one file broke off midway, further attempts no longer count as progress. Otherwise a file
-that always fails near its end would keep the final upload alive forever."""
+"""The number of failed uploads of one file after which its retries no longer count as progress.
+
+The final upload times out only when it makes no progress. Without this limit, a file that always fails near its end
+would prevent the timeout forever.
+"""
 _MARKER_FILES = {"checkpoints": MANIFEST, "model": "config.json"}
-"""Maps each folder that is only usable when complete to its marker file, which is uploaded last."""
+"""Maps checkpoint and model folders to the file that is uploaded last, whose presence shows that they are complete."""
 _FOLDERS = ("groups/", "audit/", "checkpoints/", "model/", "tensorboard/", "trace/")
 
 
 def read_table(store: Store) -> dict[str, Signature]:
-    """Return the signatures in the store's `TABLE`, or an empty mapping if it is missing or damaged."""
+    """Return the size and modification time of each uploaded file, as recorded in the store's `copied.json`.
+
+    The result is empty if that file is missing or damaged.
+    """
     try:
         values = json.loads(store.read(TABLE) or b"{}")
         return {name: (int(size), int(changed)) for name, (size, changed) in values.items()}
@@ -181,16 +189,16 @@ class RemoteCopy:
         self._failures = Counter[str]()
         """Number of uploads of each file that sent some bytes and then failed."""
         self._remote: dict[str, Signature | None] = {}
-        """The signature of each file in the store. None means that the file's content is unknown."""
+        """The local size and modification time that each stored file had at its upload, or None if unknown."""
         self._remote_latest = ""
         """The checkpoint that the store's `latest` pointer names."""
         self._table: dict[str, Signature] | None = None
-        """The content of the store's `TABLE`, or None before the store has been listed."""
+        """The content of the store's `copied.json`, which lists the uploaded files, or None until it is read."""
         self._links_dir = run / "checkpoints" / ".copying"
-        """The folder for hard links that keep files alive if the run deletes them during their upload."""
+        """Holds hard links to the files being uploaded, in case the run deletes the originals meanwhile."""
 
     def copy(self) -> None:
-        """Run one round. If the store raises an error, the next round continues where this one stopped."""
+        """Bring the remote copy up to date once. After an error, the next call continues where this one stopped."""
         if self._table is None:
             self._list_store()
         # List deleted files first, so that this round is sure to upload whatever replaced them.
@@ -220,7 +228,7 @@ class RemoteCopy:
             self._table = table
 
     def forget_failures(self) -> None:
-        """Let every file count as progress again, however often its upload has failed so far."""
+        """Reset the count of failed uploads per file, so that retrying any file counts as progress again."""
         self._failures.clear()
 
     def _list_store(self) -> None:
@@ -236,8 +244,9 @@ class RemoteCopy:
     def _copy_files(self) -> None:
         """Upload everything except checkpoints, starting with the exported model.
 
-        The first version of run.json precedes the model, because it marks the URL as this run's. Later versions follow
-        the model, so that a copy never reports a finished run without having its model.
+        If the store has no run.json yet, that file goes first, because it marks the URL as belonging to this run.
+        Updates of run.json go after the model, so that a copy never reports a finished run without containing the
+        model.
         """
         files = _files(self._run)
         if "run.json" in files and "run.json" not in self._remote:
@@ -248,7 +257,10 @@ class RemoteCopy:
                 self._put(self._run / name, name, signature)
 
     def _copy_folder(self, folder: str) -> bool:
-        """Upload a checkpoint or the model, with its marker file last. Return whether the store's copy is complete."""
+        """Upload a checkpoint or the model, and return whether the store's copy is complete.
+
+        The file that marks the folder as complete is uploaded last.
+        """
         last = _MARKER_FILES[folder.partition("/")[0]]
         if all(self._remote.get(f"{folder}/{name}") == held for name, held in _files(self._run / folder).items()):
             return f"{folder}/{last}" in self._remote
@@ -376,8 +388,8 @@ def check_copy_to(config: RunConfig, *, new_run: bool) -> None:
         )
     if held["incarnation"] > info.incarnation:
         raise ConfigError(
-            f"run.copy_to: the run was resumed elsewhere, so {store.url} is newer than {path}. Remove that directory "
-            f"and run `quorum train --resume {store.url}`, or choose another URL."
+            f"run.copy_to: the run was resumed elsewhere, so {store.url} is newer than {path}. Remove the local "
+            f"directory and run `quorum train --resume {store.url}`, or choose another URL."
         )
 
 
@@ -449,8 +461,8 @@ def _fetch(store: Store, folder: Path) -> None:
     latest = folder / LATEST
     if latest.is_file() and latest.read_text(encoding="utf-8").strip() not in whole:
         raise DataError(
-            f"{store.url}/{LATEST} names an incomplete checkpoint. Upload it again, or change that file to name a "
-            "complete one."
+            f"{store.url}/{LATEST} names an incomplete checkpoint. Upload that checkpoint again, or edit {LATEST} "
+            "to name a complete checkpoint."
         )
     for name in wanted:
         if name in table and table[name][0] == sizes[name]:  # Restore the signature to avoid a second upload.

@@ -1,4 +1,4 @@
-"""Creating, locking and reading run directories. A live driver holds the lock and writes metadata atomically."""
+"""Creates, locks and reads run directories. The driver of a running run holds the lock and updates `run.json`."""
 
 from __future__ import annotations
 
@@ -61,8 +61,7 @@ class RunInfo:
     """Attempt number, starting at 0. It increases on every resume, learner restart and rollback."""
     branch: int
     address: str
-    """Address of the run's Ray cluster. It is `cluster.address` at first, and HOST:PORT once the actors have
-    started."""
+    """Address of the run's Ray cluster: the value of `cluster.address`, then HOST:PORT once the actors are up."""
     driver_pid: int
     started_at: str
     quorum_version: str
@@ -79,8 +78,7 @@ class RunInfo:
     readers: int = 1
     """Version of answer extraction and prompt rendering that the run started with. See `configs.legacy`."""
     overrides: tuple[str, ...] = ()
-    """All command-line overrides given so far. They still apply if the run is resumed with its original
-    configuration."""
+    """All command-line overrides given so far. They are applied again on resume with the original configuration."""
 
     def resume_command(self, path: Path) -> str:
         """Return the shell command that resumes the run stored in `path`."""
@@ -137,8 +135,10 @@ class RunDir:
 
     @classmethod
     def resume(cls, path: Path, config: RunConfig, overrides: Sequence[str] = ()) -> RunDir:
-        """Lock an existing run and start its next attempt. `config` may differ in settings that do not affect
-        results."""
+        """Lock an existing run in order to resume it, and increment its attempt number.
+
+        `config` may differ from the stored configuration only in settings that do not affect results.
+        """
         path = path.absolute()
         lock = _lock(path)
         old = read_info(path)
@@ -149,13 +149,17 @@ class RunDir:
         return run
 
     def begin_incarnation(self) -> None:
-        """Start a new attempt after a learner restart. Records written from now on supersede those of the same
-        steps."""
+        """Increment the attempt number after a learner restart.
+
+        Records carry this number, so that readers use the newer records of a repeated step.
+        """
         self._write_info(incarnation=self.info.incarnation + 1)
 
     def begin_branch(self, branch: int) -> None:
-        """Start a new attempt on branch `branch` after a guard rollback. Its records supersede the rolled-back
-        steps."""
+        """Increment the attempt number after a rollback. `branch` is the number of rollbacks so far.
+
+        Readers then ignore the older records of the steps that were rolled back.
+        """
         self._write_info(branch=branch, incarnation=self.info.incarnation + 1)
 
     def set_address(self, address: str) -> None:
@@ -173,8 +177,10 @@ class RunDir:
 
     @contextmanager
     def recording_end(self) -> Iterator[None]:
-        """Save in `run.json` how the enclosed block ended (done, interrupted, stopped or failed), then release the
-        lock."""
+        """Save in `run.json` how the `with` block ended, then release the run's lock.
+
+        The saved state is done, interrupted, stopped or failed.
+        """
         try:
             yield
             self.set_state("done")
@@ -221,8 +227,10 @@ def already_exists_error(path: Path) -> ConfigError:
 
 
 def resolve_run(run: str) -> Path:
-    """Return the absolute directory of a run given by path or by its name under `runs/`. Raises DataError if not
-    found."""
+    """Return the absolute directory of a run, given its path or its name under `runs/`.
+
+    Raises DataError if there is no such run.
+    """
     for candidate in (Path(run), Path("runs") / run):
         if (candidate / "run.json").is_file():
             return candidate.absolute()
@@ -254,22 +262,26 @@ def read_config(path: Path) -> RunConfig:
 
 
 def with_legacy_components(path: Path, config: RunConfig, overrides: Sequence[str] = ()) -> RunConfig:
-    """Adapt a configuration to the answer extraction and prompt rendering that the run in `path` started with.
+    """Return the configuration with the answer extractors and prompt rendering that the run in `path` began with.
 
-    Settings named in `overrides` are left unchanged.
+    This keeps a run from an older release behaving as it did. Settings named in `overrides` are left unchanged.
     """
     return legacy.with_legacy_names(config, readers_of(path), overrides)
 
 
 def as_stored(path: Path, config: RunConfig) -> RunConfig:
-    """Undo the legacy adaptations of `with_legacy_components`, giving the configuration to write to the
-    run's `config.yaml`."""
+    """Return the configuration as it should be written to the run's `config.yaml`.
+
+    A run from an older release uses legacy components in memory. They are stored under their original names.
+    """
     return legacy.without_legacy_names(config, readers_of(path))
 
 
 def suffix_reader(config: RunConfig) -> str | None:
-    """Return the name of the extractor that `data.prompt_suffix` must match, or None for older runs without this
-    rule."""
+    """Return the name of the answer extractor that must be able to read the format `data.prompt_suffix` asks for.
+
+    Return None for a run from an older release, which did not have this requirement.
+    """
     return config.voting.extractor.name if readers_of(config.run_path) >= SINGLE_FORMAT_VERSION else None
 
 
@@ -309,13 +321,18 @@ def _driver_fields(run_id: str, incarnation: int, config: RunConfig) -> dict[str
 
 
 def _namespace(run_id: str, incarnation: int) -> str:
-    """Return an attempt's Ray namespace. Attempts cannot share one, because killed actors keep their names briefly."""
+    """Return the Ray namespace for one attempt (a start or restart) of a run.
+
+    Each attempt needs a new namespace, because the names of killed actors stay reserved for a short time.
+    """
     return f"quorum-{run_id}-{incarnation}"
 
 
 def _lock(path: Path) -> IO[str]:
-    """Acquire the run's lock, or raise a ResourceError that names its holder. The kernel releases it on process
-    exit."""
+    """Acquire the run's lock, or raise a ResourceError that names the process holding it.
+
+    The kernel releases the lock when the process exits.
+    """
     with storage_errors(path / "lock"):
         file = open(path / "lock", "a+", encoding="utf-8")  # noqa: SIM115
     try:
@@ -372,11 +389,16 @@ def parse_steps(text: str) -> range:
 # An interrupted evaluation is resumed, and scores are compared, only between attempts for which both are the same.
 
 EVALUATED_ON = "evaluations.jsonl"
-"""File in the run directory with one row per attempt, holding hashes of its evaluation prompts and settings."""
+"""File in the run directory that gets one row at each start or restart, with hashes of the evaluation setup.
+
+The hashes cover the prompts and the settings, and show which evaluations can be compared.
+"""
 
 
 def record_evaluation_settings(run_path: Path, incarnation: int, prompts: Sequence[Prompt], how: Any) -> None:
-    """Record hashes of an attempt's evaluation prompts and of its settings `how`, which must be JSON-serializable.
+    """Record hashes of the evaluation prompts and settings, to detect later whether a resume has changed them.
+
+    `how` holds the settings and must be JSON-serializable. `incarnation` is the number of the current attempt.
 
     Raises:
         StorageError: the write failed.
@@ -389,17 +411,20 @@ def record_evaluation_settings(run_path: Path, incarnation: int, prompts: Sequen
 
 
 def first_comparable_attempt(run_path: Path) -> int:
-    """Return the first attempt since which the evaluation prompts and settings have not changed."""
+    """Return the number of the attempt (start or restart) that last changed the evaluation prompts or settings.
+
+    All evaluations from that attempt onward can be compared with each other.
+    """
     return max(incomparable_attempts(run_path), default=-1) + 1
 
 
 def incomparable_attempts(run_path: Path) -> frozenset[int]:
-    """Return the attempts whose evaluation prompts or settings differ from those of the latest attempt."""
+    """Return the attempts (starts or restarts) whose evaluation prompts or settings differ from the current ones."""
     return _attempts_differing_in(run_path, "evaluation")
 
 
 def attempts_with_other_prompts(run_path: Path) -> frozenset[int]:
-    """Return the attempts whose evaluation prompts differ from those of the latest attempt."""
+    """Return the attempts (starts or restarts) whose evaluation prompts differ from the current ones."""
     return _attempts_differing_in(run_path, "prompts")
 
 

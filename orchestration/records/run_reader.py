@@ -1,4 +1,4 @@
-"""Read-only access to a run directory that skips superseded records and tolerates missing files."""
+"""Read-only access to a run directory. It tolerates missing files and skips records made obsolete by a restart."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ RUN_FILES = (METRICS_FILE, "audit/labels.jsonl", EVALUATIONS_FILE)
 class RunReader:
     """Lazily reads a run's configuration, groups and metrics. The run may be active, killed or from an older release.
 
-    Records superseded by a restart or rollback are skipped. Groups are streamed in small batches and metrics are stored
-    as numeric columns, so that long runs need little memory.
+    If a restart or rollback repeated a step, only the newest records of that step are returned. Groups are streamed in
+    small batches and metrics are stored as numeric columns, so that long runs need little memory.
     """
 
     def __init__(self, run_dir: str | Path) -> None:
@@ -64,14 +64,15 @@ class RunReader:
 
     @cached_property
     def steps_done(self) -> int:
-        """Number of training steps completed by the latest attempt. It can decrease after a restart or rollback."""
+        """Number of training steps that the run has completed. It can decrease after a restart or rollback."""
         places = [(file.branch, file.incarnation, step) for step, file in self.files().items()]
         return max(places, default=(0, 0, -1))[-1] + 1
 
     def rows(self, name: str, role: Role | None = None, steps: range | None = None) -> dict[int, list[Row]]:
-        """Read a JSON Lines file of the run, such as `audit/prompts.jsonl`, and return its current rows by step.
+        """Read a JSON Lines file of the run, such as `audit/prompts.jsonl`, and return its rows by step.
 
-        Superseded rows are skipped. `role` and `steps` restrict the result to one role and to a range of steps.
+        Rows made obsolete by a restart or rollback are skipped. `role` restricts the result to one kind of group, such
+        as training or evaluation. `steps` restricts it to a range of steps.
         """
         rows = stream_rows(self.path / name, "" if role is None else json.dumps(role.value))
         if role is not None:
@@ -83,9 +84,9 @@ class RunReader:
 
     @cached_property
     def evaluations(self) -> list[Row]:
-        """The ground-truth scores of each evaluation, in step order.
+        """The ground-truth metrics, such as accuracy, of each evaluation in step order.
 
-        Evaluations that used different prompts than the latest attempt are omitted.
+        If a resume changed the evaluation prompts, evaluations on other prompts than the current ones are omitted.
         """
         left_out = attempts_with_other_prompts(self.path)
         last = [rows[-1] for rows in self.rows(EVALUATIONS_FILE).values()]
@@ -95,9 +96,9 @@ class RunReader:
     def metrics(self) -> pa.Table:
         """A table of all logged metrics, with one row per step in ascending order.
 
-        The int64 columns step, branch and incarnation come first. Each metric follows as a float64 column, in order of
-        first appearance, with null where it was not measured. Scores against ground truth are merged into their step's
-        row and override any value that the driver logged.
+        Three int64 columns come first: step, branch (the rollback number) and incarnation (the attempt number). Each
+        metric follows as a float64 column, in order of first appearance, with null where it was not measured. Metrics
+        computed from ground truth are merged into their step's row and override any value that the driver logged.
         """
         counting = {name: self._current_row_keys(name) for name in RUN_FILES}
         places = {row["step"]: row for name in reversed(RUN_FILES) for row in counting[name].values()}
@@ -117,8 +118,10 @@ class RunReader:
         return pa.table(table | {name: pa.array(found[name], pa.float64(), from_pandas=True) for name in names})
 
     def _current_row_keys(self, name: str) -> dict[int, Row]:
-        """Return the step, branch and attempt of each current row, by row number. Full rows would need far more
-        memory."""
+        """Return the step, rollback number and attempt number of each row that is not obsolete, by row number.
+
+        Only these fields are kept because full rows would need far more memory.
+        """
         rows = enumerate(stream_rows(self.path / name))
         current = current_rows(supersession_fields(row) | {"number": number} for number, row in rows)
         return {row["number"]: row for held in current.values() for row in held}

@@ -1,7 +1,7 @@
 """Timing of a run's startup, from process start to the first weight update.
 
-The phases are sequential and sum to the total time. During the `actors` phase, several components start in parallel.
-Each component is timed separately from its launch, with a breakdown into steps.
+The phases are sequential and sum to the total time. During the `actors` phase, components such as the samplers and the
+learner start in parallel. Each component is also timed separately, with a breakdown of its startup stages.
 """
 
 from __future__ import annotations
