@@ -1,4 +1,7 @@
-"""Starts a run's Ray actors in parallel (colocated ranks wait for their samplers) and stops them together."""
+"""Starts and stops the Ray actors of a run: samplers, learner ranks and voting workers.
+
+The actors start in parallel, except that learner ranks wait for any samplers that share their GPUs.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +38,12 @@ from .running_cluster import nodes_at, total_resources
 _LOG = logging.getLogger(__name__)
 
 ABANDON_SECONDS = 20.0
-"""The time that the other components get to abort after one has failed to start."""
+"""Seconds to wait for the startup of the other actors to abort after one kind of actor has failed to start."""
 OWN_DEADLINE_MARGIN = 30.0
-"""Seconds added to the overall startup timeout, so that a component's own, more specific timeout error comes first."""
+"""Seconds added to the timeout for starting all actors.
+
+The margin lets the timeout of the samplers, ranks or voting workers expire first. That error names the cause.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,14 +55,16 @@ class ActorsRequest:
     namespace: str
     """The Ray namespace for newly started actors."""
     initial_version: int | None = None
-    """The samplers' initial weight version. None means no version if the plan has a learner, otherwise 0 (base model).
+    """The version number of the weights that the samplers start with. Version 0 is the base model.
+
+    With None, the samplers wait for the learner's weights, or use version 0 if the run has no learner.
     """
     teacher: Teacher | None = None
     """The teacher model, if the plan has teacher samplers."""
     checkpoint: Path | None = None
     """A checkpoint that the ranks load while the samplers start. None starts from the base model."""
     times: StartTimes = field(default_factory=StartTimes.over)
-    """Records how long Ray and each component take to start."""
+    """Records how long Ray and each kind of actor take to start."""
 
 
 @dataclass
@@ -71,7 +79,7 @@ class RunActors:
     learner: LearnerRanks | None
     teachers: SamplerPool | None
     start_learner: Callable[[RunConfig, str, Path | None], LearnerRanks]
-    """Starts the ranks in their reserved placement, given a configuration, a namespace and a checkpoint."""
+    """Starts the learner ranks on their reserved resources, given a configuration, a Ray namespace and a checkpoint."""
 
     @classmethod
     def start(cls, request: ActorsRequest) -> RunActors:
@@ -167,12 +175,18 @@ class RunActors:
         self.learner = self.start_learner(with_absolute_model(config), namespace, checkpoint)
 
     def give_gpus_to_learner(self, check: Callable[[], None] = lambda: None) -> None:
-        """Put colocated engines to sleep, so that the ranks can start, load, train or save. See `SamplerPool.sleep`."""
+        """Put samplers that share GPUs with the learner to sleep, which frees GPU memory for the learner ranks.
+
+        The ranks need that memory to start, load, train or save. `check` is passed on to `SamplerPool.sleep`.
+        """
         if self.plan.colocate and self.pool is not None and self.learner is not None:
             self.pool.sleep(check)
 
     def give_gpus_to_samplers(self) -> bool:
-        """Free the learner's GPU memory and wake sleeping engines. Return whether they slept and now need weights."""
+        """Free the learner's GPU memory and wake the samplers that share its GPUs.
+
+        Return True if the samplers were asleep. The caller must then send them the weights again.
+        """
         if self.pool is None or self.learner is None or not self.pool.is_asleep:
             return False
         self.learner.release_gpu_memory(offload=self.plan.offloads_learner)
@@ -181,18 +195,19 @@ class RunActors:
 
     @property
     def pools(self) -> list[SamplerPool]:
-        """The sampler pools of the policy and the teacher, in that order, as far as they exist."""
+        """The policy's sampler pool, followed by the teacher's. A pool that the run does not have is omitted."""
         return [pool for pool in (self.pool, self.teachers) if pool is not None]
 
     def pool_of(self, role: Role) -> SamplerPool:
-        """Return the sampler pool that generates the groups of this role."""
+        """Return the pool, the policy's or the teacher's, that generates completions for the given role."""
         pool = self.teachers if role is Role.TEACHER and self.teachers is not None else self.pool
         assert pool is not None, f"A {role.value} group was requested, but the run has no samplers."
         return pool
 
     def stop(self) -> None:
-        """Stop all actors within `deadlines.stop_seconds`, then the cluster. This kills all processes of a local
-        cluster.
+        """Stop all actors within `deadlines.stop_seconds`, then disconnect from Ray.
+
+        If the run started a local Ray instance, all processes of that instance are killed.
         """
         deadline = self.config.deadlines.stop_seconds
         executor = ThreadPoolExecutor(max_workers=4, thread_name_prefix="stop")
@@ -308,7 +323,10 @@ def with_absolute_model(config: RunConfig) -> RunConfig:
 
 
 def _abort_startup(parts: list[Future[Any]]) -> None:
-    """Kill the actors created so far until every component's startup has aborted. Only then can Ray be shut down."""
+    """Abort a failed startup by killing the run's actors repeatedly, until every future in `parts` has finished.
+
+    Ray cannot be shut down while actors are still being started. The wait ends after `ABANDON_SECONDS`.
+    """
     import ray
 
     pending = set(parts)
@@ -325,7 +343,7 @@ def _record_seconds(seconds: dict[str, float], name: str, began: float, _: Futur
 
 
 def _steps(started: dict[str, Any], parts: Mapping[str, float]) -> dict[str, dict[str, float]]:
-    """Return the duration of each startup phase for the slowest actor of each component."""
+    """Return the duration of each startup phase, for the slowest actor of each kind."""
     steps = {}
     for name, part in started.items():
         if isinstance(part, SamplerPool):

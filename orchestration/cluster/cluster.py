@@ -29,11 +29,14 @@ from .resources import Demand, NodeResources, ResourcePlan, least_used, most_use
 _LOG = logging.getLogger(__name__)
 
 OBJECT_STORE_BYTES = 2 << 30
-"""Object store size of a local Ray instance. It can be small, because groups hold only token IDs and text."""
+"""Size of a local Ray instance's object store. It is small because rollouts hold only token IDs and text."""
 END_SECONDS = 5.0
 """Time that the processes of a local Ray instance get to exit after shutdown, before they are killed."""
 LOCAL_SPARE_CPUS = 256
-"""Extra logical CPUs of a local Ray instance, so that samplers can be added later. All share the real cores."""
+"""Extra logical CPUs that a local Ray instance declares, so that Ray can schedule samplers that are added later.
+
+Logical CPUs are only Ray's accounting. All actors share the machine's real cores.
+"""
 ENVIRONMENT = {
     "RAY_ENABLE_AUTO_CONNECT": "0",  # A call after disconnecting must fail instead of starting a new Ray instance.
     "RAY_USAGE_STATS_ENABLED": "0",
@@ -44,19 +47,19 @@ ENVIRONMENT = {
 }
 """Default environment variables for the driver and a local Ray instance. Values set by the user take precedence."""
 LOCAL_RAY_ENVIRONMENT = KEPT_MEMORY | {"RAY_worker_niceness": "0"}
-"""Further default environment variables for a local Ray instance.
+"""Default environment variables that apply only to the processes of a local Ray instance.
 
-Ray runs workers at niceness 15 by default. Beside busy programs, they would get about 5% of the CPU time.
+Worker niceness is set to 0. At Ray's default of 15, workers get about 5% of the CPU time on a busy machine.
 """
 START_ATTEMPTS = 3
 """Number of attempts to start a local Ray instance."""
 _STARTUP_TIMEOUT_TEXT = "timed out during startup"
 REQUEST_SECONDS = 5.0
-"""Timeout for a resource request to the autoscaler and for a query for draining nodes."""
+"""Timeout for sending a request to Ray's autoscaler, and for asking Ray which nodes are about to shut down."""
 PREFERRED_NODE_ARGUMENT = "_soft_target_node_id"
 """The private argument of `ray.util.placement_group` that names a preferred node."""
 DRAIN_POLL_SECONDS = 1.0
-"""Minimum interval between two queries for draining nodes."""
+"""Minimum interval between two queries that ask Ray which nodes are draining (about to shut down)."""
 _NODE_ID_LABEL = "ray.io/node-id"
 """The label in which Ray stores each node's ID."""
 
@@ -82,11 +85,14 @@ class Cluster:
     address: str = ""
     """The HOST:PORT address at which other clients can connect. A local Ray instance has one too."""
     mark: str = ""
-    """The environment entry that identifies the processes of a local Ray instance, so that they can be cleaned up."""
+    """An environment variable, with its value, that all processes of a local Ray instance inherit.
+
+    Cleanup uses it to find and kill those processes.
+    """
     checked_nodes: set[str] = field(default_factory=set)
-    """IDs of the nodes that passed the node check."""
+    """IDs of the nodes that were checked and have what their actors need, such as packages and the model."""
     rejected_nodes: dict[str, str] = field(default_factory=dict)
-    """Why each node that cannot host actors was rejected, by node ID. New placement groups avoid these nodes."""
+    """Maps the ID of each node that cannot host actors to the reason. New placement groups avoid these nodes."""
     downloaded: set[tuple[str, tuple[str, str | None]]] = field(default_factory=set)
     """The (node ID, (model name, revision)) pairs whose download is complete."""
     _draining: frozenset[str] = frozenset()
@@ -194,7 +200,10 @@ class Cluster:
         return group
 
     def _selector(self, kind: str) -> dict[str, str]:
-        """Return the label selector for a new placement group: the labels of its role, minus rejected nodes."""
+        """Return the node label selector for a new placement group of this kind, such as "sampler".
+
+        The selector requires the labels configured for that kind, and excludes the nodes in `rejected_nodes`.
+        """
         avoided = {_NODE_ID_LABEL: f"!in({','.join(sorted(self.rejected_nodes))})"} if self.rejected_nodes else {}
         return avoided | dict(self.plan.labels_for(kind))
 
@@ -217,7 +226,7 @@ class Cluster:
     def draining_nodes(self) -> frozenset[str]:
         """Return the IDs of nodes that are about to shut down, for example after a preemption notice.
 
-        The answer is cached for `DRAIN_POLL_SECONDS`. If Ray does not answer, the previous answer stands.
+        The result is cached for `DRAIN_POLL_SECONDS`. If Ray does not answer, the previous result is returned.
         """
         if self.is_local or time.monotonic() - self._draining_polled_at < DRAIN_POLL_SECONDS:
             return self._draining
@@ -229,7 +238,10 @@ class Cluster:
         return self._draining
 
     def is_learner_draining(self) -> bool:
-        """Return whether a draining node holds a learner rank or the driver. Log a notice once for each such node."""
+        """Return whether a node that holds a learner rank or the driver is draining (about to shut down).
+
+        A notice is logged once for each such node.
+        """
         import ray
 
         if not (draining := self.draining_nodes()):
@@ -244,9 +256,10 @@ class Cluster:
         return bool(affected)
 
     def nodes_in_other_use(self, kind: str) -> set[str]:
-        """Return the IDs of nodes that would stay busy even without this run's placement groups of one kind.
+        """Return the IDs of the nodes that would stay in use if this run released its placement groups of `kind`.
 
-        These nodes hold the driver, a voter or another placement group of any run.
+        An autoscaler could not remove these nodes. Each holds the driver, a voting worker, or another placement group
+        of this run or another run.
         """
         if self.is_local:
             return set()
@@ -313,10 +326,10 @@ class Cluster:
             ray.util.remove_placement_group(group)
 
     def request_nodes(self, demands: Sequence[Demand]) -> str:
-        """Ask Ray's autoscaler to keep enough nodes for `demands`, which include the resources already in use.
+        """Ask Ray's autoscaler to keep enough nodes for `demands`, which must include the resources already in use.
 
-        The request has no effect without an autoscaler. It stands until `stop` withdraws it or any run on the cluster
-        makes another one.
+        The request has no effect without an autoscaler. It lasts until `stop` withdraws it, or until a request from any
+        run on the cluster replaces it.
 
         Returns:
             A message for the log if the request failed, otherwise an empty string.
@@ -335,7 +348,7 @@ class Cluster:
         return ""
 
     def sort_by_node(self, groups: Sequence[Any]) -> list[Any]:
-        """Sort placed placement groups so that the groups of each node are consecutive."""
+        """Sort placement groups that already have a node, so that the groups on the same node are consecutive."""
         import ray
 
         table = ray.util.placement_group_table()
@@ -350,7 +363,7 @@ class Cluster:
         return {"num_cpus": cpus, "num_gpus": gpus, "scheduling_strategy": strategy}
 
     def inherit_request(self) -> None:
-        """Make `stop` withdraw the autoscaler request that a killed driver of this run may have left behind."""
+        """Take over the autoscaler request of an earlier, killed driver of this run, so that `stop` withdraws it."""
         self._has_requested = True
 
     def stop(self) -> None:
@@ -371,20 +384,25 @@ class Cluster:
 
 
 def set_environment() -> None:
-    """Set the defaults of `ENVIRONMENT` and the thread wait policy in this process."""
+    """Apply the default environment variables in `ENVIRONMENT` to this process.
+
+    If the machine is busy, also make idle compute threads sleep instead of spinning.
+    """
     for name, value in ENVIRONMENT.items():
         os.environ.setdefault(name, value)
     disable_spinning_if_busy(os.environ)
 
 
 def start_ray(mark: str, **options: Any) -> None:
-    """Start a private Ray instance, and try again if its startup times out on a busy machine.
+    """Start a local Ray instance for this process, with up to `START_ATTEMPTS` attempts.
 
-    Ray gives its processes a fixed 30 seconds to start. It listens on every interface even when told to use loopback,
-    and it admits clients that have the user's token.
+    Retries are needed because Ray gives its processes a fixed 30 seconds to start, which a busy machine can exceed.
+
+    Ray listens on every network interface, even when it is given the loopback address. It admits clients that have the
+    user's authentication token.
 
     Args:
-        mark: a unique environment entry that all of the instance's processes inherit.
+        mark: a unique environment variable, with its value, by which the instance's processes can be found.
         options: arguments for `ray.init`.
 
     Raises:
@@ -426,7 +444,10 @@ def _own_node() -> Any:
 
 
 def _kill_on_shutdown(mark: str) -> None:
-    """Make `ray.shutdown` kill Ray's processes. It normally sends SIGTERM, which our child processes block."""
+    """Make `ray.shutdown` kill Ray's processes outright.
+
+    By default it sends SIGTERM, which has no effect because Quorum starts these processes with that signal blocked.
+    """
     if (node := _own_node()) is not None:
         kill = node.kill_all_processes
 
@@ -447,10 +468,11 @@ def silence_death_messages() -> None:
 
 @contextmanager
 def _preserve_signal_handlers() -> Iterator[None]:
-    """Restore our signal handlers after Ray's startup, which replaces the SIGTERM handler.
+    """Protect Quorum's signal handlers while Ray starts, because Ray replaces the SIGTERM handler.
 
-    Signals are deferred until then, because parts of the startup would swallow an exception raised by a handler. If
-    Ray's handler exits on a signal anyway, the exit is converted to `Interrupted`.
+    The handlers are restored when the block ends. Signals are deferred until then, because Ray's startup code could
+    swallow an exception that a handler raises. If Ray's own handler still exits the process on a signal, that exit is
+    converted to `Interrupted`.
     """
     try:
         with signals_postponed():

@@ -1,7 +1,8 @@
 """Checks whether a machine can run Quorum, and gives a fix for each problem. `quorum doctor` prints the results.
 
-`check_packages` and `check_host` are the only list of requirements. `quorum install` and the preflight checks use them
-too. The checks read package metadata instead of importing packages, so they are fast and work when a package is broken.
+`check_packages` and `check_host` define all requirements. `quorum install` and the checks before a run call the same
+two functions. Packages are checked through their metadata, without importing them. This is fast, and it works even if a
+package is broken.
 """
 
 from __future__ import annotations
@@ -142,7 +143,10 @@ def check_package(name: str, fix: str = INSTALL_STACK) -> Check:
 
 
 def check_companions() -> Iterator[Check]:
-    """Check for CUDA builds of torchvision and similar packages, which break transformers with a CPU-only torch."""
+    """Check that a CPU-only torch is not combined with a CUDA build of torchvision or a similar package.
+
+    That combination breaks transformers.
+    """
     if not _is_cpu_build(_version("torch")):
         return
     wrong = [name for name in _COMPANIONS if (version := _version(name)) and not version.endswith("+cpu")]
@@ -233,8 +237,9 @@ def cuda_devices() -> tuple[Gpu, ...]:
 def cluster_gpus(address: str, nodes: Sequence[Mapping[str, float]]) -> list[Gpu]:
     """Return the GPUs of a running cluster, given the Ray resources of its nodes.
 
-    Each GPU node is asked, because Ray's type names leave out the memory size: an "A100" has 40 or 80 GB. If a node
-    cannot answer, only the type names are returned. The node check reports the cause when the run starts.
+    Each GPU node is queried directly, because Ray reports only a type name without the memory size: an "A100" has 40 or
+    80 GB. If a node does not answer, the result has only the type names. That failure is not reported here, because the
+    nodes are checked again when the run starts.
     """
     named = []
     for node in nodes:
@@ -250,7 +255,7 @@ def cluster_gpus(address: str, nodes: Sequence[Mapping[str, float]]) -> list[Gpu
 
 
 def query_gpu_nodes() -> list[tuple[object, ...]]:
-    """Return the fields of each GPU that Ray offers. The calling process must be connected to the cluster."""
+    """Return one tuple of `Gpu` field values for each GPU in the cluster. The caller must be connected to Ray."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -292,9 +297,10 @@ def check_devices() -> Check:
 
 
 def check_driver(torch: str | None) -> Iterator[Check]:
-    """Check that the driver and the GPUs are new enough for the CUDA version of this torch build.
+    """Check that the NVIDIA driver and the GPUs are new enough for the CUDA version of this torch build.
 
-    torch counts GPUs even if they are too old. Without this check, every sampler and rank would fail at startup.
+    The check is needed because torch lists even GPUs that are too old. Every sampler and rank would then fail at
+    startup.
     """
     # PyPI builds have no CUDA suffix. They use the CUDA version in the lock file.
     said = re.search(r"\+cu(\d\d)", torch or "")
@@ -324,7 +330,8 @@ def check_driver(torch: str | None) -> Iterator[Check]:
 def _cuda_of_driver() -> int:
     """Return the major CUDA version that libcuda supports, or 0 if libcuda cannot be loaded.
 
-    The result can be newer than the driver's own version if cuda-compat comes first in LD_LIBRARY_PATH.
+    This can be newer than the installed NVIDIA driver supports, if NVIDIA's forward-compatibility package (cuda-compat)
+    comes first in LD_LIBRARY_PATH.
     """
     version = ctypes.c_int()
     try:
@@ -338,7 +345,7 @@ def _cuda_of_driver() -> int:
 
 
 def check_compiler(device: Device) -> Check:
-    """Check for a C compiler and Python's headers. On GPUs, Triton compiles a C extension at the first generation."""
+    """Check for a C compiler and Python's headers, which Triton needs to build a C extension in a GPU run."""
     found = os.environ.get("CC") or shutil.which("gcc") or shutil.which("clang")
     if device == "cpu":
         return Check("C compiler", "ok", f"{found}, not needed" if found else "not installed, not needed")

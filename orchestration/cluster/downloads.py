@@ -1,6 +1,6 @@
-"""Downloads Hugging Face Hub models once to each node that needs them, before its actors load them.
+"""Downloads Hugging Face Hub models once to each node that needs them, before the actors on that node start.
 
-A download may take any time as long as data keeps arriving. The actors' start timeout begins afterwards.
+A download has no time limit as long as data keeps arriving. It does not count toward the actors' start timeout.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from .resources import Teacher
 _LOG = logging.getLogger(__name__)
 
 STALLED_SECONDS = 300.0
-"""Downloads fail after this long without data on any node. The Hub client retries on its own until then."""
+"""Downloads fail if no node receives any data for this many seconds. Until then, the Hub client keeps retrying."""
 POLL_SECONDS = 1.0
 PROGRESS_LOG_SECONDS = 20.0
 """Minimum interval between two progress messages."""
@@ -38,7 +38,7 @@ Model = tuple[str, str | None]
 
 
 def hub_models(config: RunConfig, teacher: Teacher | None) -> dict[str, list[Model]]:
-    """Return the Hub models that each kind of placement group loads. Models in local directories are left out."""
+    """Map each kind of actor, such as "sampler", to the Hub models that it loads. Local models are omitted."""
     section, own = config.learner, (config.model.path, config.model.revision)
     others = [section.kl.reference] if needs_reference(section.kl) else []
     others += [section.critic.model or ""] if ALGORITHMS[section.algorithm.name].target.needs_critic else []
@@ -50,7 +50,10 @@ def hub_models(config: RunConfig, teacher: Teacher | None) -> dict[str, list[Mod
 
 
 def fetch_models(wanted: Mapping[str, Sequence[Model]], cluster: Cluster) -> None:
-    """Download the models from `hub_models` to every node with a placement group of their kind, and wait for them.
+    """Download Hub models to the nodes that will load them, and wait until all downloads are complete.
+
+    `wanted` maps each kind of actor, such as "sampler", to its models. Every node that is reserved for that kind of
+    actor receives them.
 
     Raises:
         ResourceError: a node's disk is too small.
@@ -70,7 +73,7 @@ class Downloads:
     """Tracks downloads that run as Ray tasks, and logs the progress of the slowest one."""
 
     def __init__(self, streams: dict[Any, str]) -> None:
-        """Track `streams`, which maps the generator of each running `fetch` task to its model's name."""
+        """Track running downloads. `streams` maps the progress stream of each `fetch` task to the model's name."""
         self._streams, self._count = streams, len(streams)
         self._progress: dict[Any, tuple[int, int]] = {}
         self._began = self._progressed_at = time.monotonic()
@@ -97,7 +100,9 @@ class Downloads:
             self.cancel()
 
     def poll(self, seconds: float = 0.0) -> bool:
-        """Read the progress reports, waiting at most `seconds` for the first. Return whether all are complete.
+        """Read the downloads' progress reports, and return whether all downloads are complete.
+
+        The call waits at most `seconds` for the first report.
 
         Raises:
             ResourceError: a node's disk is too small.
@@ -193,7 +198,10 @@ def fetch(name: str, revision: str | None) -> Iterator[tuple[int, int]]:
 
 
 def _size_of(folder: Path) -> int:
-    """Return the disk space that a folder's files occupy. File lengths would overcount preallocated downloads."""
+    """Return the disk space that a folder's files occupy.
+
+    File lengths are not used, because a partly downloaded file may already have its full length.
+    """
     size = 0
     for file in folder.glob("*"):
         with suppress(OSError):  # A finished download may just have been renamed.

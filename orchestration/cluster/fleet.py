@@ -33,14 +33,17 @@ from .resources import (
 # ---- Reservations: each sampler stays on one node, and ranks use as few nodes as possible.
 
 RESOURCE_UPDATE_SECONDS = 3.0
-"""Longest wait for Ray's view of free resources to catch up. Nodes report every 0.1 s, or less often when busy."""
+"""Longest wait for Ray to report released resources as free. Nodes report every 0.1 s, or less often when busy."""
 MIN_RESOURCE_AMOUNT = 1e-3
-"""The smallest amount of a CPU or GPU that is not a rounding error."""
+"""Amounts of a CPU or GPU below this value are treated as rounding errors."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """One bundle of a placement group. A colocated tensor-parallel sampler also uses the bundles that follow it."""
+    """The reserved location of one actor: a Ray placement group and the index of a bundle in it.
+
+    A tensor-parallel sampler that shares GPUs with the learner uses several consecutive bundles, starting at this one.
+    """
 
     group: Any
     index: int = 0
@@ -53,14 +56,17 @@ class Places:
     ranks: list[dict[str, Any]]
     """The Ray actor options of each learner rank."""
     samplers: dict[str, Place] = field(default_factory=dict)
-    """The reservations of policy and teacher samplers, by sampler ID. Other samplers reserve theirs when they start."""
+    """The reservations of policy and teacher samplers, by sampler ID.
+
+    A sampler that is not listed here reserves its resources when it starts.
+    """
 
 
 def reserve_places(cluster: Cluster, plan: ResourcePlan) -> Places:
-    """Reserve resources for multi-GPU samplers and for the ranks, and wait until the ranks are placed.
+    """Reserve resources for multi-GPU samplers and for the learner ranks, and wait until the ranks have nodes.
 
-    The largest samplers go first, so that ranks leave room for them. All requests are made before any wait, so that an
-    autoscaler can add the nodes together.
+    Multi-GPU samplers are reserved first, largest first, because each needs all its GPUs on one node. All requests are
+    sent before the wait begins, so that an autoscaler can add the missing nodes at once.
 
     Raises:
         ResourceError: the ranks were not placed within `deadlines.start_seconds`.
@@ -94,7 +100,9 @@ def reserve_places(cluster: Cluster, plan: ResourcePlan) -> Places:
 
 
 def reserve_samplers(cluster: Cluster, plan: ResourcePlan, places: Places) -> None:
-    """Reserve resources for the remaining samplers, add them to `places`, and wait until all samplers are placed.
+    """Reserve resources for each sampler that is not in `places` yet, and add the reservations to `places`.
+
+    The call returns when every sampler has a node.
 
     Raises:
         ResourceError: a sampler was not placed within `deadlines.start_seconds`.
@@ -112,11 +120,12 @@ def _dedicated_bundles(plan: ResourcePlan) -> dict[str, dict[str, float]]:
 
 
 def _wait_for_resource_updates(cluster: Cluster, plan: ResourcePlan) -> list[NodeResources]:
-    """Return the live nodes, once Ray has registered the resources that earlier runs released.
+    """Wait until Ray reports the resources released by earlier runs as free, then return the live nodes.
 
-    Nodes report this up to a few seconds after a run ends. Ranks placed before then would stay spread over more nodes
-    than necessary. Resources used outside placement groups look the same, so the wait ends after
-    `RESOURCE_UPDATE_SECONDS`.
+    Ray's report can lag by a few seconds. With stale figures, the ranks would be spread over more nodes than necessary.
+
+    The report counts as current when placement groups account for all resources in use. That never happens if other
+    work runs outside placement groups, so the wait ends after `RESOURCE_UPDATE_SECONDS`.
     """
     kind, began = "GPU" if plan.total_gpus else "CPU", time.monotonic()
     while True:
@@ -133,7 +142,8 @@ def _wait_for_resource_updates(cluster: Cluster, plan: ResourcePlan) -> list[Nod
 class Fleet:
     """Places the samplers of one pool on the cluster. It implements `rollout.supervisor.Placements`.
 
-    Each slot has one placement group, which the slot's replacements reuse.
+    A slot is a sampler's number in the pool. Each slot has one Ray placement group. If the sampler fails, its
+    replacement takes over the slot and the placement group.
     """
 
     def __init__(
@@ -161,9 +171,9 @@ class Fleet:
         self._kind, self._cluster, self._places, self._is_shared = kind, cluster, places.samplers, is_shared
         self._settings, self._sizes, self._preparer = settings, sizes, preparer
         self._inherited: dict[int, SamplerPlan] = {}
-        """The resources of slots that replace a sampler on a draining node."""
+        """Maps the slot (pool index) of each replacement sampler to the resources of the sampler that it replaces."""
         self._preparing: dict[int, str] = {}
-        """The ID of the node whose preparation each slot is waiting for."""
+        """Maps the slot (pool index) of each waiting sampler to the ID of the node that is being prepared for it."""
         self.needs_preparation = not cluster.is_local
 
     def settings(self, slot: int) -> SamplerSettings:
@@ -228,7 +238,7 @@ class Fleet:
         return self._inherited.get(slot) or self._sizes(slot)
 
     def _stop_preparing(self, slot: int) -> None:
-        """Cancel the preparation of a slot's node, unless another slot is waiting for it too."""
+        """Cancel the check and model download on this sampler's node, unless another sampler waits for them."""
         node_id = self._preparing.pop(slot, None)
         if node_id is not None and node_id not in self._preparing.values():
             self._preparer.cancel(node_id)
@@ -243,7 +253,10 @@ def uses_speculative_decoding(config: RunConfig, plan: ResourcePlan) -> bool:
 def sampler_fleet(
     config: RunConfig, plan: ResourcePlan, cluster: Cluster, initial_version: int, places: Places
 ) -> Fleet:
-    """Create the fleet of the policy's samplers. `initial_version` is the policy version that they start with."""
+    """Create the `Fleet` that places the policy's samplers on the cluster.
+
+    `initial_version` is the version number of the weights that the samplers start with.
+    """
     is_drafting = uses_speculative_decoding(config, plan)
 
     def settings(slot: int, size: SamplerPlan) -> SamplerSettings:
@@ -258,7 +271,10 @@ def sampler_fleet(
 
 
 def teacher_fleet(config: RunConfig, plan: ResourcePlan, cluster: Cluster, teacher: Teacher, places: Places) -> Fleet:
-    """Create the fleet of a teacher's samplers. Their weights are fixed or follow the policy's moving average."""
+    """Create the `Fleet` that places a teacher model's samplers on the cluster.
+
+    The teacher's weights are either fixed or a moving average of the policy's weights.
+    """
     model, is_own = teacher.model, teacher.model == config.model.path
     version = NO_VERSION if teacher.is_average else 0
 
@@ -315,10 +331,13 @@ def _cpu_binding(config: RunConfig, slot: int, workers: int) -> str:
 
 
 def resolve_backend(config: RunConfig, device: Device, of: WeightsOf = "policy") -> WeightBackend:
-    """Choose the weight transfer backend for samplers on `device`.
+    """Choose the backend that transfers weights from the learner to samplers on `device`.
 
-    CPU samplers always use gloo. GPU samplers use `sync.backend`, where auto means ipc if they are colocated and nccl
-    otherwise. A teacher that receives the moving average (`of="average"`) is never colocated, so it never uses ipc.
+    CPU samplers always use gloo. GPU samplers use `sync.backend`. Its value auto means ipc if the samplers share GPUs
+    with the learner, and nccl otherwise.
+
+    `of="average"` selects the backend for a teacher that receives a moving average of the policy's weights. A teacher
+    never shares GPUs with the learner, so it never uses ipc.
     """
     if device == "cpu":
         return "gloo"

@@ -27,7 +27,7 @@ from .downloads import Downloads, Model, fetch_models, hub_models
 from .resources import NodeResources, ResourcePlan, bundle_of
 
 CHECK_SECONDS = 90.0
-"""Timeout for the node check. It includes starting a worker process and unpacking the job's working directory."""
+"""Timeout for checking one node. It includes starting a worker process and unpacking the job's working directory."""
 CONNECT_SECONDS = 2.0
 """Timeout for a connection that tests whether a node is still reachable."""
 
@@ -41,17 +41,20 @@ class NodeRequirements:
     run: str | None
     """The run directory. None if the node cannot host a rank, since only ranks write checkpoints."""
     run_id: str = ""
-    """The ID that run.json must contain. It detects a different directory mounted at the same path."""
+    """The run ID that run.json must contain. Another ID means that the node mounts another directory at that path."""
     device: Device = "cpu"
     """The device that actors use on this node."""
     without: frozenset[str] = frozenset()
     """Names of packages that the actors do not need."""
     is_version_only: bool = False
-    """Whether the driver's Quorum version is all that the node needs, because it can host only voting workers."""
+    """Whether to check only that the node has the same Quorum version as the driver.
+
+    This is enough for a node that can host only voting workers.
+    """
 
 
 def find_node_problems(needs: NodeRequirements) -> list[str]:
-    """Check this machine against `needs`, and return one clause for each problem found."""
+    """Check this machine against `needs`, and return a short description of each problem for an error message."""
     if needs.is_version_only:  # `_start_check` has already compared the versions.
         return []
     problems = [str(check) for check in blocking_problems(needs.device, needs.without)]
@@ -108,7 +111,7 @@ def check_cluster(config: RunConfig, cluster: Cluster) -> None:
     """Check an existing cluster before anything is reserved on it.
 
     Raises:
-        ResourceError: too few nodes match the label settings, or a node fails the node check.
+        ResourceError: too few nodes match the label settings, or a node lacks something that its actors need.
     """
     nodes = nodes_of_cluster()
     if not cluster.plan.can_grow:
@@ -119,10 +122,10 @@ def check_cluster(config: RunConfig, cluster: Cluster) -> None:
 
 
 def check_new_nodes(config: RunConfig, cluster: Cluster, kinds: Sequence[str]) -> None:
-    """Check the nodes that joined after `check_cluster` and hold placement groups of the given kinds.
+    """Check the nodes that joined the cluster after the initial check and are reserved for the given kinds of actor.
 
     Raises:
-        ResourceError: a node fails the node check.
+        ResourceError: a node lacks something that its actors need.
     """
     if cluster.is_local:
         return
@@ -132,7 +135,9 @@ def check_new_nodes(config: RunConfig, cluster: Cluster, kinds: Sequence[str]) -
 
 
 def prepare_learner_nodes(config: RunConfig, cluster: Cluster) -> None:
-    """Before the ranks restart, wait for their nodes. Check each new node and download the models to it.
+    """Prepare the nodes on which the learner ranks will restart.
+
+    Wait until every rank has a node. Then check each new node and download the models to it.
 
     Raises:
         ResourceError: the ranks find no node in time, or a new node fails the check or has too little disk space.
@@ -155,7 +160,7 @@ def prepare_learner_nodes(config: RunConfig, cluster: Cluster) -> None:
 
 
 def _are_reachable_or_dead(node_ids: Collection[str]) -> bool:
-    """Return whether each of these nodes either accepts a connection to its raylet or is dead according to Ray."""
+    """Return whether Ray's view of these nodes is current: each node that Ray lists as alive accepts a connection."""
     import ray
 
     try:
@@ -193,7 +198,7 @@ def check_nodes(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeResou
 
 
 def _ask(wanted: Mapping[str, NodeRequirements]) -> dict[str, list[str]]:
-    """Run the check on the given nodes and return the problems of each, by node ID."""
+    """Check each node against its requirements, and return the problems found, by node ID."""
     import ray
 
     checks = {node_id: _start_check(node_id, needs) for node_id, needs in wanted.items()}
@@ -205,7 +210,7 @@ def _ask(wanted: Mapping[str, NodeRequirements]) -> dict[str, list[str]]:
 
 
 def _start_check(node_id: str, needs: NodeRequirements) -> Any:
-    """Start the check on one node and return the reference to its result."""
+    """Start a Ray task that checks one node against `needs`, and return the reference to the task's result."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -236,11 +241,11 @@ def _read_check(check: Any) -> list[str]:
 class NodePreparer:
     """Prepares nodes for samplers that start during a run: it checks each new node, then downloads the model to it.
 
-    No method blocks. Samplers on the same node share one check and one download.
+    All methods return without waiting. Samplers on the same node share one check and one download.
     """
 
     def __init__(self, config: RunConfig, cluster: Cluster, models: Sequence[Model]) -> None:
-        """`models` are the Hugging Face Hub models that the samplers load."""
+        """Create a preparer that downloads `models`, the Hugging Face Hub models that the samplers load."""
         self._config, self._cluster, self._models = config, cluster, models
         self._checks: dict[str, tuple[Any, float]] = {}
         """The running check of each node and its start time, by node ID."""

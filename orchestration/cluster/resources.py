@@ -30,7 +30,10 @@ _LABEL_SETTINGS = {
     "pair": "cluster.learner_labels",
     "voter": "cluster.voter_labels",
 }
-"""The setting that selects nodes for each kind of actor. A "pair" is a rank and a sampler worker on one GPU."""
+"""Maps each kind of actor to the setting that selects its nodes by label.
+
+A "pair" is a learner rank and a sampler worker that share one GPU. A "voter" is a voting worker.
+"""
 
 
 def bundle_of(cpus: float, gpus: float) -> dict[str, float]:
@@ -52,7 +55,7 @@ class SamplerPlan:
     device: Device
     tensor_parallel_size: int
     cpus: int
-    """Logical CPUs of all its tensor-parallel workers together."""
+    """The total number of logical CPUs for the sampler's tensor-parallel workers."""
     gpus: float
     gpu_share: float | None = None
     """Largest fraction of each GPU that the engine may use. None if the size of the GPU or the model is unknown."""
@@ -111,7 +114,7 @@ class ResourcePlan:
         return len(self.samplers)
 
     def sampler(self, index: int) -> SamplerPlan:
-        """Return the plan of sampler `index`. Samplers added during the run are like the first one."""
+        """Return the plan of sampler `index`. A sampler added during the run gets the plan of the first sampler."""
         return self.samplers[index if index < len(self.samplers) else 0]
 
     @property
@@ -120,16 +123,16 @@ class ResourcePlan:
 
     @property
     def ranks_per_block(self) -> int:
-        """Number of consecutive ranks that must be on one node.
+        """The number of consecutive learner ranks that must be placed together on one node.
 
-        Such a block holds whole sequence-parallel groups. When colocated, it also holds all GPUs of each of its
-        samplers.
+        The number is chosen so that no sequence-parallel group is split across nodes. If samplers share the ranks'
+        GPUs, no tensor-parallel sampler is split either.
         """
         return math.lcm(self.sequence_parallel_size, self.samplers[0].tensor_parallel_size if self.colocate else 1)
 
     @property
     def cpus_per_shared_gpu(self) -> int:
-        """Logical CPUs for each colocated GPU: those of one sampler worker plus those of one rank."""
+        """Logical CPUs to reserve with each GPU that a sampler worker and a learner rank share: the sum for both."""
         return self.samplers[0].cpus // self.samplers[0].tensor_parallel_size + self.cpus_per_rank
 
     def num_shared_gpus(self, num_samplers: int) -> int:
@@ -137,7 +140,10 @@ class ResourcePlan:
         return max(num_samplers * self.samplers[0].tensor_parallel_size, self.num_ranks)
 
     def demands(self, num_samplers: int | None = None) -> list[Demand]:
-        """List everything that must fit on a single node: each sampler, teacher and voter, and each block of ranks.
+        """List the run's resource demands, each of which must fit on a single node.
+
+        There is one demand for each sampler, teacher sampler and voting worker, and one for each set of learner ranks
+        that must share a node.
 
         Args:
             num_samplers: the number of samplers to plan for. None means the initial number.
@@ -159,7 +165,10 @@ class ResourcePlan:
 
     @property
     def total_cpus(self) -> int:
-        """Logical CPUs of all actors. A local Ray instance offers at least this many, whatever the machine has."""
+        """The logical CPUs of all actors together.
+
+        A local Ray instance declares at least this many, even on fewer cores.
+        """
         samplers = sum(sampler.cpus for sampler in (*self.samplers, *self.teachers))
         return samplers + self.num_ranks * self.cpus_per_rank + self.num_replicas
 
@@ -193,7 +202,7 @@ class ResourcePlan:
                 raise ResourceError(f"{problem}. {fix}. {advice}".rstrip())
 
     def check_nodes(self, nodes: Sequence[Mapping[str, float]]) -> None:
-        """Raise ResourceError if the actors cannot be distributed over the nodes without splitting one of them.
+        """Raise ResourceError if the actors cannot be distributed over the nodes so that each actor fits on one node.
 
         Args:
             nodes: the total resources of each node.
@@ -207,12 +216,13 @@ class ResourcePlan:
                 for amounts in (pieces, sizes)
             )
             raise ResourceError(
-                f"The run needs blocks of {wanted} {kind}s, and each block must fit on one node. The nodes have "
-                f"{have}. Lower rollout.tensor_parallel_size, rollout.num_samplers or learner.num_ranks. {_CAN_GROW}"
+                f"The run's actors do not fit on the nodes. The run needs blocks of {wanted} {kind}s (count x size), "
+                f"and each block must fit on one node. The nodes have {have}. "
+                f"Lower rollout.tensor_parallel_size, rollout.num_samplers or learner.num_ranks. {_CAN_GROW}"
             )
 
     def check_labels(self, nodes: Sequence[NodeResources]) -> None:
-        """Raise ResourceError if the nodes that match a label selector are too small for the actors pinned to them."""
+        """Raise ResourceError if a setting restricts actors to labeled nodes that cannot hold them all."""
         for setting, selector in self.selectors.items():
             matching = [node for node in nodes if matches(selector, node.labels)]
             bundles = [demand.bundle for demand in self.demands() if demand.labels == selector]
@@ -352,7 +362,7 @@ def make_plan(
 
 
 def _selectors(config: RunConfig) -> dict[str, Mapping[str, str]]:
-    """Return the non-empty label selectors by setting. A local Ray instance has one node, so it ignores them."""
+    """Return the node label selectors that are set, by setting name. A local run has one node, so it gets none."""
     cluster = config.cluster
     selectors = {
         "cluster.sampler_labels": cluster.sampler_labels,
@@ -365,7 +375,7 @@ def _selectors(config: RunConfig) -> dict[str, Mapping[str, str]]:
 def _plan_sampler(
     config: RunConfig, kind: FleetSection, device: Device, index: int = 0, colocate: bool = False
 ) -> SamplerPlan:
-    """Plan one sampler of the fleet entry `kind`. Raise ResourceError if it needs a GPU in a CPU run."""
+    """Plan one sampler from `kind`, an entry of `rollout.fleet`. Raise ResourceError if it needs a GPU in a CPU run."""
     wanted, workers = device if kind.device == "auto" else kind.device, kind.tensor_parallel_size
     if wanted == "cuda" and device == "cpu":
         where = "there is no GPU" if config.cluster.device == "auto" else "cluster.device is cpu"
@@ -378,7 +388,10 @@ def _plan_sampler(
 
 
 def _check_colocation(config: RunConfig, plan: ResourcePlan) -> None:
-    """Raise ResourceError unless every colocated rank is paired with exactly one sampler worker for the whole run."""
+    """Raise ResourceError if the settings do not allow samplers and learner ranks to share GPUs.
+
+    Each rank must share its GPU with exactly one sampler worker, and that pairing must not change during the run.
+    """
     if config.rollout.fleet:
         raise ResourceError(
             "cluster.colocate needs identical samplers, but rollout.fleet is set. Leave rollout.fleet empty, or set "
@@ -387,8 +400,9 @@ def _check_colocation(config: RunConfig, plan: ResourcePlan) -> None:
     width = config.rollout.tensor_parallel_size
     if plan.num_ranks and plan.num_samplers * width != plan.num_ranks:
         raise ResourceError(
-            f"cluster.colocate shares each rank's GPU with one worker of a sampler, but {plan.num_samplers} samplers "
-            f"of {width} GPUs have {plan.num_samplers * width} workers, and there are {plan.num_ranks} ranks. Set "
+            "cluster.colocate needs as many sampler workers as learner ranks, because each pair shares one GPU. "
+            f"In this run, {plan.num_samplers} samplers of {width} GPUs "
+            f"have {plan.num_samplers * width} workers, and there are {plan.num_ranks} ranks. Set "
             "learner.num_ranks to rollout.num_samplers times rollout.tensor_parallel_size, or set "
             "cluster.colocate=false to use separate GPUs."
         )
@@ -406,7 +420,7 @@ KINDS = ("CPU", "GPU")
 
 @dataclass(frozen=True, slots=True)
 class NodeResources:
-    """A live node of the cluster, with its total and free resources under Ray's names."""
+    """A live node of the cluster, with its total and free resources by Ray resource name, such as "GPU"."""
 
     node_id: str
     address: str
@@ -464,7 +478,8 @@ def most_used(
 ) -> NodeResources | None:
     """Return the node with room for `bundle` that already holds the most such bundles, or None if no node has room.
 
-    `used` counts bundles by node ID. It also limits the room, because Ray reports free resources with a delay.
+    `used` counts bundles by node ID. A node that is full according to `used` is skipped even if Ray reports free
+    resources on it, because Ray's report can be out of date.
     """
     roomy = [
         node
@@ -508,8 +523,8 @@ def assign_to_fewest_nodes(bundle: Mapping[str, float], count: int, nodes: Seque
 def never_fits(pieces: Sequence[float], nodes: Sequence[float]) -> bool:
     """Return whether it is certain that items of the sizes `pieces` cannot be packed into bins of the sizes `nodes`.
 
-    The answer is exact if each item size divides the next larger one, as with 1, 2, 4 and 8, because first-fit
-    decreasing is then optimal. Otherwise it is True only if one item exceeds every bin or the total is too large.
+    If each item size divides the next larger one, as with 1, 2, 4 and 8, greedy packing decides this exactly. For other
+    sizes, the result is True only if one item is larger than every bin, or the items exceed the total capacity.
     """
     sizes, gaps = sorted(set(pieces)), sorted(nodes)
     if sum(pieces) > sum(gaps) or (pieces and max(pieces) > max(gaps, default=0)):
@@ -527,10 +542,10 @@ def never_fits(pieces: Sequence[float], nodes: Sequence[float]) -> bool:
 def shortfall(
     bundle: Mapping[str, float], nodes: Sequence[NodeResources], labels: Mapping[str, str] | None = None
 ) -> str:
-    """Explain why a bundle cannot be placed, as a clause for an error message.
+    """Explain why no node can take a resource bundle, as a clause for an error message.
 
-    The clause gives the bundle's size and the best node's free resources, and says if no node is large enough. Only
-    nodes that match `labels` are considered.
+    The clause compares the bundle with the free resources of the most suitable node. It also says if no node would be
+    large enough even when empty. Only nodes that match `labels` are considered.
     """
 
     def amounts(resources: Mapping[str, float]) -> str:
@@ -563,9 +578,9 @@ class Teacher:
     num_samplers: int
     sampling: SamplingSettings
     prompts: Mapping[str, Prompt] | None = None
-    """The prompts in the teacher's own tokenization, by prompt ID. None means that it uses the policy's."""
+    """The prompts as the teacher's tokenizer encodes them, by prompt ID. With None, the policy's tokens are used."""
     is_average: bool = False
-    """Whether its weights are the moving average of the policy. Otherwise they stay those of `model`."""
+    """Whether the teacher's weights are a moving average of the policy's. If False, the weights are fixed."""
 
     def prompt_for(self, prompt: Prompt) -> Prompt | None:
         """Return the teacher's version of a prompt, or None if that version is too long for the teacher."""
@@ -573,7 +588,10 @@ class Teacher:
 
 
 def teacher_of(config: RunConfig, labels: Plugin | None = None) -> Teacher | None:
-    """Return the teacher that a label source uses, or None. `labels` defaults to `voting.labels`."""
+    """Return the teacher model that supplies pseudo-labels, or None if the label source needs no teacher.
+
+    `labels` is the label source. It defaults to `voting.labels`.
+    """
     _, options = make_source(labels or config.voting.labels)
     if not isinstance(options, TeacherOptions | AverageTeacherOptions):
         return None
@@ -590,8 +608,9 @@ def teacher_of(config: RunConfig, labels: Plugin | None = None) -> Teacher | Non
 
 
 def started_teacher(config: RunConfig) -> Teacher | None:
-    """Return the teacher whose samplers start with the run, or None.
+    """Return the teacher model whose samplers must start with the run, or None if the run needs no teacher.
 
-    If the guard may switch the label source, this is the teacher of `guard.safe_labels`.
+    Normally this is the teacher of `voting.labels`. If `guard.actions` includes `switch_vote`, it is the teacher of
+    `guard.safe_labels`, the label source to which the collapse guard switches after an alarm.
     """
     return teacher_of(config, config.guard.safe_labels if "switch_vote" in config.guard.actions else None)

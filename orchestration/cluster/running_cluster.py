@@ -23,9 +23,9 @@ def ask_cluster(address: str, expression: str, seconds: float = 60) -> Any:
         where = "RAY_ADDRESS" if address == "auto" else "cluster.address"
         if not named.startswith("ray://"):
             raise ResourceError(
-                f"{where} is {named}, which is the address of Ray's job server. That suits `quorum submit` and "
-                "`quorum status`, but a driver needs the cluster's own HOST:PORT (port 6379 by default). Set "
-                "cluster.address to that or to local, or unset RAY_ADDRESS."
+                f"{where} is {named}, which is the address of Ray's job server. Only job commands such as "
+                "`quorum submit` use that address. This command needs the cluster's own HOST:PORT (port 6379 by "
+                "default). Set cluster.address to that HOST:PORT or to local, or unset RAY_ADDRESS."
             )
     code = (
         "import sys, json, ray, ray.util.scheduling_strategies;"
@@ -48,7 +48,10 @@ def ask_cluster(address: str, expression: str, seconds: float = 60) -> Any:
 
 
 def nodes_at(address: str) -> list[dict[str, float]] | None:
-    """Return the total resources of each live node. Return None for "local", which is sized to fit the run."""
+    """Return the total resources of each live node of the Ray cluster at `address`.
+
+    Return None if `address` is "local". No cluster exists yet in that case, because the run starts its own.
+    """
     if address == "local":
         return None
     found: list[dict[str, float]] = ask_cluster(address, "[one['Resources'] for one in ray.nodes() if one['Alive']]")
@@ -56,7 +59,7 @@ def nodes_at(address: str) -> list[dict[str, float]] | None:
 
 
 def total_resources(nodes: Sequence[Mapping[str, float]] | None) -> dict[str, float] | None:
-    """Sum the CPUs and GPUs of the nodes from `nodes_at`. Return None if `nodes` is None."""
+    """Return the total "CPU" and "GPU" of the given nodes, or None if `nodes` is None."""
     return None if nodes is None else {kind: sum(node.get(kind, 0) for node in nodes) for kind in ("CPU", "GPU")}
 
 
@@ -65,7 +68,7 @@ def processors_of(address: str, *, beside_gpus: bool) -> list[str]:
 
     Args:
         address: the cluster's address.
-        beside_gpus: whether to read it on a cluster with GPUs too. If False, such a cluster gives an empty list.
+        beside_gpus: whether to query a cluster that has GPUs. If False, the result for such a cluster is empty.
     """
     read = "ray.remote(num_cpus=0)(lambda: open('/proc/cpuinfo').read())"
     place = "ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(node['NodeID'], soft=False)"
@@ -77,6 +80,9 @@ def processors_of(address: str, *, beside_gpus: bool) -> list[str]:
 
 
 def _error_line(stderr: str) -> str:
-    """Return the line of a traceback that names the exception. With a multi-line message, it is not the last line."""
+    """Return the last line of a traceback that starts with an exception name, or its final line if none does.
+
+    The final line alone is not enough, because an exception's message can span several lines.
+    """
     lines = stderr.strip().splitlines() or ["no message"]
     return next((line for line in reversed(lines) if re.match(r"[A-Za-z_][\w.]*(Error|Exception)\b", line)), lines[-1])

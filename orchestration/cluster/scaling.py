@@ -1,6 +1,7 @@
-"""Scales the number of samplers during a run, on request of `quorum scale` or by the autoscaling policy.
+"""Changes the number of samplers during a run, either when `quorum scale` asks or through `rollout.autoscale`.
 
-A small control actor on the driver's node passes requests to the driver and the run's status to clients.
+Commands reach the run through a small Ray actor on the driver's node, called the control actor. It passes their
+requests to the driver, and returns the run's status to them.
 """
 
 from __future__ import annotations
@@ -68,7 +69,10 @@ def refusal(section: RolloutSection, num_samplers: int, *, is_colocated: bool = 
 
 
 class Control:
-    """The actor between the driver and its clients. It validates and stores scaling requests, and stores the status."""
+    """A Ray actor that relays between a run's driver and commands such as `quorum scale`.
+
+    It validates and stores scaling requests for the driver, and stores the driver's latest status for the commands.
+    """
 
     def __init__(self, section: RolloutSection, *, is_colocated: bool = False) -> None:
         self._section, self._is_colocated = section, is_colocated
@@ -88,20 +92,23 @@ class Control:
         return True, f"{sampler_count(num_samplers)} requested{were}"
 
     def status(self) -> dict[str, Any]:
-        """Return the driver's latest status with its age as `age_seconds`, or an empty dict before the first one."""
+        """Return the status that the driver last posted, plus its age as `age_seconds`.
+
+        Empty if none was posted yet.
+        """
         if self._posted_at is None:
             return {}
         return self._status | {"age_seconds": time.monotonic() - self._posted_at}
 
     def exchange(self, status: dict[str, Any]) -> int | None:
-        """Store the driver's status, and return the latest request since the previous call, if any."""
+        """Store the driver's status. Return the number of samplers last requested since the previous call, or None."""
         self._status, self._posted_at = status, time.monotonic()
         order, self._request = self._request, None
         return order
 
 
 class RunControl:
-    """A client of a running run's control actor. Every call has a timeout."""
+    """A client through which commands scale a live run or read its status. Every call has a timeout."""
 
     def __init__(self, run: Path, actor: Any) -> None:
         self._run, self._actor = run, actor
@@ -119,7 +126,7 @@ class RunControl:
         return str(text)
 
     def status(self) -> dict[str, Any]:
-        """Return the status described in `Control.status`. Raise ResourceError if the run does not answer."""
+        """Return the status that the run's driver last posted. Raise ResourceError if the run does not answer."""
         return dict(self._ask("status"))
 
     def _ask(self, method: str, *words: Any) -> Any:
@@ -186,7 +193,10 @@ def _describe_state(run: Path) -> str:
 
 
 def _check_reachable(run: Path, info: RunInfo) -> None:
-    """Raise ResourceError unless the run's Ray port accepts connections. Ray itself would retry for a long time."""
+    """Raise ResourceError unless the run's Ray port accepts connections.
+
+    This fails quickly, whereas Ray's own client would keep retrying for a long time.
+    """
     host, _, port = info.address.rpartition(":")
     if not port.isdigit():
         raise ResourceError(
@@ -202,7 +212,10 @@ def _check_reachable(run: Path, info: RunInfo) -> None:
 
 
 def use_token() -> None:
-    """Turn on token authentication if a token exists. Ray servers require it by default, but clients must opt in."""
+    """Make this process send Ray's authentication token, if a token exists.
+
+    Ray servers require the token by default, but a client sends it only if token authentication is turned on.
+    """
     paths = [os.environ.get("RAY_AUTH_TOKEN_PATH"), Path.home() / ".ray" / "auth_token"]
     if os.environ.get("RAY_AUTH_TOKEN") or any(path and Path(path).is_file() for path in paths):
         os.environ.setdefault("RAY_AUTH_MODE", "token")
@@ -216,7 +229,8 @@ def _join(info: RunInfo) -> None:
     except (ConnectionError, RuntimeError, ray.exceptions.RayError) as exc:
         raise ResourceError(
             f"Ray at {info.address} refused the connection: {first_line(exc)}. If it uses token authentication, set "
-            "RAY_AUTH_TOKEN_PATH or RAY_AUTH_TOKEN to the driver's token, by default in its user's ~/.ray/auth_token."
+            "RAY_AUTH_TOKEN_PATH or RAY_AUTH_TOKEN to the driver's token. By default, that token is in "
+            "~/.ray/auth_token of the user who started the run."
         ) from exc
 
 
@@ -227,13 +241,16 @@ _LOG = logging.getLogger(__name__)
 POLL_SECONDS = 0.5
 """Minimum interval between two exchanges of status and requests with the control actor."""
 CLUSTER_FULL_SECONDS = 3600.0
-"""After samplers could not be placed, the policy does not exceed the number that fit for this long."""
+"""Seconds for which autoscaling stops growing after it finds the cluster full.
+
+During this time, it does not ask for more samplers than the cluster had room for.
+"""
 
 
 class Scaling:
-    """The driver's side of scaling. It applies requests and the autoscaling policy, and posts the run's status.
+    """Changes the number of samplers from within the driver, and publishes the run's status for `quorum top`.
 
-    No method blocks on the control actor or on samplers.
+    Changes come from `quorum scale` requests and from `rollout.autoscale`. No method waits for another actor.
     """
 
     def __init__(
@@ -244,9 +261,10 @@ class Scaling:
         phase: Callable[[], str] = lambda: "",
         policy: Autoscaler | None = None,
     ) -> None:
-        """Create the scaler for the policy's sampler `pool`.
+        """Create the object that scales `pool`, the samplers of the model in training.
 
-        `control` is the control actor, and `phase` returns a description of what the driver is doing.
+        `control` is the actor that receives `quorum scale` requests. `phase` returns a description of what the driver
+        is doing. `policy` is the autoscaler, or None if the run scales only on request.
         """
         self._actors, self._pool, self.control, self._phase, self._policy = actors, pool, control, phase, policy
         self.step = 0
@@ -256,7 +274,10 @@ class Scaling:
 
     @classmethod
     def open(cls, config: RunConfig, actors: RunActors, namespace: str, phase: Callable[[], str]) -> Scaling | None:
-        """Start the control actor and return the run's scaler. Return None if the run has no samplers."""
+        """Start the actor that receives `quorum scale` requests, and return a `Scaling` for the run.
+
+        Return None if the run has no samplers.
+        """
         if actors.pool is None:
             return None
         import ray
@@ -271,9 +292,10 @@ class Scaling:
         )
 
     def poll(self) -> None:
-        """Apply a pending request and post the status, at most once every `POLL_SECONDS`.
+        """Apply any pending `quorum scale` request and publish the run's status, at most once every `POLL_SECONDS`.
 
-        The driver calls this whenever it waits. No requests arrive while the control actor is down.
+        The driver calls this method whenever it waits. Requests arrive through the control actor, so none arrive while
+        that actor is down.
         """
         if (now := time.monotonic()) < self._next_look:
             return
@@ -311,7 +333,7 @@ class Scaling:
         }
 
     def after_step(self, step: int, wait: StepWait) -> None:
-        """Record that `step` steps are done, and apply the autoscaling policy to the last step's waiting times."""
+        """Record that `step` steps are done. If autoscaling is on, adjust the number of samplers based on `wait`."""
         self.step = step
         if self._policy is None:
             return
@@ -351,16 +373,19 @@ class Scaling:
 
 
 class StepWait(NamedTuple):
-    """The waiting times of one step, as fractions of its wall time."""
+    """How long the learner and the samplers waited during one step, as fractions of the step's wall time."""
 
     learner_wait_share: float
-    """The fraction in which the learner waited for groups."""
+    """The fraction of the step in which the learner waited for rollouts."""
     sampler_idle_share: float
-    """The fraction in which a sampler had no work, averaged over the samplers."""
+    """The fraction of the step in which a sampler had no work, averaged over the samplers."""
 
 
 class Autoscaler:
-    """The `rollout.autoscale` policy. It averages the waiting times of recent steps at the current sampler count."""
+    """Chooses the number of samplers for `rollout.autoscale`, from how long the learner and the samplers wait.
+
+    The waiting times are averaged over the recent steps that ran with the current number of samplers.
+    """
 
     def __init__(self, section: AutoscaleSection) -> None:
         self._section = section
@@ -371,8 +396,8 @@ class Autoscaler:
     def observe(self, wait: StepWait, *, num_wanted: int, num_ready: int) -> int:
         """Record a finished step, and return the number of samplers to use from now on.
 
-        A step is ignored if some samplers were not ready, because it does not show how many are needed. Any change of
-        the number starts a new average.
+        A step is ignored if some samplers were not ready, because its waiting times would be misleading. Whenever the
+        number of samplers changes, the waiting times recorded so far are discarded.
 
         Args:
             wait: the step's waiting times.
@@ -408,8 +433,9 @@ class Autoscaler:
 def estimate_learner_wait(num_fewer: int, num_samplers: int, idle: float) -> float:
     """Estimate the fraction of a step that the learner would wait with `num_fewer` instead of `num_samplers` samplers.
 
-    Work that keeps n samplers busy for (1 - idle) of a step keeps m samplers busy for (1 - idle) * n / m of it. The
-    learner waits for the part that exceeds the step.
+    `idle` is the fraction of a step in which the samplers are idle now. For example, 4 samplers that are 25% idle do
+    the work of 3 busy samplers. With 2 samplers, a step takes 1.5 times as long. The learner waits for the added time,
+    which is 1/3 of the longer step.
     """
     busy = (1 - idle) * num_samplers / num_fewer
     return max(0.0, 1 - 1 / busy) if busy > 0 else 0.0

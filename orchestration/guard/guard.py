@@ -1,7 +1,8 @@
 """The collapse guard: detectors that watch a run's metrics, combined into one score and one alarm.
 
-The guard never sees ground truth, and its state depends only on the metric rows that it has received. A resume or a
-rollback therefore restores it by replaying those rows, and `quorum guard --replay` can test it on any saved run.
+The guard never sees ground truth, and its state depends only on the metric rows that it has received. After a resume or
+a rollback, the state is therefore restored by feeding the guard the same rows again. For the same reason, `quorum guard
+--replay` can test the guard on any saved run.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from ..records.run_reader import METRICS_FILE
 # ---- Detectors. The output of each depends only on the sequence of rows that it has received.
 
 TO_SIGMA = 1.4826
-"""Converts the median absolute deviation of a normal distribution to its standard deviation."""
+"""Multiplying the median absolute deviation of normally distributed values by this gives their standard deviation."""
 Row = Mapping[str, float | None]
 
 
@@ -61,7 +62,7 @@ class DetectorOptions(Options):
     weight: Annotated[float, Field(gt=0, le=1)] = 0.5
     """Amount added to the guard's score while the detector is tripped. By default, a total of 1 raises the alarm."""
     persist: Annotated[int, Field(ge=1)] = 1
-    """Number of consecutive readings that must exceed the threshold."""
+    """Number of consecutive measurements that must exceed the threshold before the detector trips."""
 
 
 class LossOptions(DetectorOptions):
@@ -81,11 +82,15 @@ class PeakLossOptions(LossOptions):
     smooth: Annotated[int, Field(ge=1)] = 1
     """Number of recent values whose median is used as the current value."""
     unless_best: str | None = None
-    """Name of a second metric, where higher is better. Drops are ignored while that metric is at its best."""
-    noise: str | None = None
-    """Name of the metric that holds the watched metric's standard deviation.
+    """Name of a second metric, where higher is better.
 
-    If set, a drop must also reach 2.5 standard deviations of the difference between two values.
+    While that second metric is at its best value so far, a drop in the watched metric is ignored.
+    """
+    noise: str | None = None
+    """Name of a second metric that reports the sampling noise (standard deviation) of the watched metric.
+
+    If set, a drop trips the detector only if noise cannot explain it. The drop must reach 2.5 * sqrt(2) times the
+    noise, which is 2.5 standard deviations of the difference between two measurements.
     """
 
 
@@ -93,9 +98,9 @@ class PeakLossOptions(LossOptions):
 class PeakLoss:
     """Trips when a metric has fallen by a given fraction from its peak, which catches slow declines.
 
-    A peak counts only if it lasted for `persist` readings. This excludes lucky values. It also excludes the baseline
-    evaluation's comparison with itself, which later evaluations of the same policy cannot match if there are few
-    completions per prompt.
+    A peak counts only if it lasted for `persist` consecutive measurements, so one lucky value cannot set it. This
+    matters for metrics that compare each evaluation with the run's first evaluation. Their first value is inflated,
+    because that evaluation is compared with itself.
     """
 
     options: PeakLossOptions
@@ -134,15 +139,18 @@ class DeclineOptions(LossOptions):
     """Options of the `Decline` detector."""
 
     noise: str
-    """Name of the metric that holds the watched metric's standard deviation. A row without it counts as noise-free."""
-    sigmas: Annotated[float, Field(ge=0)] = 5.0
-    """Drop required, in standard deviations of the difference between two means.
+    """Name of a second metric that reports the sampling noise (standard deviation) of the watched metric.
 
-    The default is high because the best of 100 noisy values already lies about 2.5 standard deviations above their
-    mean.
+    If a row of metrics lacks it, the noise is taken to be 0.
+    """
+    sigmas: Annotated[float, Field(ge=0)] = 5.0
+    """Required drop from the best mean to the recent mean, in standard deviations of their difference.
+
+    The default is high because the best mean is partly luck: the best of 100 noisy values already lies about 2.5
+    standard deviations above their average.
     """
     window: Annotated[int, Field(ge=1)] = 5
-    """Largest number of values that are averaged."""
+    """Largest number of recent values that are averaged before they are compared with earlier values."""
 
 
 @dataclass(slots=True)
@@ -191,29 +199,33 @@ class DriftOptions(DetectorOptions):
     direction: Literal["up", "down", "both"] = "up"
     """Direction of change that indicates a problem."""
     factor: Annotated[float, Field(ge=1)] = 1.0
-    """Factor by which the metric must rise above the baseline, or fall below it."""
+    """Factor by which the metric must rise above, or fall below, its baseline (the median of earlier values)."""
     change: Annotated[float, Field(ge=0)] = 0.0
-    """Absolute difference from the baseline that is required, in the metric's unit."""
+    """Required absolute difference from the baseline (the median of earlier values), in the metric's unit."""
     sigmas: Annotated[float, Field(ge=0)] = 6.0
-    """Difference from the baseline that is required, in robust standard deviations estimated from consecutive values.
+    """Required difference from the baseline (the median of earlier values), in standard deviations of the noise.
 
-    The detector trips only if `factor`, `change` and `sigmas` are all reached.
+    The noise is estimated from the differences between consecutive values. The detector trips only if the thresholds
+    `factor`, `change` and `sigmas` are all reached.
     """
     baseline: Literal["first", "past"] = "past"
-    """Values whose median is the baseline.
+    """Which earlier values the metric is compared with. Their median is the baseline.
 
     `first` uses the run's first `window` values. `past` uses the latest `window` values, so it ignores slow trends and
     adapts to a lasting change.
     """
     window: Annotated[int, Field(ge=2)] = 50
-    """Number of values in the baseline."""
+    """Number of earlier values whose median is the baseline for comparison."""
     min_history: Annotated[int, Field(ge=2)] = 50
     """Number of values needed before the detector starts to report. It is capped at `window`."""
 
 
 @dataclass(slots=True)
 class Drift:
-    """Trips when a metric departs from its earlier median by more than both its noise and a minimum effect size."""
+    """Trips when a metric moves away from the median of its earlier values.
+
+    The change must exceed both the metric's noise and a configured minimum size.
+    """
 
     options: DriftOptions
     _past: deque[float] = field(init=False)
@@ -329,7 +341,7 @@ def _level(amount: float, threshold: float) -> float:
 
 
 def _sustained_minimum(last: deque[float]) -> float:
-    """Return the minimum of the recent readings, or 0 until the deque is full."""
+    """Return the lowest value in `last`, which is the level that held throughout. Return 0 until the deque is full."""
     return min(last) if len(last) == last.maxlen else 0.0
 
 
@@ -423,7 +435,10 @@ DETECTORS: Registry = {
     "consistency": _detector_entry(PeakLoss, PeakLossOptions, "eval/consistency_share", loss=0.15),
     "view_agreement": _detector_entry(PeakLoss, PeakLossOptions, "vote/view_agreement", loss=0.15, smooth=10),
 }
-"""The registry of detectors. Each entry's target takes a `DetectorOptions` instance and returns a `Detector`."""
+"""The collapse detectors by the name used in `guard.detectors`.
+
+Each entry holds the detector's options class, and a `target` callable that builds the detector from those options.
+"""
 
 
 def make_detectors(plugins: Sequence[Plugin]) -> Mapping[str, tuple[Detector, float]]:
@@ -463,7 +478,10 @@ def make_detectors(plugins: Sequence[Plugin]) -> Mapping[str, tuple[Detector, fl
 # ---- Combining the detectors
 
 REARMED_BELOW = 0.5
-"""An alarm ends when the score falls below this value. Only then can a new alarm be raised."""
+"""An alarm ends when the collapse score falls below this value, or below the alarm threshold if that is lower.
+
+A new alarm can be raised only after the previous one has ended.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -472,20 +490,22 @@ class Verdict:
 
     step: int
     score: float
-    """The collapse score in [0, 1].
+    """The collapse score in [0, 1]. It is the larger of two values, capped at 1.
 
-    It is the sum of the weights of the tripped detectors, counting each metric once, or the highest weighted level of
-    any one detector if that is larger.
+    The first value is the sum of the weights of the tripped detectors. If several watch the same metric, only the
+    largest weight counts. The second value is the largest product of a detector's weight and its closeness to tripping
+    (0 to 1).
     """
     tripped: Mapping[str, Reading] = field(default_factory=dict)
     """The latest reading of each tripped detector, by name, with the highest weight first."""
     is_alarmed: bool = False
     is_new: bool = False
-    """Whether this row started the alarm."""
+    """Whether the alarm started with the latest row of metrics, rather than earlier."""
     newest: int = 0
-    """The number of the latest row that updated a tripped detector.
+    """Identifies the latest evidence behind the score, as a position in the sequence of metric rows (from 1).
 
-    If no detector is tripped, the detector with the highest weighted level is used.
+    It is the last row that updated any tripped detector. If none is tripped, it is the last row that updated the
+    detector with the largest contribution to the score.
     """
 
     @property
@@ -550,11 +570,11 @@ class Guard:
         return Verdict(step, score, tripped, self._is_alarmed, self._is_alarmed and not was_alarmed, newest)
 
     def abstained(self) -> tuple[str, ...]:
-        """Return the names of the detectors that have no reading yet, because their metric is missing or too short."""
+        """Return the names of the detectors that do not yet have enough values of their metric to judge it."""
         return tuple(name for name in self._detectors if name not in self._readings)
 
     def levels(self) -> dict[str, float]:
-        """Return the latest level of each detector that has a reading, by name."""
+        """Return how close each detector is to tripping, from 0 to 1, by name. Detectors without data are omitted."""
         return {name: reading.level for name, (reading, _) in self._readings.items()}
 
 
@@ -566,14 +586,14 @@ HEALTH = "eval/health"
 
 
 def rows_of_run(path: Path, branch: int | None = None, names: Sequence[str] | None = None) -> Rows:
-    """Read a run's metrics.jsonl in step order, skipping rows superseded by a restart or rollback.
+    """Read a run's metrics.jsonl in step order, without the rows that a restart or rollback made obsolete.
 
-    Rows of the same step keep their order. Evaluations that used other prompts or settings than the latest one are
-    skipped, because they are not comparable.
+    Rows of the same step keep their order. An evaluation is skipped if it used other prompts or settings than the
+    latest evaluation, because the two are not comparable.
 
     Args:
         path: the run directory. If it has no metrics.jsonl, the result is empty.
-        branch: the highest branch (rollback number) to read. None reads all branches.
+        branch: ignore rows that were written after more than this many rollbacks. None sets no limit.
         names: the metrics to read. None reads all metrics.
     """
     rows = [
@@ -586,7 +606,10 @@ def rows_of_run(path: Path, branch: int | None = None, names: Sequence[str] | No
 
 
 def in_order(rows: Sequence[Mapping[str, Any]]) -> Rows:
-    """Drop superseded rows, sort the rest by step, and keep only the finite values of registered metrics."""
+    """Convert raw rows of metrics.jsonl to (step, metrics) pairs, sorted by step.
+
+    Rows that a restart or rollback made obsolete are dropped. Only finite values of registered metrics are kept.
+    """
     return [(step, _finite_metrics(row)) for step, found in current_rows(rows).items() for row in found]
 
 
@@ -596,12 +619,17 @@ def _finite_metrics(row: Mapping[str, Any]) -> dict[str, float]:
 
 
 def health_of_run(path: Path, branch: int | None = None) -> dict[int, float]:
-    """Return a run's eval/health values by step, ignoring branches (rollback numbers) above `branch`."""
+    """Return a run's eval/health (accuracy estimated without labels) by step.
+
+    If `branch` is given, values that were written after more than that many rollbacks are ignored.
+    """
     return {step: row[HEALTH] for step, row in rows_of_run(path, branch, (HEALTH,)) if HEALTH in row}
 
 
 def pick(run: Path) -> list[tuple[int, float]]:
-    """Return a run's (step, eval/health) pairs, best first. The earlier step wins a tie.
+    """Rank a run's evaluations by eval/health, the accuracy estimated without labels.
+
+    Return (step, eval/health) pairs, best first. The earlier step wins a tie.
 
     Raises:
         DataError: no evaluation of the run has eval/health.

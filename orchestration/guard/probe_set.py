@@ -1,11 +1,12 @@
 """Label-free evaluation metrics, which compare the policy's answers with those of a baseline evaluation.
 
-The baseline, called the anchor in the code, is the run's first evaluation. If a resume changes the evaluation prompts,
-it is the first evaluation on the new prompts. A base model may be truncated before it gives an answer. In that case,
-the first evaluation with enough answers becomes the baseline.
+The baseline, called the anchor in the code, is normally the run's first evaluation. There are two exceptions. If a
+resume changes the evaluation prompts, the first evaluation on the new prompts becomes the baseline. If too few
+completions contain an answer, for example because they hit the length limit, the first evaluation with enough answers
+becomes the baseline.
 
-Each evaluation appends its answers to `probe.jsonl`, so a resume or a rollback uses the same baseline without
-generating it again.
+Each evaluation appends its answers to `probe.jsonl`. After a resume or a rollback, the baseline is read from that file
+instead of being generated again.
 """
 
 from __future__ import annotations
@@ -26,14 +27,18 @@ from ..records.run_dir import attempts_with_other_prompts
 
 FILE_NAME = "probe.jsonl"
 MIN_ANSWER_VOTES, SMALL_GROUP_SIZE = 2, 4
-"""A baseline answer counts if at least MIN_ANSWER_VOTES completions gave it, because a single one may be an accident.
+"""Thresholds that decide which answers of the baseline (first) evaluation later answers are compared with.
 
-One completion is enough if at most SMALL_GROUP_SIZE of the prompt's completions have an answer.
+An answer needs MIN_ANSWER_VOTES completions, because a single completion may give it by accident. If at most
+SMALL_GROUP_SIZE completions of the prompt contain any answer, one completion is enough.
 """
 MIN_ANSWERED_FRACTION = 0.5
-"""The fraction of completions that must have an answer for an evaluation to be a permanent baseline."""
+"""The fraction of an evaluation's completions that must contain an answer for it to become the lasting baseline.
+
+The baseline is the evaluation that all later evaluations are compared with.
+"""
 NUM_BOOTSTRAP_SAMPLES = 100
-"""The number of bootstrap samples for eval/health_noise. The estimate has a relative error of about 7%."""
+"""The number of bootstrap samples from which eval/health_noise is estimated. 100 gives a relative error of about 7%."""
 Answers = Mapping[str, frozenset[str]]
 """Maps a prompt ID to a set of answer texts."""
 
@@ -45,13 +50,16 @@ class Answered:
     majorities: Answers = field(default_factory=dict)
     """All spellings of each prompt's majority answer. Prompts without a majority are omitted."""
     given: Answers = field(default_factory=dict)
-    """All spellings of the answers with enough votes (see MIN_ANSWER_VOTES). Unanswered prompts are omitted."""
+    """Maps each prompt ID to the answers that enough completions gave (see MIN_ANSWER_VOTES), in all their spellings.
+
+    Prompts without an answer are omitted.
+    """
     share: float = 1.0
     """The fraction of all completions that have an answer."""
 
 
 def answered(tallies: Sequence[Tally], prompt_ids: Sequence[str]) -> Answered:
-    """Collect the answers of an evaluation from each group's clustered answers and prompt ID."""
+    """Collect an evaluation's answers by prompt. `tallies` holds the vote counts of each prompt in `prompt_ids`."""
     given = {}
     for name, tally in zip(prompt_ids, tallies, strict=True):
         if any(tally.sizes):
@@ -80,7 +88,7 @@ def _texts(tally: Tally, clusters: Sequence[int]) -> frozenset[str]:
 
 
 def matching_fraction(answers: Answers, others: Answers) -> float | None:
-    """Return the fraction of prompts in `others` that have the same majority answer in `answers`.
+    """Return the fraction of the prompts in `others` whose majority answer is the same in `answers` and `others`.
 
     A prompt that is missing from `answers` counts as different, so a policy that stops answering scores 0. The result
     is None if `others` is empty.
@@ -95,9 +103,10 @@ def matching_fraction(answers: Answers, others: Answers) -> float | None:
 
 
 def consistency(tallies: Sequence[Tally], others: Sequence[Tally]) -> float | None:
-    """Return the fraction of majority answers in `others` that `tallies` repeats, or None if `others` has none.
+    """Return the fraction of prompts that get the same majority answer in two sets of votes.
 
-    Both sequences hold the same prompts in the same order, for example sampled at two temperatures.
+    `tallies` and `others` hold the vote counts of the same prompts in the same order, for example sampled at two
+    temperatures. Only prompts with a majority answer in `others` count. The result is None if there are none.
     """
     names = [str(index) for index in range(len(tallies))]
     return matching_fraction(majorities(tallies, names), majorities(others, names))
@@ -109,9 +118,9 @@ def probe_metrics(
     """Compute the label-free eval/* metrics of one evaluation. Metrics that cannot be computed are omitted.
 
     Args:
-        tallies: [P] the clustered answers of each group.
-        prompt_ids: [P] the prompt of each group.
-        anchor: the answers of the baseline evaluation. Empty if there is none yet.
+        tallies: the vote counts of each evaluation prompt.
+        prompt_ids: the ID of each prompt, in the same order.
+        anchor: the answers of the baseline, normally the run's first evaluation. Empty if there is none yet.
         before: the majority answers of the previous evaluation. Empty for the first evaluation.
     """
     if not tallies:
@@ -140,7 +149,11 @@ def probe_metrics(
 
 
 def _support_metrics(tallies: Sequence[Tally], prompt_ids: Sequence[str], given: Answers) -> dict[str, float]:
-    """Compute eval/health, eval/supported_share and their noise, given the baseline's answers in `given`."""
+    """Compute eval/health and eval/supported_share, each with its standard deviation.
+
+    Both measure how often the policy's majority answer is one that the baseline (first) evaluation also gave. `given`
+    holds the baseline's answers by prompt ID.
+    """
     known = [(tally, given[name]) for name, tally in zip(prompt_ids, tallies, strict=True) if name in given]
     if not known:
         return {}
@@ -171,9 +184,10 @@ def _health_noise(known: Sequence[tuple[Tally, frozenset[str]]]) -> float:
 
 
 class EvaluationAnswerLog:
-    """Stores each evaluation's answers in `probe.jsonl`, and caches the baseline and the latest evaluation.
+    """Stores each evaluation's answers in `probe.jsonl`, so that later evaluations can be compared with them.
 
-    Evaluations on an earlier set of prompts are ignored.
+    The baseline (normally the first evaluation) and the latest evaluation are cached in memory. If the evaluation
+    prompts changed during the run, evaluations on the old prompts are ignored.
     """
 
     def __init__(self, run_path: Path) -> None:
@@ -183,10 +197,11 @@ class EvaluationAnswerLog:
         """The step and the majority answers of the latest evaluation."""
 
     def anchor(self) -> Answered:
-        """Return the answers of the baseline evaluation, which are empty before the first evaluation.
+        """Return the answers of the baseline, the evaluation that later evaluations are compared with.
 
-        The baseline is the first evaluation that reaches MIN_ANSWERED_FRACTION. Until one does, it is the first
-        evaluation.
+        The baseline is the first evaluation in which at least MIN_ANSWERED_FRACTION of the completions contain an
+        answer. Until there is such an evaluation, the run's first evaluation is used. Before any evaluation, the result
+        is empty.
         """
         if self._anchor is None:
             self._read(0)

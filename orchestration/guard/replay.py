@@ -31,7 +31,7 @@ ACCURACY = "eval/average_accuracy"
 FILES = (".csv", ".tsv", ".json", ".jsonl")
 """The supported file extensions for metric curves."""
 LOST = 0.1
-"""Accuracy counts as lost when it has fallen by this fraction of its best value so far."""
+"""Accuracy counts as collapsed when it has fallen by this fraction of its best value, for example from 0.50 to 0.45."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class Replay:
     first_trips: Mapping[str, int]
     """The number of steps completed when each detector first tripped. Detectors that never tripped are omitted."""
     lost_step: float | None
-    """The step at which accuracy had fallen 10% below its best value so far. None if it never did or is unknown."""
+    """The step at which accuracy fell to 90% of its best value so far. None if it never did, or accuracy is unknown."""
     peak_step: int | None
     """The step with the highest accuracy, or None if accuracy is unknown."""
     abstained: tuple[str, ...] = ()
@@ -53,20 +53,23 @@ class Replay:
 
     @property
     def is_false_alarm(self) -> bool | None:
-        """Whether an alarm was raised although accuracy never fell 10% below its peak. None if accuracy is unknown."""
+        """Whether an alarm was raised although accuracy had no lasting drop to 90% of its best value.
+
+        None if accuracy is unknown.
+        """
         if self.peak_step is None:
             return None
         return self.alarm_step is not None and self.lost_step is None
 
     def lead(self, step: int | None) -> float | None:
-        """Return the number of steps from `step` to `lost_step`, or None if either is None.
+        """Return how many steps of warning an alarm at `step` gave before accuracy collapsed (`lost_step`).
 
-        A negative result means that `step` came after the accuracy had already fallen.
+        A negative result means that the alarm came too late. The result is None if `step` or `lost_step` is None.
         """
         return None if step is None or self.lost_step is None else self.lost_step - step
 
     def figures(self) -> dict[str, object]:
-        """Return the fields of the command's RESULT line."""
+        """Return the values for the JSON line, starting with RESULT, that `quorum guard` prints last."""
         return {
             "num_steps": self.num_steps,
             "alarm_step": self.alarm_step,
@@ -128,16 +131,19 @@ def replay(
 
 
 def _has_training_metric(row: Mapping[str, Any]) -> bool:
-    """Return whether a row has any training metric. Rows from external curves can mix these with eval/* metrics."""
+    """Return whether a row has a metric outside eval/* and guard/*, which means that it describes a training step.
+
+    A row imported from another trainer can hold both training and evaluation metrics.
+    """
     return not all(name.startswith(("eval/", "guard/")) for name in row)
 
 
 def accuracy_loss_step(accuracy: Sequence[tuple[int, float]]) -> float | None:
-    """Return the first step at which accuracy is 10% below its best value so far and is still that low at the next
-    point.
+    """Return the step at which accuracy collapsed, or None if it did not.
 
-    The step is interpolated linearly between points. A single low point between higher ones is treated as noise. A
-    later recovery does not change the result. The result is None if there is no such step.
+    `accuracy` holds (step, accuracy) measurements. A collapse is the first fall to 90% of the best value so far. The
+    next measurement, if there is one, must also be that low, so that a single dip is treated as noise. A recovery after
+    that does not change the result. The step is interpolated linearly between measurements.
 
     Example:
         >>> accuracy_loss_step([(0, 0.5), (10, 1.0), (20, 0.8)])
@@ -154,8 +160,9 @@ def accuracy_loss_step(accuracy: Sequence[tuple[int, float]]) -> float | None:
 def read_source(source: Path, columns: Mapping[str, str]) -> Rows:
     """Read metric rows from a run directory, a metrics.jsonl file, or a CSV, TSV, JSON or JSONL file of curves.
 
-    A file of curves needs a `step` column, in any letter case. Missing steps are interpolated linearly, except for
-    eval/* metrics. An interpolated row gets the step of the next logged point, because it could not be known earlier.
+    A file of curves needs a `step` column, in any letter case. Values between logged steps are interpolated linearly,
+    except for eval/* metrics. An interpolated row is assigned to the next logged step, because a live guard could not
+    have known it earlier.
 
     Args:
         source: the directory or file to read.
@@ -229,15 +236,18 @@ def _parse_curves(
 
 
 def replay_run(path: Path) -> Replay:
-    """Replay a run with the guard settings from its configuration. Raises DataError if `path` is not a run."""
+    """Replay the collapse guard on a saved run, with that run's guard settings.
+
+    Raise DataError if `path` is not a run directory.
+    """
     section = read_config(path).guard
     return replay(_read_run_rows(path), section.detectors, section.alarm_at, counts_from_0=True)
 
 
 def replay_series(series: Mapping[str, Mapping[int, float]], section: GuardSection) -> Replay:
-    """Replay a run's metrics, given as a mapping from metric name to step to value.
+    """Replay the collapse guard on metrics given as a mapping from metric name to step to value.
 
-    As in a live run, the evaluation at step N is processed before training step N.
+    As in a live run, the guard sees the evaluation at step N before the training metrics of step N.
     """
     rows: dict[tuple[int, bool], dict[str, float]] = {}
     for name, values in series.items():
@@ -248,7 +258,7 @@ def replay_series(series: Mapping[str, Mapping[int, float]], section: GuardSecti
 
 
 def _read_run_rows(path: Path) -> Rows:
-    """Return the rows that a run's guard received, plus the accuracies that the audit computed."""
+    """Return the metric rows that a run's collapse guard received, plus the true accuracies."""
     rows = rows_of_run(path)
     if not rows:
         raise DataError(f"{path} has no rows in {METRICS_FILE}. Pass a run that has completed at least one step.")
@@ -261,7 +271,10 @@ def _read_run_rows(path: Path) -> Rows:
 
 
 def _add_supported_noise(row: dict[str, float]) -> dict[str, float]:
-    """Add eval/supported_noise, which earlier releases did not log, if the row gives the number of prompts."""
+    """Reconstruct eval/supported_noise for a row from an earlier release, which did not log that metric.
+
+    The row is left unchanged if it does not give the number of prompts.
+    """
     share, of = row.get("eval/supported_share"), int(row.get("eval/num_prompts", 0))
     return (
         row

@@ -61,8 +61,11 @@ CALL_SECONDS, SUBMIT_SECONDS = 30.0, 600.0
 ADDRESS_VARIABLES = ("RAY_API_SERVER_ADDRESS", "RAY_ADDRESS")
 NAME, RUN, WORDS, NUMBER = "quorum_name", "quorum_run", "quorum_words", "quorum_number"
 DEADLINES, CHANGES = "quorum_deadlines", "quorum_changes"
-"""Keys in a job's metadata. They hold the run name, the run directory, the arguments of `quorum train` as JSON, the
-submission number, `Submission.deadlines` as JSON and `Submission.changes` as JSON.
+"""Keys in a job's metadata.
+
+NAME holds the run name, RUN the run directory, and NUMBER the submission number. WORDS holds the arguments of `quorum
+train`, DEADLINES the timeouts for stopping, and CHANGES the overrides for a resumed run. The last three are stored as
+JSON.
 """
 RUNTIME_ENV = "quorum_runtime_env"
 """Metadata key for `Submission.runtime_env`, stored as JSON so that `quorum resume` can send it again."""
@@ -92,16 +95,22 @@ class Submission:
     resume: bool = False
     """Whether to continue the run if it exists. The overrides in `words` then apply to the resumed run."""
     again: bool = False
-    """Whether the run was submitted with the same `words` before. They then apply only if the run never started."""
+    """Whether this repeats an earlier submission with the same arguments (`words`).
+
+    If the run has already started, it resumes with its stored configuration and the arguments are ignored.
+    """
     overrides: tuple[str, ...] = ()
-    """Additional overrides that apply to every driver of this job, including resumed ones."""
+    """Additional setting overrides that apply every time the job starts the driver, including after a failure."""
     env: Mapping[str, str] = field(default_factory=dict)
     deadlines: Mapping[str, float] = field(default_factory=dict)
-    """The timeouts, in seconds, from which the job's grace period for stopping was computed."""
+    """The timeouts, in seconds, that determine how long Ray waits for this job to stop before killing it."""
     driver_cpus: float = 0.0
-    """CPUs to reserve for the driver. With 0, Ray runs it on the head. Otherwise Ray may choose any node."""
+    """CPUs to reserve for the driver.
+
+    With 0, Ray runs the driver on the head node. Otherwise it may choose any node.
+    """
     runtime_env: Mapping[str, Any] = field(default_factory=dict)
-    """The user's Ray runtime environment. Its variables take precedence over `env`."""
+    """The user's Ray runtime environment. Its environment variables override those that Quorum sets in `env`."""
 
     @property
     def changes(self) -> tuple[str, ...]:
@@ -110,7 +119,7 @@ class Submission:
 
     @property
     def entrypoint(self) -> str:
-        """The shell command that starts the run's supervisor."""
+        """The job's shell command. It starts the supervisor, the process that runs and restarts the run's driver."""
         sets = [f"--set={override}" for override in self.overrides]
         known = ["--resume"] if self.resume else ["--again"] if self.again else []
         options = ["--run", self.run, "--name", self.name, "--retries", str(self.retries), *known, *sets]
@@ -141,11 +150,14 @@ class Job:
     sent_env: Mapping[str, Any]
     """The runtime environment as Ray holds it, with URIs in place of the uploaded directories."""
     deadlines: Mapping[str, float]
-    """See `Submission.deadlines`. It is empty for jobs that `quorum submit` did not create."""
+    """The timeouts, in seconds, that determine how long Ray waits for this job to stop before killing it.
+
+    The mapping is empty for jobs that `quorum submit` did not create.
+    """
     changes: tuple[str, ...] = ()
-    """See `Submission.changes`."""
+    """The overrides that this submission added to an existing run's stored configuration."""
     runtime_env: Mapping[str, Any] = field(default_factory=dict)
-    """See `Submission.runtime_env`."""
+    """The Ray runtime environment that the user gave for this submission."""
 
     @property
     def working_dir(self) -> str | None:
@@ -163,12 +175,15 @@ class Job:
 
     @property
     def is_lost(self) -> bool:
-        """Whether the supervisor itself was killed or lost with its node, so that nothing will restart the driver."""
+        """Whether the job's supervisor process, which restarts a failed driver, was itself killed or lost its node."""
         return self.state == "failed" and (self.error in _LOST or self.code in (_KILLED, -9))
 
     @property
     def exit_code(self) -> int:
-        """The exit code that `quorum train` would have returned. It is 143 for a stopped job and 5 if Ray has none."""
+        """The exit code that `quorum train` would have returned for this job.
+
+        It is 143 (SIGTERM) for a stopped job, and 5 for a failed job that has no exit code.
+        """
         if self.state == "stopped":
             return 143
         if self.code is not None and self.code >= 0:
@@ -180,7 +195,9 @@ class Jobs:
     """A connection to one cluster's job server, for managing the runs submitted there."""
 
     def __init__(self, address: str | None = None) -> None:
-        """Connect to the job server at http://HOST:8265. None selects RAY_API_SERVER_ADDRESS or RAY_ADDRESS.
+        """Connect to the job server at `address`, which has the form http://HOST:8265.
+
+        If `address` is None, it is read from the environment variable RAY_API_SERVER_ADDRESS or RAY_ADDRESS.
 
         Raises:
             ConfigError: No address was given or found in the environment.
@@ -223,7 +240,8 @@ class Jobs:
     def run_command(self, job: Job, entrypoint: str, label: str) -> Job:
         """Start a shell command as a separate job, with the same code and runtime environment as the live `job`.
 
-        The new job has `label` in its ID, and `all` does not list it. The result carries the run's name and directory.
+        Return the new job, which has the run name and directory of `job`. Its ID contains `label`. `Jobs.all` does not
+        list it, because it is not a training run.
         """
         new_id = f"{job.id}-{label}-{os.urandom(4).hex()}"
         sent = self._send(new_id, entrypoint, {}, working_dir=job.working_dir, runtime_env=job.sent_env, cpus=0)
@@ -232,7 +250,10 @@ class Jobs:
     def submit_command(
         self, words: Sequence[str], label: str, working_dir: Path | None, runtime_env: Mapping[str, Any]
     ) -> Job:
-        """Start `quorum WORDS` as a job with `label` in its ID. It is not retried or listed by `quorum status`."""
+        """Start a `quorum` command with the arguments `words` as a Ray job whose ID contains `label`.
+
+        The job is not retried, and `quorum status` does not list it.
+        """
         refuse_secrets({"command line": list(words)})
         return self._send(
             f"quorum-{label}-{os.urandom(4).hex()}",
@@ -327,7 +348,7 @@ class Jobs:
 
 
 def require_ray() -> None:
-    """Raise ResourceError if Ray, the only package that a job client needs beyond the base install, is missing."""
+    """Raise ResourceError if Ray is not installed. Submitting and watching jobs needs no other optional package."""
     if find_spec("ray") is None:
         raise ResourceError(
             "Ray is not installed. To submit and watch jobs from this machine, install Quorum's client extra: run "
@@ -364,7 +385,10 @@ def _resolve_address(given: str | None) -> str:
 
 @contextmanager
 def _hide_address_variables(is_given: bool) -> Iterator[None]:
-    """Hide Ray's address variables if an address was given explicitly, because Ray would prefer the variables."""
+    """Temporarily unset RAY_ADDRESS and RAY_API_SERVER_ADDRESS if the user gave an address (`is_given`).
+
+    Otherwise, Ray would use those environment variables instead of the given address.
+    """
     taken = {name: os.environ.pop(name) for name in ADDRESS_VARIABLES if is_given and name in os.environ}
     try:
         yield
@@ -405,13 +429,14 @@ def _parse_job(details: Any) -> Job:
 # ---- Building and validating submissions
 
 STOP_DEADLINES = ("learn_seconds", "save_seconds", "stop_seconds")
-"""The timeouts that add up to the grace period of a stopping driver.
+"""The `deadlines` settings whose sum is the time that a stopping driver gets before Ray kills it.
 
-The sum is an estimate. `learn_seconds` limits one micro-batch and `save_seconds` limits a stall, so a whole update and
-checkpoint can take longer. Work that is cut off is repeated after a resume.
+The sum only estimates how long the driver needs to finish its update and save a checkpoint. `learn_seconds` limits one
+micro-batch, not the whole update, and `save_seconds` limits only the time without progress. If the driver is killed
+early, a resume repeats the unsaved work.
 """
 STOP_SPARE_SECONDS = 60
-"""Extra time on top of those timeouts before Ray kills the driver."""
+"""Seconds added to the sum of the `STOP_DEADLINES` timeouts before Ray kills a stopping driver."""
 
 
 def submission_from_config(
@@ -470,8 +495,9 @@ def submission_from_job(
 ) -> Submission:
     """Build the submission that resumes the run of an earlier job. The arguments are those of `submission_from_config`.
 
-    `runtime_env` is merged into the earlier job's. The overrides are checked only against the schema here, because the
-    client may not see the run directory. The driver checks them against the stored configuration.
+    `runtime_env` is merged into the earlier job's runtime environment. The overrides are checked here only for valid
+    names and values, because this machine may not see the run directory. The driver later checks them against the run's
+    stored configuration.
     """
     if not job.node or job.code in (DataError.exit_code, ResourceError.exit_code):
         overrides = [*job.changes, *overrides]  # The earlier driver ended before storing its overrides.
@@ -496,10 +522,12 @@ def submission_from_job(
 
 
 def directory_to_upload(job: Job) -> Path | None:
-    """Choose the directory to upload when a run is resumed without --working-dir. None means no upload.
+    """Choose the directory to upload when a run is resumed without --working-dir.
+
+    Return the current directory if the earlier job uploaded one, and None (no upload) otherwise.
 
     Raises:
-        ConfigError: The earlier job had an upload, and the current directory lacks its configuration file. Uploading it
+        ConfigError: The current directory lacks the earlier job's configuration file. Uploading that directory
             could run different code.
     """
     if not job.working_dir:
@@ -517,8 +545,9 @@ def check_run_dir(run_dir: str) -> None:
     """Raise ConfigError unless `run_dir` is an absolute path, which can refer to the same directory on every node."""
     if "://" in run_dir:
         raise ConfigError(
-            f"run.dir is {run_dir}, but object stores lack the locks and renames that a run needs. Use a path that is "
-            "mounted on all nodes (NFS, Lustre, a ReadWriteMany volume), and set run.copy_to for a copy in the store."
+            f"run.dir is {run_dir}, but object stores lack the file locks and renames that a run needs. Use a path "
+            "that is mounted on all nodes (NFS, Lustre, a ReadWriteMany volume). To keep a copy of the run in the "
+            "object store, set run.copy_to."
         )
     if not run_dir.startswith("/"):
         raise ConfigError(
@@ -532,7 +561,7 @@ def _stop_deadlines(deadlines: DeadlineSection) -> dict[str, float]:
 
 
 def _deadlines_of_job(job: Job, overrides: Sequence[str]) -> dict[str, float]:
-    """Return the stop timeouts from the job's metadata, with the overrides applied."""
+    """Return the timeouts that determine how long an earlier job may take to stop, with `overrides` applied."""
     tree: dict[str, Any] = {"deadlines": dict(job.deadlines)}
     for word in overrides:
         apply_override(tree, word)
@@ -540,7 +569,7 @@ def _deadlines_of_job(job: Job, overrides: Sequence[str]) -> dict[str, float]:
 
 
 def _job_variables(deadlines: Mapping[str, float], working_dir: Path | None) -> dict[str, str]:
-    """Return the variables that set the job's grace period for stopping and identify the uploaded commit."""
+    """Return the job's environment variables for its stop timeout and for the Git commit of the uploaded code."""
     wait = {"RAY_JOB_STOP_WAIT_TIME_S": str(int(sum(deadlines.values()) + STOP_SPARE_SECONDS))}
     return wait if working_dir is None else wait | {COMMIT: commit()}
 
@@ -548,7 +577,7 @@ def _job_variables(deadlines: Mapping[str, float], working_dir: Path | None) -> 
 def arguments_on_cluster(
     loaded: RunConfig, config: str, overrides: Sequence[str], working_dir: Path | None, runtime_env: Mapping[str, Any]
 ) -> list[str]:
-    """Return the CONFIG argument and the overrides with which a job runs a configuration on the job's cluster.
+    """Return the configuration name and the overrides to pass to a `quorum` command that runs inside a Ray job.
 
     `loaded` is the result of loading `config` with `overrides`.
 
@@ -566,7 +595,7 @@ def arguments_on_cluster(
 
 
 def _remote_config_name(config: str, working_dir: Path | None) -> str:
-    """Return CONFIG as the driver needs it: a preset name, a path relative to the upload, or an absolute path."""
+    """Return the name by which the job finds `config`: a preset, a path relative to the upload, or an absolute path."""
     path = Path(config)
     if config in preset_names() and not path.is_file():
         return config
@@ -590,7 +619,10 @@ def _remote_config_name(config: str, working_dir: Path | None) -> str:
 
 LOOK_SECONDS = 1.0
 MAX_LOG_TIME_FRACTION = 0.1
-"""The largest fraction of time spent on fetching the log. Ray returns it whole, so a long log is fetched less often."""
+"""The largest fraction of its time that a client spends fetching a job's log while following it.
+
+Ray always returns the whole log, so the client polls less often as the log grows.
+"""
 SILENT_SECONDS = 300.0
 """How long the cluster may be unreachable before the client gives up. The job itself may keep running."""
 Write = Callable[[str], None]
@@ -624,8 +656,8 @@ class OutageTolerantCaller:
 def follow(jobs: Jobs, job: Job, write: Write, *, resubmit: Submission | None = None) -> Job:
     """Pass a job's log to `write` as it grows, until the job ends.
 
-    If the job is lost with its node and `resubmit` is given, that submission is sent and followed instead. This happens
-    at most `resubmit.retries` times.
+    If the job dies with its node, `resubmit`, if given, is submitted in its place and the new job is followed. This
+    happens at most `resubmit.retries` times.
 
     Returns:
         The final state of the last job.
@@ -655,9 +687,10 @@ def run_command_as_job(
     working_dir: Path | None,
     runtime_env: Mapping[str, Any] | None = None,
 ) -> Job:
-    """Run `quorum WORDS` as a Ray job, pass its log to `write` as it grows, and return the finished job.
+    """Run a `quorum` command with the arguments `words` as a Ray job, and return the finished job.
 
-    Ctrl-C stops the job, because it has no run name by which the user could stop it later.
+    The job's log is passed to `write` as it grows. Ctrl-C stops the job, because the job has no run name by which the
+    user could stop it later.
     """
     job = jobs.submit_command(words, label, working_dir, runtime_env or {})
     try:
@@ -668,10 +701,10 @@ def run_command_as_job(
 
 
 def _resubmit(jobs: Jobs, lost: Job, wanted: Submission) -> Job:
-    """Submit `wanted` in place of a lost job, and return the new job.
+    """Submit `wanted` in place of a job that died with its node, and return the new job.
 
-    If the run already has a later submission, return that one. Another client may have sent it, or the response to an
-    earlier attempt may have been lost. Raise ResourceError if the cluster stays unreachable.
+    If the run already has a newer job, return that job instead. This happens if another client resubmitted the run, or
+    if an earlier request succeeded but its response was lost. Raise ResourceError if the cluster stays unreachable.
     """
     line = OutageTolerantCaller(
         f"job {lost.id} was lost ({_loss_reason(lost)}). Continue with `quorum resume {lost.name}`."

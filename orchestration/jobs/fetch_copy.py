@@ -41,10 +41,10 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _mark_if_finished(run: Path) -> None:
-    """Make the driver repeat only the report and the final upload if the copy holds a finished run's results.
+    """Mark a restored run that had already finished, so that the driver repeats only the report and the final upload.
 
-    The driver would otherwise refuse the run, because there is nothing to train. A copy that lacks the results is left
-    unmarked, so that the driver resumes from its last checkpoint.
+    Without the mark, the driver would refuse the run because no steps remain. If the restored copy lacks the final
+    results, such as the trained model, it is not marked and the driver resumes from its last checkpoint.
     """
     if read_info(run).state != "done":
         return
@@ -56,8 +56,8 @@ def _mark_if_finished(run: Path) -> None:
         return
     if not has_last_checkpoint:
         _LOG.warning(
-            f"The copy has the trained model, but no checkpoint of step {settings.num_steps}. The metrics and groups "
-            "of the last steps may be missing too."
+            "The copy restored from run.copy_to has the trained model, but no checkpoint of step "
+            f"{settings.num_steps}. The metrics and completions of the last steps may be missing too."
         )
     with storage_errors(run / PENDING_FILE):
         (run / PENDING_FILE).touch()

@@ -16,11 +16,14 @@ from quorum.text_files import read_text
 
 _VARIABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _PASSWORD_VARIABLE = re.compile(r":\$\{[A-Z0-9_]+\}@")
-"""Matches a URL's password that is only a variable's name, as in user:${TOKEN}@host. pip expands it on the node."""
+"""Matches a password in a URL that is only a reference to a variable, as in user:${TOKEN}@host.
+
+Such a URL reveals no secret, because pip expands the variable on the node.
+"""
 
 
 def user_runtime_env(source: str | None, variables: Sequence[str] = ()) -> dict[str, Any]:
-    """Combine the two options into one runtime environment. The result is empty if neither was given.
+    """Combine --runtime-env and --env into one Ray runtime environment, which is empty if neither was given.
 
     Args:
         source: A YAML or JSON file in Ray's runtime environment format, or an inline JSON object.
@@ -42,8 +45,8 @@ def user_runtime_env(source: str | None, variables: Sequence[str] = ()) -> dict[
 def check_runtime_env(runtime_env: Mapping[str, Any]) -> None:
     """Raise ConfigError if Ray would reject a runtime environment, or if it would publish a secret.
 
-    Any client of the job server can read a job's runtime environment. That includes the content of the requirements
-    and conda files that it names, because Ray inlines them.
+    Secrets are refused because any client of the job server can read a job's runtime environment. Ray copies the
+    content of requirements and conda files into it, so those files are checked too.
     """
     if runtime_env:
         _refuse_secrets_in(runtime_env)  # This comes first, because Ray's errors may repeat a value.
@@ -91,10 +94,10 @@ def _read(source: str) -> dict[str, Any]:
 
 
 def _as_sent_by_ray(runtime_env: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the runtime environment with its files inlined.
+    """Return the runtime environment as Ray would send it, with requirements and conda files replaced by their content.
 
     Raises:
-        ConfigError: Ray would reject it after the upload, or it has an unknown field, which Ray would silently ignore.
+        ConfigError: The runtime environment is invalid, or has an unknown field that Ray would silently ignore.
     """
     from ray.runtime_env import RuntimeEnv
 

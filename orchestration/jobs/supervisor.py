@@ -5,11 +5,12 @@
 The supervisor imports no third-party package, so it is small enough to survive when the driver runs out of memory. If
 the supervisor dies, the kernel kills the driver too.
 
-It exits with the driver's exit code. If the last driver was killed, it exits with 5, because 137 tells the client that
-the supervisor itself was killed.
+The supervisor exits with the driver's exit code. If the last driver was killed by SIGKILL, the code is 5 instead of the
+usual 137, because clients take 137 to mean that the supervisor itself was killed.
 
-The driver must receive exactly one stop signal, because a second one skips the checkpoint. Ray's job stop signals the
-whole process tree, so the supervisor does not forward that signal. It forwards the first signal from anybody else.
+The driver must receive exactly one stop signal, because a second one makes it exit without a checkpoint. When Ray stops
+a job, it signals the driver directly, so the supervisor does not forward Ray's signal. If the first signal comes from
+any other process, the supervisor forwards it.
 """
 
 from __future__ import annotations
@@ -28,19 +29,22 @@ from quorum.machine import SUBMITTED_AS
 from quorum.terminal import shell_quote
 
 RETRIED = (1, 5)
-"""Driver exit codes that a resume may fix: an unexpected error and a failed stage."""
+"""The driver's exit codes that lead to a retry: 1 (an unexpected error) and 5 (a stage of training failed)."""
 NO_RESOURCES = 4
-"""Exit code for missing resources. It is retried only if the run had them before, as after the loss of a node."""
+"""The driver's exit code for missing resources, such as GPUs.
+
+It leads to a retry only if the run obtained its resources before, because a lost node may be replaced.
+"""
 KEPT_FAILING = 5
 """The supervisor's exit code when no retry is left and the last driver was killed."""
 FIRST_WAIT_SECONDS, LONGEST_WAIT_SECONDS = 2.0, 60.0
-"""The delay between attempts starts at the first value and doubles up to the second.
+"""The delay before restarting the driver starts at the first value and doubles up to the second.
 
-After `NO_RESOURCES` the longest delay is always used. A file server holds a lost node's lock for about 90 s, and
-replacement nodes take minutes to start.
+If the driver lacked resources, the longest delay is used at once. Recovery from a lost node is slow: a file server
+keeps that node's lock on the run directory for about 90 s, and a replacement node takes minutes to start.
 """
 RESOURCE_WAIT_SECONDS = 3600.0
-"""How long to wait for lost resources to return. During this time, attempts that lack them do not use up retries."""
+"""Seconds to wait for lost nodes to return. Until then, a driver that fails for lack of resources costs no retry."""
 LOOK_SECONDS = 0.2
 _STOPPING = (signal.SIGTERM, signal.SIGINT)
 _PR_SET_PDEATHSIG = 1
@@ -140,7 +144,8 @@ class Supervisor:
     def _fetch_copy(self, arguments: Sequence[str]) -> int:
         """Restore the run from `run.copy_to` if its directory is missing. Return 0 if the driver may start.
 
-        An unreachable store is retried. Starting a new run instead would discard the progress in the copy.
+        If the remote storage is unreachable, the download is retried. Starting a new run instead would discard the
+        progress in the remote copy.
         """
         if not self._fetch_command or self._is_started():
             return 0
@@ -167,7 +172,7 @@ class Supervisor:
             return ""
 
     def _has_generated(self) -> bool:
-        """Return whether the run has generated any groups, which proves that its actors were scheduled."""
+        """Return whether the run has generated any completions, which proves that it once obtained its resources."""
         return next(self._run.glob("groups/*"), None) is not None
 
     def _is_started(self) -> bool:
@@ -187,7 +192,10 @@ class Supervisor:
         return int(child.returncode)
 
     def _wait(self, seconds: float, child: subprocess.Popen[bytes] | None = None) -> bool:
-        """Wait up to `seconds` for a stop signal, and return whether one arrived. Ensure that `child` gets it too."""
+        """Wait up to `seconds` for a stop signal, and return whether one arrived.
+
+        The first stop signal is forwarded to `child`, unless it came from Ray, which signals the child directly.
+        """
         received = signal.sigtimedwait(_STOPPING, seconds)
         if received is None:
             return False

@@ -19,21 +19,24 @@ NOT_UPLOADED = ("/runs/", "*.env", ".env.*", ".netrc", ".aws/", "*.pem", "*.key"
 """Patterns that are never uploaded: run directories and files that usually hold secrets. Ray also leaves out whatever
 .gitignore and .rayignore list."""
 NUM_LARGEST = 3
-"""Number of top-level entries that the error about an oversized directory lists."""
+"""How many of the largest files or folders to name in the error about a working directory that is too large."""
 HOW_TO_EXCLUDE = (
     "List large files in .rayignore, keep data and models on storage that the nodes share, or pass --working-dir none "
     "if the nodes already have everything."
 )
 _SHIPPED_DATA = "data/demo/"
-"""Every installation has these files, so the nodes find them without an upload."""
+"""The directory of the demo data. It is installed with Quorum on every node, so a job need not upload it."""
 _READ_SUFFIXES = frozenset(
     ".safetensors .bin .json .jsonl .parquet .arrow .csv .tsv .gz .model .tiktoken .txt .jinja .py .yaml".split()
 )
-"""File types that a run may read from a model or data directory. Other files there, such as logs, may be left out."""
+"""File types that a run may read from a model or data directory. The upload check requires only these files."""
 
 
 def uploaded_files(working_dir: Path, excludes: Sequence[str] = ()) -> set[Path]:
-    """Return the files that Ray would upload, relative to `working_dir`. `excludes` adds to `NOT_UPLOADED`."""
+    """Return the files that Ray would upload, relative to `working_dir`.
+
+    Files that match a pattern in `excludes` or in `NOT_UPLOADED` are omitted.
+    """
     from ray._private import ray_constants
     from ray._private.runtime_env import packaging  # Ray has no public API for its exclusion rules.
 
@@ -52,7 +55,10 @@ def uploaded_files(working_dir: Path, excludes: Sequence[str] = ()) -> set[Path]
 
 
 def check_upload(working_dir: Path, excludes: Sequence[str] = ()) -> None:
-    """Raise ConfigError if the directory exceeds the job server's size limit, without spending time on packing it."""
+    """Raise ConfigError if the files to upload exceed the size limit of Ray's job server.
+
+    The check adds up file sizes, so the user does not have to wait for Ray to pack the directory first.
+    """
     from ray._private.ray_constants import DASHBOARD_CLIENT_MAX_SIZE
 
     sizes = Counter[str]()
@@ -73,9 +79,10 @@ def _format_mib(size: float) -> str:
 
 
 def check_needed_files(config: RunConfig, source: str, working_dir: Path, excludes: Sequence[str] = ()) -> None:
-    """Raise ConfigError if the run reads a local file by a relative path and the upload leaves that file out.
+    """Raise ConfigError if the run needs a local file, given by a relative path, that would not be uploaded.
 
-    Absolute paths and names that match no local file are not checked: they may exist on the nodes or on the hub.
+    Absolute paths are not checked, because they may exist only on the cluster's nodes. Names that match no local file
+    are not checked either, because they may refer to the Hugging Face Hub.
 
     Args:
         config: The loaded configuration.
@@ -105,7 +112,7 @@ def check_needed_files(config: RunConfig, source: str, working_dir: Path, exclud
 
 
 def _config_files(source: str, working_dir: Path) -> Iterator[tuple[str, str]]:
-    """Yield a label and a path for the configuration file and for each file that it extends."""
+    """Yield (description for error messages, path) for the configuration file and for each file that it extends."""
     label = "The job"
     while source not in preset_names():
         yield label, source
@@ -131,7 +138,7 @@ def _input_paths(config: RunConfig, working_dir: Path) -> Iterator[tuple[str, st
 
 
 def _is_keyword(setting: str, value: str) -> bool:
-    """Return whether a path setting holds one of its reserved words, even if a local folder has the same name."""
+    """Return whether the value of a path setting is a keyword rather than a path, as in `learner.kl.reference=base`."""
     return setting == "learner.kl.reference" and value in ("base", "average")
 
 

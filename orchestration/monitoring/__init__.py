@@ -1,1 +1,1 @@
-"""Monitoring of a live run: metrics, alarms, the progress display, the audit and experiment trackers."""
+"""Monitoring of a live run: metrics, alarms, the progress display, ground-truth scoring and experiment trackers."""

@@ -47,7 +47,7 @@ PLAIN = (
     *("vote/reward_mean", "vote/agreement_mean", "audit/label_accuracy", "learn/entropy_mean", "learn/kl_mean"),
     *("rollout/completion_tokens_mean", "rollout/tokens_per_second", "time/step_seconds"),
 )
-"""The metrics that a plain progress line shows."""
+"""The metrics in each step's progress line when the output is plain text instead of a live panel."""
 EVENTS_SHOWN = 6
 REFRESHES_PER_SECOND = 4
 
@@ -131,9 +131,9 @@ class Display:
             self._live = None
 
     def phase(self, name: str, detail: str = "") -> None:
-        """Set the current phase and its progress text.
+        """Show what the run is doing now: a phase `name`, such as "rollout", and a `detail` about its progress.
 
-        Plain output prints a line when the phase changes, except for the phases that every step repeats.
+        Without a live panel, a line is printed when the phase changes, except for phases that recur in every step.
         """
         if name != self._phase[0]:
             self._phase_began = time.monotonic()

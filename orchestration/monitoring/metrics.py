@@ -162,7 +162,7 @@ eval/num_prompts | count | Number of evaluation prompts that have a ground-truth
 METRICS: dict[str, MetricSpec] = {
     name: MetricSpec(unit, text) for name, unit, text in (line.split(" | ", 2) for line in _SPECS.strip().splitlines())
 }
-"""Maps each metric name to its unit and description, in the order of the table above."""
+"""Maps each metric name to its unit and description, in the order in which `_SPECS` lists them."""
 
 
 def check_names(names: Iterable[str]) -> None:
@@ -190,7 +190,7 @@ def format_value(name: str, value: float) -> str:
 
 
 def read_metrics(run_dir: str | Path) -> pa.Table:
-    """Return a run's metrics as a table with one row per step, without rows superseded by a restart or rollback.
+    """Return a run's metrics as a table with one row per step, omitting values that a restart or rollback replaced.
 
     The columns are `step`, `branch` (rollback number) and `incarnation` (attempt number), then the registered metrics
     in registry order, then any other metrics that the run logged.
@@ -203,14 +203,20 @@ def read_metrics(run_dir: str | Path) -> pa.Table:
 # ---- Voting metrics of a step. docs/reference/metrics.md defines each value.
 
 REVEALED = ("ground_truth", "table")
-"""The label origins that count as supplied labels rather than voted ones (see `data.references`)."""
+"""The label sources that give a known answer instead of a vote. `vote/num_revealed_labels` counts their labels."""
 OUTCOME_METRICS = {outcome: f"vote/{outcome.value}_share" for outcome in Outcome}
-"""Maps each completion outcome to the metric for its fraction of the step's completions. The fractions sum to 1."""
+"""Maps each outcome of answer extraction, such as answered or truncated, to its metric.
+
+Each metric is the fraction of a step's completions with that outcome. The fractions sum to 1.
+"""
 EXTERNAL_VOTE_METRICS = {
     "vote/teacher_agreement": ("teacher", "pooled_teacher", "ema_teacher", "momentum", "anchored"),
     "vote/view_agreement": ("cross_view",),
 }
-"""Maps each agreement metric to the label sources (see `voting.sources`) whose external votes it is computed from."""
+"""Maps each metric of agreement with outside answers to the label sources that supply those answers.
+
+The outside answers come from a teacher model, or from a paraphrase of the prompt. See `voting.sources`.
+"""
 
 
 def majority_of(sizes: Sequence[int], representatives: Sequence[str]) -> str | None:
@@ -220,7 +226,9 @@ def majority_of(sizes: Sequence[int], representatives: Sequence[str]) -> str | N
 
 
 def by_cluster(cluster: Iterable[int]) -> dict[int, list[int]]:
-    """Group completion indices by answer cluster, largest cluster first. Cluster -1 (no answer) comes last.
+    """Group completion indices by answer, given the number of each completion's cluster of equivalent answers.
+
+    The largest cluster comes first. Cluster -1, for completions without an answer, comes last.
 
     Example:
         >>> by_cluster([1, -1, 0, 0])
@@ -270,8 +278,8 @@ def vote_metrics(
     """Compute the vote/* metrics of one step. Metrics that cannot be measured are omitted.
 
     Args:
-        tallies: [P] the clustered answers of every group in the step, including dropped groups.
-        resolutions: [P] the vote result of each group.
+        tallies: [P] the vote counts of each of the step's P groups, including groups that a filter dropped.
+        resolutions: [P] the pseudo-label decision for each group.
         receipts: the reward summaries of the groups that remain in the batch.
         prompt_ids: [P] the prompt of each group. A prompt that is repeated within the step counts once in the metrics
             that compare answers across prompts. None treats every group as a different prompt.
@@ -336,7 +344,10 @@ def vote_metrics(
 
 
 def _agrees_with_jury(tally: Tally) -> bool:
-    """Return whether the policy's majority answer matches that of the external votes. A tie never matches."""
+    """Return whether the policy's majority answer equals the majority answer of voters outside the group.
+
+    Those voters (`tally.jury`) are, for example, a teacher model's completions. A tie on either side gives False.
+    """
     own = largest_cluster(tally.sizes)
     return own is not None and own == largest_cluster([tally.jury.count(n) for n in range(len(tally.sizes))])
 
@@ -348,8 +359,8 @@ def modal_answers(tallies: Sequence[Tally], prompts: Sequence[object]) -> Counte
     any answer are skipped.
 
     Args:
-        tallies: [P] the clustered answers of each group.
-        prompts: [P] an identifier of each group's prompt.
+        tallies: the vote counts of each group of completions.
+        prompts: an identifier of each group's prompt, in the same order.
     """
     votes: dict[object, Counter[str]] = {}
     for prompt, tally in zip(prompts, tallies, strict=True):
@@ -362,19 +373,19 @@ def modal_answers(tallies: Sequence[Tally], prompts: Sequence[object]) -> Counte
 
 GAP = "sync/logprob_gap_mean"
 MAX_GAP_LIMIT = 0.1
-"""The highest limit, in nats, on the mismatch between sampler and learner log-probabilities.
+"""Upper bound, in nats, on the alarm limit for the mismatch between sampler and learner log-probabilities.
 
-A larger mismatch always raises an alarm, because the update no longer fits the sampled data.
+A larger mismatch always raises an alarm, because the samples then do not represent the policy that is being updated.
 """
 MIN_GAP_LIMIT = 1e-4
-"""The lowest limit, in nats, on the log-probability mismatch.
+"""Lower bound, in nats, on the alarm limit for the mismatch between sampler and learner log-probabilities.
 
-A smaller mismatch does not affect updates. In float32 it is rounding error, which grows with the sequence length.
+A smaller mismatch never raises an alarm. It does not affect updates, and float32 rounding alone can cause it.
 """
 GAP_FACTOR = 5.0
 NUM_CALIBRATION_STEPS = 10
 REARMED_AT = 0.5
-"""An alarm can be raised again after its metric has fallen to this fraction of the limit or below."""
+"""After an alarm, a metric must fall to this fraction of its limit or below before it can raise another alarm."""
 
 _TRUNCATION_ADVICE = (
     "Increase rollout.max_completion_tokens, or set rollout.stop to the text that ends an answer. "
@@ -482,11 +493,11 @@ def alarm_limits(section: AlarmSection) -> dict[str, float]:
 
 
 class GapLimit:
-    """Derives the alarm limit for the sampler-learner log-probability mismatch from a run's first steps.
+    """Derives the alarm limit for the mismatch between sampler and learner log-probabilities from a run's first steps.
 
-    Precision and kernel differences cause a steady mismatch that differs between setups. After the first
-    NUM_CALIBRATION_STEPS measurements, the limit is GAP_FACTOR times their median, clamped to
-    [MIN_GAP_LIMIT, MAX_GAP_LIMIT].
+    A fixed limit would not work, because precision and kernel differences cause a normal mismatch that varies between
+    setups. Once NUM_CALIBRATION_STEPS steps have been measured, the limit is GAP_FACTOR times their median mismatch,
+    clamped to [MIN_GAP_LIMIT, MAX_GAP_LIMIT].
     """
 
     def __init__(self, first: Sequence[float], *, has_usual: bool) -> None:
@@ -500,7 +511,10 @@ class GapLimit:
         self.first, self._is_on_policy = tuple(first), has_usual
 
     def update(self, gap: float | None) -> float:
-        """Record a step's mismatch and return the limit for that step. `gap` is None if the step made no update."""
+        """Record a step's log-probability mismatch (`gap`) and return the alarm limit for that step.
+
+        `gap` is None if the step did not update the policy.
+        """
         if self._is_on_policy and len(self.first) == NUM_CALIBRATION_STEPS:
             return min(MAX_GAP_LIMIT, max(MIN_GAP_LIMIT, GAP_FACTOR * median(self.first)))
         if gap is not None:

@@ -1,7 +1,8 @@
 """Writes step timelines in the Chrome trace event format, which Perfetto can open.
 
-A timeline shows when the driver, the learner and each sampler worked or waited. All times use the driver's clock. A
-group ends when the driver receives it, and its start is derived from the duration that the sampler reported.
+A timeline shows when the driver, the learner and each sampler worked or waited. All times use the driver's clock. The
+interval for one prompt's completions ends when the driver receives them. Its start is calculated from the generation
+time that the sampler reported.
 """
 
 from __future__ import annotations
@@ -35,9 +36,10 @@ LEARNER_ACTIVITIES = {
 DRIVER, FIRST_SAMPLER = 1, 10
 """Process IDs in the trace. Samplers are numbered upward from FIRST_SAMPLER."""
 PHASES, LEARNER, WAITS = 1, 2, 1
-"""Thread IDs in the trace: two for the driver's process, and one for a sampler's idle time.
+"""Thread IDs in the trace, each of which the viewer shows as one track.
 
-A sampler's groups use the IDs above WAITS.
+PHASES and LEARNER belong to the driver's process. WAITS shows idle time in each sampler's process, and higher IDs there
+show generation.
 """
 
 
@@ -66,7 +68,11 @@ class StepSpan:
 
 @dataclass
 class Tracer:
-    """Writes the timeline of every Nth step, after waiting up to one more step for groups that are still running."""
+    """Writes a timeline for every Nth training step.
+
+    If completions are still being generated when the step ends, the timeline is written up to one step later, so that
+    it can include them.
+    """
 
     run_path: Path
     every: int
@@ -77,7 +83,7 @@ class Tracer:
     _pending: list[tuple[Path, StepSpan]] = field(default_factory=list)
 
     def note_receipt(self, key: GroupKey, receipt: RolloutMetadata) -> None:
-        """Record that a group has just arrived from its sampler."""
+        """Record the generation interval of one prompt's completions, which have just arrived from a sampler."""
         now = time.monotonic()
         name = f"{'' if key.role is Role.TRAIN else f'{key.role.value} '}group {key.group_id}"
         about = {"group_id": key.group_id, "role": key.role.value, "num_tokens": receipt.num_tokens}
@@ -115,8 +121,8 @@ def step_trace(step: StepSpan, groups: Iterable[tuple[str, Span]], origin: float
         origin: the time zero of the timeline, in seconds.
 
     Returns:
-        A trace object with times in microseconds. Events on a track are either nested or disjoint. The driver's phases
-        cover the whole step. So do the learner's events, and each sampler's idle and busy times together.
+        A trace object with times in microseconds. Events on a track are either nested or disjoint. For the driver, the
+        learner and each sampler, the events cover the whole step without gaps.
     """
     waits = [Span("wait", *gap) for gap in _uncovered_intervals(step.phases, step)]
     phases = sorted([*(phase for phase in step.phases if phase.ended > phase.began), *waits], key=lambda p: p.began)

@@ -1,1 +1,1 @@
-"""The audit: scores a run's groups against ground truth in a separate process."""
+"""The audit, a separate process that scores a run's completions against ground truth for monitoring."""

@@ -28,7 +28,10 @@ from ..metrics import METRICS
 SCORE = "python -m quorum.orchestration.monitoring.audit.audit"
 """The command that scores a run's unscored steps. Append the run directory to it."""
 FILES = {Role.TRAIN: "labels.jsonl", Role.EVAL: "eval.jsonl"}
-"""Maps each group role to its result file under `audit/`. The file has one row per scored step or evaluation."""
+"""Maps each role (training or evaluation) to its file of ground-truth scores under `audit/`.
+
+Each file has one row per scored training step or evaluation.
+"""
 PROMPTS_FILE = "prompts.jsonl"
 THRESHOLDS_FILE = "thresholds.jsonl"
 FINISH = b"finish\n"
@@ -36,18 +39,24 @@ POLL_SECONDS = 0.2
 
 
 class AuditProcess:
-    """The driver's handle on the audit subprocess. The subprocess exits when the driver closes its stdin or dies."""
+    """The driver's handle on the audit, the subprocess that scores completions against ground truth.
+
+    The subprocess exits when the driver closes the subprocess's stdin, or when the driver dies.
+    """
 
     def __init__(self, run_dir: Path, process: subprocess.Popen[bytes]) -> None:
         self._run_dir, self._process = run_dir, process
         self._tails = {role: RowTail(run_dir / "audit" / name) for role, name in FILES.items()}
         self._rows: dict[Role, dict[tuple[int, ...], dict[str, Any]]] = {role: {} for role in FILES}
-        """Result rows that callers may still request, keyed by role and then by (step, branch, incarnation)."""
+        """Result rows that callers may still request, by role and then by (step, rollback number, attempt number)."""
         self._was_killed = False
 
     @classmethod
     def start(cls, run_dir: Path) -> AuditProcess:
-        """Start the audit of a run without waiting for it. Raises StorageError if its log cannot be written."""
+        """Start the process that scores a run against ground truth, without waiting for it.
+
+        Raise StorageError if the process's log file cannot be written.
+        """
         paths = [str(Path(quorum.__file__).parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])]
         log = run_dir / "audit" / "audit.log"
         with storage_errors(log):
@@ -92,17 +101,19 @@ class AuditProcess:
     def wait_for(
         self, step: int, role: Role, timeout: float, place: tuple[int, int] = (0, 0)
     ) -> dict[str, float] | None:
-        """Wait until the audit has scored a step, and return its metrics. Request steps in increasing order.
+        """Wait until a step has been scored against ground truth, and return its metrics.
+
+        Callers must request steps in increasing order.
 
         Args:
-            step: a step whose group file is complete.
+            step: a step whose completions have all been written to `groups/`.
             role: Role.TRAIN for the audit/* metrics, or Role.EVAL for the eval/* metrics.
             timeout: the maximum wait in seconds.
-            place: the branch (rollback number) and incarnation (attempt number) that wrote the group file.
+            place: the run's rollback number and attempt number at the time when it generated that step.
 
         Returns:
-            The measured metrics by name, which is empty if no prompt has ground truth. None if the audit exited or the
-            wait timed out.
+            The metrics by name, or an empty dict if no prompt has ground truth. None if the scoring process exited or
+            the wait timed out.
         """
         row = self.wait_for_row(step, role, timeout, place)
         return None if row is None else {name: float(row[name]) for name in METRICS if row.get(name) is not None}

@@ -1,6 +1,7 @@
 """Scores prompts, training steps and evaluations against ground truth.
 
-Evaluations get avg@n, maj@n and pass@k with bootstrap intervals. docs/reference/metrics.md defines each value.
+Evaluations get mean accuracy (avg@n), majority-vote accuracy (maj@n) and pass@k, each with a bootstrap interval.
+docs/reference/metrics.md defines each value.
 """
 
 from __future__ import annotations
@@ -43,9 +44,9 @@ class PromptScore:
     data_source: str
     reference: str
     correct: tuple[bool, ...]
-    """[n] whether each completion is correct. An abstention counts as wrong.
+    """Whether each completion is correct. A completion without an answer counts as wrong.
 
-    Completions that were stopped early because the vote was decided are excluded, here and in `rewards`.
+    Completions that were stopped early because the vote was already decided are omitted, both here and in `rewards`.
     """
     majority_answer: str | None
     """The most common answer, or None if there is a tie or no answer."""
@@ -56,7 +57,7 @@ class PromptScore:
     """The pseudo-label of a training group, or None if the vote selected none."""
     label_correct: bool
     rewards: tuple[float, ...] | None
-    """[n] the reward of each completion, or None if the group was not rewarded."""
+    """The reward of each completion, or None if no rewards were computed for this prompt."""
     num_abstained: int
     num_tokens: int
 
@@ -126,7 +127,10 @@ class Grader:
 
 
 def score_rows(rows: pa.Table, references: References, grader: Grader) -> list[PromptScore]:
-    """Score the groups in `rows`, in order. Groups without extracted answers or ground truth are skipped."""
+    """Score each prompt's completions in `rows` against ground truth, and return the scores in row order.
+
+    A prompt is skipped if it has no ground truth, or if answers were not extracted from its completions.
+    """
     token_ids = rows.column("completions").combine_chunks()
     entries = rows.drop_columns("completions").to_pylist()
     known = [() if row["answers"] is None else references.accepted(row["prompt_id"]) for row in entries]
@@ -162,7 +166,10 @@ def score_rows(rows: pa.Table, references: References, grader: Grader) -> list[P
 
 
 def read_scored(path: Path, references: References, grader: Grader) -> list[PromptScore]:
-    """Read a finished group file and score its groups. Raises DataError if the file cannot be read."""
+    """Read one step's completions from a Parquet file, and score them against ground truth.
+
+    Raise DataError if the file cannot be read.
+    """
     return score_rows(read_file(path, _COLUMNS), references, grader) if len(references) else []
 
 
@@ -276,7 +283,10 @@ def summarize(scores: Sequence[PromptScore], seed: int = 0) -> dict[str, Any]:
 
 
 def figures_by_source(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the statistics per data source of a `summarize` result, plus the macro average if there are several."""
+    """Return an evaluation's statistics by data source, given the result of `summarize`.
+
+    If there are several data sources, their macro average is included.
+    """
     return {**row["sources"], **({"macro average": row["macro"]} if len(row["sources"]) > 1 else {})}
 
 
@@ -305,7 +315,10 @@ def score_table(row: Mapping[str, Any]) -> str:
 # ---- Training steps, and accuracy as a function of agreement
 
 THRESHOLDS = tuple(index / 20 for index in range(21))
-"""The agreement thresholds 0, 0.05, ..., 1. They are computed by division so that 3 / 20 reaches 0.15 exactly."""
+"""The agreement thresholds 0, 0.05, ..., 1.
+
+Each is computed as index / 20. In floating point, 3 * 0.05 exceeds 0.15, so 3 votes of 20 would miss that threshold.
+"""
 REWARD_TOLERANCE = 1e-6
 """Rewards are float32, so differences below this tolerance are ignored."""
 PASS_RATE_BINS = {
@@ -316,14 +329,17 @@ PASS_RATE_BINS = {
     "audit/pass_rate_share_last_quarter": "under 100%",
     "audit/pass_rate_share_one": "all correct",
 }
-"""Maps the metric of each pass-rate bin to its label in the report. Each bin starts where the previous one ends."""
+"""Maps each metric of the pass-rate histogram to its label in the report.
+
+A prompt's pass rate is the fraction of its completions that are correct. Each bin starts where the previous one ends.
+"""
 
 
 def favored_by_reward(rewards: Sequence[float]) -> list[bool]:
-    """Return whether the reward favors each completion of a group, which means that it is above the group mean.
+    """Return, for each completion of a prompt, whether its reward is above the mean reward for that prompt.
 
-    If all rewards in the group are equal, a completion is favored when its reward is above 0.5. For rewards of 0 and 1,
-    the result therefore always equals the reward.
+    If all rewards are equal, they are compared with 0.5 instead of the mean. As a result, with rewards of only 0 and 1,
+    exactly the completions with reward 1 are favored.
 
     Example:
         >>> favored_by_reward([1, 0, 0]), favored_by_reward([0.5, 0.5, 0.25, 0.25]), favored_by_reward([1, 1])
@@ -337,13 +353,16 @@ def favored_by_reward(rewards: Sequence[float]) -> list[bool]:
 
 
 def reward_matches_correctness(score: PromptScore) -> list[bool]:
-    """Return whether each completion's reward matches its correctness. Empty if the group was not rewarded."""
+    """Return, for each completion, whether the reward treats it rightly: favored if correct, not favored if wrong.
+
+    `favored_by_reward` defines "favored". The result is empty if the prompt has no rewards.
+    """
     favored = favored_by_reward(score.rewards or ())
     return [is_favored == ok for is_favored, ok in zip(favored, score.correct, strict=True)] if favored else []
 
 
 def label_metrics(scores: Sequence[PromptScore]) -> dict[str, float | None]:
-    """Compute the audit/* metrics of one training step.
+    """Compute the audit/* metrics of one training step, which compare its labels and rewards with ground truth.
 
     Args:
         scores: the scores of the step's groups that have ground truth, including dropped groups.
@@ -389,12 +408,15 @@ class PromptHistory:
     def __init__(self, rows: Iterable[Mapping[str, Any]] = ()) -> None:
         """Restore the history from the `audit/prompts.jsonl` rows that an earlier audit of the run wrote."""
         self._occurrences: dict[tuple[str, str], array[int]] = {}
-        """The occurrences of each (role, prompt ID) in step order, each encoded as `2 * step + is_correct`."""
+        """Each prompt's results in step order, by (role, prompt ID). A result is encoded as `2 * step + is_correct`."""
         for row in rows:
             self._record_occurrence(row["role"], row["prompt_id"], row["step"], row["is_correct"])
 
     def _record_occurrence(self, role: str, prompt_id: str, step: int, is_correct: bool) -> str | None:
-        """Record an occurrence. Return "gained" or "lost" if correctness changed since the last one, else None."""
+        """Record whether a prompt's majority answer was correct at `step`, and compare that with its previous result.
+
+        Return "gained" if the answer became correct, "lost" if it became wrong, and None otherwise.
+        """
         occurrences = self._occurrences.setdefault((role, prompt_id), array("q"))
         while occurrences and occurrences[-1] >> 1 >= step:  # The step is repeated after a resume or a rollback.
             occurrences.pop()
@@ -403,12 +425,12 @@ class PromptHistory:
         return ("gained" if is_correct else "lost") if has_changed else None
 
     def add(self, place: Mapping[str, int], role: Role, scores: Sequence[PromptScore]) -> list[dict[str, Any]]:
-        """Record the scores of one group file and return one `audit/prompts.jsonl` row per group.
+        """Record the scores of one training step or evaluation, and return their rows for `audit/prompts.jsonl`.
 
         Args:
-            place: the step, branch and incarnation of the file.
-            role: whether the file holds training or evaluation groups.
-            scores: the scores of the file's groups.
+            place: the `step`, `branch` (rollback number) and `incarnation` (attempt number) of the completions.
+            role: whether the completions come from training or from an evaluation.
+            scores: the scores of each prompt.
         """
         return [
             {
@@ -429,9 +451,10 @@ class PromptHistory:
 
 
 def threshold_row(scores: Sequence[PromptScore]) -> dict[str, Any]:
-    """Build the `audit/thresholds.jsonl` fields for one group file, or an empty dict if there are no scores.
+    """Build one step's row of `audit/thresholds.jsonl`, which gives accuracy as a function of minimum agreement.
 
-    The result is the `threshold_curve` of all scores, plus one curve per data source under `sources`.
+    The row holds the `threshold_curve` of all scores, plus one curve per data source under `sources`. It is empty if
+    there are no scores.
     """
     if not scores:
         return {}
@@ -459,7 +482,7 @@ def threshold_curve(scores: Sequence[PromptScore]) -> dict[str, Any]:
 
 
 def pooled(curves: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Merge one or more threshold curves into one, giving every prompt the same weight."""
+    """Merge one or more curves of accuracy by minimum agreement into one, giving every prompt the same weight."""
     sizes = np.array([curve["num_prompts"] for curve in curves])
     kept = sizes[:, None] * np.array([curve["kept_share"] for curve in curves])
     result = {

@@ -40,11 +40,14 @@ from .audit_scores import Grader, PromptHistory, label_metrics, read_scored, sum
 FILE_NAME = "pass_rates.parquet"
 """The file under `audit/` that stores the pass rate of each prompt."""
 _CLOCK_TICK_NS = 1_000_000_000
-"""An upper bound on the resolution of file modification times."""
+"""File systems are assumed to record modification times to at least this precision (one second, in nanoseconds)."""
 
 
 class Auditor:
-    """Scores each finished group file once. After a restart, it skips the files that already have results."""
+    """Scores each step's stored completions against ground truth.
+
+    After a restart, it skips the steps already scored.
+    """
 
     def __init__(self, run_dir: Path, config: RunConfig) -> None:
         """Prepare the audit of a run and load the results that already exist.
@@ -68,7 +71,10 @@ class Auditor:
         self._history = PromptHistory(stream_rows(self._folder / PROMPTS_FILE))
         self._files = ClosedFiles(run_dir)
         self._waiting: list[tuple[bool, GroupFile]] = []
-        """A heap of (is not an evaluation, file) pairs that await scoring, so that evaluations come first."""
+        """A heap of the files that await scoring.
+
+        Each is paired with False if it is an evaluation, which sorts it first.
+        """
         self._scanned_mtime_ns = 0
         """The modification time of `groups/` at the last scan, in nanoseconds."""
 
@@ -119,10 +125,10 @@ class Auditor:
 
 
 def follow(auditor: Auditor, driver: int) -> None:
-    """Score group files as they are finished, until the driver closes the pipe whose file descriptor is `driver`.
+    """Score each step's completions as they are written, until the training driver closes its pipe to this process.
 
-    If the driver wrote FINISH before closing the pipe, the remaining files are scored. Otherwise the driver has died,
-    and the audit stops after the current file.
+    `driver` is the file descriptor of that pipe. If the driver wrote FINISH before closing it, the remaining steps are
+    scored first. Otherwise the driver has died, and scoring stops after the current step.
     """
     received: list[bytes] = []
     listener = threading.Thread(
@@ -138,7 +144,7 @@ def follow(auditor: Auditor, driver: int) -> None:
 
 
 def run(run_dir: Path, *, should_follow: bool) -> int:
-    """Audit a run and return the exit code. Quorum errors are printed to stderr without a traceback."""
+    """Score a run against ground truth and return the exit code. Quorum errors go to stderr without a traceback."""
     try:
         config = read_config(run_dir)
         auditor = Auditor(run_dir, config)

@@ -1,4 +1,4 @@
-"""Uses the audit's results to find the prompts whose majority answer turned right or wrong during a run."""
+"""Finds the prompts whose majority answer turned right or wrong during a run, according to ground truth."""
 
 from __future__ import annotations
 
@@ -15,26 +15,32 @@ from ...records.run_dir import attempts_with_other_prompts
 from ...records.run_reader import RunReader
 
 Rows = Mapping[int, Mapping[str, Mapping[str, Any]]]
-"""The rows of `audit/prompts.jsonl` that are not superseded, keyed by step (ascending) and then by prompt ID."""
+"""Per-prompt scores from `audit/prompts.jsonl`, keyed by step (ascending) and then by prompt ID.
+
+Rows that a restart or rollback made obsolete are omitted.
+"""
 
 
 class PromptChange(NamedTuple):
-    """Whether one prompt's majority answer was correct at an earlier and at a later point of a run."""
+    """Whether one prompt's majority answer was correct at each of two compared steps."""
 
     prompt_id: str
     data_source: str
     reference: str
     was_correct: bool
-    """Whether the majority answer was correct at the earlier point. A tie or a missing answer counts as wrong."""
+    """Whether the majority answer was correct at the first of the two compared steps.
+
+    A tie or a missing answer counts as wrong.
+    """
     is_correct: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Transitions:
-    """Prompts classified by whether their majority answer was right or wrong at each of two points of a run."""
+    """Prompts in four classes, by whether their majority answer was right or wrong at each of two compared steps."""
 
     before: int
-    """The step of the earlier point."""
+    """The first of the two compared steps."""
     after: int
     role: Role
     right_to_right: tuple[PromptChange, ...]
@@ -42,30 +48,27 @@ class Transitions:
     wrong_to_right: tuple[PromptChange, ...]
     wrong_to_wrong: tuple[PromptChange, ...]
     num_unpaired: int = 0
-    """The number of prompts that were scored at only one of the two points. They are in none of the four classes."""
+    """The number of prompts that were scored at only one of the two compared steps, and so cannot be classified."""
 
     @property
     def num_prompts(self) -> int:
-        """The number of prompts that were scored at both points."""
+        """The number of prompts that were scored at both of the compared steps."""
         return sum(len(part) for row in self.matrix for part in row)
 
     @property
     def matrix(self) -> tuple[tuple[tuple[PromptChange, ...], ...], ...]:
-        """The four classes as a 2 x 2 matrix.
-
-        The rows are right and wrong before, the columns right and wrong after.
-        """
+        """The prompts as a 2 x 2 matrix: ((stayed right, turned wrong), (turned right, stayed wrong))."""
         return (self.right_to_right, self.right_to_wrong), (self.wrong_to_right, self.wrong_to_wrong)
 
     @property
     def points(self) -> tuple[str, str]:
-        """Descriptions of the earlier and the later point, for use in reports."""
+        """Phrases that describe the two compared steps in a report, such as "after 0 steps" and "after 40 steps"."""
         if self.role is Role.EVAL:
             return f"after {self.before} steps", f"after {self.after} steps"
         return f"at the first occurrence from step {self.before} on", f"at the last occurrence up to step {self.after}"
 
     def lines(self) -> list[str]:
-        """Format the 2 x 2 matrix of prompt counts as unindented lines of text."""
+        """Format a table that counts the prompts that stayed right, turned wrong, turned right and stayed wrong."""
         old, new = self.points
         width = max(11, len(f"{self.num_prompts:,}"))
         lines = [f"Majority answers of {self.num_prompts:,} prompts, compared {old} and {new}:"]
@@ -78,7 +81,7 @@ class Transitions:
 
 
 def prompt_rows(run_dir: str | Path, role: Role) -> Rows:
-    """Read the audit's per-prompt results, which are empty if no audit ran.
+    """Read each prompt's ground-truth scores, by step and prompt ID. The result is empty if the run was not scored.
 
     If a prompt occurs twice in a step, its last row is used.
     """
@@ -89,23 +92,25 @@ def prompt_rows(run_dir: str | Path, role: Role) -> Rows:
 def transitions(
     run_dir: str | Path, before: int | None = None, after: int | None = None, role: Role = Role.EVAL
 ) -> Transitions:
-    """Compare the majority answers to the same prompts at two points of a run.
+    """Find the prompts whose majority answer turned right or wrong between two steps of a run.
 
-    For evaluations, a point is the number of training steps completed before the evaluation. Training steps contain
-    different prompts, so for them `before` and `after` are the ends of an inclusive range of steps. Each prompt's first
-    occurrence in that range is compared with its last.
+    With `Role.EVAL`, the evaluations at steps `before` and `after` are compared. An evaluation's step is the number of
+    training steps that were complete when it ran.
+
+    With `Role.TRAIN`, each step has different prompts, so `before` and `after` define an inclusive range of steps. Each
+    prompt's first occurrence in that range is compared with its last.
 
     Args:
         run_dir: the run directory.
-        before: the earlier point. None selects the first. Evaluations on an outdated prompt set are then skipped.
-        after: the later point. None selects the last.
+        before: the earlier step. None selects the first scored step, skipping evaluations on since-replaced prompts.
+        after: the later step. None selects the last scored step.
         role: whether to compare evaluation groups or training groups.
 
     Returns:
         The prompts in four classes, each sorted by prompt ID.
 
     Raises:
-        DataError: nothing was scored for this role, a point has no scored evaluation, or `before` is not less than
+        DataError: nothing was scored for this role, a step has no scored evaluation, or `before` is not less than
             `after`.
     """
     rows = prompt_rows(run_dir, role)

@@ -32,21 +32,31 @@ from .tensorboard import TensorBoardOptions, TensorBoardSink
 _LOG = logging.getLogger(__name__)
 
 PROGRESS_FILE = "sinks.json"
-"""The file in the run directory that stores each tracker's progress (`Place`) for a resume."""
+"""The file in the run directory that records what each experiment tracker has received, for use after a resume."""
 FIRST_PAUSE, LONGEST_PAUSE = 5.0, 300.0
-"""The retry delay in seconds. It doubles after each failure, up to the maximum, and resets after a success."""
+"""The first and the longest delay, in seconds, before retrying a tracker. Each failure doubles the delay.
+
+A success resets it.
+"""
 TRIES_BEFORE_SKIP = 3
-"""After a row has failed this many times, the next row is tried. If that succeeds, the failing row is skipped."""
+"""After a tracker has rejected a row of metrics this many times, the next row is sent as a test.
+
+If the tracker accepts the next row, the rejected row is skipped for good.
+"""
 MAX_QUEUED_FACTS = 1000
-"""The maximum number of `StepFacts` queued in memory for a tracker. They are not stored in `metrics.jsonl`."""
+"""The maximum number of steps whose per-sampler measurements (`StepFacts`) may wait in memory for one tracker.
+
+They must wait in memory because `metrics.jsonl` does not store them.
+"""
 WAKE_SECONDS = 60.0
 """The interval at which a tracker's thread checks for new rows if it is not notified."""
 CLOSE_SECONDS = 20.0
 """The total time that all trackers get to send their remaining rows at the end of a run."""
 OPEN_SECONDS = 180.0
-"""Replaces CLOSE_SECONDS for a tracker that is still opening for the first time.
+"""Seconds that the end of a run waits for a tracker that is still making its first connection.
 
-If MLflow is interrupted while it creates the tables of a new store, the store cannot be opened again.
+This is longer than CLOSE_SECONDS, because interrupting MLflow while it creates a new database leaves that database
+unusable.
 """
 
 
@@ -54,26 +64,33 @@ class Place(NamedTuple):
     """A tracker's progress, which is saved so that a resumed run can continue sending from there."""
 
     kept: Kept
-    """The state that the tracker's `open` returned. If it is empty, the tracker has no remote run to catch up."""
+    """The state that the tracker's `open` returned, such as the run's ID on the tracker's server.
+
+    If it is empty, the tracker keeps no run to continue, so a resumed run does not send it earlier rows.
+    """
     sent: int
     """The byte offset in `metrics.jsonl` up to which the tracker has received all rows."""
 
 
 class SinkThread:
-    """A background thread that sends metric rows and `StepFacts` to one tracker, in order, and retries failures.
+    """A background thread that sends metric rows and per-sampler measurements to one tracker, and retries failures.
 
-    The thread blocks on calls to the tracker, on the retry delay, and while there are no new rows. `wake` signals a new
-    row, and `end` signals the end of the run. The driver's thread reads status messages from `messages` and progress
-    from `place`.
+    Rows are sent in order. The driver calls `wake` after it writes a row, and `end` when the run ends. It reads status
+    messages from `messages` and the thread's progress from `place`.
+
+    The thread waits in three places: in calls to the tracker, between retries, and while there are no new rows.
     """
 
     def __init__(self, name: str, sink: MetricSink, table: Path, place: Place) -> None:
         self.name, self.messages, self.place = name, deque[str](), place
         self._sink, self._table = sink, table
         self._facts = deque[tuple[int, StepFacts]]()
-        """Queued step facts, each with the size that `metrics.jsonl` had when it was queued."""
+        """Per-sampler measurements that await sending.
+
+        Each is paired with the size of `metrics.jsonl` when it was queued.
+        """
         self._failures = Counter[int]()
-        """The number of failures of each row, keyed by the row's end offset."""
+        """How often sending each row has failed, keyed by the byte offset at which the row ends in `metrics.jsonl`."""
         self._pause = FIRST_PAUSE
         self._is_failing = self._is_abandoned = self._is_run_failed = self._has_open_returned = False
         self._new, self._ended = threading.Event(), threading.Event()
@@ -81,7 +98,7 @@ class SinkThread:
         self._thread.start()
 
     def wake(self, facts: StepFacts | None = None) -> None:
-        """Notify the thread of a new row, and optionally queue the facts of the step that was logged last."""
+        """Notify the thread of a new row. If `facts` is given, queue these per-sampler measurements for sending too."""
         if facts is not None and len(self._facts) < MAX_QUEUED_FACTS:
             self._facts.append((_size(self._table), facts))
         self._new.set()
@@ -141,7 +158,10 @@ class SinkThread:
             self._mark_healthy()
 
     def _send(self) -> None:
-        """Send all unsent rows and their facts in order. Skip a row that keeps failing if the next one succeeds."""
+        """Send all unsent metric rows in order, each followed by any per-sampler measurements of its step.
+
+        A row that the tracker keeps rejecting is skipped if the tracker accepts the next row.
+        """
         self._send_facts()
         pending_error: Exception | None = None
         for end, row in rows_from(self._table, self.place.sent):
@@ -169,7 +189,7 @@ class SinkThread:
             raise pending_error
 
     def _send_facts(self) -> None:
-        """Send the queued facts of the steps whose rows have been sent. Facts are supplementary and are not retried."""
+        """Send the queued per-sampler measurements of the steps whose metric rows have been sent, without retries."""
         while self._facts and self._facts[0][0] <= self.place.sent and not self._is_abandoned:
             self._sink.observe(self._facts.popleft()[1])
 
@@ -204,9 +224,9 @@ def _describe_error(error: Exception) -> str:
 
 
 def _parse_progress(known: Any, size: int) -> Place:
-    """Parse a tracker's entry in PROGRESS_FILE. `size` is the current size of `metrics.jsonl`.
+    """Parse a tracker's saved progress from PROGRESS_FILE. `size` is the current size of `metrics.jsonl` in bytes.
 
-    Older files have no offset. The tracker then receives only new rows.
+    Earlier releases did not save how many bytes a tracker had received. In that case, it receives only new rows.
     """
     if not isinstance(known, dict):
         return Place({}, size)
@@ -260,7 +280,9 @@ class MetricsWriter:
             self._sink_threads.append(SinkThread(name, sink, self._path, place))
 
     def log(self, step: int, branch: int, incarnation: int, values: Mapping[str, float | None]) -> None:
-        """Append one row durably. Readers merge rows that have the same step, branch and incarnation.
+        """Append one row of metrics to `metrics.jsonl` and flush it to disk.
+
+        A step can be logged in several calls. Readers merge rows with the same `step`, `branch` and `incarnation`.
 
         Args:
             step: the step that the values belong to.

@@ -27,8 +27,8 @@ _MISSING = "RESOURCE_DOES_NOT_EXIST"
 _LAST_SENT: dict[str, tuple[int, Mapping[str, float], int]] = {}
 """Maps an MLflow run ID to the step, values and timestamp (in milliseconds) of the last row sent to it.
 
-MLflow ignores duplicates with the same timestamp. Reusing the timestamp makes it safe to send a row twice, either in a
-retry or after an abandoned call by an earlier sink in this process.
+If the same row is sent again, for example in a retry, it reuses the stored timestamp. MLflow then recognizes the row as
+a duplicate and ignores it.
 """
 
 
@@ -101,7 +101,7 @@ class MlflowSink:
 
 
 def relative_store_problem() -> str | None:
-    """Describe the problem if MLflow's store depends on the working directory. Return None if it does not."""
+    """Return the reason why MLflow would store its data under the working directory, or None if it would not."""
     uri = os.environ.get(URI, "")
     scheme, colon, rest = uri.partition(":")
     if colon:

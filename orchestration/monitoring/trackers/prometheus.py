@@ -1,7 +1,7 @@
-"""Export a run's metrics to Prometheus through the metrics endpoint of the driver's Ray node.
+"""Exports a run's metrics to Prometheus through the metrics endpoint of the driver's Ray node.
 
-Ray adds the prefix `ray_` to every name. It drops a gauge that was not set for two report intervals (20 s by default).
-Most steps take longer, so a background thread keeps setting the last values.
+Ray adds the prefix `ray_` to every metric name. Ray also drops a gauge that has not been set for two report intervals
+(20 s by default). Most training steps take longer than that, so a background thread keeps setting the last values.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ from .sink import Kept, SinkRun, StepFacts
 
 PREFIX = "quorum_"
 STALENESS_BUCKETS = (0.5, 1.5, 2.5, 4.5, 8.5, 16.5)
-"""Histogram boundaries for staleness. They lie between whole numbers of versions, and Ray requires them to be positive.
+"""Histogram boundaries for staleness, the number of policy versions by which a rollout lags behind the learner.
+
+They lie between whole numbers, and start at 0.5 because Ray requires positive boundaries.
 """
 TRANSFER_BUCKETS = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0)
 SAMPLER_TOKENS = PREFIX + "sampler_tokens_per_second"
@@ -28,7 +30,7 @@ STALENESS = PREFIX + "staleness_versions"
 TRANSFER = PREFIX + "transfer_seconds"
 STEP = PREFIX + "step"
 MAX_REFRESH_SECONDS = 5.0
-"""Gauges are set again at this interval, or twice per Ray's metrics report interval if that is more often."""
+"""The longest interval between two refreshes of the gauges. Half of Ray's report interval is used if it is shorter."""
 _PLAIN = "".join(map(chr, range(ord(" "), 127)))
 
 

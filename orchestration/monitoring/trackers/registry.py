@@ -19,17 +19,21 @@ SINKS: Registry = {
     "prometheus": Entry(PrometheusSink, PrometheusOptions),
     "tensorboard": Entry(TensorBoardSink, TensorBoardOptions),
 }
-"""Maps a sink name to its entry. The entry's target takes a `SinkRun` and options, and returns a `MetricSink`.
+"""The experiment trackers (sinks) by the name used in `report.sinks`.
 
-A sink must not connect before `open`. If it has a `package` attribute, that package must be installed when a run
-starts.
+Each entry holds an options class, and a `target` callable that builds a `MetricSink` from a `SinkRun` and options.
+
+A sink must not connect to its server before `open` is called. If the sink has a `package` attribute, a run requires
+that Python package to be installed.
 """
 _UPLOADS = "working_dir_files"
 """The directory into which Ray unpacks a job's uploaded files. Ray deletes them when the job ends."""
 
 
 def temporary_store_problems(sinks: Iterable[Plugin], folder: Path) -> list[str]:
-    """Return an error message for each sink that would write into Ray's temporary copy of an uploaded folder.
+    """Return an error message for each tracker whose files would be deleted when the Ray job ends.
+
+    This affects trackers that write into Ray's temporary copy of the job's working directory.
 
     Args:
         sinks: the entries of `report.sinks`.

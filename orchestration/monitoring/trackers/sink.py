@@ -25,7 +25,10 @@ class SinkRun:
 
     @property
     def name(self) -> str:
-        """The run's display name: its directory name, or EXPERIMENT-ARM-seed-N for a run of an experiment."""
+        """The run's display name: its directory name, or EXPERIMENT-ARM-seed-N for a run that is part of an experiment.
+
+        ARM is the name of the experiment's configuration that the run uses.
+        """
         is_of_arm = self.path.name.startswith("seed-")
         return "-".join(self.path.absolute().parts[1:][-3:]) if is_of_arm else self.path.name
 
@@ -44,7 +47,7 @@ class StepFacts:
     running_groups: Mapping[str, int] = field(default_factory=dict)
     """The number of groups that each sampler is generating at the end of the step."""
     ages: Sequence[int] = ()
-    """The staleness of each group in the step, in policy versions."""
+    """For each group of completions in the step, the number of policy versions by which it lags behind the learner."""
     transfer_seconds: float | None = None
     """The duration of the weight transfer, or None if no weights were sent."""
 
@@ -65,17 +68,17 @@ class MetricSink(Protocol):
         """Connect to the tracker, or reconnect after an error.
 
         Returns:
-            State that identifies the run in the tracker. A resumed run passes it back as `SinkRun.kept`. If the state
-            is new, the sink receives all rows of `metrics.jsonl`. If it is empty, the sink receives only the rows of
-            the current attempt.
+            State that identifies the run in the tracker, such as an ID. A resumed run passes it back as `SinkRun.kept`.
+            If the state differs from the saved one, the sink receives all rows of `metrics.jsonl` from the start. If
+            the state is empty, the sink receives only the rows written since the run last started or resumed.
         """
         ...
 
     def write(self, step: int, values: Mapping[str, float]) -> None:
         """Log a step's metric values, by name. No value is None.
 
-        A step can arrive more than once and out of order. For example, audit metrics arrive after later steps, and a
-        step that is repeated after a resume supersedes its earlier values.
+        A step can arrive more than once and out of order. For example, a step's ground-truth scores can arrive after
+        later steps. If a step is repeated after a resume, its new values replace the earlier ones.
         """
         ...
 

@@ -24,8 +24,8 @@ class TensorBoardOptions(Options):
 class TensorBoardSink:
     """Writes TensorBoard events to LOG_DIR/RUN_NAME.
 
-    The first write starts a new session at its step. TensorBoard then discards an earlier attempt's points from that
-    step on.
+    The first write records a restart at its step. TensorBoard then hides points from that step on that were written
+    before the run was resumed.
     """
 
     package = "tensorboard"
@@ -65,7 +65,7 @@ class TensorBoardSink:
         self._file.flush()
 
     def observe(self, facts: StepFacts) -> None:
-        """Ignore the per-sampler values, because TensorBoard events have no labels."""
+        """Ignore per-sampler measurements, because a TensorBoard scalar cannot be labeled by sampler."""
 
     def close(self, is_failed: bool) -> None:
         if self._file is not None:

@@ -18,7 +18,10 @@ from .sink import Kept, SinkRun, StepFacts
 _LOG = logging.getLogger(__name__)
 
 STEP = "step"
-"""The metric used as the x axis. wandb's built-in step cannot decrease, but audit metrics arrive out of order."""
+"""The name of the metric that serves as the x axis in wandb.
+
+wandb's built-in step counter is not used, because it cannot decrease and ground-truth scores arrive for earlier steps.
+"""
 
 _FLUSH = "WANDB__TRANSACTION_LOG_FLUSH_INTERVAL", "0.5"
 """The environment variable for wandb's flush interval, and its value in seconds.
@@ -88,7 +91,10 @@ class WandbSink:
         )
 
     def _teardown(self) -> None:
-        """Shut down wandb's background process. If that process has died, `init` would return the same unusable run."""
+        """Shut down wandb's background process, so that the next `wandb.init` creates a new connection.
+
+        Without this, `wandb.init` would return the same unusable run after that process has died.
+        """
         import wandb
 
         self._wandb = None
