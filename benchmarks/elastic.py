@@ -1,8 +1,11 @@
-"""`quorum bench elastic`: the cost of adding and removing a sampler, and the gain from stopping decided votes.
+"""`quorum bench elastic`: measure the cost of adding and removing a sampler in a live run.
 
-A real asynchronous run is scaled from one sampler to two and back, as by `quorum scale`. The benchmark reports the
-throughput in each stage, the time until the new sampler is ready, the time from then to its first token, and the number
-of lost groups. Asynchronous training ensures that work is waiting for the new sampler.
+A real run is scaled from one sampler to two and back, as by `quorum scale`. The run is asynchronous, so that work is
+already waiting when the new sampler starts. The benchmark reports the throughput at each size, the new sampler's start
+time, its delay until the first token, and the number of lost groups.
+
+A separate simulated run measures the tokens that `rollout.stop_decided` saves. That setting stops completions that are
+not trained on, once they can no longer change the vote.
 """
 
 from __future__ import annotations
@@ -92,7 +95,11 @@ def _watch(pool: SamplerPool, times: dict[str, float]) -> None:
 
 
 def lost_groups(ended: list[int]) -> int:
-    """Count the group IDs below the highest that are missing from `ended`, plus all duplicates."""
+    """Count the groups that were skipped or recorded more than once.
+
+    `ended` lists the ID of each group whose outcome the run recorded. IDs are consecutive from 0, so [0, 2, 2] gives 2:
+    group 1 is missing and group 2 is repeated.
+    """
     return max(ended) + 1 - len(set(ended)) + len(ended) - len(set(ended))
 
 
@@ -114,9 +121,10 @@ def _step_until(loop: TrainingLoop, condition: Callable[[], bool]) -> None:
 
 
 def _saved_by_stopping(root: Path, model: list[str], steps: int) -> float:
-    """Return the fraction of vote-only tokens that `rollout.stop_decided` saves in a simulated run.
+    """Measure the savings of `rollout.stop_decided`, which stops completions that can no longer change the vote.
 
-    Vote-only completions count in the vote but are not trained on.
+    The setting stops only completions that vote but are not trained on. The result is the fraction of their tokens that
+    it saves in a simulated run.
     """
     words = (
         *model,

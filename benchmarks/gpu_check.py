@@ -74,10 +74,10 @@ def code_hash(root: Path = ROOT) -> str:
 def run_stages(names: Sequence[str], place: Mapping[str, Any], options: argparse.Namespace) -> int:
     """Run the stages that have no result yet, and print a table of all results.
 
-    A stage that `--budget` interrupts is not recorded.
+    If the time limit `--budget` runs out during a stage, no result is saved for that stage.
 
     Returns:
-        EXIT_UNFINISHED if the budget ran out, EXIT_MISSED if a stage failed or missed a bound, otherwise EXIT_MET.
+        EXIT_UNFINISHED if time ran out, EXIT_MISSED if a stage failed or missed a required value, otherwise EXIT_MET.
     """
     entries, unfinished = read_entries(options.out), []
     end = time.monotonic() + (options.budget or float("inf"))
@@ -112,7 +112,10 @@ def run_stages(names: Sequence[str], place: Mapping[str, Any], options: argparse
 
 
 def read_entries(path: Path) -> dict[str, dict[str, Any]]:
-    """Return the saved results by stage, or none if the file is missing. Raise DataError if its format is unknown."""
+    """Read the saved result of each stage. The dictionary is empty if the file is missing.
+
+    Raises DataError if the file has an unknown format.
+    """
     if not path.is_file():
         return {}
     try:
@@ -156,7 +159,11 @@ def _run(name: str, place: Mapping[str, Any], limit: float, logs: Path) -> dict[
 
 
 def line(name: str, entry: Mapping[str, Any]) -> str:
-    """Format a stage's outcome and time, followed by its bounds or, if it has none, its first three figures."""
+    """Format a stage's result as one line of the summary table.
+
+    The line shows the outcome, the duration and the pass conditions. For a stage without pass conditions, it shows the
+    first three measurements instead.
+    """
     figures = {
         name: f"{value:.3f}" if isinstance(value, float) else value for name, value in entry.get("figures", {}).items()
     }

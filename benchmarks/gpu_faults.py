@@ -34,10 +34,13 @@ MEMORY_POLL_SECONDS = 1.0
 
 
 def settings(device: str, *, is_tiny: bool, is_wide: bool) -> list[str]:
-    """Return the overrides of the preset `srt` for one colocated GPU or, with `is_wide`, for four dedicated ones.
+    """Return the overrides that turn the preset `srt` into a short test run.
 
-    Completions are short, so that a step takes seconds. The KV cache is still sized for 1,024 sequences of 4,096
-    tokens, so it fills the GPU. A model with random weights repeats no answer, so the first answer wins ties.
+    The sampler and the learner share one GPU or, with `is_wide`, get two GPUs each. Completions are short, so that a
+    step takes seconds. The KV cache is still sized for 1,024 sequences of 4,096 tokens, so that it fills the GPU.
+
+    The model has random weights and rarely repeats an answer, so votes end in ties. The first answer wins a tie, so
+    that there is a label to train on.
     """
     width, prompts, k = 2 if is_wide else 1, *((4, 4) if is_tiny else (32, 32))
     return [
@@ -70,7 +73,7 @@ def largest_shape(overrides: Sequence[str], gpu: Gpu, num_gpus: int) -> str:
 
 @dataclass
 class Saboteur:
-    """Watches a run from a thread, and causes one fault as soon as a sampler is in the given state."""
+    """Injects one fault into a run. A thread calls `cause` on the first sampler for which `is_due` returns true."""
 
     is_due: Callable[[SamplerHandle], bool]
     cause: Callable[[SamplerHandle], None]
@@ -127,10 +130,11 @@ def _gpu_fill() -> Iterator[list[float]]:
 
 
 def train_through_faults(root: Path, device: str, *, is_tiny: bool, is_wide: bool) -> Figures:
-    """Train `root / "run"`: stop it with SIGTERM while it generates, resume it, and kill its engine.
+    """Train a run in `root / "run"` through a SIGTERM during generation, a resume and a killed vLLM engine.
 
-    The dedicated layout loses its engine during a weight transfer, and the colocated one during generation. A run
-    recovers from running out of memory by restarting a process, so the figures count all restarts.
+    With `is_wide`, the engine is killed during a weight transfer. Otherwise, it is killed during generation. The result
+    counts all process restarts, because an out-of-memory error would otherwise go unnoticed: the run recovers from it
+    by restarting the process.
     """
     overrides, run = settings(device, is_tiny=is_tiny, is_wide=is_wide), root / "run"
     name = "tiny" if is_tiny else largest_shape(overrides, cuda_devices()[0], 4 if is_wide else 1)

@@ -1,4 +1,4 @@
-"""The stages of `make gpu-check`, in order, with the bounds that their measurements must meet."""
+"""The stages of `make gpu-check`, in order, with the conditions that their measurements must meet to pass."""
 
 from __future__ import annotations
 
@@ -38,12 +38,14 @@ class Stage:
 
     about: str
     measure: Callable[[Path, str, bool], Figures]
-    """The measurement. Its arguments are a working folder, the device ("cuda" or "cpu") and whether to use tiny models.
+    """The function that runs the stage and returns its measurements by name.
+
+    Its arguments are a working folder, the device ("cuda" or "cpu") and whether to use tiny models.
     """
     bounds: tuple[str, ...] = ()
-    """Conditions such as "mfu >= 0.4". They are checked only on a GPU with full-size models."""
+    """Conditions for passing, such as "mfu >= 0.4". They are checked only on a GPU with full-size models."""
     usual_seconds: float = 240.0
-    """The estimated duration. The stage is not started if less of the time budget remains."""
+    """The estimated duration. The stage is not started if less time than this remains of `--budget`."""
     min_gpus: int = 1
     min_gpu_gib: float = 0.0
     """The memory that the first GPU must have."""
@@ -61,7 +63,7 @@ class Stage:
 
 
 def is_met(bound: str, figures: Mapping[str, Any]) -> bool:
-    """Return whether the figure that a bound such as "mfu >= 0.4" names exists and meets the bound."""
+    """Return whether `figures` satisfy a condition such as "mfu >= 0.4". A missing measurement fails it."""
     name, sign, limit = bound.split()
     value = figures.get(name)
     if not isinstance(value, int | float):
@@ -79,7 +81,7 @@ def serve_stage(pipe: Connection, name: str, device: str, is_tiny: bool) -> None
 
 
 def run_of_demo(root: Path, device: str, is_tiny: bool) -> Figures:
-    """Train the demo's model with a colocated sampler. Every transferred tensor is compared with the learner's."""
+    """Train the demo's model with a colocated sampler, and check that the sampler receives the learner's weights."""
     words = [f"cluster.device={device}", "sync.verify_every=1", "rollout.num_samplers=1", "learner.num_ranks=1"]
     words += ["evaluation.data=[]", "report.tensorboard=false", "report.audit=false", f"run.dir={root / 'run'}"]
     words += ["cluster.colocate=true", "rollout.dtype=bfloat16"] if device == "cuda" else []
@@ -106,7 +108,10 @@ def step_figures(rows: Sequence[Mapping[str, Any]]) -> Figures:
 
 
 def _gap(row: Mapping[str, Any]) -> float:
-    """Return a step's mean log-probability gap, or infinity if it was not measured, so that every bound fails."""
+    """Return a step's mean difference between the log-probabilities of the sampler and the learner.
+
+    If the step did not measure it, return infinity, so that the stage cannot pass without the measurement.
+    """
     gap = row.get("sync/logprob_gap_mean")
     return math.inf if gap is None or math.isnan(gap) else float(gap)
 
@@ -151,9 +156,9 @@ def training_operations(
     """Return the FLOPs of one update's forward and backward passes, counting multiplications and additions.
 
     Each matrix parameter costs 6 FLOPs per token: 2 forward, 2 for the input's gradient and 2 for its own gradient. The
-    output layer counts only for scored tokens, because no other logits are computed. Causal attention over T tokens
-    costs 2 * layers * hidden * T^2 FLOPs forward and twice that backward. Recomputed activations and the optimizer's
-    FLOPs are not counted.
+    output layer counts only for the `scored_tokens` tokens whose log-probabilities the learner computes. Causal
+    attention over T tokens costs 2 * layers * hidden * T^2 FLOPs forward and twice that backward. Recomputed
+    activations and the optimizer's FLOPs are not counted.
 
     `adapters` is the number of LoRA parameters. If it is given, frozen weights cost 4 FLOPs per token and adapters 6.
     """
@@ -174,7 +179,10 @@ def share_of_peak(
     tokens: int = 8192,
     **learner: Any,
 ) -> Figures:
-    """Measure one rank's MFU on sequences of 2,048 random tokens. `tokens` is the micro-batch size."""
+    """Measure the model FLOPs utilization (MFU) of one learner rank on sequences of 2,048 random tokens.
+
+    `tokens` is the number of tokens per micro-batch.
+    """
     import torch
 
     from .learn import matmul_rate, open_rank
@@ -217,7 +225,10 @@ def share_of_peak(
 
 
 def engine_rate(root: Path, device: str, is_tiny: bool, *, beside: str) -> Figures:
-    """Compare the sampler's throughput with a baseline. `beside` is "vllm" or "invariant" (batch-invariant mode)."""
+    """Compare the throughput of Quorum's sampler with that of another setup, which `beside` selects.
+
+    "vllm" selects vLLM's own throughput benchmark. "invariant" selects the same sampler in batch-invariant mode.
+    """
     from quorum.rollout.engine import SamplerSettings
 
     prompts, k, prompt_tokens, tokens = (4, 2, 16, 16) if is_tiny else (64, 16, 256, 512)
@@ -270,7 +281,10 @@ def serve_sampler(pipe: Connection, settings: Any, requests: Sequence[Any]) -> N
 
 
 def serve_vllm(pipe: Connection, settings: Any, requests: Sequence[Any]) -> None:
-    """Measure output tokens per second with `vllm bench throughput`'s code, without training-only engine arguments."""
+    """Measure plain vLLM's output tokens per second, using the code of `vllm bench throughput`.
+
+    The engine is started without the arguments that only training needs.
+    """
     from vllm.benchmarks.datasets import SampleRequest
     from vllm.benchmarks.throughput import run_vllm
     from vllm.engine.arg_utils import EngineArgs

@@ -1,4 +1,4 @@
-"""Helpers for benchmarks: progress output, implementations in separate processes, and runs driven step by step."""
+"""Helpers that print a benchmark's progress, run code in child processes and step through a training run."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from quorum.orchestration.driver.loop import TrainingLoop
 
 ANSWER_SECONDS = 900.0
-"""The default timeout for a reply from a child process. It allows for a start or a step on a slow machine."""
+"""The default timeout for a child process's reply. It is long enough for startup or a step on a slow machine."""
 IDLE_SECONDS = 7200.0
 PAUSE_SECONDS = 0.5
 MEMORY_SAMPLE_SECONDS = 3.0
@@ -40,7 +40,7 @@ MEMORY_SAMPLE_SECONDS = 3.0
 _SERVE = "from quorum.benchmarks.harness import serve; serve()"
 _OFFLINE = {"HF_HUB_OFFLINE": "1", "TOKENIZERS_PARALLELISM": "false"}
 QUIET_SECONDS = 30.0
-"""The longest time for which a benchmark prints nothing."""
+"""The time without output after which a benchmark repeats its last progress message."""
 _latest_progress = ("", 0.0)
 """The last progress message and the monotonic time at which it was printed."""
 
@@ -81,7 +81,7 @@ def sampler_dtype(device: str | None = None) -> str:
 
 
 class BenchProcess:
-    """One implementation in a comparison, run as a function in a separate process.
+    """Runs one side of a benchmark comparison, such as TRL's trainer, as a function in a child process.
 
     The function is called with a pipe and the given arguments. It reads requests from the pipe and sends one reply to
     each. All processes that it starts are ended when this context exits or when the parent process dies.
@@ -167,8 +167,10 @@ class BenchProcess:
 
 
 def next_request(pipe: Connection) -> Any:
-    """Wait for the next request in a `BenchProcess` process. Raise EOFError if the pipe closes or stays idle
-    for hours."""
+    """In the child process of a `BenchProcess`, wait for the parent's next request.
+
+    Raises EOFError if the pipe closes or no request arrives for hours.
+    """
     if not pipe.poll(IDLE_SECONDS):
         raise EOFError
     return pipe.recv()

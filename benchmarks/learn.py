@@ -4,9 +4,11 @@ Each trainer runs in a separate process, in float32 and with all cores. Prompts 
 TRL uses the fastest of several micro-batch sizes, chosen on the 3M-parameter model. The gradient norms must agree,
 which shows that both trainers do the same work.
 
-`share_of_bound` compares the step with 6 x parameters x tokens FLOP at the machine's measured matmul rate. Each prompt
-counts once per completion, although Quorum may compute it only once. Peak memory is the growth of resident memory since
-just before the model was loaded.
+The reported `share_of_bound` is an ideal step time divided by Quorum's step time. The ideal is 6 x parameters x tokens
+FLOPs at the machine's measured speed of matrix multiplication. The token count includes a prompt once per completion,
+although Quorum may process the prompt only once.
+
+Peak memory is the growth of resident memory since just before the model was loaded.
 """
 
 from __future__ import annotations
@@ -44,8 +46,8 @@ CASES = {
 }
 """The model and batch of each case. Completions average 77 tokens, except in `3m_short`, where they have 4 to 30.
 
-The last three cases use fewer prompts to save time. This lowers `share_of_bound` for the larger models, because the
-fixed cost of the optimizer is spread over fewer tokens.
+The last three cases use fewer prompts to save time. This makes the larger models look less efficient, because the fixed
+cost of the optimizer is spread over fewer tokens.
 """
 
 
@@ -114,7 +116,7 @@ def serve_quorum(pipe: Connection, model: Path, work: SyntheticBatch) -> None:
 def open_rank(
     config: RunConfig, work: SyntheticBatch, device: str, kind: type[Rank] = Rank
 ) -> tuple[Any, RankBatchPlan, dict[int, RolloutGroup]]:
-    """Start a single learner rank without Ray, and return it with the two arguments for its `step` method."""
+    """Start one learner rank without Ray. Return the rank, and the batch plan and groups to pass to its `step`."""
     rank = kind(RankSettings(config, 0, device))
     rank.start(*rank.open_rendezvous())
     batch = work.batch()
@@ -123,7 +125,10 @@ def open_rank(
 
 
 def matmul_rate(hidden: int) -> float:
-    """Measure the median float32 FLOP/s of multiplying a 2048 x `hidden` matrix by a `hidden` x 4 `hidden` matrix."""
+    """Measure this machine's float32 FLOP/s on a matrix product like that of a transformer's MLP layer.
+
+    The matrices have the shapes [2048, hidden] and [hidden, 4 * hidden]. The result is the median of several timings.
+    """
     import torch
 
     torch.set_num_threads(usable_cores())

@@ -69,12 +69,18 @@ class Measured:
     peak: int
     """The peak during a step, including `held`."""
     buckets: int
-    """The gradient reduction buckets. The comparison excludes them, because in small models they would hide any error.
+    """The size of the buffers that DeepSpeed uses to reduce gradients across ranks.
+
+    The comparison with the planner excludes these buffers. In a small model they are so large that they would hide an
+    error in the rest of the estimate.
     """
 
 
 def run_check(seed: int) -> str:
-    """Measure and print every case, and return the RESULT line. Its `memory_error` is the largest relative error."""
+    """Print the predicted and the measured memory of every case, and return a summary line of JSON.
+
+    The line starts with RESULT. Its field `memory_error` is the largest relative error of any prediction.
+    """
     errors = []
     for case in CASES:
         predicted, measured = compare(case, seed)
@@ -127,7 +133,7 @@ class MeasuredRank(Rank):
     """A learner rank that can measure the memory of a step."""
 
     def measured_step(self, orders: Any, groups: Mapping[int, RolloutGroup]) -> Measured:
-        """Run a step and return its memory use. This is a collective call."""
+        """Run a step and return its memory use. All ranks must call this method together."""
         from torch.profiler import ProfilerActivity, profile
 
         held = _storages()

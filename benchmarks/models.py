@@ -35,7 +35,7 @@ VOCABULARY = FIRST_CHARACTER + len(CHARACTERS)
 END_TOKEN = 1
 """The usual end-of-text token. A random model rarely samples it, so most completions reach the length limit."""
 FREQUENT_END_TOKEN = 26
-"""An alternative end-of-text token that gives completions of varying length.
+"""A token that the random model samples often. As the end-of-text token, it gives completions of varying length.
 
 With seed 0, the shape `small(256, 4)` and a limit of 192 tokens, completions average 77 tokens.
 """
@@ -75,7 +75,7 @@ def random_model(sizes: Sizes, dtype: str, device: str) -> Any:
 
 
 def save_shape(directory: Path, name: str) -> Path:
-    """Save the configuration and tokenizer of a shape, for an engine that creates random weights itself."""
+    """Save a named model's configuration and tokenizer, for an engine that creates random weights itself."""
     model = random_model(shape_of(name), "bfloat16", "meta")
     model.config.architectures = [type(model).__name__]
     model.config.save_pretrained(directory)
@@ -88,8 +88,9 @@ def save_model(
 ) -> Path:
     """Save a model with random weights and its tokenizer, and return the directory.
 
-    `dtype` is the name of a torch dtype. The weights are initialized on `device`, which takes minutes on a CPU for 7B
-    parameters. If `ends` is true, `FREQUENT_END_TOKEN` is the end-of-text token.
+    `dtype` is the name of a torch dtype. The weights are initialized on `device`. On a CPU, that takes minutes for 7B
+    parameters. If `ends` is true, a frequently sampled token (`FREQUENT_END_TOKEN`) becomes the end-of-text token, so
+    that completions vary in length.
     """
     import torch
     from transformers.utils.logging import disable_progress_bar
@@ -162,7 +163,7 @@ class SyntheticBatch:
     tokens: int = 0
     """The length of every completion. With 0, lengths follow a geometric distribution capped at 192 tokens."""
     is_short: bool = False
-    """Whether lengths are instead uniform between 4 and 30 tokens."""
+    """Whether completion lengths are drawn uniformly from 4 to 30 tokens instead of from a geometric distribution."""
 
     def lengths(self) -> list[list[int]]:
         """Return the length of each completion, with shape [prompts][k]."""

@@ -1,8 +1,8 @@
 """`quorum bench pipeline`: a whole training step, compared with plain vLLM and a plain training loop.
 
-The baseline is a single process with vLLM and a torch loop, without Ray. Both implementations use the same model,
-prompts and seeds, and they alternate. The learning rate is 0, so updates are computed in full but both keep generating
-the same tokens.
+The baseline is a single process with vLLM and a torch loop, without Ray. Quorum and the baseline use the same model,
+prompts and seeds, and take their steps in turn. The learning rate is 0, so that both keep generating the same tokens
+while still computing every update in full.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
 """`quorum bench pipeline --against trl`: whole training steps of Quorum and of TRL's GRPOTrainer.
 
 Both use the same model, prompt order, group size, length limit, temperature, majority-vote reward, float32 AdamW and
-cores. Each generates its own completions, and their mean lengths must agree. TRL uses the fastest of several settings,
-which are tried first.
+cores. Each trainer generates its own completions, so the times are compared only if the mean completion lengths agree.
+The benchmark first tries several TRL settings and then uses the fastest.
 
 On CPUs, TRL generates with transformers, because its colocated vLLM needs a weight update that vLLM's CPU build lacks.
-On a GPU, both use a colocated vLLM; this path has not been run. The trainers alternate, except with a large model,
-where TRL finishes first because both would not fit in memory.
+On a GPU, both use a colocated vLLM; this path has not been run. The trainers normally take their steps in turn. With a
+large model, TRL takes all its steps first, because both trainers would not fit in memory together.
 """
 
 from __future__ import annotations
@@ -56,7 +56,10 @@ class Workload:
     ours: tuple[str, ...] = ()
     """Additional overrides for Quorum's run."""
     is_large: bool = False
-    """Whether the trainers run one after the other, with completions that reach the length limit."""
+    """Whether the model is too large to hold both trainers in memory, so that they run one after the other.
+
+    In such a workload, completions run to the length limit.
+    """
 
 
 _ONE_OF_EACH = ("rollout.num_samplers=1", "learner.num_ranks=1", "learner.max_tokens_per_micro_batch=16384")

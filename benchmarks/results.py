@@ -1,4 +1,4 @@
-"""Benchmark results: their table, RESULT line and JSON file, and the comparison with a stored baseline."""
+"""Formats benchmark results as a table or as JSON, and compares them with a stored earlier result."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from quorum.result_line import versions as installed_versions
 from quorum.terminal import format_table
 
 Figures = Mapping[str, object]
-"""A benchmark's figures by name, with the most important first."""
+"""A benchmark's measured values by name, with the most important first."""
 
 
 class Median(float):
@@ -41,7 +41,7 @@ class Median(float):
 
 @dataclass(frozen=True)
 class BenchResult:
-    """The result of one `quorum bench` command. Converting it to a string gives the RESULT line."""
+    """The result of one `quorum bench` command. `str()` formats it as one line, the word RESULT followed by JSON."""
 
     bench: str
     figures: Figures
@@ -54,7 +54,7 @@ class BenchResult:
     machine: str = field(default_factory=this_machine)
     """The machine on which the benchmark's driver ran."""
     versions: Mapping[str, str] = field(default_factory=installed_versions)
-    """The library versions on that machine."""
+    """The library versions on the machine that ran the benchmark."""
 
     def __str__(self) -> str:
         values = {"machine": self.machine, "versions": self.versions, **self.workload, **self.figures}
@@ -62,7 +62,9 @@ class BenchResult:
 
     @classmethod
     def from_output(cls, output: str, bench: str, workload: Mapping[str, object]) -> BenchResult:
-        """Read the last RESULT line of a benchmark that ran elsewhere, such as in a Ray job.
+        """Parse the result from the output of a benchmark that ran elsewhere, such as in a Ray job.
+
+        The result is the JSON on the last line that starts with RESULT.
 
         Raises:
             StageError: The output has no complete RESULT line.
@@ -127,20 +129,21 @@ _DIRECTIONS = (
     (r"per_second|linear_share|share_of|wire_share|saved", "higher"),
     (r"seconds|(^|_)ms(_|$)|mib", "lower"),
 )
-"""Patterns that say whether a higher or a lower value of a figure is better. The first match decides.
+"""Patterns for the names of measurements, each with the better direction, "higher" or "lower". The first match wins.
 
-A figure with an empty direction or without a match is not judged. It describes the workload or the other implementation
-in a comparison.
+A measurement with an empty direction or no matching pattern never counts as a regression. Such measurements describe
+the workload, or the implementation that Quorum is compared with.
 """
 _RATIOS = re.compile(r"^(?!.*(seconds|linear_share)).*(over_|share)")
-"""Matches ratios of two measurements from the same run, which remain comparable across machines.
+"""Matches the names of ratios between two measurements of one run. Such ratios are comparable across machines.
 
-`linear_share_N` is excluded, because it falls once there are more samplers than cores.
+The scaling efficiency `linear_share_N` is excluded because it depends on the machine: it falls once there are more
+samplers than cores.
 """
 
 
 def better_direction(name: str) -> str:
-    """Return "higher" or "lower" for the better direction of a figure, or "" if the figure is not judged."""
+    """Return whether a "higher" or a "lower" value of the named measurement is better, or "" if neither is."""
     return next((side for pattern, side in _DIRECTIONS if re.search(pattern, name)), "")
 
 
@@ -174,7 +177,9 @@ def read_baseline(path: Path, bench: str, workload: Mapping[str, object]) -> dic
 
 
 def compare(baseline: Mapping[str, Any], now: Mapping[str, Any], tolerance: float) -> tuple[str, list[str]]:
-    """Compare a result with a baseline. If their machines differ, only ratios are judged.
+    """Compare a result with a stored earlier one, `baseline`, to find regressions.
+
+    If the two results are from different machines, only ratios can count as regressions, and absolute times cannot.
 
     Returns:
         The comparison as text, and the names of the figures that are worse by more than `tolerance`, which is a

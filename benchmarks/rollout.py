@@ -37,7 +37,10 @@ Step = tuple[float, int]
 
 
 def run(root: Path, repeats: int, seed: int, samplers: Sequence[int], model: str) -> Figures:
-    """Measure each number of samplers. `model` is `DEFAULT_MODEL` or a shape that vLLM fills with random weights."""
+    """Measure each number of samplers.
+
+    `model` is `DEFAULT_MODEL`, or the name of a model architecture for which vLLM creates random weights.
+    """
     words = ["run.mode=rollout_only", f"rollout.dtype={sampler_dtype()}", f"run.dir={root / 'run'}"]
     if model != DEFAULT_MODEL:
         words += [f"model.path={save_shape(root / 'shape', model)}", "rollout.engine.options.load_format=dummy"]
@@ -109,7 +112,10 @@ def generate_groups(pool: SamplerPool, requests: Sequence[GroupRequest]) -> list
 
 
 def figures(steps: Mapping[int, Sequence[Step]]) -> Figures:
-    """Compute the median throughput of each number of samplers and its fraction of linear scaling from the smallest."""
+    """Compute the median throughput and the scaling efficiency for each number of samplers.
+
+    The efficiency is 1 if throughput grows in proportion to the number of samplers, starting from the smallest number.
+    """
     rates = {number: Median(tokens / seconds for seconds, tokens in drawn) for number, drawn in steps.items()}
     least = min(steps)
     values: dict[str, object] = {}

@@ -1,8 +1,9 @@
 """`quorum bench rollout --speculate`: rollout on repeated prompts, with and without speculative decoding.
 
-Two pools of two samplers share one Ray cluster and alternate on the same prompts and seeds. One pool drafts tokens
-from the previous completions of each prompt. The trained demo model is the best case, because its answers barely
-change. A model with random weights is the worst case, and shows the cost of drafts that are always rejected.
+Two pools of two samplers share one Ray cluster and alternate on the same prompts and seeds. Only one pool uses
+speculative decoding, with each prompt's previous completions as drafts. The trained demo model is the best case,
+because its answers barely change. A model with random weights is the worst case, and shows the cost of drafts that are
+always rejected.
 """
 
 from __future__ import annotations

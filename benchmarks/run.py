@@ -1,8 +1,8 @@
 """`quorum bench run`: time real training steps of a user's configuration with several numbers of samplers.
 
 The benchmark drives the same training loop as `quorum train`, without evaluations, checkpoints or trackers. Where the
-layout allows it, one run starts with the most samplers and is then scaled down as by `quorum scale`. Scaling down
-waits for no engine to start, and a cluster that is too small is reported before anything is measured.
+layout allows it, one run starts with the most samplers and is then scaled down as by `quorum scale`. This order avoids
+waiting for new engines between measurements. It also reveals a cluster that is too small before anything is measured.
 """
 
 from __future__ import annotations
@@ -65,14 +65,14 @@ class Layout:
 def measure(
     config: str, overrides: Sequence[str], samplers: Sequence[int], steps: int, warm_up: int, keep: Path | None = None
 ) -> Figures:
-    """Benchmark a configuration and return the figures of the RESULT line.
+    """Benchmark a configuration, and return the measurements and advice that `quorum bench run` prints.
 
     Args:
         config: Preset name or YAML file.
         overrides: Settings as `section.field=value`.
         samplers: Numbers of samplers to measure. If empty, the configuration's own number is measured.
         steps: Measured steps for each number of samplers.
-        warm_up: Steps to discard before them. Asynchronous training also discards the steps that could use groups
+        warm_up: Unmeasured first steps. Asynchronous training also discards the steps that could use groups
             generated before the number of samplers changed.
         keep: Folder for the run directories. By default they are written next to `run.dir` and then deleted.
 
@@ -140,8 +140,8 @@ def plan_layouts(source: str, overrides: Sequence[str], samplers: Sequence[int])
 def group_by_run(layouts: Sequence[Layout]) -> list[list[Layout]]:
     """Group consecutive layouts that differ only in their number of samplers, so that one live run can measure them.
 
-    Other layouts need separate runs. Colocated layouts differ in their ranks, and local CPU layouts can differ in the
-    cores of each sampler.
+    Layouts that differ in anything else need separate runs. For example, colocated layouts also differ in the number of
+    learner ranks, and layouts on the local CPU can differ in the cores per sampler.
     """
     groups: list[list[Layout]] = []
     for layout in layouts:
@@ -155,7 +155,11 @@ def group_by_run(layouts: Sequence[Layout]) -> list[list[Layout]]:
 
 @contextmanager
 def _scratch_folder(run_path: Path, keep: Path | None) -> Iterator[Path]:
-    """Provide a folder on the same storage as `run.dir`, because steps wait for that disk and ranks must see it."""
+    """Provide a folder for the benchmark's runs: `keep` if given, or else a temporary folder next to `run.dir`.
+
+    The temporary folder shares the storage of `run.dir`, because disk speed affects the step time and learner ranks
+    on other nodes must be able to reach it.
+    """
     if keep is not None:
         yield keep.absolute()
         return
@@ -180,7 +184,7 @@ def _measure_layout(loop: TrainingLoop, layout: Layout, steps: int, warm_up: int
 
 
 def _scale_down(loop: TrainingLoop, count: int) -> None:
-    """Request `count` samplers through the run's control actor, and wait until the others have left."""
+    """Scale the run down to `count` samplers as `quorum scale` does, and wait until the surplus samplers have left."""
     pool, scaling = loop.actors.pool, loop.run.scaling
     assert pool is not None and scaling is not None, "run.mode=train_only was refused"
     if pool.supervisor.num_wanted == count:
@@ -192,7 +196,8 @@ def _scale_down(loop: TrainingLoop, count: int) -> None:
     while len(pool.samplers) > count:
         if time.monotonic() > deadline:
             raise StageError(
-                f"The run still has {len(pool.samplers)} samplers {timeout:g} s after it was scaled to {count}. "
+                f"Scaling down to {count} samplers did not finish within {timeout:g} s. "
+                f"The run still has {len(pool.samplers)} samplers. "
                 "Raise deadlines.stop_seconds, or benchmark each number of samplers separately."
             )
         loop.rollout.poll(POLL_SECONDS)
@@ -212,8 +217,10 @@ def make_point(layout: Layout, plan: ResourcePlan, first_step: int, rows: Sequen
     for step, row in enumerate(rows, first_step + 1):
         if row["rollout/num_lost"] or row["rollout/num_samplers"] != count or "rollout/tokens_per_second" not in row:
             raise StageError(
-                f"Step {step} is not a valid measurement of {sampler_count(count)}: {row['rollout/num_lost']:g} were "
-                f"lost, {row['rollout/num_samplers']:g} were ready and {row['rollout/num_groups']:g} groups finished. "
+                f"Step {step} is not a valid measurement of {sampler_count(count)}. In a valid step, all samplers are "
+                "ready, none fails and at least one group finishes. "
+                f"Failed samplers: {row['rollout/num_lost']:g}. Ready samplers: {row['rollout/num_samplers']:g}. "
+                f"Finished groups: {row['rollout/num_groups']:g}. "
                 "See the lines above for the cause, and run the benchmark again."
             )
 

@@ -26,7 +26,10 @@ PHASES = ("rollout", "vote", "learn", "sync", "wait")
 STARVED_SHARE = 0.1
 """An asynchronous learner is limited by the samplers if it waits for them for more than this fraction of a step."""
 FLAT_SHARE = 0.5
-"""More samplers no longer help if they achieve less than this fraction of the ideal gain in rollout speed."""
+"""The fraction of the ideal gain in rollout speed below which the advice stops suggesting more samplers.
+
+For example, doubling the samplers ideally gains 100%. With 0.5, a gain below 50% counts as too small.
+"""
 OVERLAP_SHARE = 0.2
 """Asynchronous training is suggested if rollout and learning each take at least this fraction of a step."""
 
@@ -59,7 +62,10 @@ class Point:
 
 
 def summarize(config: RunConfig, points: Sequence[Point], *, device: str, is_colocated: bool) -> Figures:
-    """Build the figures of the RESULT line. The bottleneck and the rates describe the largest number of samplers."""
+    """Build the benchmark's result from the measurements for each number of samplers.
+
+    The bottleneck, and the speeds that `quorum plan --rates` reads, come from the measurement with the most samplers.
+    """
     points = sorted(points, key=lambda point: point.samplers)
     largest = points[-1]
     bottleneck = find_bottleneck(largest, is_async=config.rollout.max_off_policy_steps > 0)
@@ -107,8 +113,9 @@ def _describe_point(point: Point, smallest: Point) -> dict[str, object]:
 def find_bottleneck(point: Point, *, is_async: bool) -> str:
     """Return the phase that limits the step.
 
-    In asynchronous training, the rollout phase is only the time that the learner waits for groups. Samplers that make
-    it wait were also busy during the update, so the update's time then counts towards rollout.
+    In asynchronous training, the rollout phase covers only the learner's wait for completions, although the samplers
+    also generate during the update. If that wait exceeds `STARVED_SHARE` of the step, the update's time is therefore
+    added to the rollout phase before the phases are compared.
     """
     seconds = dict(point.phase_seconds)
     if is_async and seconds["rollout"] > STARVED_SHARE * fmean(point.step_seconds):
@@ -173,7 +180,9 @@ def _advise_on_learning(config: RunConfig, point: Point, *, shares_cores: bool, 
 
 
 def read_stored_rates(path: Path) -> dict[str, Any] | None:
-    """Return the planner's rates from a file that `quorum bench run --json` wrote, or None for any other file.
+    """Read the measured speeds for `quorum plan --rates` from a file that `quorum bench run --json` wrote.
+
+    The result is None for any other kind of file.
 
     Raises:
         ConfigError: The file is a benchmark result that has no rates.
@@ -204,7 +213,7 @@ _COLUMNS = {
     "scaling_efficiency": ("efficiency", ".0%"),
     "mfu": ("MFU", ".1%"),
 }
-"""The heading and number format of each field of a point that the table shows."""
+"""The columns of the result table. Each measurement's name maps to its heading and number format."""
 _BOTTLENECKS = {
     "rollout": "rollout (generating completions)",
     "vote": "voting",
@@ -215,7 +224,7 @@ _BOTTLENECKS = {
 
 
 def format_summary(figures: Mapping[str, Any]) -> str:
-    """Return the table of all points, followed by the bottleneck and the advice."""
+    """Return a table with one row per number of samplers, followed by the bottleneck and the advice."""
     lines = [format_table(_table_rows(figures["points"]), of_numbers=True), "", _describe_bottleneck(figures)]
     return "\n".join([*lines, *(f"  {sentence}" for sentence in figures["advice"])])
 

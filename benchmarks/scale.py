@@ -36,14 +36,17 @@ GROUPS_AT_ONCE = 2
 ENGINE = {"seconds_per_group": 1.0, "max_running": K, "payload_bytes": 64 * 1024}
 START_SECONDS, WARM_UP_SECONDS, WINDOW_SECONDS = 120.0, 4.0, 5.0
 LONG_WINDOW_SECONDS = 20.0
-"""The measurement interval for few samplers, where one group more or less would distort a short interval."""
+"""The longer measurement time for small numbers of samplers.
+
+Few samplers finish few groups, so in a short measurement a single group would noticeably change the rate.
+"""
 
 
 class SamplerHost:
     """A Ray actor that hosts many independent simulated samplers.
 
-    Each call packs the index of the sampler and the arguments into one pickled value. Ray has a cost per argument, and
-    a real sampler would not need the index.
+    Each method takes one pickled value that holds both the sampler's index and the call's arguments. Passing the index
+    separately would distort the measurement, because Ray has a cost per argument and real samplers need no index.
     """
 
     def __init__(self, settings: Sequence[SamplerSettings]) -> None:
@@ -156,7 +159,7 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 
 def _keep_busy(pool: SamplerPool, ids: Iterator[int], seed: int, seconds: float) -> tuple[float, float]:
-    """Submit a new group for each finished one for `seconds`.
+    """Keep the samplers busy for `seconds` by submitting a new group whenever one finishes.
 
     Returns:
         The groups per second, and the CPU milliseconds of this process per group.

@@ -44,7 +44,7 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 def _step_seconds(generate: float, learn: float, repeats: int, *words: str) -> float:
     """Return the mean step time after the warm-up. All completions of a step are generated concurrently.
 
-    The mean is used because asynchronous steps can alternate between finding their groups early and late.
+    Asynchronous steps can alternate between short and long, which would bias a median, so the mean is used.
     """
     words = (
         f"rollout.num_samplers={SAMPLERS}",

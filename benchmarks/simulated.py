@@ -26,9 +26,9 @@ WAIT_SECONDS = 0.02
 
 
 class SimulatedLearner:
-    """A stand-in for `LearnerRanks` whose updates only take time.
+    """A stand-in for `LearnerRanks` whose updates wait for a fixed time and train nothing.
 
-    Its weight sync announces the tensors in `metas` but sends no bytes.
+    Its weight sync sends the samplers the tensor descriptions in `metas`, but no weights.
     """
 
     def __init__(
@@ -39,8 +39,10 @@ class SimulatedLearner:
         self._threads = futures.ThreadPoolExecutor(1)
 
     def update(self, batch: TrainingBatch, while_waiting: Callable[[float], None] | None = None) -> UpdateStats:
-        """Wait for `update_seconds`, calling `while_waiting` repeatedly so that the driver can keep
-        polling rollouts."""
+        """Simulate an update by waiting for `update_seconds`.
+
+        `while_waiting` is called repeatedly during the wait, so that the driver can keep collecting completions.
+        """
         began = time.monotonic()
         while (left := began + self.update_seconds - time.monotonic()) > 0:
             if while_waiting is None:

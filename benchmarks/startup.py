@@ -3,9 +3,10 @@
 Each repeat is a new process that starts Ray, two vLLM samplers, two learner ranks with a reference model, and the
 voting service. Files may already be in the page cache.
 
-`startup_over_slowest` divides the time until every sampler has the initial weights by a lower bound: the start of Ray
-plus the slowest of the components that start in parallel. Both times come from the same start, because components that
-share cores slow each other down.
+The reported `startup_over_slowest` is the actual startup time divided by an ideal one. The actual time ends when every
+sampler has the initial weights. The ideal time is Ray's start plus that of the slowest component, since the components
+start in parallel. Both times are taken from the same run, because components that share cores start more slowly than
+they would alone.
 """
 
 from __future__ import annotations
@@ -63,7 +64,10 @@ def _train(words: Sequence[str]) -> None:
 
 
 def figures(starts: Sequence[Mapping[str, Any]]) -> Figures:
-    """Compute medians from the start.json of each repeat, for every phase and for each component of `actors`."""
+    """Compute the median duration of each startup phase from the start.json files of the repeats.
+
+    The components that start in parallel during the phase `actors` also get one median each.
+    """
     values: dict[str, object] = {
         "startup_over_slowest": Median(
             start["ready_seconds"] / (start["phases"][RAY] + max(start["parts"].values())) for start in starts

@@ -36,7 +36,10 @@ from .results import Figures, Median
 SECONDS = 120.0
 START_SECONDS = 400.0
 PIECE_BYTES = 1 << 23
-"""The size of one gather in the baseline, about one weight matrix. Gloo is slower with a whole bucket."""
+"""The bytes per gather call in the plain torch.distributed baseline, about the size of one weight matrix.
+
+The baseline gathers in pieces because Gloo is slower when it gathers a whole bucket of weights in one call.
+"""
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
@@ -102,9 +105,10 @@ def measure_handover(ray: Any, model: Path, repeats: int) -> Figures:
 
 
 def measure_transfer(model: Path, backend: WeightBackend, repeats: int) -> Figures:
-    """Compare a weight sync over `backend`, from one rank to a sampler without an engine, with a copy.
+    """Compare the time of a weight sync over `backend` with that of a plain copy of the same weights.
 
-    On a GPU, the baseline copies the weights from pinned host memory to the device.
+    One learner rank sends the weights to a sampler that has no vLLM engine. On a GPU, the plain copy goes from pinned
+    host memory to the device.
     """
     device, share = ("cpu", 0.0) if backend == "gloo" else ("cuda", 0.5 if backend == "ipc" else 1.0)
     with local_ray() as ray:
@@ -207,7 +211,7 @@ class Learner:
 
 
 class BareSampler(VllmEngine):
-    """A sampler without an engine. It runs vLLM's weight receiver and discards the weights."""
+    """A stand-in sampler for timing transfers. It receives weights with vLLM's code and discards them."""
 
     def __init__(self, name: str, backend: WeightBackend = "gloo") -> None:
         import torch

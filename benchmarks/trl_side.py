@@ -22,7 +22,10 @@ from .harness import PeakMemory, next_request
 from .models import SyntheticBatch
 
 ABANDON_RATIO = 3.0
-"""A candidate setting is abandoned if its first step takes this many times as long as the fastest first step."""
+"""Limits the search for TRL's fastest settings.
+
+A candidate is abandoned if its first step takes this many times as long as the first step of the fastest candidate.
+"""
 TRIED_STEPS = 3
 
 
@@ -47,8 +50,9 @@ def serve_trl(
 ) -> None:
     """Find TRL's fastest settings, then take one training step with them per request.
 
-    `candidates` maps names to settings, which are tried on `trial` if given. The first reply has the name of the
-    fastest candidate and the step time or error of each.
+    `candidates` maps names to TRL settings. Each candidate is timed on the workload `trial`, or on `work` if `trial` is
+    None. The first reply through `pipe` holds the name of the fastest candidate, and each candidate's step time or
+    error.
     """
     import torch
 

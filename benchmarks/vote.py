@@ -76,8 +76,8 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 def make_texts(seed: int) -> list[list[str]]:
     """Generate completion texts with shape [prompts][k].
 
-    In each group, one answer has a probability between 20% and 95%. Eight others share the rest in inverse proportion
-    to their rank. Each answer is written in one of several equivalent ways.
+    In each group, one answer has a probability between 20% and 95%. Eight other answers share the remaining probability
+    in the proportions 1, 1/2, ..., 1/8. Each answer is written in one of several equivalent ways.
     """
     generator = random.Random(seed)
     texts = []
@@ -138,7 +138,10 @@ def _loop_rate(texts: Sequence[Sequence[str]]) -> float:
 
 
 def _rate_share_with_hangs(texts: Sequence[Sequence[str]], seed: int) -> float:
-    """Return the rate of unaffected groups while other groups hang, as a fraction of their normal rate."""
+    """Measure how much answers whose comparison hangs slow down the voting on other groups.
+
+    The result is the throughput of those other groups as a fraction of their throughput without hangs.
+    """
     generator = random.Random(seed)
     chosen = set(generator.sample(range(PROMPTS * K), round(HANGING_SHARE * PROMPTS * K)))
     changed = [

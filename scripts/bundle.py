@@ -26,12 +26,18 @@ sys.path.insert(0, str(ROOT))  # This script was run by its path.
 from quorum.stack_install import environment, pips_indexes  # noqa: E402
 
 SET = "torch2.13"
-"""The name of the only package set: vLLM 0.32, torch and CUDA 13 libraries. The target needs Python 3.12 and a driver.
+"""The name of the bundled set of packages, which holds vLLM 0.32, torch and the CUDA 13 libraries.
+
+The target machine must already have Python 3.12 and an NVIDIA driver.
 """
 LOCK, PRESENT, LEFT_OUT, SDISTS = (
     ROOT / "requirements" / name for name in ("gpu.lock", "bundle-present.txt", "bundle-left-out.txt", "sdists.txt")
 )
-"""The lock file, and lists of packages that the target has, that it does not need, and that have no wheels."""
+"""The files that decide which packages are bundled and how they are installed.
+
+`LOCK` pins all packages. `PRESENT` lists those that the target machine already has, and `LEFT_OUT` those that it does
+not need. `SDISTS` lists those that have no wheel and are built from source.
+"""
 LEFT_OUT_FOLDERS = ("bin", "ray/dashboard/client", "ray/jars")
 PART_BYTES = 55 << 20
 PACK_SECONDS, UV_SECONDS, UNPACK_SECONDS = 5400, 3600, 900
@@ -138,7 +144,7 @@ def mib(count: int) -> str:
 
 
 def lock_problems() -> list[str]:
-    """Check that every pin has a hashed build for the target, and that the pins are compatible."""
+    """Return the problems of the lock file: pins that conflict, or have no hashed build for the target machine."""
     done = uv("compile", str(LOCK), "--no-annotate", "--no-header", "--generate-hashes", "--no-emit-index-url")
     if done.returncode:
         return [f"{LOCK.name} does not resolve for Python 3.12: {done.stderr.strip()[-1500:]}"]
@@ -156,7 +162,10 @@ def resolved_problems(pins: Iterable[str], resolved: str) -> list[str]:
 
 
 def part_problems(out: Path, part_bytes: int = PART_BYTES) -> list[str]:
-    """Check that the parts are small enough, and that the install script unpacks exactly the pinned packages."""
+    """Return the problems of a built bundle.
+
+    Each part of the archive must fit in `part_bytes`, and the install script must unpack exactly the pinned packages.
+    """
     parts = sorted(out.glob("quorum-gpu.part*"))
     if not parts:
         return [f"no parts in {out}; build the set first"]

@@ -1,6 +1,4 @@
-"""Install the pinned `cpu` or `cuda` dependencies into this Python's environment without asking. Other scripts call
-this.
-"""
+"""Install the pinned `cpu` or `cuda` dependencies into the current Python environment, without confirmation."""
 
 from __future__ import annotations
 

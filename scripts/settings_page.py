@@ -35,9 +35,9 @@ value moves from `start` to `end` over `steps` steps, beginning at step `begin`.
 `python scripts/settings_page.py` generates this page. Some settings also have an [alias](upgrading.md#setting-aliases).
 """
 FOR_TESTS = ("fake",)
-"""Plug-ins whose options only tests need."""
+"""Plug-ins that only tests use. The page leaves out their options."""
 SAME_AS = {"voting.labels": "guard.safe_labels"}
-"""Pairs of settings that share a registry. Only the first setting of a pair gets the table of options."""
+"""Pairs of settings that accept the same plug-ins. The page lists the plug-ins only for the first of each pair."""
 
 
 def page() -> str:

@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """List the source files that the driver executes during a training step with simulated samplers.
 
-For each such file in orchestration/ and quorum/, print the lines in the called functions and the total lines.
+For each such file in orchestration/ and quorum/, the script prints two line counts: that of the functions that ran, and
+that of the whole file.
 """
 
 from __future__ import annotations

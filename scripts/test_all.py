@@ -22,7 +22,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 FOLDER = ROOT / ".test-all"
-"""Holds the results, and the fault-free run that several parts compare with."""
+"""The folder for the test results. It also caches the fault-free training run that several tests compare with."""
 TWO_AT_ONCE = ("-n", "2", "--dist", "loadgroup", "--no-loadscope-reorder")
 MOST_SECONDS = 7200.0
 """The time limit of one part. Each test also has its own limit."""
@@ -39,7 +39,10 @@ class Part:
 
 
 def parts() -> list[Part]:
-    """Return the parts: property tests with more examples, extra cases of regular tests, and one part per slow file."""
+    """Return the pytest invocations that make up `make test-all`.
+
+    They run the property tests with more examples, the extra cases of regular tests, and each slow test file.
+    """
     found = [Part("properties", ("-m", "hypothesis and not stack and not all", "-n", "logical", "--maxprocesses", "8"))]
     cases, files = [], []
     for path in sorted((ROOT / "tests").rglob("test_*.py")):

@@ -8,11 +8,18 @@ from pathlib import Path
 from setuptools.command.build_py import build_py
 
 START_FILE = "quorum-old-names.pth"
-"""Python runs this file at startup, so that `import voting` finds `quorum.voting` unless that name is taken."""
+"""The .pth file that keeps the import paths of earlier releases working.
+
+Python runs it at startup, and it imports `quorum`. After that, `import voting` finds `quorum.voting`, unless another
+package is named `voting`.
+"""
 
 
 class BuildPackages(build_py):
-    """Adds `START_FILE` to a regular build. A checkout does not need it, because its folders have the old names."""
+    """Adds the .pth file that keeps old imports such as `import voting` working.
+
+    An editable install does not need the file, because the checkout has top-level folders with those names.
+    """
 
     def run(self) -> None:
         if not self.editable_mode:

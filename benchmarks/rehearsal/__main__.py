@@ -20,7 +20,7 @@ from ..harness import BenchProcess
 MODELS = {"qwen2.5-7b": 4, "qwen3-14b": 8}
 """Maps each model to the number of ranks on which the preset srt trains it."""
 TOKENS, COMPLETIONS = 1600, 10
-"""Tokens per completion and completions per prompt. Each rank gets one prompt, which fills a micro-batch."""
+"""Tokens per completion and completions per prompt. Each rank gets one prompt, whose completions fill a micro-batch."""
 GIB = 2**30
 ENGINES = "engines"
 PART_SECONDS = 1800
@@ -116,7 +116,10 @@ def main() -> None:
 
 
 def serve_part(pipe: Connection, name: str, overrides: list[str]) -> None:
-    """Run one part and send its result. Each part needs a separate process, because it patches libraries."""
+    """Run the part of the GPU simulation called `name`, and send its result through `pipe`.
+
+    Each part needs a separate process, because it patches libraries.
+    """
     pipe.send(engines() if name == ENGINES else update(name, overrides))
 
 

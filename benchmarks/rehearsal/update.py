@@ -65,7 +65,7 @@ def patched_cuda() -> Iterator[None]:
 def fake_gpu(world_size: int = 1) -> Iterator[None]:
     """Make all tensors fake, and make the collectives of `world_size` ranks return immediately.
 
-    Values that are read from a tensor are 0 or False, so overflow and range checks always pass.
+    Fake tensors hold no data. Reading a value from one gives 0 or False, so overflow and range checks always pass.
     """
     from torch.distributed._tools import fake_collectives  # noqa: F401 - adds collectives for fake tensors
     from torch.testing._internal.distributed.fake_pg import FakeStore
@@ -108,7 +108,7 @@ _own_tensor = torch.tensor
 
 
 def _tensor(data: Any, *, device: Any = None, **options: Any) -> Tensor:
-    """Replace `torch.tensor`, which would copy the data to a real GPU."""
+    """Stand in for `torch.tensor`, because the original would try to copy the data to a real GPU."""
     made = _own_tensor(data, **options)
     return made if device is None else torch.empty(made.shape, dtype=made.dtype, device=device)
 
@@ -132,7 +132,7 @@ def count_operations() -> FlopCounterMode:
 def _forward(
     query: Tensor, key: Tensor, value: Tensor, bounds: Any, seen: Any, max_q: int, max_k: int, *_: Any, **__: Any
 ) -> int:
-    """Return the forward FLOPs of causal attention: 4 per query element and visible token.
+    """Return the forward FLOPs of causal attention. Each query element costs 4 FLOPs per token that it attends to.
 
     Fake tensors hide the real lengths, so every sequence is assumed to have the maximum length.
     """
@@ -199,7 +199,10 @@ class Counted:
 
 
 def rehearse_step(config: RunConfig, shape: str, work: SyntheticBatch) -> Counted:
-    """Run three steps and measure the last. The first two allocate optimizer state and measure free memory."""
+    """Run three training steps on a fake GPU, and return the FLOPs and memory of the last.
+
+    The first two steps are a warm-up, in which the learner allocates optimizer state and measures its free memory.
+    """
     from quorum.learner.batching import plan_step
     from quorum.learner.rank import Rank, RankSettings
 
@@ -257,7 +260,10 @@ def _patched_memory_stats(memory: PeakMemory) -> Iterator[None]:
 
 @contextmanager
 def _random_models(shape: str) -> Iterator[None]:
-    """Build models from their configurations alone, and make the learner's runtime checks answer as for Llama."""
+    """Patch the learner to build its models from a configuration instead of loading weights.
+
+    Checks that need real tensor values, such as the choice of attention kernel, are patched to return fixed results.
+    """
     from transformers import AutoModelForCausalLM
     from transformers.models.llama import modeling_llama  # noqa: F401 - cannot be imported under fake tensors
     from transformers.models.qwen2 import modeling_qwen2  # noqa: F401

@@ -1,7 +1,8 @@
 """Show what self-training learns when an answer format can win the vote: `python -m scripts.benchmarks.format_game`.
 
-A model with 0.5M parameters adds two digits. A third of its answers are wrong, and half are inside a code fence. The
-legacy extractor `final_answer_1` reads every fenced answer as the fence itself, so all fenced answers agree.
+A model with 0.5M parameters adds two digits. A third of its answers are wrong, and half are inside a Markdown code
+fence. The legacy extractor `final_answer_1` mistakes the fence's backticks for the answer, so all fenced answers count
+as equal in the vote, whether they are right or wrong.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Measure how the memory and time of commands grow with their input: `python -m scripts.benchmarks.growth`.
 
-Each command runs in a separate process, once on a small input and once on an input 100 times as large. The large run
-directory repeats the groups of the small one under later step numbers.
+Each command runs in a separate process, once on a small input and once on an input 100 times as large. For commands
+that read a run, the large input is made by repeating a short run's steps under later step numbers.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ STEPS, GROUPS = 50, 64
 """The number of steps, and of groups per step, in the small run."""
 PROMPTS, TEST_PROMPTS = 10_000, 500
 LONG_STEPS, LONG_GROUPS = 1000, 4
-"""The same two numbers for the commands that read only the metrics and the ledger."""
+"""The number of steps, and of groups per step, for commands that read only a run's metrics and group outcomes."""
 PAGE = (
     "import sys; from pathlib import Path; from quorum.analysis.inspect.index import RunIndex, Selection; "
     "from quorum.analysis.inspect.pages import list_page; "
@@ -120,7 +120,7 @@ def _subset(root: Path, times: int) -> list[str]:
 
 
 def _long_run_command(words: Sequence[str], root: Path, times: int) -> list[str]:
-    """Return the arguments of a command that reads a run with `times` copies of all groups."""
+    """Create a run that repeats the short run `times` times, and return the arguments of a command that reads it."""
     run = _short_run(root)
     if times > 1:
         run = _repeated(run, times, GROUPS)
@@ -149,7 +149,10 @@ def _short_run(root: Path) -> Path:
 
 
 def _repeated(run: Path, times: int, groups_per_step: int) -> Path:
-    """Copy a run, repeat its metrics and ledger `times` times, and keep `groups_per_step` ledger rows per step."""
+    """Make a longer copy of a run by repeating its metrics and its log of group outcomes `times` times.
+
+    The log keeps only `groups_per_step` rows of each step.
+    """
     copy = run.with_name(f"run-{times}")
     shutil.copytree(run, copy)
     for name in ("metrics.jsonl", "ledger.jsonl"):

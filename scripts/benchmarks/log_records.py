@@ -1,4 +1,7 @@
-"""Measure the write-ahead log with several groups per record: `python -m scripts.benchmarks.log_records [DIR]`."""
+"""Measure how much faster the write-ahead log stores groups when several are written in one record.
+
+Run it as `python -m scripts.benchmarks.log_records [DIR]`.
+"""
 
 from __future__ import annotations
 

@@ -2,9 +2,12 @@
 
     python -m scripts.benchmarks.probe_verdicts ARM_DIR... [--steps 20] [--out runs/probes]
 
-Each ARM_DIR holds the `seed-N` runs that `quorum experiment` wrote for one setting. Each setting is probed once on its
-training prompts, with a new seed and without ground truth. A "go" verdict is correct if the runs gained at least
-`MIN_GAIN` in accuracy on average, and a "no go" verdict is correct otherwise. The baseline always says "go".
+`quorum probe` trains briefly and predicts whether a full run will help ("go") or not ("no go"). Each ARM_DIR holds the
+full `seed-N` runs that `quorum experiment` wrote for one configuration. The script probes each configuration once, on
+its training prompts, with a new seed and without ground truth.
+
+"Go" is the correct verdict if the full runs gained at least `MIN_GAIN` in accuracy on average, and "no go" is correct
+otherwise. For comparison, the script also scores a predictor that always says "go".
 """
 
 from __future__ import annotations
@@ -21,11 +24,11 @@ from quorum.orchestration.records.run_dir import read_config, read_info
 from quorum.result_line import result_line
 
 SEED = 1000
-"""The seed of all probes. No experiment uses it."""
+"""The seed of all trial runs. No experiment uses it, so a trial never repeats the start of a full run."""
 
 
 def long_gain(arm: Path) -> float:
-    """Return the accuracy gain of an arm's runs, averaged over seeds."""
+    """Return the mean accuracy gain of the full runs in the folder `arm`, which holds one run per seed."""
     runs = sorted(arm.glob("seed-*"))
     gained = gains([read_run(arm.name, 0, run) for run in runs if read_info(run).state == "done"])
     if not runs or len(gained) != len(runs):
@@ -36,7 +39,10 @@ def long_gain(arm: Path) -> float:
 
 
 def probe(arm: Path, out: Path, num_steps: int) -> TrialResult:
-    """Probe an arm's setting, or reuse a finished probe in `out`, and return the verdict without ground truth."""
+    """Run `quorum probe` on the configuration of the runs in the folder `arm`, and return its verdict.
+
+    If `out` already holds a finished trial run, that run is reused. The result leaves out the true accuracy.
+    """
     if not out.exists():
         like = min(arm.glob("seed-*"))
         config = read_config(like)

@@ -1,8 +1,8 @@
 """Compare the time to render prompts with that of `datasets.map`: `python -m scripts.benchmarks.prompts`.
 
 Each implementation runs in a separate process with all cores. It reads a JSONL file of short questions, applies the
-model's chat template and tokenizes. Quorum then opens the same file again from its cache, and also a file of 1,000
-prompts for comparison.
+model's chat template and tokenizes. The script also times how long Quorum takes to reopen the file from its cache, and
+to open a small file of 1,000 prompts.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ LIMIT_SECONDS = 3600.0
 
 
 def main() -> None:
-    """Run the measurements and print the RESULT line."""
+    """Run the measurements, and print them as JSON on a line that starts with RESULT."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--prompts", type=int, default=1_000_000)
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="model whose tokenizer is used")

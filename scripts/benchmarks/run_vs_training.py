@@ -27,7 +27,7 @@ TIMEOUT_SECONDS = 3600.0
 
 
 def main() -> None:
-    """Train once for each selected point, and print both step times and their ratio in a RESULT line."""
+    """Train once for each selected number of samplers, and print the step times of benchmark and training as JSON."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("result", type=Path, help="file written by `quorum bench run --json`")
     parser.add_argument("--samplers", type=int, nargs="+", help="numbers of samplers to compare (default: all)")
@@ -35,7 +35,9 @@ def main() -> None:
     stored = json.loads(options.result.read_text())
     points = {point["samplers"]: point for point in stored["figures"]["points"]}
     if missing := set(options.samplers or ()) - set(points):
-        parser.error(f"{options.result} has no point for {sorted(missing)} samplers; choose from {sorted(points)}")
+        parser.error(
+            f"{options.result} has no measurement for {sorted(missing)} samplers. Choose from {sorted(points)}"
+        )
     figures, ratios = {}, []
     for count in options.samplers or points:
         measured, trained = points[count]["step_seconds"], _training_step_seconds(stored["workload"], points[count])

@@ -30,7 +30,7 @@ TIMEOUT_SECONDS = 900.0
 
 
 def main() -> None:
-    """Run the benchmark on the cluster, and print the relative error of each point in a RESULT line."""
+    """Run the benchmark on a local cluster, and print the relative error for each number of samplers as JSON."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=2, help="measured steps per number of samplers")
     steps = parser.parse_args().steps
