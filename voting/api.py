@@ -1,8 +1,10 @@
 """The voting API for scripts and notebooks: `vote` and `Voting`. It needs no Ray and works inside an event loop.
 
-It computes the same tallies, pseudo-labels and rewards as a training run, and every wait has a timeout. The worker
-processes of `Voting` stop when its `with` block ends, including after an error or Ctrl-C. Those of `vote` stay alive
-for the next call, and stop after ten idle minutes or when the program exits.
+The API computes the same vote counts, pseudo-labels and rewards as a training run. Every wait has a timeout.
+
+Slow work, such as comparing formulas, runs in worker processes. The workers of a `Voting` object stop when its `with`
+block ends, including after an error or Ctrl-C. The workers of the `vote` function stay alive for the next call, and
+stop after ten idle minutes or when the program exits.
 """
 
 from __future__ import annotations
@@ -52,9 +54,12 @@ T = TypeVar("T")
 # ---- Overriding voting settings with a rule name and flat options, as used by `vote(...)` and `quorum vote`
 
 SECTIONS = ("elect", "batch", "train")
-"""The sections whose fields can be given without a prefix. For example, `min_agreement` means `elect.min_agreement`."""
+"""The voting subsections whose settings `vote` accepts by short name: `min_agreement` means `elect.min_agreement`."""
 PLUGINS = ("extractor", "equivalence", "labels")
-"""The settings that select a plug-in (`equivalence=math_verify`). Options use a dot (`equivalence.strict=false`)."""
+"""The voting settings that select a plug-in by name, as in `equivalence=math_verify`.
+
+An option of the selected plug-in is set with a dotted name, as in `equivalence.strict=false`.
+"""
 
 
 def variant(section: VotingSection, rule: str | None = None, options: Mapping[str, Any] | None = None) -> VotingSection:
@@ -71,7 +76,8 @@ def variant(section: VotingSection, rule: str | None = None, options: Mapping[st
 
     Args:
         section: The settings to start from.
-        rule: A name in `VOTE_RULES`, which starts from its default options. None keeps the current rule and options.
+        rule: The name of the vote rule to switch to. The new rule starts from its default options. None keeps the
+            current rule and options.
         options: The values to change, by option name.
 
     Raises:
@@ -145,7 +151,7 @@ def _unknown_option_message(key: str, rule: str, places: Mapping[str, tuple[str,
 # ---- Running coroutines from synchronous code, whether or not the caller already has an event loop
 
 STOP_SECONDS = 5.0
-"""How long to wait for a cancelled coroutine to finish."""
+"""How long `run_in_thread` waits for its coroutine to finish after cancelling it."""
 
 
 def run_in_thread(work: Coroutine[Any, Any, T], patience: float, progress: Callable[[], int] = lambda: 0) -> T:
@@ -159,7 +165,8 @@ def run_in_thread(work: Coroutine[Any, Any, T], patience: float, progress: Calla
         progress: Returns a counter that increases while the work advances.
 
     Raises:
-        VotingError: The counter did not change between two checks. A hang is detected within `2 * patience` seconds.
+        VotingError: The `progress` counter did not change between two checks. A hang is detected within `2 * patience`
+            seconds.
     """
     loop, answer = asyncio.new_event_loop(), Future[T]()
     task = loop.create_task(work)
@@ -212,7 +219,10 @@ async def map_concurrently(items: Sequence[S], work: Callable[[S], Coroutine[Any
 # ---- The voting API
 
 READING = ("extractor", "equivalence", "truncated")
-"""The voting settings that affect answer extraction and clustering. All other settings apply after the tally."""
+"""The voting settings that affect how answers are extracted and compared.
+
+Every other voting setting can be changed without extracting and clustering the answers again.
+"""
 
 Group = RolloutGroup | Sequence[str]
 """The completions of one prompt, either as a `RolloutGroup` or as a list of texts."""
@@ -223,9 +233,9 @@ class VotedGroup:
     """The result of voting on one group of k completions."""
 
     tally: Tally
-    """The extracted answers and their clusters."""
+    """The answer of each completion, and the clusters of equivalent answers with their sizes."""
     resolution: Resolution
-    """The selected pseudo-label, its agreement and whether the group is kept."""
+    """The result of the vote: the pseudo-label, its fraction of the votes and whether the group stays in the batch."""
     scored: ScoredGroup | None
     """The rewards and masks that the learner would receive, or None if the group is dropped from the batch."""
 
@@ -235,17 +245,17 @@ class VotedGroup:
 
     @property
     def answers(self) -> tuple[str | None, ...]:
-        """[k] The normalized answer of each completion, or None if the completion abstains."""
+        """The normalized answer of each of the k completions, or None for a completion that casts no vote."""
         return self.tally.answers
 
     @property
     def outcomes(self) -> tuple[Outcome, ...]:
-        """[k] The outcome of each completion: either it answered, or the reason why it abstains."""
+        """For each of the k completions, ANSWERED or the reason why it casts no vote, such as TRUNCATED."""
         return self.tally.outcomes
 
     @property
     def clusters(self) -> tuple[int, ...]:
-        """[k] The cluster index of each completion's answer, or -1 if the completion abstains."""
+        """For each of the k completions, the index of its cluster of equivalent answers, or -1 if it casts no vote."""
         return self.tally.cluster
 
     @property
@@ -270,12 +280,12 @@ class VotedGroup:
 
     @property
     def rewards(self) -> Float32Array:
-        """[k] The reward of each completion. All rewards are 0 if the group is dropped."""
+        """The reward of each of the k completions. All rewards are 0 if the group is dropped from the batch."""
         return np.zeros(len(self.answers), dtype=np.float32) if self.scored is None else self.scored.rewards
 
     @property
     def trained(self) -> NDArray[np.bool_]:
-        """[k] A mask of the completions that would be trained on. It is all False if the group is dropped."""
+        """For each of the k completions, whether it would be trained on. All are False if the group is dropped."""
         return np.zeros(len(self.answers), dtype=np.bool_) if self.scored is None else self.scored.train_mask
 
     def __repr__(self) -> str:
@@ -289,8 +299,11 @@ class VotedGroup:
 class Voting:
     r"""Votes on groups of completions, reusing the same worker processes across calls.
 
-    Workers start on first use and stop on `close`. The object can be used again after `close`, but only from one thread
-    at a time. The groups of one call form one batch, which matters for `voting.batch.keep_fraction`.
+    Workers start on first use and stop on `close`. Using the object after `close` starts them again. Use the object
+    from only one thread at a time.
+
+    The groups of one call form one batch. Filters that rank groups, such as `voting.batch.keep_fraction`, compare only
+    the groups of that call.
 
     Example:
         >>> groups = [[r"\boxed{7}", r"\boxed{7}", r"\boxed{3}"]]
@@ -327,7 +340,7 @@ class Voting:
 
         Args:
             groups: The groups, each with the k completions of one prompt.
-            juries: The external votes for each group, if the label source uses them.
+            juries: For each group, the answers of outside voters such as a teacher model, if `voting.labels` uses them.
 
         Returns:
             One result per group, in input order.
@@ -352,11 +365,13 @@ class Voting:
         juries: Sequence[Jury | None] | None = None,
         extractors: Sequence[str | None] | None = None,
     ) -> list[Tally]:
-        """Run only the first voting phase: extract and cluster the answers. This raises the same errors as `vote`.
+        """Extract the answers of each group and cluster equivalent ones, without selecting pseudo-labels.
+
+        Pass the result to `decide` to get pseudo-labels and rewards. This method raises the same errors as `vote`.
 
         Args:
             groups: The groups, each with the k completions of one prompt.
-            juries: The external votes for each group, if the label source uses them.
+            juries: For each group, the answers of outside voters such as a teacher model, if `voting.labels` uses them.
             extractors: For each group, the name of an extractor to use instead of the configured one, or None.
         """
         made = as_groups(groups)
@@ -371,14 +386,17 @@ class Voting:
         section: VotingSection | None = None,
         context: StepContext = NO_CONTEXT,
     ) -> list[VotedGroup]:
-        """Select pseudo-labels and compute rewards from existing tallies. The same tallies can serve several rules.
+        """Select pseudo-labels and compute rewards from the clustered answers that `tally` returned.
+
+        To compare vote rules without extracting the answers again, call this method once per rule.
 
         Args:
             groups: The groups that were passed to `tally`.
             tallies: The result of `tally`.
             section: Settings with another rule or other thresholds. `extractor`, `equivalence` and `truncated` must be
                 unchanged.
-            context: The training step, which schedules depend on, and the history of each group's prompt.
+            context: The training step at which scheduled settings are evaluated, and the earlier votes on each group's
+                prompt.
 
         Raises:
             ConfigError: The settings need tokens or entropies that the groups or tallies do not have.
@@ -420,8 +438,8 @@ class Voting:
     def same(self, pairs: Iterable[tuple[str, str]]) -> list[bool]:
         """Return, for each pair of answers, whether the two are equivalent.
 
-        A comparison that times out counts as unequal. An answer without a key (see `key`) equals nothing, not even
-        itself.
+        A comparison that times out counts as unequal. An answer that cannot vote, such as an empty one under the
+        default settings, equals nothing, not even itself.
         """
         keys = [(self.key(first), self.key(second)) for first, second in pairs]
         known = [None if one is None or other is None else (min(one, other), max(one, other)) for one, other in keys]
@@ -431,12 +449,12 @@ class Voting:
         return [pair is not None and verdicts.get(pair, True) for pair in known]
 
     def key(self, answer: str) -> str | None:
-        """Return the normalized form in which an answer is compared, or None if the answer abstains."""
+        """Return the normalized text by which an answer is compared, or None if the answer cannot vote."""
         return self._phases.equivalence.key(answer)
 
     @property
     def pids(self) -> list[int]:
-        """The process IDs of the running workers and their server."""
+        """The process IDs of the running workers and of the server process that forks them."""
         return self.pool.pids
 
     def close(self, timeout: float = 5.0) -> None:
@@ -444,7 +462,10 @@ class Voting:
         self.pool.stop(timeout)
 
     def leave(self) -> None:
-        """Release the workers like `close`, but leave those that were slow to start running for the next `vote`."""
+        """Release the worker processes, leaving them running for the next `vote` call if they were slow to start.
+
+        Workers that start quickly are stopped, as by `close`.
+        """
         self.pool.keep()
 
     def __enter__(self) -> Voting:
@@ -456,8 +477,8 @@ class Voting:
     def _each(self, items: Sequence[S], work: Callable[[S], Coroutine[Any, Any, T]]) -> list[T]:
         """Run `work` on all items concurrently and return the results in order.
 
-        Finished worker jobs count as progress as well as finished items. Otherwise a batch with many hanging answers,
-        whose groups all finish late, would look stalled.
+        The check for hangs counts every finished worker job as progress, not only every finished item. If many answers
+        time out, all groups finish late, and counting only items would wrongly report a hang.
         """
         if not items:
             return []
@@ -496,9 +517,10 @@ def vote(
         extractor: The name of an extractor, or a `Plugin` with options. None keeps the one in `section`.
         equivalence: The name of an equivalence, or a `Plugin` with options. None keeps the one in `section`.
         plugins: Modules that register custom plug-ins.
-        juries: The external votes for each group, if the label source uses them.
-        options: Options of the rule, fields of `voting.elect`, `voting.batch` or `voting.train`, or `truncated`. See
-            `variant`. Pass a dotted name as `**{"equivalence.strict": False}`.
+        juries: For each group, the answers of outside voters such as a teacher model, if `voting.labels` uses them.
+        options: Other voting settings by name, such as `min_agreement=0.5`. These can be options of the rule,
+            `truncated`, or fields of `voting.elect`, `voting.batch` and `voting.train`. Pass a dotted name as
+            `**{"equivalence.strict": False}`.
 
     Returns:
         One result per group, in input order.
@@ -583,7 +605,7 @@ def group_of_texts(number: int, texts: Iterable[str], prompt_id: str | None = No
 
 
 def check_tokens(groups: Sequence[RolloutGroup], rule: str, options: Any) -> None:
-    """Raise `ConfigError` if the rule needs tokens or learner scores that the groups do not have."""
+    """Raise `ConfigError` if the vote rule needs data that the groups lack: tokens, or entropies from the learner."""
     if VOTE_RULES[rule].target.needs_scores(options) and any(group.scores is None for group in groups):
         instead = "weight=mean_logprob" if isinstance(options, WeightOptions) else "tau_low=0"
         raise ConfigError(

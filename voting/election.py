@@ -1,6 +1,7 @@
-"""Counts the votes of one group and selects its pseudo-label. This is part of the second voting phase.
+"""Counts the votes of one group and selects its pseudo-label, after its answers have been clustered.
 
-The functions are pure. Their results do not depend on the order of completions, unless ties go to the first answer.
+The functions are pure. The order of the completions does not affect their results, except with
+`voting.elect.tie=first`, which gives a tie to the answer that appears first.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from quorum.types import EndState, Outcome, Resolution, Tally
 
 NOBODY = -1
 MAJORITY = "majority"
-"""The provenance value of a pseudo-label that was selected by the group's own vote."""
+"""The name recorded as the source (provenance) of a pseudo-label that the group's own completions selected."""
 Electorate = Literal["own", "jury", "pooled", "backed"]
 """The eligible voters of a group.
 
@@ -32,15 +33,19 @@ class Ballots:
     """The vote counts of one group."""
 
     votes: tuple[float, ...]
-    """[C] The total vote weight of each answer cluster."""
+    """For each cluster of equivalent answers, the total weight of the votes that it received."""
     num_all: float
     """The total weight of all votes, including abstentions."""
     num_stopped: float = 0.0
-    """The vote weight of completions that were stopped early. It counts in every denominator but for no answer."""
-    order: tuple[int, ...] = field(default=(), repr=False, compare=False)
-    """Cluster indices in order of first appearance among the external votes, used to break ties.
+    """The total vote weight of completions whose generation was stopped early.
 
-    This is empty if the group's own completions vote, because cluster indices already follow their order.
+    These completions support no answer, but they always count in the total by which agreement is divided.
+    """
+    order: tuple[int, ...] = field(default=(), repr=False, compare=False)
+    """The order for breaking ties if only outside voters, such as a teacher model, select the label.
+
+    It lists the answer clusters by their first appearance among those voters' answers. It is empty if the group's own
+    completions vote, because the clusters are already numbered in the order of those completions.
     """
 
     @property
@@ -49,16 +54,18 @@ class Ballots:
         return math.fsum(self.votes)
 
     def denominator(self, section: ElectionSection) -> float:
-        """Return the vote total by which agreement and margin are divided."""
+        """Return the total by which votes are divided to get the winner's agreement and its lead over the runner-up."""
         return self.num_all if section.denominator == "all" else self.num_parsed + self.num_stopped
 
 
 def count(tally: Tally, electorate: Electorate, min_backing: int = 1) -> Ballots:
-    """Count the votes for each answer cluster of one group.
+    """Count the votes for each cluster of equivalent answers in one group.
 
-    The group's completions vote with their weights, and each external vote has weight 1. If `electorate` is "backed",
-    an answer with fewer than `min_backing` external votes counts as an abstention. The sums are exact, so they do not
-    depend on the order of votes.
+    `electorate` says who votes. The group's completions vote with their weights. Each external vote, such as a
+    teacher's answer, has weight 1. With "backed", a completion's vote counts only if at least `min_backing` external
+    votes give the same answer. Otherwise the completion abstains.
+
+    The sums are exact, so they do not depend on the order of votes.
     """
     weights = tally.weights or (1.0,) * len(tally.cluster)
     is_own = electorate != "jury"
@@ -82,15 +89,16 @@ def count(tally: Tally, electorate: Electorate, min_backing: int = 1) -> Ballots
 
 
 def elect(tally: Tally, ballots: Ballots, section: ElectionSection, options: object = None) -> Resolution:
-    """Select the answer cluster with the most votes as the pseudo-label.
+    """Select the answer with the most votes as the pseudo-label.
 
-    An abstention never wins. With `denominator="all"`, abstentions still count in the total, so agreement falls when
-    the policy stops answering. By default a tie gives no label, because breaking it by order would reward noise.
+    A completion without an answer abstains, and abstentions never win. With `denominator="all"`, they still count in
+    the total, so agreement falls when the policy stops answering. By default a tie gives no label, because breaking it
+    by order would reward noise.
 
     Returns:
-        The vote result. If all completions abstain or the leading clusters tie, the end state is NO_LABEL and the
-            agreement is 0. If the winner misses a threshold, the end state is BELOW_THRESHOLD and there is no label,
-            but the winner's agreement and margin are reported.
+        The vote result. If all completions abstain or a tie is not broken, its `end_state` is NO_LABEL and its
+            agreement is 0. If the leading answer misses `min_agreement` or `min_margin`, its `end_state` is
+            BELOW_THRESHOLD. It then has no label, but still reports the agreement and margin of the leading answer.
 
     Raises:
         ValueError: The group has no completions.
@@ -110,7 +118,11 @@ def elect(tally: Tally, ballots: Ballots, section: ElectionSection, options: obj
 
 
 def elect_shared(tally: Tally, ballots: Ballots, section: ElectionSection, options: object = None) -> Resolution:
-    """Select a pseudo-label like `elect`, but keep and reward a tied group even though it has no label."""
+    """Select the answer with the most votes as the pseudo-label, but do not drop a group because of a tie.
+
+    This serves rules such as `soft`, which can compute rewards without a single winner. A tied group is still dropped
+    if it misses `min_agreement` or `min_margin`.
+    """
     decided = elect(tally, ballots, section)
     if decided.end_state is not EndState.NO_LABEL or not any(ballots.votes):
         return decided
@@ -139,7 +151,10 @@ def majority_decided(counts: Sequence[int], remaining: int) -> bool:
 
 
 def resolution(tally: Tally, winner: int, agreement: float, margin: float, end: EndState | None) -> Resolution:
-    """Build the vote result for a group. The group receives rewards if `end` is None, which keeps it in the batch."""
+    """Build the vote result of a group whose winning answer cluster is `winner`.
+
+    `end` is the reason for dropping the group from the batch. If it is None, the group is kept and receives rewards.
+    """
     return Resolution(
         group_id=tally.group_id,
         label_cluster=winner,
@@ -165,5 +180,8 @@ def _winner(tally: Tally, ballots: Ballots, section: ElectionSection) -> int:
 
 
 def lot(seed: int, group_id: int, name: str | int) -> bytes:
-    """Return 8 pseudo-random bytes that depend only on the arguments, never on call order or time."""
+    """Return 8 pseudo-random bytes for a reproducible random choice, such as breaking a tie.
+
+    The bytes depend only on the arguments, never on call order or time.
+    """
     return hashlib.blake2b(f"{seed}/{group_id}/{name}".encode(errors="surrogatepass"), digest_size=8).digest()

@@ -1,8 +1,11 @@
 """Equivalences decide whether two answers are the same: as text, as numbers, symbolically or by a custom function.
 
-An equivalence first maps each answer to a key, and answers with equal keys are the same. It then compares the distinct
-keys in `relate`. The keys are sorted, so the order of completions cannot affect the result. `relate` is a pure
-generator that yields any work that needs a worker process.
+An equivalence works in two steps. First, `key` normalizes each answer to a string, its key. Answers with equal keys are
+the same. Second, `relate` compares the distinct keys, for example to find that "1/2" equals "0.5". It receives the keys
+sorted, so the order of completions cannot affect the result.
+
+`relate` is a generator. It yields a request for each slow comparison, and its caller runs the request in a worker
+process.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ from .answers.wording import layout_free_key, normalize
 from .job_runner import Ask, JobResult, JobStatus, Steps
 
 _PLAIN_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,14}")
-"""Matches an integer in canonical form. Two different matches are different numbers, so no worker must compare them."""
+"""Matches a plain integer without leading zeros. Two such integers can be compared as text, without math-verify."""
 _NONE: frozenset[tuple[int, int]] = frozenset()
 
 
@@ -39,22 +42,31 @@ class Relation:
     """The result of comparing m distinct answers with each other."""
 
     outcomes: tuple[Outcome, ...]
-    """[m] ANSWERED for each usable answer. Any other value says why the answer could not be compared and abstains."""
+    """For each compared answer, ANSWERED if it can vote, or else the reason why it cannot, such as TIMED_OUT."""
     pairs: frozenset[tuple[int, int]]
-    """The index pairs (i, j), with i < j, whose answers are equivalent in at least one direction."""
+    """The index pairs (i, j), with i < j, of equivalent answers. A match in either argument order is enough."""
     num_undecided: int = 0
     """The number of comparisons that failed or timed out. Those pairs count as unequal."""
     apart: frozenset[tuple[int, int]] = frozenset()
-    """The index pairs (i, j), with i < j, that must stay in separate clusters even if other answers link them."""
+    """The index pairs (i, j), with i < j, of answers that must never share a cluster.
+
+    For example, "12 cm" and "12 m" must stay apart even though both equal "12".
+    """
 
 
 class Equivalence:
     """The base class of equivalences, which decide whether two answers count as the same vote."""
 
     preload: tuple[str, ...] = ()
-    """Modules to import ("module") or functions to call ("module:function") before workers are forked."""
+    """Setup to run once before worker processes are forked, so that each worker starts quickly.
+
+    An entry is a module to import ("module") or a function to call ("module:function").
+    """
     is_by_key: bool = False
-    """Whether answers are equivalent only if their keys are equal. If so, a later answer cannot merge two clusters."""
+    """Whether two answers are equivalent only if `key` normalizes them to the same string.
+
+    If so, a new answer can never merge two existing clusters of answers, which makes it safe to stop a vote early.
+    """
 
     def __init__(self, options: Any = None, *, is_first: bool = False) -> None:
         """Store the options. `is_first` selects the behavior of the first release, which older runs need."""
@@ -65,7 +77,10 @@ class Equivalence:
         return answer.strip() or None
 
     def relate(self, keys: Sequence[str]) -> Steps[Relation]:
-        """Compare distinct, sorted keys with each other. The result must depend only on the set of keys."""
+        """Find which of the distinct, sorted, normalized answers in `keys` are equivalent.
+
+        The result must depend only on the set of keys.
+        """
         return _unrelated(keys)
         yield  # Makes this method a generator.
 
@@ -87,7 +102,7 @@ class Exact(Equivalence):
 
 
 class Raw(Equivalence):
-    """Treats only identical strings as equivalent, as the official SRT code does. An empty answer also gets a vote."""
+    """Treats only identical strings as equivalent, as the official SRT code does. An empty answer counts as a vote."""
 
     is_by_key = True
 
@@ -143,7 +158,10 @@ class ReasoningGymOptions(Options):
 
 
 class ReasoningGym(Equivalence):
-    """Treats two answers as equivalent if a reasoning-gym scorer gives each full marks with the other as the label."""
+    """Compares answers with the scoring function of a reasoning-gym task.
+
+    Two answers are equivalent if each gets full marks when the other is used as the label.
+    """
 
     preload = ("quorum.voting.answers.reasoning_gym_scorers:warm_up",)
 
@@ -169,11 +187,11 @@ class MathVerifyOptions(Options):
 
 
 class MathVerify(Equivalence):
-    """Treats two answers as equivalent if math-verify finds them equal in either direction.
+    """Treats two answers as equivalent if math-verify finds them equal in either argument order.
 
-    An answer abstains with the outcome TIMED_OUT if parsing it, or comparing it with a plain number, takes too long. If
-    the comparison of two parsed answers times out, they count as unequal. An answer that math-verify cannot parse is
-    compared only as text.
+    Each answer is first tested alone, by parsing it and comparing it with a plain number. If that test times out, the
+    answer casts no vote and gets the outcome TIMED_OUT. If a comparison between two answers times out, the two count as
+    unequal. An answer that math-verify cannot parse is compared only as text.
     """
 
     preload: tuple[str, ...] = ("quorum.voting.answers.mathematics:warm_up",)
@@ -190,7 +208,7 @@ class MathVerify(Equivalence):
         return _key(answer, self._is_first, ignore_case=self._options.ignore_case)
 
     def relate(self, keys: Sequence[str]) -> Steps[Relation]:
-        """Compare the keys with math-verify. Keys that should not be evaluated are compared by their written form."""
+        """Compare the normalized answers with math-verify. Answers too expensive to evaluate are compared as text."""
         short = [i for i, key in enumerate(keys) if len(key) <= self._options.max_answer_characters]
         comparable = [i for i in short if is_comparable(keys[i])]
         found = (yield from self._compare_in_workers(keys, comparable)) if len(comparable) > 1 else _unrelated(keys)
@@ -259,9 +277,9 @@ class Pairwise(Equivalence):
 def _compare_with_function(
     function: str, keys: Sequence[str], *, first: tuple[str, ...] = (), in_both_directions: bool = False
 ) -> Steps[Relation]:
-    """Compare every pair of keys by calling `function(*first, one, other)` in workers.
+    """Compare every pair of normalized answers by calling `function(*first, one, other)` in worker processes.
 
-    A key abstains if comparing it with itself fails or times out.
+    Each answer is first compared with itself. If that call fails or times out, the answer casts no vote.
     """
     if len(keys) < 2:
         return _unrelated(keys)
@@ -318,7 +336,7 @@ def _unrelated(keys: Sequence[str]) -> Relation:
 
 
 def outcome_of(result: JobResult) -> Outcome:
-    """Convert the result of a worker job on an answer into that answer's outcome."""
+    """Return the outcome (ANSWERED, TIMED_OUT or ERROR) of an answer, given the worker job that processed it."""
     if result.is_late:
         return Outcome.TIMED_OUT
     return Outcome.ERROR if result.status is JobStatus.ERROR else Outcome.ANSWERED
@@ -341,13 +359,15 @@ def conflicting_pairs(
     explains: Callable[[int], bool] = lambda _: False,
     undecided: frozenset[tuple[int, int]] = frozenset(),
 ) -> frozenset[tuple[int, int]]:
-    """Return the pairs of unequal answers that a third answer, equal to both, would wrongly merge.
+    """Return the pairs of unequal answers that must stay in separate clusters although both equal a third answer.
+
+    For example, "12 cm" and "12 m" both equal "12", but clustering must not merge them.
 
     Args:
         pairs: The index pairs of answers that are equal.
-        explains: Returns whether the answer at an index may merge two answers that it equals. For example, "12.5%"
-            shows that "12.5" and "0.125" mean the same, but "12" must not merge "12 cm" and "12 m". Such merges do not
-            chain: "3" and "180" stay separate even if "3 hours" and "180 minutes" are both present.
+        explains: Returns whether the answer at an index proves that two answers equal to it mean the same. For example,
+            "12.5%" proves this for "12.5" and "0.125", so those two may merge. The proof must come from a single
+            answer: "3" and "180" stay separate even if "3 hours" and "180 minutes" are both present.
         undecided: The pairs whose comparison failed or timed out. They are never returned.
 
     Example:

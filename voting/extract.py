@@ -1,7 +1,8 @@
 """The registry of answer extractors, which find the final answer in the text of a completion.
 
-An extractor returns None if it finds no answer, and the completion then abstains. An empty answer also counts as no
-answer, except for `boxed_raw`. Extractors marked as linear run in linear time and never raise.
+An extractor returns None if it finds no answer, and the completion then casts no vote. An empty answer also counts as
+no answer, except with the `boxed_raw` extractor. An extractor registered with `is_linear=True` promises to run in
+linear time and never to raise, so it runs without a timeout.
 """
 
 from __future__ import annotations
@@ -41,13 +42,17 @@ ExtractorFunction = Callable[[str, Any], str | None]
 
 @dataclass(frozen=True, slots=True)
 class ExtractorEntry(Entry[ExtractorFunction]):
-    """A registry entry for an extractor that can be marked as linear. A plain `Entry` counts as not linear."""
+    """A registry entry for an extractor, which can declare that the extractor is safe to run without a timeout.
+
+    An extractor that is registered with a plain `Entry` always runs in a worker process with a timeout.
+    """
 
     is_linear: bool | Callable[[Any], bool] = False
-    """Whether the extractor runs in linear time and never raises, or a function that decides this from the options.
+    """Whether the extractor runs in linear time and never raises.
 
-    Linear extractors run directly in the voting process. All others, including custom ones by default, run in killable
-    worker processes with a timeout.
+    If that depends on the extractor's options, give a function that takes the options and returns the answer. Linear
+    extractors run directly in the voting process. All others run in worker processes with a timeout, which is the
+    default for custom extractors.
     """
 
 
@@ -110,8 +115,9 @@ class LegacyChainOptions(ChainOptions):
 def extract_chain(text: str, options: ChainOptions | None = None) -> str | None:
     r"""Try several extractors in order and return the first answer found.
 
-    Placeholders and other non-answers are skipped, except by `chain_1`. The default chain tries the box, then "answer
-    is", then the last number, as TTRL does (arXiv 2504.16084). With that chain, very few completions abstain.
+    A result that cannot be an answer, such as a placeholder, is skipped. Only the legacy `chain_1` extractor keeps such
+    results. The default chain follows TTRL (test-time reinforcement learning, arXiv 2504.16084): it tries the last box,
+    then the text after "answer is", then the last number. It finds an answer in almost every completion.
 
     Example:
         >>> extract_chain(r"The answer is 3. \boxed{7}"), extract_chain("It is 3."), extract_chain("?")

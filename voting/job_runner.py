@@ -1,8 +1,8 @@
-"""Runs the jobs that voting code requests from worker processes, and caches their results.
+"""Runs slow voting jobs, such as comparing two formulas, in worker processes and caches their results.
 
-A job is first looked up in the cache. On a miss it runs in the fast lane, whose workers allow very little CPU time. A
-job that needs more time is rerun in the slow lane. Each group has a separate wall-clock budget and timeout count, so a
-job that hangs in one group does not delay other groups.
+The workers form two sets, called lanes. A job that is not in the cache first runs in the fast lane, which allows very
+little CPU time. A job that needs more time is rerun in the slow lane. Each group of completions has its own wall-clock
+budget and timeout count, so a job that hangs in one group does not use up the time of other groups.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class JobStatus(StrEnum):
     TIMED_OUT = "timed_out"
     ERROR = "error"
     SLOW = "slow"
-    """The job exceeded the CPU limit of the fast lane and must be rerun in the slow lane."""
+    """The job exceeded the short CPU limit of its first attempt and must be rerun with the full limit."""
     EXPIRED = "expired"
     """The caller's wall-clock budget ran out before the job finished."""
 
@@ -36,9 +36,12 @@ class JobResult:
 
     status: JobStatus
     value: Any = None
-    """The function's return value. For an error, this names the kind of error. For other statuses it is None."""
+    """The function's return value if the status is DONE, a description of the error if it is ERROR, or else None."""
     may_differ: bool = False
-    """Whether a retry might give another result, because the worker died and this job may not have been the cause."""
+    """Whether a retry might give another result, in which case this result is not cached.
+
+    This is True if the worker died, because the job may not have been the cause.
+    """
 
     @property
     def is_late(self) -> bool:
@@ -50,8 +53,8 @@ class JobResult:
 class Ask:
     """A request to run one function on several argument tuples in worker processes.
 
-    Voting code is written as pure generators that never wait for a process. A generator yields an `Ask` and receives
-    one `JobResult` for each entry of `subjects`.
+    Voting functions are generators that never wait for a process themselves. Such a generator yields an `Ask`, and is
+    sent back one `JobResult` for each argument tuple in `subjects`.
     """
 
     function: str
@@ -59,9 +62,9 @@ class Ask:
     subjects: tuple[tuple[Any, ...], ...]
     """One tuple of JSON-serializable arguments per job. The tuple is also part of the job's cache key."""
     settings: tuple[Any, ...] = ()
-    """JSON-serializable arguments that are appended to those of every job."""
+    """Extra JSON-serializable arguments that are the same for all jobs. They follow each job's own arguments."""
     is_remembered: bool = True
-    """Whether to cache the results. Jobs on whole completion texts rarely repeat, so they are not cached."""
+    """Whether to cache the results. Set it to False for jobs that rarely repeat, such as those on whole texts."""
 
 
 @dataclass(slots=True)
@@ -74,7 +77,11 @@ class Budget:
 
 
 class Lane(IntEnum):
-    """The set of workers that runs a job: fast with a short CPU limit, or slow. Values are Unix niceness levels."""
+    """The set of workers that runs a job.
+
+    FAST workers have a short CPU limit. SLOW workers have the full limit and run at a lower priority. Each enum value
+    is the Unix niceness of those workers.
+    """
 
     FAST = 0
     SLOW = 10
@@ -82,16 +89,22 @@ class Lane(IntEnum):
 
 T = TypeVar("T")
 Steps = Generator[Ask, list[JobResult], T]
-"""A pure generator that yields `Ask` requests, receives their job results and finally returns a value of type T."""
+"""A voting computation, written as a generator so that it never waits for a worker process itself.
+
+The generator yields an `Ask` to request worker jobs, is sent their results, and finally returns a value of type T.
+"""
 
 MAX_TIMEOUTS = 8
-"""After this many timeouts in one group, the group's remaining slow jobs count as timed out without being run."""
+"""After this many jobs of one group have timed out, the group gets no more time for slow jobs.
+
+Its remaining jobs that exceed the short CPU limit of the first attempt count as timed out and are not rerun.
+"""
 _CACHE_ENTRIES = 1 << 16
 _POLL_SECONDS = 1.0
 
 
 def finish(steps: Steps[T]) -> T:
-    """Run a generator that needs no worker processes, and return its value.
+    """Run a voting generator that needs no worker processes to its end, and return its value.
 
     Raises:
         ValueError: The generator requested a worker job. Run it through `Phases`, which has a worker pool.
@@ -101,15 +114,17 @@ def finish(steps: Steps[T]) -> T:
     except StopIteration as stop:
         return stop.value  # type: ignore[no-any-return]
     raise ValueError(
-        f"{ask.function} must run in a worker process, but none is available here. Use quorum.voting.phases.Phases."
+        f"{ask.function} must run in a worker process, but none is available here. Use quorum.voting.phases.Phases, "
+        "which starts worker processes, to run this voting step."
     )
 
 
 class Asker:
-    """Drives voting generators to completion by running their jobs on a worker pool.
+    """Runs voting generators to their end, executing the jobs that they request on a pool of worker processes.
 
-    Results are cached per lane and shared between groups. The cache never changes a group's results: a group that has
-    reached `MAX_TIMEOUTS` gets no slow-lane results, even cached ones.
+    Job results are cached and shared between groups. A group's vote never depends on what other groups have put in the
+    cache. For that reason, a group that has reached `MAX_TIMEOUTS` is refused the results of slow jobs even if they are
+    cached.
     """
 
     def __init__(self, pool: WorkerPool) -> None:
@@ -118,10 +133,11 @@ class Asker:
         self._in_flight: dict[Hashable, asyncio.Future[None]] = {}
 
     async def run(self, steps: Steps[T], wall_seconds: float) -> T:
-        """Run the generator of one group and return its value.
+        """Run the voting generator of one group to its end and return its value.
 
-        All its jobs share a budget of `wall_seconds`. Jobs that are unfinished when the budget runs out get the status
-        EXPIRED. Time spent queued behind other groups is not counted, so the load does not change a vote.
+        All jobs that the generator requests share a budget of `wall_seconds`. Jobs that are unfinished when the budget
+        runs out get the status EXPIRED. Time spent queued behind other groups is not counted, so a long queue does not
+        change a vote.
 
         Raises:
             VotingError: Worker processes could not be started.
@@ -137,8 +153,8 @@ class Asker:
     async def _answer(self, ask: Ask, budget: Budget) -> list[JobResult]:
         """Run the jobs of one request and return their results in order.
 
-        Slow jobs run sequentially in request order. This makes the point at which the group reaches `MAX_TIMEOUTS`
-        deterministic.
+        Slow jobs run one at a time, in request order. The group therefore always reaches its limit of `MAX_TIMEOUTS`
+        timeouts at the same job, which keeps the vote reproducible.
         """
         keys: list[Hashable] = [
             (ask.function, subject, ask.settings) if ask.is_remembered else object() for subject in ask.subjects

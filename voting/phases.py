@@ -1,6 +1,7 @@
-"""Runs the tally and reward phases of voting, and owns the extractor, equivalence and worker pool that they use.
+"""Runs the two voting steps that handle one group at a time: clustering its answers and computing its rewards.
 
-Voting workers call this module on their event loop. Synchronous code uses it through `Voting`.
+The `Phases` class owns the answer extractor, the equivalence and the worker processes that these steps need. Its voting
+methods are coroutines. Synchronous code uses `quorum.voting.api.Voting` instead.
 """
 
 from __future__ import annotations
@@ -30,9 +31,9 @@ T = TypeVar("T")
 
 
 class Phases:
-    """Tallies and rewards individual groups, any number of them concurrently.
+    """Clusters the answers of a group and computes its rewards. Any number of groups can be processed concurrently.
 
-    The object caches worker results, but keeps no state that affects a vote.
+    The object caches the results of worker jobs, but keeps no state that affects a vote.
 
     Example:
         phases = Phases(section)
@@ -65,7 +66,9 @@ class Phases:
         self._asker = Asker(self.pool)
 
     def start(self) -> None:
-        """Start the worker processes now if the settings always need them. Otherwise they start on first use.
+        """Start the worker processes now if the configured extractor, equivalence or rule always needs them.
+
+        Otherwise the workers start on first use.
 
         Raises:
             VotingError: The workers did not start in time.
@@ -89,8 +92,10 @@ class Phases:
         Args:
             group: The completions of one prompt.
             extractor: The name of an extractor to use instead of the configured one. It runs with its default options.
-            jury: External votes. The label source determines whether they alone select the label.
-            scores: The learner's scores of the completions, if the rule needs them.
+            jury: The answers of voters outside the group, such as a teacher model. `voting.labels` determines whether
+                they replace the group's own votes.
+            scores: The entropy and self-certainty of each completion, computed by the learner, if the settings need
+                them.
 
         Raises:
             ConfigError: The extractor name is unknown.
@@ -117,10 +122,11 @@ class Phases:
     async def decided(
         self, texts: Sequence[tuple[int, str, FinishReason]], num_completions: int, extractor: str | None = None
     ) -> bool:
-        """Return whether the pseudo-label is already certain, so that vote-only completions can stop early.
+        """Return whether the pseudo-label of a group is already certain, although some completions are unfinished.
 
-        A sampler calls this while it generates a group. `texts` holds (index, text, finish reason) for each finished
-        completion. The result is always False until more than half of the group has finished.
+        A sampler calls this method during generation. If the label is certain, the sampler can stop the completions
+        that only vote and are not trained on. `texts` holds (index, text, finish reason) for each finished completion.
+        The result is always False until more than half of the group has finished.
         """
         finished = [Finished(text, reason) for _, text, reason in texts]
         reader = self._extractor(extractor)
@@ -131,7 +137,10 @@ class Phases:
         return await self.run(reward(group, tally, resolution, self._section))
 
     async def run(self, steps: Steps[T]) -> T:
-        """Run a voting generator on this object's worker pool, with a time budget of `service.group_seconds`."""
+        """Run a voting generator to its end, executing the jobs that it requests in this object's worker processes.
+
+        The jobs share a wall-clock budget of `voting.service.group_seconds`.
+        """
         return await self._asker.run(steps, self._section.service.group_seconds)
 
     def _extractor(self, name: str | None) -> BoundExtractor:

@@ -1,10 +1,12 @@
-"""The second voting phase: selects the pseudo-labels for all groups of a step, in group order. It is pure.
+"""The second voting phase, which selects the pseudo-labels for all groups of a step. The functions are pure.
 
-This phase also filters groups by agreement and weights them by the history of their prompt:
+This phase also drops groups whose agreement is too low or too high. Two optional methods weight a group by what is
+known about its prompt:
 
-- TTRL-Guard (arXiv 2605.19444) lowers the weight of prompts whose label keeps flipping and gives their minority answers
-  part of the reward. It also randomly skips prompts whose label has become stable again after a flip.
-- RESTRAIN (arXiv 2510.02172) weights each prompt by the agreement of the initial model.
+- TTRL-Guard (arXiv 2605.19444) lowers the weight of a prompt whose pseudo-label keeps changing (flipping) between
+  steps, and gives part of the reward to its minority answers. It also randomly skips prompts whose label has become
+  stable again after a flip.
+- RESTRAIN (arXiv 2510.02172) weights each prompt by how strongly the initial model's answers to it agreed.
 """
 
 from __future__ import annotations
@@ -37,23 +39,37 @@ class PromptPast:
     label: str | None = None
     """The prompt's most recent pseudo-label, or None if it has never had one."""
     flips: tuple[bool, ...] = ()
-    """Whether the label changed at each visit, oldest first. Visits without a label are omitted."""
+    """For each recent vote on the prompt, whether its pseudo-label differed from the previous one.
+
+    The oldest entry comes first. Votes that gave no label have no entry, and neither has the prompt's first label.
+    """
     agreements: tuple[float, ...] = ()
-    """The agreement at the visits in `flips`, preceded by that of the first visit if it is still stored."""
+    """The winning answer's fraction of the votes in each recent vote that gave a pseudo-label, oldest first.
+
+    This can have one more entry than `flips`, because the prompt's first label has an agreement but cannot be a change.
+    """
     base_agreement: float | None = None
-    """The prompt's agreement in the label table `voting.prompts.table`, or None if the table has no entry for it."""
+    """The agreement measured for this prompt before training, read from the file `voting.prompts.table`.
+
+    It is None if that file has no entry for the prompt.
+    """
     votes: Mapping[str, int] = field(default_factory=dict)
-    """The number of votes for each answer at earlier visits. It is filled only if `voting.labels` uses past votes."""
+    """The number of votes for each answer in earlier steps. It is filled only if `voting.labels` uses past votes."""
     first: tuple[int, ...] = ()
-    """The `answer_key` hashes of the answers at the first visit in which at least half of the completions answered."""
+    """The hashes (see `answer_key`) of the answers that the policy gave to this prompt early in training.
+
+    They come from the prompt's first group in which at least half of the completions had an answer.
+    """
 
     def with_visit(self, has_flipped: bool | None, agreement: float) -> PromptPast:
-        """Return a copy with one more visit appended to `flips` and `agreements`. `label` is not updated."""
+        """Return a copy with the result of one more vote appended to `flips` and `agreements`. `label` is unchanged."""
         flips = self.flips if has_flipped is None else (*self.flips, has_flipped)
         return replace(self, flips=flips, agreements=(*self.agreements, agreement))
 
     def flip_rate(self, window: int) -> float:
-        """Return the fraction of the last `window` visits at which the label changed, or 0 before the second visit.
+        """Return the fraction of the prompt's last `window` votes in which its pseudo-label changed.
+
+        The result is 0 until the prompt has been labelled twice.
 
         Example:
             >>> PromptPast(flips=(True, True, False, False)).flip_rate(3)
@@ -65,12 +81,12 @@ class PromptPast:
 
 @dataclass(frozen=True, slots=True)
 class StepContext:
-    """The training step and prompt histories that `resolve` needs in addition to the tallies."""
+    """The state of training that pseudo-label selection depends on: the step number and each prompt's earlier votes."""
 
     step: int = 0
-    """The number of completed training steps. Scheduled settings are evaluated at this step."""
+    """The number of completed training steps. Settings that follow a schedule take their value for this step."""
     pasts: Sequence[PromptPast] = ()
-    """The history of each group's prompt. An empty sequence means that no history is known."""
+    """The earlier votes on each group's prompt, in group order. An empty sequence means that none are known."""
 
     def past(self, position: int) -> PromptPast:
         """Return the prompt history of the group at `position` in the batch."""
@@ -82,9 +98,10 @@ NO_CONTEXT = StepContext()
 
 
 def has_flipped(label: str, before: str | None, answers_of_winning_cluster: Collection[str]) -> bool | None:
-    """Return whether the pseudo-label differs from the previous one, or None if there is no previous label.
+    """Return whether the pseudo-label differs from the previous label `before`, or None if `before` is None.
 
-    If the previous label is in `answers_of_winning_cluster`, only its spelling has changed, which is not a flip.
+    A new spelling of the same answer, such as "0.5" after "1/2", is not a change. It is recognized because `before` is
+    then among `answers_of_winning_cluster`.
     """
     return None if before is None else before != label and before not in answers_of_winning_cluster
 
@@ -95,7 +112,7 @@ def answer_key(answer: str) -> int:
 
 
 def largest_cluster(sizes: Sequence[int]) -> int | None:
-    """Return the index of the largest cluster, or None if there is a tie or no completion answered.
+    """Return the index of the answer cluster with the most completions, or None if there is a tie or no answer.
 
     Example:
         >>> largest_cluster([1, 3]), largest_cluster([2, 2]), largest_cluster([0])
@@ -129,9 +146,11 @@ def update_vote_counts(past: Mapping[str, int], tally: Tally) -> dict[str, int]:
 
 
 def add_past_votes(tally: Tally, past: PromptPast) -> Tally:
-    """Return the tally with the prompt's votes from earlier visits added as external votes.
+    """Return a group's vote counts (`tally`) with the votes that its prompt received in earlier steps added.
 
-    Answers are matched by their text. `check` rejects equivalences for which that is not enough.
+    The earlier votes are stored as external votes, like a teacher's. They are matched to the current answers by exact
+    text. The settings check therefore rejects past votes with an equivalence that can equate different texts, such as
+    `math_verify`.
     """
     own = sum(size > 0 for size in tally.sizes)  # Clusters with only external votes come after these.
     number_of = {answer: n for answer, n in zip(tally.answers, tally.cluster, strict=True) if answer is not None}
@@ -150,7 +169,9 @@ def add_past_votes(tally: Tally, past: PromptPast) -> Tally:
 
 
 def resolve(tallies: Sequence[Tally], section: VotingSection, context: StepContext = NO_CONTEXT) -> list[Resolution]:
-    """Select the pseudo-labels of a step, then filter and weight its groups. Return one result per tally, in order.
+    """Select the pseudo-label of every group in a step, then filter and weight the groups.
+
+    `tallies` holds the clustered answers of each group. The result has one entry per group, in the same order.
 
     Raises:
         ConfigError: The rule or label source is unknown, or its options are invalid.
@@ -217,15 +238,16 @@ def check(section: VotingSection) -> list[str]:
 
 
 def uses_past_votes(section: VotingSection) -> bool:
-    """Return whether the label source counts a prompt's votes from earlier steps."""
+    """Return whether the configured `voting.labels` also counts the votes that a prompt received in earlier steps."""
     return make_source(section.labels)[0].supply == "past"
 
 
 def _apply_gate(decided: Resolution, section: GateSection, step: int) -> Resolution:
     """Mark the group as dropped if its agreement is outside the range allowed by `voting.gate`.
 
-    A group without a label passes if it is kept for a penalty or for negative labels. A tied group that receives
-    rewards is filtered like any other.
+    Some rules keep a group without a pseudo-label in order to penalize its answers (`restrain` and `scrl`). Such a
+    group is not filtered. A group that has no label because of a tie, but still receives rewards, is filtered like any
+    other.
     """
     is_tie = decided.agreement > 0 and decided.margin == 0 and not decided.penalty
     if section.is_open or (decided.label_cluster == NOBODY and not is_tie):
@@ -240,7 +262,10 @@ def _apply_gate(decided: Resolution, section: GateSection, step: int) -> Resolut
 def _apply_prompt_weights(
     decided: Resolution, tally: Tally, ballots: Ballots, section: PromptSection, past: PromptPast
 ) -> Resolution:
-    """Return the vote result with the prompt's loss weight and the rewards for minority answers filled in."""
+    """Return the vote result with a loss weight that depends on the prompt's history (`voting.prompts`).
+
+    If the prompt's pseudo-label changes often, the result also assigns part of the reward to the losing answers.
+    """
     weight, minority = decided.weight, decided.minority
     if section.table is not None and past.base_agreement is not None:
         weight *= math.exp(-((1.0 - past.base_agreement) ** 2) / (2.0 * section.sigma**2))
@@ -256,9 +281,11 @@ def _apply_prompt_weights(
 
 
 def _minority_rewards(ballots: Ballots, winner: int, section: FlipSection) -> tuple[float, ...]:
-    """Split `minority_share` among the losing clusters in proportion to their votes, and return the [C] amounts.
+    """Return the reward that each answer cluster receives as a minority answer. The winner's entry is 0.
 
-    Only clusters that reach `minority_votes` take part. The result is empty if there are none.
+    A total reward of `section.minority_share` is split among the losing answers in proportion to their votes. An answer
+    takes part only if its fraction of all votes is at least `section.minority_votes`. The result is empty if no answer
+    qualifies.
     """
     enough = section.minority_votes * ballots.num_all
     votes = [
@@ -278,9 +305,10 @@ def _with_this_visit(decided: Resolution, tally: Tally, past: PromptPast) -> Pro
 def _drop_relocked(
     decided: Sequence[Resolution], tallies: Sequence[Tally], pasts: Sequence[PromptPast], section: FlipSection
 ) -> list[Resolution]:
-    """Randomly drop groups whose label has become stable again after a flip.
+    """Randomly drop groups whose prompt changed its pseudo-label earlier in training but now has a stable one.
 
-    Groups are considered in order until the limit `skip_at_most` is reached.
+    Each such group is dropped with probability `section.skip_share`. Groups are considered in order, and dropping stops
+    at the fraction `section.skip_at_most` of the batch. That limit always allows at least one group.
     """
     room = max(1, int(len(decided) * section.skip_at_most))
     made = []
@@ -298,7 +326,11 @@ def _drop_relocked(
 
 
 def is_relocked(past: PromptPast, section: FlipSection) -> bool:
-    """Return whether a prompt's label once flipped but has been stable, with high agreement, for a full window."""
+    """Return whether a prompt's pseudo-label changed earlier in training but has since become stable.
+
+    The label is stable if, over the prompt's last `section.window` votes, its rate of change is at most
+    `section.threshold` and its mean agreement exceeds `section.locked`.
+    """
     recent = past.agreements[-section.window :]
     return (
         len(past.flips) >= section.window
@@ -309,10 +341,11 @@ def is_relocked(past: PromptPast, section: FlipSection) -> bool:
 
 
 def _keep_fraction(decided: list[Resolution], fraction: float) -> list[Resolution]:
-    """Keep the labelled groups with the highest agreement, and drop the others.
+    """Keep the given fraction of a step's groups, preferring high agreement, and mark the others as dropped.
 
-    The limit is `int(len(decided) * fraction)` groups, but at least one. Groups with an external label are kept first,
-    as in the official SRT code. Ties are broken by group order.
+    The limit is `int(len(decided) * fraction)` groups, but at least one. Groups whose label comes from outside the
+    group, such as a ground-truth answer, are kept first, as in the official SRT code. Groups that receive no rewards
+    are kept last. Ties are broken by group order.
     """
     if fraction == 1.0:
         return decided
@@ -326,6 +359,6 @@ def _keep_fraction(decided: list[Resolution], fraction: float) -> list[Resolutio
 
 
 def needs_scores(config: RunConfig) -> bool:
-    """Return whether the learner must score a step's completions before the vote."""
+    """Return whether voting needs the learner to compute each completion's entropy or self-certainty first."""
     rule, options = make_rule(config.voting.rule)
     return config.voting.train.entropy_iqr is not None or bool(rule.needs_scores(options))

@@ -19,8 +19,9 @@ from .subset import choose_trained
 def reward(group: RolloutGroup, tally: Tally, resolution: Resolution, section: VotingSection) -> Steps[ScoredGroup]:
     """Compute the reward of each completion in a group with the configured vote rule.
 
-    If `resolution.is_paid` is False, all rewards are 0 and the KL penalty is masked out. A completion that was stopped
-    early gets reward 0 and is not trained on.
+    A group can stay in the batch without earning rewards, for example if it has no pseudo-label. `resolution.is_paid`
+    is then False, all rewards are 0, and the group is excluded from the KL penalty. A completion whose generation was
+    stopped early gets reward 0 and is not trained on.
 
     Raises:
         ValueError: The group, tally and resolution do not belong to the same group.
@@ -30,8 +31,9 @@ def reward(group: RolloutGroup, tally: Tally, resolution: Resolution, section: V
     k = len(group.completions)
     if len(set(ids)) != 1 or len(tally.answers) != k:
         raise ValueError(
-            f"The group, tally and resolution must all belong to one group. Got group IDs {ids}, {k} completions and "
-            f"{len(tally.answers)} answers."
+            f"The group, tally and resolution must all belong to one group. Their group IDs are {ids}. The group has "
+            f"{k} completions, and the tally has {len(tally.answers)} answers. Pass the tally and resolution that were "
+            "computed from this group."
         )
     rule, options = make_rule(section.rule)
     rewards, num_unjudged = np.zeros(k, dtype=np.float32), 0
@@ -61,7 +63,7 @@ def reward(group: RolloutGroup, tally: Tally, resolution: Resolution, section: V
 
 
 def summarize_scores(scored: ScoredGroup) -> ScoreReceipt:
-    """Summarize a scored group for the driver: rewards, masks and token counts, but no tokens."""
+    """Return the rewards, masks and token counts of a rewarded group, without its tokens, to send to the driver."""
     return ScoreReceipt(
         group_id=scored.group.group_id,
         prompt_tokens=len(scored.group.prompt_token_ids),
@@ -80,7 +82,8 @@ def summarize_scores(scored: ScoredGroup) -> ScoreReceipt:
 def reward_hash(rewards: Float32Array, train_mask: NDArray[np.bool_], weight: float = 1.0, penalty: float = 0.0) -> str:
     """Return a 64-bit BLAKE2b hash of a group's training signal, as 16 hex digits.
 
-    The hash covers the float32 rewards and the mask. It also covers the weight and penalty unless they are 1 and 0.
+    The hash covers the float32 rewards and the mask of trained completions. The group's loss weight and advantage
+    penalty are included only if at least one of them differs from its default.
     """
     digest = hashlib.blake2b(digest_size=8)
     digest.update(np.ascontiguousarray(rewards, dtype="<f4").tobytes())

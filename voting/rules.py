@@ -27,50 +27,76 @@ from .election import NOBODY, Ballots, elect, elect_shared, lot, majority_decide
 from .job_runner import Ask, JobResult, JobStatus, Steps
 
 Judged = tuple[Float32Array, int]
-"""The result of a rule's `judge`: the [k] rewards, and the number of completions whose comparison failed or timed out.
+"""The k rewards of a group, and the number of completions whose comparison with the label failed or timed out.
 
-A failed comparison earns no reward, as in the original implementations.
+`VoteRule.judge` returns this pair. A failed comparison earns no reward, as in the official SRT and TTRL code.
 """
 
 Decided = Callable[[Sequence[int], int], bool]
-"""A function of (votes per answer so far, number of unfinished completions) that says whether the label is certain."""
+"""A test of whether a group's pseudo-label is already certain while some completions are still being generated.
+
+It takes the votes for each answer so far and the number of unfinished completions.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class VoteRule:
-    """The functions that turn the tally of a group into a pseudo-label and rewards."""
+    """The functions that turn the clustered answers of a group into a pseudo-label and rewards.
+
+    The last argument of each function is the rule's validated options.
+    """
 
     pay: Callable[[Tally, Resolution, Ballots, Any], Float32Array] | None
-    """Computes the [k] rewards from (tally, resolution, ballots, options). It is None if `judge` computes them."""
+    """Computes the rewards of the k completions. It is None if the rule computes them with `judge` instead.
+
+    Its arguments are the clustered answers, the vote result, the vote counts and the rule's options.
+    """
     weigh: Callable[[RolloutGroup, Any], tuple[float, ...]] = lambda group, options: ()
-    """Computes [k] non-negative vote weights from (group, options). An empty result gives every vote weight 1."""
+    """Computes how much the vote of each completion counts, from the group and the rule's options.
+
+    It returns k non-negative weights, or an empty tuple to count every vote once.
+    """
     elect: Callable[[Tally, Ballots, ElectionSection, Any], Resolution] = elect
-    """Selects the pseudo-label from (tally, ballots, the `voting.elect` settings, options)."""
+    """Selects the pseudo-label from the clustered answers, vote counts, `voting.elect` settings and rule options."""
     judge: Callable[[RolloutGroup, Tally, Resolution, Any], Steps[Judged]] | None = None
-    """Replaces `pay` by comparing completions with the label in worker processes. Only `*_compat` rules use it."""
+    """Computes the rewards by comparing each completion with the pseudo-label in worker processes.
+
+    A rule sets either this function or `pay`. Among the built-in rules, only `srt_compat` and `ttrl_compat` set it.
+    """
     preload: tuple[str, ...] = ()
-    """The modules and warm-up functions that `judge` needs in workers, in the format of `Equivalence.preload`."""
+    """Setup for the worker processes in which `judge` compares answers. It runs once, before they are forked.
+
+    An entry is a module to import ("module") or a function to call ("module:function").
+    """
     is_control: bool = False
     """Whether the rule is an experimental control that rewards something other than agreement."""
     refine: Callable[[RolloutGroup, Tally, Resolution, Float32Array, Any], Float32Array] | None = None
-    """Adjusts the rewards from `pay` by the content of the completions.
+    """Optionally adjusts the rewards from `pay` using the text of the completions, for example to favor novelty.
 
-    It takes (group, tally, resolution, rewards, options) and returns [k] rewards. The `batch.no_signal` filter looks at
-    the rewards before this adjustment.
+    It takes (group, tally, resolution, rewards, options) and returns k rewards. The `voting.batch.no_signal` filter,
+    which can drop groups whose rewards are all equal, sees the rewards before this adjustment.
     """
     least: float = 0.0
-    """The lowest reward under the default options. A completion without an answer gets `min(least, 0)`."""
+    """The lowest reward that the rule gives with its default options.
+
+    A completion without an answer gets this reward if it is negative, and 0 otherwise.
+    """
     needs_scores: Callable[[Any], bool] = lambda options: False
     """Given the options, returns whether the rule needs the learner's entropies or self-certainties."""
     decided: Callable[[Any], Decided | None] = lambda options: None
-    """Given the options, returns the test for stopping vote-only completions early, or None if the rule has none.
+    """Given the options, returns a test of whether the pseudo-label is certain before all completions finish.
 
-    The test may pass only if no remaining answer could change the label or the reward of another completion.
+    When the test passes, completions that only vote and are not trained on are stopped. The test may therefore pass
+    only if no remaining answer could change the label or the reward of another completion. Return None if the rule does
+    not support early stopping.
     """
 
 
 def rewards_by_cluster(tally: Tally, worth: Sequence[float], abstained: float = 0.0) -> Float32Array:
-    """Return [k] rewards by looking up each completion's cluster in `worth`. Abstentions get `abstained`."""
+    """Return the reward of each completion, given the reward `worth[c]` of each answer cluster c.
+
+    A completion without an answer gets the reward `abstained`.
+    """
     return np.asarray([worth[number] if number >= 0 else abstained for number in tally.cluster], dtype=np.float32)
 
 
@@ -82,7 +108,10 @@ def rewards_by_cluster(tally: Tally, worth: Sequence[float], abstained: float = 
 _MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
 """The odd base of the polynomial hash that maps n-grams to 64-bit integers."""
 _COLUMNS = 16_384
-"""The number of distinct n-grams processed per block. It limits the count table to 8 * k * _COLUMNS bytes."""
+"""`similarities` processes this many distinct n-grams at a time, to bound its memory use.
+
+For k completions, its table of n-gram counts takes at most 8 * k * _COLUMNS bytes.
+"""
 _EQUAL = 1e-12
 """Novelty scores that differ by at most this amount count as equal."""
 
@@ -95,9 +124,9 @@ class NoveltyOptions(Options):
     n: Annotated[int, Field(ge=1, le=32)] = 4
     """The length of an n-gram, in characters or tokens."""
     mean_share: Share = 0.5
-    """A completion's similarity score mixes two terms. This is the weight of its mean similarity to the completions on
-    the same side of the vote (majority or minority). The remaining weight goes to its highest similarity to any other
-    completion.
+    """The `novelty` rule gives a lower reward to a completion that resembles others. Resemblance is a weighted average
+    of two terms. This is the weight of the first term: the completion's mean similarity to the others on its side of
+    the vote (majority or minority). The second term is its highest similarity to any other completion.
     """
 
 
@@ -109,15 +138,18 @@ def sign_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: N
 def refine_by_novelty(
     group: RolloutGroup, tally: Tally, decided: Resolution, rewards: Float32Array, options: NoveltyOptions
 ) -> Float32Array:
-    """Return [k] rewards that increase with each completion's novelty.
+    """Return k rewards that favor completions whose text differs from that of the others in the group.
 
-    Completions that match the label get rewards in [0.5, 1], and other answers get rewards in [-1, -0.5]. Completions
-    without an answer get -1.
+    Completions that match the pseudo-label get rewards in [0.5, 1], and other answers get rewards in [-1, -0.5].
+    Completions without an answer get -1.
 
-    Novelty is `1 - (m * mean + (1 - m) * highest)`, where m is `options.mean_share`. `mean` is the mean similarity to
-    the other completions on the same side (majority or minority). `highest` is the highest similarity to any other
-    completion with an answer. Novelty is rescaled to [0, 1] within each side, or set to 0.5 if all its values are
-    equal.
+    A completion's position within its range is its novelty, `1 - (m * mean + (1 - m) * highest)`:
+
+    - m is `options.mean_share`.
+    - `mean` is its mean similarity to the other completions on its side of the vote (majority or minority).
+    - `highest` is its highest similarity to any other completion that has an answer.
+
+    The novelties on each side are rescaled to [0, 1]. If they are all equal, each becomes 0.5.
     """
     answered = [index for index, number in enumerate(tally.cluster) if number >= 0]
     alike = similarities([_units(group.completions[index], options.unit) for index in answered], options.n)
@@ -196,26 +228,33 @@ def _rescale(novelties: Sequence[float]) -> list[float]:
 
 
 class CompatOptions(Options):
-    """Options of `srt_compat`, which follows reward_manager/self_learning.py in tajwarfahim/srt on GitHub."""
+    """Options of the `srt_compat` rule, which reproduces the rewards of the official SRT code.
+
+    That code is reward_manager/self_learning.py in the GitHub repository tajwarfahim/srt.
+    """
 
     soft: bool = False
-    """Enables the official code's `soft_reward`: every distinct answer acts as a label, weighted by its fraction of the
-    votes. The agreement threshold is then ignored.
+    """Whether to reward each completion with its answer's fraction of the votes instead of with 0 or 1. This is
+    `soft_reward` in the official SRT code. The agreement threshold is then ignored.
     """
 
 
 def elect_official(tally: Tally, ballots: Ballots, section: ElectionSection, options: CompatOptions) -> Resolution:
-    """Select the label as the official SRT code does. With soft rewards, thresholds and ties drop no group."""
+    """Select the pseudo-label as the official SRT code does.
+
+    If `options.soft` is set, no group is dropped for low agreement, a small lead or a tie.
+    """
     everybody = {"min_agreement": 0.0, "min_margin": 0.0, "tie": "first"}
     return elect(tally, ballots, section.model_copy(update=everybody) if options.soft else section)
 
 
 def judge_official(group: RolloutGroup, tally: Tally, resolution: Resolution, options: CompatOptions) -> Steps[Judged]:
-    """Reward a completion if math-verify finds the label in its full text, as the official SRT code does.
+    """Reward a completion if math-verify finds the pseudo-label in its full text, as the official SRT code does.
 
-    The vote compares strings, so two spellings of an answer split the vote but are both rewarded. A completion without
-    a boxed answer can also be rewarded. With soft rewards, a completion earns the vote fraction of each distinct answer
-    that it matches.
+    That code votes by exact text but rewards by mathematical equality. "1/2" and "0.5" therefore compete in the vote,
+    yet both are rewarded if either wins. A completion without a boxed answer can also be rewarded.
+
+    If `options.soft` is set, a completion earns the summed vote fractions of all distinct answers that it matches.
     """
     if options.soft:
         counts = Counter(answer for answer in tally.answers if answer is not None)
@@ -235,10 +274,10 @@ def judge_official(group: RolloutGroup, tally: Tally, resolution: Resolution, op
 
 
 def judge_ttrl(group: RolloutGroup, tally: Tally, resolution: Resolution, options: Options) -> Steps[Judged]:
-    """Reward a completion if its extracted answer mathematically equals the label, as in TTRL (arXiv 2504.16084).
+    """Reward a completion if its extracted answer mathematically equals the pseudo-label.
 
-    Identical strings match without a comparison. Other answers are compared with math-verify, whereas TTRL bundles a
-    separate grader.
+    This follows TTRL (test-time reinforcement learning, arXiv 2504.16084), except that answers are compared with
+    math-verify and not with TTRL's own grader. Identical strings match without a comparison.
     """
     label = resolution.pseudo_label
     others = tuple(dict.fromkeys(answer for answer in tally.answers if answer not in (None, label)))
@@ -259,36 +298,40 @@ def judge_ttrl(group: RolloutGroup, tally: Tally, resolution: Resolution, option
 
 
 class RestrainOptions(Options):
-    """Options of the `restrain` rule. The defaults are not from the paper, which finds results sensitive to them."""
+    """Options of the `restrain` rule (RESTRAIN, arXiv 2510.02172), which rewards each answer according to its votes.
+
+    The defaults do not come from the paper. The paper reports that results are sensitive to these values.
+    """
 
     center: Share = 1.0
-    """The vote fraction at which an answer gets the highest weight."""
+    """The fraction of the votes at which an answer earns the highest reward."""
     sigma: Annotated[float, Field(gt=0)] = 0.5
-    """The width of the weight curve. An answer with vote fraction p has weight exp(-(p - center)^2 / (2 sigma^2)). A
-    small value approaches majority voting.
+    """How quickly an answer's reward falls as its fraction p of the votes moves away from `center`. The reward is
+    proportional to exp(-(p - center)^2 / (2 sigma^2)). With `center=1`, a small value approaches majority voting.
     """
     kappa: Annotated[float, Field(ge=0)] = 3.0
-    """The number of votes that the leading answer needs. If the group has fewer votes in total, as with a single
-    ground-truth label, it needs all of them. Otherwise all rewards are 0 and every advantage is lowered by `delta`.
+    """The number of votes that the leading answer needs for the group to earn rewards. Below this number, all rewards
+    are 0 and every advantage is lowered by `delta`. A group with fewer than `kappa` votes in total, such as one with a
+    single ground-truth label, earns rewards if its votes are unanimous.
     """
 
     delta: Annotated[float, Field(ge=0)] = 1.0
     """The amount subtracted from every advantage in a group whose leading answer has fewer than `kappa` votes."""
     standardize: bool = False
-    """Whether to divide each answer's weight by the standard deviation of the 0/1 rewards that it would give as the
-    label. With `learner.algorithm=dr_grpo`, the advantages then equal the weighted sum of GRPO advantages over all
-    answers.
+    """Whether to scale each answer's reward as GRPO would if that answer were the label. The reward is divided by the
+    standard deviation of the 0/1 rewards that the group would get under that label. With `learner.algorithm=dr_grpo`,
+    the advantages then equal a weighted sum of GRPO advantages, with one term for each answer.
     """
 
     def is_backed(self, ballots: Ballots) -> bool:
-        """Return whether the leading answer has at least `kappa` votes, or all votes if there are fewer."""
+        """Return whether the leading answer has `kappa` votes or more, or is unanimous in a smaller group."""
         return max(ballots.votes, default=0.0) >= min(self.kappa, ballots.num_all)
 
 
 def answer_weights(ballots: Ballots, options: RestrainOptions) -> tuple[float, ...]:
-    """Return the [C] pseudo-label weights of the answers, normalized to sum to 1.
+    """Return, for each answer cluster, its weight as a pseudo-label under the `restrain` rule. The weights sum to 1.
 
-    A weight is a Gaussian function of the answer's vote fraction. An answer without votes has weight 0.
+    A weight is a Gaussian function of the answer's fraction of the votes. An answer without votes has weight 0.
 
     Example:
         >>> one = Ballots(votes=(2.0, 2.0, 0.0), num_all=4.0)
@@ -308,7 +351,11 @@ def answer_weights(ballots: Ballots, options: RestrainOptions) -> tuple[float, .
 
 
 def elect_restrained(tally: Tally, ballots: Ballots, section: ElectionSection, options: RestrainOptions) -> Resolution:
-    """Select the label and keep tied groups. A group with fewer than `kappa` leading votes gets a penalty instead."""
+    """Select the pseudo-label for the `restrain` rule, which keeps tied groups in the batch.
+
+    If the leading answer has too few votes (see `kappa`), the group gets no label. It stays in the batch, and
+    `options.delta` is subtracted from all its advantages.
+    """
     most = max(ballots.votes, default=0.0)
     if most > 0 and not options.is_backed(ballots):
         return replace(resolution(tally, NOBODY, most / ballots.denominator(section), 0.0, None), penalty=options.delta)
@@ -316,11 +363,13 @@ def elect_restrained(tally: Tally, ballots: Ballots, section: ElectionSection, o
 
 
 def restrain_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: RestrainOptions) -> Float32Array:
-    """Return [k] rewards: the weight of each completion's answer. Abstentions and penalized groups get 0.
+    """Return the k rewards of the `restrain` rule: each completion earns the weight of its answer.
 
-    The paper sums one loss per pseudo-label. For an advantage estimator A that is linear in the rewards (rloo, dr_grpo,
-    reinforce), `sum_j w_j * A(rewards under label j)` equals A applied to these rewards. One pass therefore gives the
-    same result when the importance ratio is 1.
+    A completion without an answer gets 0. All completions get 0 if the leading answer has too few votes (see `kappa`).
+
+    The RESTRAIN paper treats every answer as a pseudo-label in turn and takes a weighted sum of the losses. These
+    rewards give the same update in a single pass under two conditions: the advantage estimator is linear in the rewards
+    (rloo, dr_grpo or reinforce), and the importance ratio is 1.
     """
     if not options.is_backed(ballots):
         return np.zeros(len(tally.cluster), dtype=np.float32)
@@ -331,9 +380,10 @@ def restrain_rewards(tally: Tally, decided: Resolution, ballots: Ballots, option
 
 
 def _divide_by_std(weights: Sequence[float], sizes: Sequence[int], k: int) -> tuple[float, ...]:
-    """Divide each weight by the sample standard deviation of its answer's 0/1 rewards, as GRPO does.
+    """Divide each answer's weight by the standard deviation that GRPO would use if that answer were the label.
 
-    The result is 0 for an answer that all or none of the k completions gave.
+    That is the sample standard deviation of k rewards that are 1 for the answer and 0 otherwise. The result is 0 for an
+    answer that all or none of the k completions gave.
     """
     return tuple(
         weight / math.sqrt(size * (k - size) / (k * (k - 1))) if 0 < size < k else 0.0
@@ -342,29 +392,33 @@ def _divide_by_std(weights: Sequence[float], sizes: Sequence[int], k: int) -> tu
 
 
 class SelectiveOptions(Options):
-    """Options of the `scrl` rule. The defaults come from the official SCRL scripts.
+    """Options of the `scrl` rule, which rewards only a clear majority and penalizes rare, high-entropy answers.
 
-    Those scripts vote with 32 completions per prompt and train on 16 of them.
+    The defaults come from the official scripts of the SCRL method, which vote with 32 completions per prompt and train
+    on 16 of them.
     """
 
     tau_pos: Share = 0.375
     """The minimum fraction of the votes that the pseudo-label needs."""
     tau_margin: Share = 0.125
-    """The minimum lead over the runner-up, as a fraction of the votes. The official code requires a strictly larger
-    lead.
+    """The minimum lead of the pseudo-label over the runner-up, as a fraction of the votes. A lead of exactly this size
+    is enough here, but not in the official SCRL code.
     """
     tau_low: Share = 0.125
-    """An answer with a smaller vote fraction than this becomes a negative label if the mean token entropy of its
-    completions is at least the group's mean. A value of 0 disables negative labels, which then need no entropy pass on
-    the learner.
+    """The fraction of the votes below which an answer counts as rare. A rare answer is penalized (it becomes a negative
+    label) if the mean token entropy of its completions is at least the group's mean. A value of 0 disables negative
+    labels, so the learner need not compute entropies for them.
     """
     mode: Literal["binary", "continuous"] = "binary"
-    """`binary` gives reward 1 to the label, -1 to negative labels and 0 to other answers. `continuous` gives p -
-    tau_pos to the label, p - tau_low to negative labels and 0 to other answers, where p is the answer's vote fraction.
-    It then subtracts `entropy_weight` times the answer's mean entropy relative to the group's mean.
+    """How rewards are computed. `binary` gives 1 to the pseudo-label, -1 to negative labels (rare, high-entropy
+    answers) and 0 to other answers. `continuous` uses the answer's fraction p of the votes: it gives p - tau_pos to the
+    pseudo-label, p - tau_low to negative labels and 0 to other answers. `continuous` also subtracts an entropy term
+    from every answer's reward (see `entropy_weight`).
     """
     entropy_weight: Annotated[float, Field(ge=0)] = 0.1
-    """In `continuous` mode, the reward subtracted per nat by which an answer's mean entropy exceeds the group's."""
+    """The strength of the entropy term in `continuous` mode. An answer's reward is lowered by this value times the
+    difference, in nats, between the mean token entropy of its completions and that of the group.
+    """
 
 
 def needs_entropies(options: SelectiveOptions) -> bool:
@@ -373,9 +427,10 @@ def needs_entropies(options: SelectiveOptions) -> bool:
 
 
 def excess_entropies(tally: Tally) -> tuple[float, ...]:
-    """Return, for each of the C clusters, its completions' mean entropy minus the group's mean entropy, in nats.
+    """Return, for each answer cluster, the mean entropy of its completions minus that of the whole group, in nats.
 
-    The value is 0 for a cluster with only external votes. The result is empty if the group has no entropies.
+    The value is 0 for an answer that only an outside voter, such as a teacher, gave. The result is empty if the learner
+    has not computed entropies for the group.
     """
     if not tally.entropies:
         return ()
@@ -388,7 +443,10 @@ def excess_entropies(tally: Tally) -> tuple[float, ...]:
 
 
 def negative_labels(tally: Tally, ballots: Ballots, winner: int, options: SelectiveOptions) -> tuple[int, ...]:
-    """Return the clusters that are negative labels (rare answers with high entropy), if entropies are known."""
+    """Return the answer clusters that the `scrl` rule penalizes: rare answers with at least the group's mean entropy.
+
+    The result is empty if the learner has not computed entropies for the group.
+    """
     return tuple(
         number
         for number, excess in enumerate(excess_entropies(tally))
@@ -404,9 +462,10 @@ _ROUNDING = 1e-12
 
 
 def elect_selective(tally: Tally, ballots: Ballots, section: ElectionSection, options: SelectiveOptions) -> Resolution:
-    """Select the label using the stricter of the SCRL and `voting.elect` thresholds.
+    """Select the pseudo-label for the `scrl` rule.
 
-    A group without a label is still kept if it has negative labels.
+    The leading answer must meet both the rule's thresholds (`tau_pos`, `tau_margin`) and those in `voting.elect`. A
+    group without a pseudo-label is still kept if it has rare, high-entropy answers to penalize.
     """
     strict = section.model_copy(
         update={
@@ -421,7 +480,10 @@ def elect_selective(tally: Tally, ballots: Ballots, section: ElectionSection, op
 
 
 def scrl_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: SelectiveOptions) -> Float32Array:
-    """Return the [k] SCRL rewards, as defined by `SelectiveOptions.mode`. A completion without an answer gets -1."""
+    """Return the k rewards of the `scrl` rule, which favors the pseudo-label and penalizes rare, uncertain answers.
+
+    A completion without an answer gets -1. `SelectiveOptions.mode` gives the other values.
+    """
     negative = set(negative_labels(tally, ballots, decided.label_cluster, options))
     excess = excess_entropies(tally) or (0.0,) * len(tally.sizes)
     worth = []
@@ -441,30 +503,33 @@ def scrl_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: S
 _MATHEMATICS = ("quorum.voting.answers.mathematics:warm_up",)
 Weight = Literal["one", "mean_logprob", "inverse_length", "self_certainty", "low_entropy"]
 SCORED: tuple[Weight, ...] = ("self_certainty", "low_entropy")
-"""The vote weights that need full token distributions, which cost an extra forward pass on the learner."""
+"""The kinds of vote weight that need the full distribution over tokens, and so an extra forward pass on the learner."""
 
 
 class WeightOptions(Options):
     """Options of the rules that support weighted votes."""
 
     weight: Weight = "one"
-    """The weight of each completion's vote. `one` counts all votes equally. `mean_logprob` uses the geometric mean of
-    the token probabilities. `inverse_length` uses 1 divided by the number of tokens. `self_certainty` uses the mean
-    divergence of the token distributions from uniform, in nats (arXiv 2502.18581). `low_entropy` uses exp(-mean token
-    entropy). The last two cost an extra forward pass on the learner.
+    """How much each completion's vote counts. `one` counts all votes equally. `mean_logprob` weights a vote by the
+    geometric mean of the completion's token probabilities. `inverse_length` weights it by 1 / (number of tokens).
+    `self_certainty` weights it by the mean divergence of the token distributions from uniform, in nats (arXiv
+    2502.18581). `low_entropy` weights it by exp(-mean token entropy). `self_certainty` and `low_entropy` cost an extra
+    forward pass on the learner.
     """
 
 
 def needs_scores(options: WeightOptions) -> bool:
-    """Return whether the vote weight needs full token distributions from the learner."""
+    """Return whether the configured vote weighting needs the learner to compute entropies or self-certainties."""
     return options.weight in SCORED
 
 
 def weigh(group: RolloutGroup, options: WeightOptions) -> tuple[float, ...]:
-    """Return the [k] vote weights of a group's completions, or an empty tuple if all weights are 1.
+    """Return how much the vote of each of the k completions counts, or an empty tuple if every vote counts once.
 
-    A completion without tokens has weight 0. The learner does not score groups that are not trained on, so those use
-    weight 1 if the configured weight needs scores.
+    A completion without tokens has weight 0.
+
+    The weights `self_certainty` and `low_entropy` need values that the learner computes only for training groups. In
+    other groups, such as those of an evaluation, every vote then counts once.
     """
     if options.weight == "one" or (options.weight in SCORED and group.scores is None):
         return ()
@@ -487,10 +552,11 @@ def _weight(group: RolloutGroup, index: int, weight: Weight) -> float:
 
 
 def mix_minority_rewards(rewards: Float32Array, tally: Tally, decided: Resolution) -> Float32Array:
-    """Mix the [k] rewards with the amounts that `decided.minority` assigns to minority answers.
+    """Move part of a group's reward to its minority answers, and return the k new rewards.
 
-    If cluster c is assigned b_c, a completion in it earns `(1 - sum(b)) * reward + b_c`. For advantage estimators that
-    are linear in the reward, this equals the mixture of losses in arXiv 2605.19444.
+    `decided.minority` holds an amount b_c for each answer cluster c. A completion in cluster c earns
+    `(1 - sum(b)) * reward + b_c`. If the advantage estimator is linear in the reward, this equals the mixture of
+    majority and minority losses in TTRL-Guard (arXiv 2605.19444).
     """
     if not decided.minority:
         return rewards
@@ -530,10 +596,11 @@ class ResampledOptions(Options):
 
 
 def resampled_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: ResampledOptions) -> Float32Array:
-    """Return [k] rewards: the probability that a completion's answer wins in a random subset that contains it.
+    """Return k rewards: for each completion, the probability that its answer wins a vote among part of the group.
 
-    The probability is computed exactly, and a tie counts as a loss. An answer with a narrow lead therefore earns only
-    slightly more than the runner-up.
+    The voters are the completion itself and a random subset of the others. The probability is computed exactly, and a
+    tie counts as a loss. Unlike in a plain majority vote, an answer with a narrow lead earns only slightly more than
+    the runner-up.
     """
     votes = [round(number) for number in ballots.votes]
     num_all = round(ballots.num_all)
@@ -543,9 +610,10 @@ def resampled_rewards(tally: Tally, decided: Resolution, ballots: Ballots, optio
 
 @lru_cache(maxsize=4096)
 def _subset_win_probabilities(votes: tuple[int, ...], num_all: int, size: int) -> dict[int, float]:
-    """Map each nonzero vote count to the probability that an answer with that count wins a subset vote.
+    """Return the probability that an answer wins a vote among a random subset of voters, keyed by its vote count.
 
-    The subset has `size` of the `num_all` voters and includes one fixed voter for that answer.
+    `votes` holds the vote count of each answer among all `num_all` voters. The subset has `size` voters: one who gave
+    the answer in question, and the rest chosen at random.
 
     Example:
         >>> _subset_win_probabilities((1, 3), 4, 2)  # 2 of the 3 other voters support the larger answer.
@@ -596,7 +664,7 @@ def inverted_rewards(tally: Tally, decided: Resolution, ballots: Ballots, option
 
 
 def elect_always(tally: Tally, ballots: Ballots, section: ElectionSection, options: Options) -> Resolution:
-    """Select the label like `elect`, but always keep and reward the group, even if no answer wins."""
+    """Select the answer with the most votes as the pseudo-label, but keep and reward the group even if none wins."""
     return replace(elect(tally, ballots, section), end_state=None, is_paid=True)
 
 
@@ -636,7 +704,7 @@ VOTE_RULES: Registry = {
     ),
     "ttrl_compat": Entry(VoteRule(None, judge=judge_ttrl, preload=_MATHEMATICS, decided=_early_stop_always)),
 }
-"""The registry of vote rules. Each target is a `VoteRule` whose functions take the validated options last."""
+"""The registry of vote rules, which maps each name allowed in `voting.rule` to a `VoteRule` and its options class."""
 
 
 def make_rule(plugin: Plugin) -> tuple[VoteRule, Any]:

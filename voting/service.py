@@ -1,8 +1,8 @@
-"""The voting service: the driver's interface to the Ray actors (replicas) that tally and reward groups.
+"""The voting service, through which the driver sends groups to the Ray actors (replicas) that vote on them.
 
-Each group is tallied as soon as it is generated. A replica handles a limited number of groups at a time, and the rest
-queue in the driver. If a replica dies, it is replaced and its requests are resubmitted. Voting is pure, so the results
-do not change.
+A group's answers are extracted and clustered as soon as the group is generated. Each replica handles a limited number
+of groups at a time, and further groups queue in the driver. If a replica dies, it is replaced and its requests are
+resubmitted. Voting is deterministic, so a resubmitted request gives the same result.
 """
 
 from __future__ import annotations
@@ -30,13 +30,17 @@ from .tally import Jury
 
 
 class Voter(Phases):
-    """A voting replica: a Ray actor that handles calls concurrently on one event loop.
+    """A Ray actor (replica) that votes on groups. It handles calls concurrently on one event loop.
 
-    Its methods take groups as top-level arguments, because Ray does not resolve object references inside containers.
+    Its methods take each group as a separate argument and not in a list, because Ray resolves only object references
+    that are top-level arguments.
     """
 
     def __init__(self, section: VotingSection, plugins: tuple[str, ...] = ()) -> None:
-        """Initialize the replica and start any workers that it needs. See `Phases` and `Phases.start` for errors."""
+        """Validate the settings and start any worker processes that they need.
+
+        Invalid settings raise `ConfigError`. Workers that do not start in time raise `VotingError`.
+        """
         super().__init__(section, plugins)
         self.start()
 
@@ -49,9 +53,11 @@ class Voter(Phases):
         revealed: tuple[RevealedLabel, ...] = (),
         *jury_groups: RolloutGroup,
     ) -> Tally:
-        """Extract and cluster the answers of one group.
+        """Extract the answers of one group and cluster equivalent ones.
 
-        `jury_groups` and `revealed` are its external votes, and `provenance` names their source.
+        Votes from outside the group are clustered with them. `jury_groups` holds other completions, such as a
+        teacher's, and `revealed` holds given labels, such as ground-truth answers. `provenance` names the source of
+        those votes.
         """
         jury = Jury(provenance, jury_groups, revealed) if provenance else None
         return await self.tally(group, extractor, jury, scores)
@@ -59,7 +65,7 @@ class Voter(Phases):
     async def reward_groups(
         self, tallies: Sequence[Tally], resolutions: Sequence[Resolution], *groups: RolloutGroup
     ) -> tuple[ScoreReceipt, ...]:
-        """Compute the rewards of several groups, and return the scalar summaries that the learner needs."""
+        """Compute the rewards of several groups, and return each group's rewards, masks and token counts."""
         scored = await asyncio.gather(*(self.reward(*one) for one in zip(groups, tallies, resolutions, strict=True)))
         return tuple(map(summarize_scores, scored))
 
@@ -107,7 +113,7 @@ class Replica:
         self.idle_since = time.monotonic()
 
     def has_made_progress(self) -> bool:
-        """Return whether the replica's workers finished any job between the last two pings. This does not block."""
+        """Return whether the actor's workers finished any job between its last two replies to `ping`. Never block."""
         import ray
 
         if not ray.wait([self.ping], timeout=0)[0]:
@@ -132,23 +138,23 @@ class Replica:
 _LOG = logging.getLogger(__name__)
 
 MAX_DEATHS = 3
-"""The run fails once this many replicas have died on the same request, or have failed to start in a row."""
+"""The run fails if this many voting actors die while handling the same request, or fail to start in a row."""
 GROW_SECONDS = 2.0
-"""A replica is added, up to `max_replicas`, after the service has been busy for this long."""
+"""A voting actor is added, up to `max_replicas`, once requests have been backed up for this many seconds."""
 IDLE_SECONDS = 60.0
-"""A replica in excess of `num_replicas` is removed after being idle for this long."""
+"""A voting actor is removed after this many idle seconds, if there are more than `num_replicas` actors."""
 BUSY_GROUPS = 4
-"""The service counts as busy when it has more pending requests per replica than this."""
+"""Requests count as backed up, which can add a voting actor, if more than this many are pending per actor."""
 MAX_REWARDED_TOGETHER = 64
 _POLL_SECONDS = 0.2
 
 
 class VotingService:
-    """Distributes tally and reward requests over the voting replicas, and replaces replicas that die.
+    """Distributes voting requests over a set of Ray actors (replicas), and replaces actors that die.
 
-    `tally` and `reward` queue requests and return tickets. `poll` collects results and dispatches queued requests
-    without blocking. `fetch` calls `poll` until a ticket has its result. Every wait has a timeout, and errors name the
-    replica and the request.
+    `tally` and `reward` queue requests and return `VoteFuture` objects. `poll` collects results and dispatches queued
+    requests without blocking. `fetch` waits for the result of one `VoteFuture`. Every wait has a timeout, and errors
+    name the actor and the request.
     """
 
     def __init__(
@@ -202,18 +208,20 @@ class VotingService:
         jury_refs: Sequence[Any] = (),
         scores: GroupScores | None = None,
     ) -> VoteFuture:
-        """Queue a request to extract and cluster a group's answers. The ticket's result is a `Tally`.
+        """Queue a request to extract and cluster a group's answers. Pass the returned future to `fetch` for a `Tally`.
 
-        `group_ref` and `jury_refs` are Ray references to groups. `what` describes the request in error messages.
+        `group_ref` is a Ray reference to the group. `jury_refs` are references to other groups that also vote, such as
+        a teacher's. `what` describes the request in error messages.
         """
         arguments = (group_ref, extractor, scores, provenance, revealed, *jury_refs)
         return self._enqueue(VoteFuture(what, "tally_group", arguments))
 
     def reward(self, decided: Sequence[tuple[Any, Tally, Resolution]]) -> list[VoteFuture]:
-        """Queue requests to compute the rewards of a step's groups, split across the replicas.
+        """Queue requests to compute the rewards of a step's groups, split across the voting actors.
 
-        `decided` holds (Ray reference to the group, tally, resolution) for each group. Each ticket's result is a tuple
-        of `ScoreReceipt` objects, and together they follow the input order.
+        `decided` holds three items for each group: a Ray reference to the group, its clustered answers and its vote
+        result. Each returned future gives a tuple of reward summaries (`ScoreReceipt`), one per group. Concatenating
+        the tuples gives the summaries in input order.
         """
         size = max(1, min(MAX_REWARDED_TOGETHER, -(-len(decided) // max(1, self.num_replicas))))
         tickets = []
@@ -278,10 +286,10 @@ class VotingService:
         return sum(bool(replica.pids) for replica in self._replicas)
 
     def any_replica(self) -> Any | None:
-        """Return the actor handle of the least busy ready replica, or None if no replica is ready.
+        """Return the handle of the least busy voting actor that is ready, or None if none is ready.
 
-        Samplers use the handle to call `Voter.decided`. If the replica has died, that call raises `RayActorError`,
-        which the caller can safely treat as "not decided".
+        A sampler calls `decided` on this handle to ask whether a group's pseudo-label is already certain. If the actor
+        has died, that call raises `RayActorError`, and the sampler can safely continue to generate.
         """
         found = self._least_busy()
         return None if found is None else found.actor

@@ -1,8 +1,8 @@
-"""Label sources define whose answers determine a group's label.
+"""Label sources, selected by `voting.labels`, define whose answers determine a group's label.
 
-External votes can come from a teacher model, a paraphrase of the prompt, earlier steps or a given label. They are
-called the group's jury (see `Jury`). They are clustered together with the group's own answers, so a completion agrees
-with the label exactly when it is in the label's cluster.
+Besides the group's own completions, votes can come from a teacher model, a paraphrase of the prompt, earlier steps or a
+given label. The code calls these external votes the group's jury. External votes are clustered together with the
+group's own answers. A completion therefore matches the label exactly when its answer is in the same cluster.
 """
 
 from __future__ import annotations
@@ -33,18 +33,27 @@ Supply = Literal["none", "past", "teacher", "views", "revealed"]
 
 @dataclass(frozen=True, slots=True)
 class LabelSource:
-    """Describes where a group's external votes come from and which votes select its label."""
+    """Describes which votes select a group's label, and where any votes from outside the group come from."""
 
     electorate: Electorate
-    """The eligible voters of a group that has external votes."""
+    """Whose votes count if outside voters, such as a teacher, answered the prompt: the group's, theirs or both."""
     supply: Supply
     needs_jury: bool = False
-    """If True, a group without external votes gets no label. If False, it falls back to its own vote."""
+    """What happens if no outside voter, such as a teacher, answered the prompt.
+
+    If True, the group gets no label. If False, the group's own completions select the label.
+    """
     min_backing: int = 1
-    """The number of external votes that an answer needs before it can win. This applies only to "backed"."""
+    """The number of outside votes, such as a teacher's, that an answer needs before it can win.
+
+    This applies only if `electorate` is "backed".
+    """
 
     def voters(self, tally: Tally) -> Electorate:
-        """Return the eligible voters of this group, which depend on whether it has external votes."""
+        """Return whose votes count for this group.
+
+        This is `electorate`, except that a group without outside votes falls back to "own" if `needs_jury` is False.
+        """
         return self.electorate if tally.jury or self.needs_jury else "own"
 
     def ballots(self, tally: Tally) -> Ballots:
@@ -71,7 +80,9 @@ class AnchorOptions(TeacherOptions):
     num_completions: Annotated[int, Field(ge=1)] = 8
     """The number of teacher completions per prompt."""
     min_votes: Annotated[int, Field(ge=1)] = 2
-    """The number of teacher completions that must give an answer before it can win. A single one may be a fluke."""
+    """The number of teacher completions that must give an answer before that answer can win. A value above 1 excludes
+    answers that the teacher gave once by chance.
+    """
 
     @model_validator(mode="after")
     def _check_votes(self) -> AnchorOptions:
@@ -89,7 +100,9 @@ class AverageTeacherOptions(Options):
     num_completions: Annotated[int, Field(ge=1)] = 8
     """The number of teacher completions per prompt."""
     num_samplers: Annotated[int, Field(ge=1)] = 1
-    """The number of samplers dedicated to the teacher. `learner.average_decay` sets the decay of its average."""
+    """The number of samplers dedicated to the teacher. The decay rate of the teacher's moving average is a separate
+    setting, `learner.average_decay`.
+    """
     temperature: Temperature = 1.0
     """The sampling temperature of the teacher."""
 
@@ -106,13 +119,13 @@ class NoiseOptions(Options):
 
 
 class GroundTruthOptions(NoiseOptions):
-    """Options for training on ground-truth answers, either for all prompts (the RLVR baseline) or for some."""
+    """Options for training on ground-truth answers, for some prompts or for all (the fully labelled baseline)."""
 
     share: Ramp = Ramp.constant(1.0)
-    """The fraction of prompts that use their ground-truth answer as the label. The others use the vote. Give a number
-    or a schedule `{start, end, steps, begin, shape}`. The schedule's step is the group ID divided by
-    `rollout.prompts_per_step`, so it advances faster when dropped groups are replaced. A prompt that is chosen at one
-    fraction is also chosen at every larger one.
+    """The fraction of prompts that use their ground-truth answer as the label. The other prompts use the vote. Give a
+    number or a schedule `{start, end, steps, begin, shape}`. The schedule advances by one step for every
+    `rollout.prompts_per_step` groups, including dropped ones, so it runs ahead of the training step if dropped groups
+    are replaced. Raising the fraction only adds prompts: those chosen at a lower fraction stay chosen.
     """
     data_sources: tuple[str, ...] = ()
     """Use ground-truth answers only for prompts from these data sources. An empty list means all sources."""
@@ -150,7 +163,10 @@ LABEL_SOURCES: Registry = {
     "table": Entry(LabelSource("jury", "revealed"), TableOptions),
     "ground_truth": Entry(LabelSource("jury", "revealed"), GroundTruthOptions),
 }
-"""The registry of label sources. The controls (random, format_only, inverted) are in the registry of vote rules."""
+"""The registry of label sources, which maps each name allowed in `voting.labels` to a `LabelSource`.
+
+The experimental controls `random`, `format_only` and `inverted` are not label sources. They are in `VOTE_RULES`.
+"""
 
 
 def make_source(plugin: Plugin) -> tuple[LabelSource, Options]:

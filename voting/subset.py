@@ -1,4 +1,8 @@
-"""Chooses the completions of a group to train on, and decides when vote-only completions can stop early."""
+"""Chooses which completions of a group are trained on.
+
+The other completions only vote. This module also decides when the pseudo-label is certain, so that their generation can
+stop early.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +26,14 @@ from .tally import Finished, read_answers
 
 
 def choose_trained(tally: Tally, section: TrainSubsetSection) -> NDArray[np.bool_]:
-    """Return a [k] mask of the completions to train on.
+    """Return a mask that says which of a group's k completions are trained on.
 
-    `section.num_completions` completions are chosen by index, at random or stratified by answer. Stratified sampling
-    gives each answer a proportional quota and treats abstentions as one more answer. Completions that were stopped
-    early are never chosen. If `entropy_iqr` is set, low-entropy outliers are removed afterwards.
+    `section.num_completions` completions are chosen. Depending on `section.choose`, they are the first ones, a random
+    sample or a sample stratified by answer. Stratified sampling gives each answer a quota in proportion to its
+    frequency, and treats "no answer" as one more answer.
+
+    Completions whose generation was stopped early are never chosen. If `section.entropy_iqr` is set, chosen completions
+    with unusually low entropy are then removed.
     """
     chosen = np.zeros(len(tally.cluster), dtype=np.bool_)
     whole = [index for index, outcome in enumerate(tally.outcomes) if outcome is not Outcome.STOPPED]
@@ -45,10 +52,11 @@ def choose_trained(tally: Tally, section: TrainSubsetSection) -> NDArray[np.bool
 
 
 def low_entropy_outliers(tally: Tally, reach: float) -> NDArray[np.bool_]:
-    """Return a mask of the completions whose mean entropy is below `Q1 - reach * (Q3 - Q1)`.
+    """Return a mask of the completions whose mean token entropy is unusually low for their group.
 
-    This is the filter of M-GRPO (arXiv 2512.13070). The quartiles are interpolated linearly over the group's
-    completions that were not stopped. The mask is all False if the group has no entropies.
+    The cutoff is `Q1 - reach * (Q3 - Q1)`, as in M-GRPO (arXiv 2512.13070). Q1 and Q3 are the linearly interpolated
+    quartiles of the entropies, excluding completions that were stopped early. The mask is all False if the learner has
+    not computed entropies for the group.
     """
     whole = np.asarray([outcome is not Outcome.STOPPED for outcome in tally.outcomes], dtype=np.bool_)
     if not tally.entropies or not whole.any():
@@ -62,7 +70,7 @@ def vote_only_indices(group_id: int, k: int, section: TrainSubsetSection) -> tup
     """Return the indices of the completions that vote but are not trained on. They are known before generation.
 
     Raises:
-        ValueError: The choice is stratified, so it depends on the answers.
+        ValueError: `section.choose` is "stratified". The indices then depend on the answers and are not known yet.
 
     Example:
         >>> vote_only_indices(5, 4, TrainSubsetSection(num_completions=2))
@@ -71,23 +79,27 @@ def vote_only_indices(group_id: int, k: int, section: TrainSubsetSection) -> tup
     if section.choose == "stratified":
         raise ValueError(
             "The vote-only completions are not known before generation with voting.train.choose=stratified, which "
-            "depends on the answers. Use another value of voting.train.choose."
+            "depends on the answers. To stop completions that only vote, set voting.train.choose to first or random."
         )
     wanted = k if section.num_completions is None else section.num_completions
     return tuple(sorted(_selection_order(group_id, range(k), section)[wanted:]))
 
 
 def _selection_order(group_id: int, indices: Sequence[int], section: TrainSubsetSection) -> Sequence[int]:
-    """Return the indices in selection order: unchanged for `choose="first"`, otherwise in a seeded random order."""
+    """Return completion indices in the order in which they are picked for training.
+
+    With `choose="first"` the order is unchanged. Otherwise it is a seeded random order.
+    """
     if section.choose == "first":
         return indices
     return sorted(indices, key=lambda index: lot(section.seed, group_id, index))
 
 
 def _quotas(tally: Tally, sizes: dict[int, int], wanted: int) -> dict[int, int]:
-    """Divide `wanted` completions among the answer clusters by the largest remainder method.
+    """Return how many completions to train on from each answer cluster, `wanted` in total, in proportion to size.
 
-    Ties go to the larger cluster, then to abstentions, then to the answer that sorts first.
+    The quotas are rounded by the largest remainder method. Among equal remainders, the larger cluster comes first, then
+    the completions without an answer, then the answer that sorts first.
     """
     k = sum(sizes.values())
     quotas = {number: size * wanted // k for number, size in sizes.items()}
@@ -113,9 +125,10 @@ def _quotas(tally: Tally, sizes: dict[int, int], wanted: int) -> dict[int, int]:
 
 
 def stop_problems(section: VotingSection) -> list[str]:
-    """Return a message for each reason why the rule or equivalence does not support early stopping.
+    """Return an error message for each reason why the vote rule or equivalence forbids `rollout.stop_decided`.
 
-    Conflicts with other voting settings are reported by `VotingSection.problems`.
+    That setting stops generation early once a group's pseudo-label is certain. Its conflicts with other voting settings
+    are reported by `VotingSection.problems`.
     """
     problems: list[str] = []
     try:
@@ -146,11 +159,14 @@ def is_decided(
     extract: BoundExtractor,
     equivalence: Equivalence,
 ) -> Steps[bool]:
-    """Return whether the finished completions already determine the label of a group of `num_completions`.
+    """Return whether the finished completions already determine the pseudo-label of their group.
 
-    The settings must pass `stop_problems`. The order of `finished` does not matter, and a True result stays True as
-    more completions finish. Stopped completions count as unfinished. If an extraction failed or timed out, the result
-    is False until all completions have finished, because that outcome can depend on the rest of the group.
+    `num_completions` is the size of the whole group. The settings must support early stopping (see `stop_problems`).
+    The order of `finished` does not matter, and a True result stays True as more completions finish. Completions that
+    were aborted count as unfinished.
+
+    If extracting an answer failed or timed out, the result is False until all completions have finished. A group's
+    extractions share one time budget, so the same extraction could end differently in the final vote.
     """
     whole = [completion for completion in finished if completion.finish_reason != "abort"]
     remaining = num_completions - len(whole)

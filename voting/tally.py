@@ -1,6 +1,7 @@
-"""The first voting phase: extracts the answers from a group's completions and clusters equivalent ones.
+"""The first voting phase, which extracts the answers from a group's completions and clusters equivalent ones.
 
-The functions are pure generators. They yield an `Ask` for any work that needs a worker process, and `Asker` runs it.
+The result is called a tally. The main functions are generators that never wait for a process themselves. They yield a
+request (`Ask`) for any job that needs a worker process, and `job_runner.Asker` runs the job and sends back its result.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class Jury:
     """The external votes for a group: answers to its prompt that do not come from its own completions."""
 
     provenance: str
-    """The name of the source of the votes, such as "teacher", "cross_view" or the provenance of a given label."""
+    """The name of the source of these votes, such as "teacher". It is recorded as the origin of the pseudo-label."""
     groups: tuple[RolloutGroup, ...] = ()
     """Other groups, such as a teacher's. Each of their completions casts one vote."""
     revealed: tuple[RevealedLabel, ...] = ()
@@ -45,14 +46,18 @@ def tally(
     jury: Jury | None = None,
     jury_alone: bool = False,
 ) -> Steps[Tally]:
-    """Extract the answer of each completion, and cluster these answers together with any external votes in `jury`.
+    """Extract the answer of each completion and cluster equivalent answers.
 
-    Completions that hit the length limit abstain unless `truncated` is "vote". Completions that were stopped early
-    always abstain. With `jury_alone`, the group's own answers can neither merge two external answers nor affect the
-    spelling of the label.
+    `jury` holds votes from outside the group, such as a teacher's answers, which are clustered with the group's own.
+    Set `jury_alone` if only those outside votes select the label. The group's own answers then cannot merge two outside
+    answers into one cluster, or change how the label is spelled.
+
+    Completions that hit the length limit cast no vote unless `truncated` is "vote". Completions that were stopped early
+    never vote.
 
     Returns:
-        The tally. Reordering the completions only reorders the per-completion fields and renumbers the clusters.
+        The answers and their clusters. The order of the completions affects only how the clusters are numbered, not
+            which answers share a cluster.
     """
     jury = jury or Jury("")
     jurors = [completion for other in jury.groups for completion in other.completions]
@@ -80,10 +85,10 @@ class Finished(NamedTuple):
 def read_answers(
     completions: Sequence[Completion | Finished], extract: BoundExtractor, truncated: Literal["abstain", "vote"]
 ) -> Steps[tuple[list[str | None], list[Outcome]]]:
-    """Extract the raw answer of each completion, and return the [k] answers and [k] outcomes.
+    """Extract the answer of each completion, and return one list of answers and one list of outcomes.
 
-    The outcome is ANSWERED whenever the extractor ran successfully, even if it found no answer. A completion that was
-    stopped early abstains.
+    The answers are not yet normalized. The outcome is ANSWERED whenever the extractor ran successfully, even if it
+    found no answer. A completion that was stopped early gets the answer None and the outcome STOPPED.
     """
     answers: list[str | None] = [None] * len(completions)
     outcomes = [Outcome.ANSWERED] * len(completions)
@@ -128,12 +133,15 @@ def cluster(
     jury_alone: bool = False,
     jury_provenance: str = "",
 ) -> Steps[Tally]:
-    """Cluster the k answers of one group together with its j external votes.
+    """Cluster the k answers of one group, together with j answers from outside voters such as a teacher.
 
-    Answers with equal keys are merged first, and the equivalence then compares the distinct keys. Clusters are the
-    connected components of the equal pairs, except that answers known to differ are never merged. In such a conflict,
-    the pairs with the most votes are merged first. Only the `MAX_COMPARED` most frequent keys are compared. A cluster
-    is represented by its most frequent key, with ties broken by length and then alphabetically.
+    Each answer is normalized to a string, its key, and answers with equal keys are merged. The equivalence then
+    compares the `MAX_COMPARED` most frequent keys in pairs. The clusters of two equal keys are merged, starting with
+    the pairs that have the most votes. A merge is skipped if it would join answers that are known to differ, such as
+    "12 cm" and "12 m", which both equal "12".
+
+    A cluster is represented by its most frequent key. Ties go to the shortest key, and then to the first in
+    alphabetical order.
 
     Args:
         group_id: The ID to store in the tally.
@@ -179,7 +187,7 @@ def cluster(
 
 
 def _compare_keys(equivalence: Equivalence, distinct: Sequence[str], counts: Mapping[str, int]) -> Steps[Relation]:
-    """Compare the distinct keys. If there are more than `MAX_COMPARED`, compare only the most frequent ones."""
+    """Compare the distinct normalized answers in pairs, limited to the `MAX_COMPARED` most frequent ones."""
     if equivalence.is_by_key or len(distinct) <= MAX_COMPARED:
         return (yield from equivalence.relate(distinct))
     by_votes = sorted(range(len(distinct)), key=lambda index: (-counts[distinct[index]], index))
@@ -196,9 +204,11 @@ def _compare_keys(equivalence: Equivalence, distinct: Sequence[str], counts: Map
 def _components(votes: Sequence[int], relation: Relation, ranked: set[int]) -> list[int]:
     """Merge equal answers into clusters, and return for each answer the smallest index in its cluster.
 
-    The indices in `ranked` have priority: pairs with two ranked answers are merged first, then pairs with one. Two
-    clusters that both contain ranked answers can be merged only by a pair of ranked answers. Clusters are never merged
-    if that would join a pair in `relation.apart`.
+    If only outside voters select the label, `ranked` holds the indices of their answers. The group's own answers must
+    then not change how the outside answers are clustered. Pairs of two outside answers are therefore merged first, and
+    only such a pair can merge two clusters that both contain outside answers.
+
+    Two answers that `relation.apart` lists as different never end up in the same cluster.
     """
     members = [{index} for index in range(len(votes))]
     apart = relation.apart
@@ -224,7 +234,11 @@ def _count_intransitive(roots: Sequence[int], pairs: frozenset[tuple[int, int]])
 def _representatives(
     number_of: Mapping[str, int], chosen: Counter[str], counts: Counter[str], num_clusters: int
 ) -> tuple[str, ...]:
-    """Return the representative key of each cluster: its most frequent key in `chosen`, or else in `counts`."""
+    """Return the normalized answer that represents each cluster, which is its most frequent one.
+
+    Frequencies come from `chosen`, which counts only the outside votes if those alone select the label. A cluster with
+    no answer in `chosen` uses `counts`, which counts all votes.
+    """
     members: list[list[str]] = [[] for _ in range(num_clusters)]
     for key, number in number_of.items():
         members[number].append(key)

@@ -1,16 +1,19 @@
-"""The fork server behind a worker pool. It imports modules once, forks workers on demand and reaps them.
+"""The server process that forks voting workers. It imports slow modules once, so that each worker starts quickly.
 
 This module uses only the standard library. The server runs in a fresh interpreter, so it never re-executes the user's
-main script. It exits, together with its workers, when the pool closes the control socket or the pool's process dies.
-The kernel kills a worker with SIGPROF when a job exceeds its CPU time, so machine load cannot change a result.
+main script. The server and its workers exit when their owner, a `WorkerPool`, closes the control socket or dies.
 
-The protocol has two parts:
+The kernel kills a worker with SIGPROF when a job exceeds its CPU time limit. The limit counts CPU time and not
+wall-clock time, so machine load cannot change a result.
 
-- The control socket carries CONTROL requests, each followed by one REPLY. FORK passes a niceness and the new worker's
-  socket. REAP passes the ID of a worker to kill.
-- Each worker's socket carries JSON lines. A request is `[CPU seconds per job, function, argument lists]`. The worker
-  replies with one `[status, value, is_spent]` per job, in order. `is_spent` means that the worker is out of memory or
-  nearly so, and must be replaced.
+The pool communicates over two kinds of socket:
+
+- The control socket connects the pool to the server. Each request is packed as the struct `CONTROL` and answered with
+  one `REPLY` struct. A FORK request passes the niceness and the socket of a new worker. A REAP request passes the
+  process ID of a worker to kill.
+- Each worker has its own socket, which carries JSON lines. A request is
+  `[CPU seconds per job, function, argument lists]`. The worker replies with one `[status, value, is_spent]` per job, in
+  order. `is_spent` means that the worker is out of memory or nearly so, and must be replaced.
 """
 
 from __future__ import annotations
@@ -72,7 +75,10 @@ def main(control_fd: int, settings: dict[str, Any]) -> None:
 
 
 def _reap(pid: int) -> int:
-    """Wait for a dead or killed child and return its wait status. After `REAP_SECONDS`, assume SIGKILL."""
+    """Wait for a dead or killed child process and return its wait status.
+
+    If the child has not exited within `REAP_SECONDS`, report it as killed by SIGKILL.
+    """
     deadline = time.monotonic() + REAP_SECONDS
     while time.monotonic() < deadline:
         reaped, status = os.waitpid(pid, os.WNOHANG)
@@ -122,7 +128,7 @@ def _fork(control: socket.socket, connection: socket.socket, settings: dict[str,
 
 
 def _work(connection: socket.socket, memory_bytes: int) -> None:
-    """Run jobs until the socket closes. `memory_bytes` limits the memory used on top of the server's imports."""
+    """Run jobs in a worker until its socket closes. Jobs may use `memory_bytes` beyond the inherited memory."""
     inherited_peak = _peak_bytes()
     null = os.open(os.devnull, os.O_RDWR)
     for fd in (0, 1, 2):

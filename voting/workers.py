@@ -1,12 +1,13 @@
-"""A pool of killable worker processes that run functions on untrusted input with a hard timeout.
+"""A pool of worker processes that run functions on untrusted model output, and are killed if a job takes too long.
 
-A job's timeout is measured in CPU time and enforced by the kernel, so machine load does not change results. Jobs start
-in the fast lane, whose workers allow `QUICK_SECONDS` per job. Jobs that need more time are rerun in the slow lane by
-low-priority workers, so a hanging job delays only its caller. Concurrent calls share the workers of a lane by sending
-small batches of jobs.
+A job's timeout is measured in CPU time and enforced by the kernel, so machine load does not change results.
 
-A worker that exceeds its limits is killed, and a fork server with preloaded modules replaces it on demand. No process
-outlives the owner of the pool, even if the owner is killed.
+The workers form two sets, called lanes. A job starts in the fast lane, which allows `QUICK_SECONDS` of CPU time. A job
+that needs more is rerun in the slow lane, whose workers have a low priority. A hanging job therefore does not hold up
+the quick jobs of other callers. Concurrent callers share the workers of a lane by sending small batches of jobs.
+
+A server process with all modules already imported forks a replacement for each killed worker. No process outlives the
+owner of the pool, even if the owner is killed.
 """
 
 from __future__ import annotations
@@ -35,13 +36,19 @@ from .worker_server import CONTROL, DONE, FORK, REAP, REPLY, encode_line
 
 GIB = 1 << 30
 QUICK_SECONDS = 0.04
-"""The CPU limit of a fast-lane job. It is twice the time of the slowest ordinary parse in a new worker."""
+"""The CPU time limit of a job's first attempt, in the fast lane. A slower job is rerun with the full limit.
+
+The value is twice the time that a new worker needs to parse the slowest ordinary answer.
+"""
 QUICK_WALL_SECONDS = 2.0
-"""A fast-lane job moves to the slow lane after this much wall-clock time. It is then blocked or starved of CPU."""
+"""The wall-clock limit of a job's first attempt, in the fast lane.
+
+It catches jobs that are blocked or get no CPU, and so never reach the CPU limit. They are rerun in the slow lane.
+"""
 WALL_FACTOR = 10
-"""A slow-lane worker is killed as blocked if it uses no CPU for this multiple of the job's CPU limit."""
+"""A worker that runs a slow job is killed as blocked if it uses no CPU for this many times the job's CPU limit."""
 START_SECONDS = 120.0
-"""The timeout for starting the fork server. It allows for slow imports on a busy machine."""
+"""The timeout for starting the server that forks workers. It allows for slow imports on a busy machine."""
 CONTROL_SECONDS = 30.0
 """The timeout for a request to the fork server. Requests normally take milliseconds."""
 SEND_SECONDS = 10.0
@@ -96,7 +103,7 @@ class Server:
         return int(REPLY.unpack(data)[0])
 
     def fork(self, lane: Lane) -> Worker:
-        """Fork a new worker for a lane. Raise `OSError` if the server has died."""
+        """Fork a new worker for the fast or the slow set of workers. Raise `OSError` if the server has died."""
         ours, theirs = socket.socketpair()
         with theirs:
             socket.send_fds(self._control, [CONTROL.pack(FORK, lane)], [theirs.fileno()])
@@ -141,7 +148,7 @@ class Worker:
     wall_deadline: float = 0.0
     """The `time.monotonic` time by which the worker's next result is due."""
     is_asleep: bool = False
-    """Whether the worker missed `wall_deadline` and is considered blocked."""
+    """Whether the worker is considered blocked because its result did not arrive by `wall_deadline`."""
     cpu_ticks_seen: int = 0
     next_look: asyncio.TimerHandle | None = None
 
@@ -174,9 +181,9 @@ class Call:
         """The result of each job. A job keeps the status EXPIRED if the budget runs out before it finishes."""
         self.queue = deque(range(len(self.arguments)))
         self.tried: set[int] = set()
-        """The jobs whose worker has died unexpectedly once. A second death is blamed on the job."""
+        """The indices of jobs on which a worker has crashed once. A second crash makes the job fail."""
         self.is_suspect = False
-        """Whether a worker died on one of these jobs, which suggests that the others may also kill workers."""
+        """Whether a worker has died on one of this call's jobs. If so, the call is limited to one worker at a time."""
         self.tasks: list[asyncio.Task[None]] = []
         """The asyncio tasks that send this call's jobs to workers."""
         self._num_workers, self._charged_at = 0, 0.0
@@ -194,10 +201,13 @@ class Call:
         return taken
 
     def charge(self, more_workers: int = 0) -> None:
-        """Deduct the elapsed time from the budget if a job was running, then add `more_workers` to the busy count.
+        """Deduct the time since the last deduction from the call's budget, if any of its jobs was running.
 
-        This is called several times per second while a job runs. A longer gap means that the whole process was
-        suspended, so the deduction is capped.
+        `more_workers` is then added to the number of workers that run this call's jobs: 1 when a batch starts, and -1
+        when it ends.
+
+        This method runs several times per second while a job is running. A longer gap means that the whole process was
+        suspended, which is not the job's fault, so each deduction is capped.
         """
         now = time.monotonic()
         if self._num_workers:
@@ -222,21 +232,25 @@ class WorkerPool:
         """Store the limits. No process is started yet.
 
         Args:
-            num_workers: The number of processes per lane, at least 1. Slow-lane workers start on first use.
+            num_workers: The number of processes for quick jobs, at least 1. Up to as many more start on demand for slow
+                jobs.
             cpu_seconds: The CPU time limit of one job.
             memory_bytes: The address space that jobs may add to a worker. It is enforced only on Linux.
             preload: Modules to import ("module") or functions to call ("module:function") before workers are forked.
         """
         if num_workers < 1 or cpu_seconds <= 0:
-            raise ValueError(f"num_workers must be >= 1 and cpu_seconds > 0, got {num_workers} and {cpu_seconds}")
+            raise ValueError(
+                f"num_workers must be >= 1 and cpu_seconds > 0, got num_workers={num_workers} and "
+                f"cpu_seconds={cpu_seconds}."
+            )
         self._num_workers, self._cpu_seconds = num_workers, cpu_seconds
         self._memory_bytes, self._preload = memory_bytes, tuple(preload)
         self._server: Server | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._turns: dict[Lane, asyncio.Semaphore] = {}
-        """Limits the number of concurrent batches in each lane to the number of workers."""
+        """Limits the batches of jobs that run at once to the number of workers, separately for fast and slow jobs."""
         self._suspects: dict[Lane, asyncio.Semaphore] = {}
-        """Allows only one batch per lane from calls that have already killed a worker, as they may kill more."""
+        """Makes calls whose jobs have killed a worker take turns, so that they cannot kill all workers at once."""
         self._num_restarts = self._num_stops = 0
         self.num_settled = 0
         """The number of finished jobs, including failed ones. Callers use it to detect progress."""
@@ -247,7 +261,7 @@ class WorkerPool:
         return [self._server.pid, *(worker.pid for worker in self._server.workers)] if self._server else []
 
     def start(self, timeout: float = START_SECONDS) -> Server:
-        """Start the fork server and the fast-lane workers unless they are running, and return the server.
+        """Start the server that forks workers, and the workers for quick jobs, unless running. Return the server.
 
         Raises:
             VotingError: The server did not start within `timeout` seconds.
@@ -274,17 +288,20 @@ class WorkerPool:
             server.stop(timeout)
 
     def need(self, preload: Iterable[str]) -> None:
-        """Add entries to the preload list. If any is new, stop the running processes so that they restart with it."""
+        """Add modules ("module") or setup functions ("module:function") to load before workers are forked.
+
+        If any entry is new, the running processes are stopped. They restart with the new entries when next needed.
+        """
         missing = tuple(spec for spec in preload if spec not in self._preload)
         if missing:
             self.stop()
             self._preload += missing
 
     def keep(self) -> None:
-        """Stop the pool, but leave processes with an expensive warm-up running for a later pool's `take_kept`.
+        """Stop the pool, but leave its processes running for a later pool if they were slow to start.
 
-        Kept processes stop after `IDLE_SECONDS` or when this process exits. Processes that loaded plug-in code are
-        never kept, because that code may change.
+        A later pool adopts them with `take_kept`. Otherwise they stop after `IDLE_SECONDS` or when this process exits.
+        Processes that loaded plug-in code are always stopped, because that code may change.
         """
         is_ours = all(spec.startswith("quorum.") for spec in self._preload)
         is_warm = any(":" in spec for spec in self._preload)
@@ -305,7 +322,10 @@ class WorkerPool:
             timer.cancel()
 
     def _reuse_key(self) -> tuple[Any, ...]:
-        """Return the key for reusing kept processes. It includes the PID, so a fork never adopts its parent's."""
+        """Return the key under which this pool's processes are stored for reuse by a pool with the same settings.
+
+        The key includes the current process ID, so that a forked child never adopts the workers of its parent.
+        """
         return os.getpid(), self._num_workers, self._memory_bytes, self._preload
 
     async def run(
@@ -321,7 +341,8 @@ class WorkerPool:
         Args:
             function: The function as "module:function". Workers must be able to import it.
             arguments: One sequence of JSON-serializable values per job.
-            lane: SLOW allows each job the full CPU limit. FAST gives up after `QUICK_SECONDS` with the status SLOW.
+            lane: The set of workers to use. `Lane.SLOW` allows each job the full CPU limit. `Lane.FAST` stops a job
+                after `QUICK_SECONDS` and gives it the status `JobStatus.SLOW`.
             budget: The caller's remaining wall-clock time, or None for no limit. Time spent queued is not counted. Jobs
                 that are unfinished when it runs out get the status EXPIRED.
 
@@ -345,10 +366,10 @@ class WorkerPool:
         return call.results
 
     def _check_timeouts(self, worker: Worker, call: Call) -> None:
-        """Check whether the call's budget has run out or the worker is blocked, and schedule the next check.
+        """Cancel the call if its time budget has run out, or disconnect the worker if it is blocked.
 
-        Neither condition triggers an event, so they must be polled. Only busy workers are polled, so queued calls cost
-        nothing.
+        Neither condition triggers an event, so this method reschedules itself while the worker is busy. Calls that are
+        only queued are not polled.
         """
         call.charge()
         if call.budget.seconds <= 0:
@@ -429,7 +450,8 @@ class WorkerPool:
     def _handle_worker_death(self, worker: Worker, call: Call, jobs: deque[int]) -> None:
         """Handle a worker that died while running `jobs[0]`.
 
-        If the job exceeded its time limit, record that result. After any other death, retry the job once.
+        If the job exceeded its time limit, record that result. If the worker died for another reason, retry the job
+        once, and record an error the second time.
         """
         exit_code = self._end(worker)
         if exit_code is None:  # The worker exited together with its server.
@@ -497,9 +519,10 @@ class WorkerPool:
 
 
 _kept: dict[tuple[Any, ...], tuple[Server, threading.Timer]] = {}
-"""Idle fork servers that a later pool can reuse, because warming up math-verify takes seconds of CPU time.
+"""Idle worker servers that a later pool can reuse, each with the timer that stops it if none does.
 
-Every update is a single atomic dictionary operation, so no lock is needed.
+Reuse saves the seconds of CPU time that loading math-verify takes. Every update of this dictionary is a single atomic
+operation, so no lock is needed.
 """
 
 

@@ -1,7 +1,8 @@
-"""The worker functions of the `math_verify` equivalence, and checks for answers that were probably misextracted.
+"""Compares two answers for the `math_verify` equivalence, and detects answers that were probably misextracted.
 
-Answers are first rewritten into standard notation (see `wording`) and then compared by `mathematics`. If they differ,
-they are compared again under alternative conventions, such as degrees versus radians.
+`check` and `equal` run in worker processes. They rewrite answers into standard notation with the `wording` module and
+compare them with the `mathematics` module. Answers that still differ are compared again under other conventions, such
+as degrees versus radians.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ def _alternative_pairs(one: str, other: str) -> Iterator[tuple[str, str]]:
 
 
 def _equal_with_positive_variables(one: str, other: str) -> bool:
-    """Return whether two expressions are equal, assuming positive values for variables that a real root requires."""
+    """Return whether two expressions are equal if variables under a square root or other even root are positive."""
     if {mathematics.read_cached(one).kind, mathematics.read_cached(other).kind} != {Kind.EXPRESSION}:
         return False
     parsed = [mathematics.parsed(text) for text in (one, other)]
@@ -127,11 +128,14 @@ _OPENS_COMPLETE_VALUE = re.compile(r"(?:box|boxed|text[a-z]*|math[a-z]*|rm|bf|co
 _BEFORE = re.compile(r"(?:[\^_]|(?<=[0-9)}])/|\\frac|\\sqrt)\s*\Z")
 _AFTER = re.compile(r"\s*(?:/[0-9({\\]|\^(?!\s*\{?\\circ)|_[0-9{])")
 _MAX_OCCURRENCES = 50
-"""The maximum number of occurrences of an answer to inspect, counted from the end of the completion."""
+"""`is_doubtful` inspects at most this many occurrences of an answer, starting from the end of the completion."""
 
 
 def is_no_answer(answer: str) -> bool:
-    r"""Return whether extracted text cannot be an answer: it is markup, has unbalanced braces or no letter or digit.
+    r"""Return whether extracted text cannot be an answer.
+
+    Text is rejected if it is markup such as a code fence, if its braces are unbalanced, or if it contains no letter or
+    digit.
 
     Example:
         >>> is_no_answer("```"), is_no_answer(r"\frac{1"), is_no_answer("24")
@@ -144,7 +148,8 @@ def is_no_answer(answer: str) -> bool:
 def is_doubtful(answer: str, text: str) -> bool:
     r"""Return whether an answer was probably extracted incorrectly from the completion `text`.
 
-    That is the case if it cannot be an answer at all, or if it occurs in the text only as part of a longer expression.
+    An answer is suspect if it cannot be an answer at all, such as a code fence. It is also suspect if it occurs in the
+    completion only inside a longer expression, such as the 5 in the fraction 3/5.
 
     Example:
         >>> is_doubtful("```", "The answer is:\n```\n24\n```"), is_doubtful("5", r"It is $\frac{3}{5}$.")

@@ -1,8 +1,11 @@
 """Parses and compares plain numbers exactly, without the slow LaTeX parser.
 
-It handles integers, decimals, fractions, mixed numbers, scientific notation, percentages and numerals with a base. The
-results match math-verify, with two exceptions. Decimals must also agree in their leading digits, so that tiny values
-such as physical constants do not all equal zero. A numeral with a base is converted to its value.
+This module handles integers, decimals, fractions, mixed numbers, scientific notation, percentages and numerals with a
+base. Its results match those of the math-verify library, with two exceptions:
+
+- Two decimals must also agree in their leading significant digits. Otherwise rounding would make all tiny values, such
+  as physical constants, equal to zero.
+- A numeral with a base is converted to its value, so binary "1011_2" equals 11.
 """
 
 from __future__ import annotations
@@ -44,7 +47,9 @@ class Number:
 
 
 def read_number(text: str) -> Number | None:
-    r"""Parse an answer that `respell` has normalized as a single number. Return None if it is anything else.
+    r"""Parse an answer as a single number, or return None if it is anything else.
+
+    The answer must already be in the plain LaTeX notation that `spelling.respell` produces.
 
     Example:
         >>> read_number(r"-2\frac{1}{2}").value, read_number("1.20").value, read_number(r"3 \times 10^{-2}").value
@@ -69,12 +74,15 @@ def read_number(text: str) -> Number | None:
 def numbers_equal(first: Number, second: Number, float_rounding: int) -> bool:
     """Return whether two numbers count as the same answer.
 
-    Exact numbers must be equal. If either is a decimal, both must round to the same value at `float_rounding` places,
-    and must also agree to half that many significant digits.
+    Integers and fractions must be exactly equal. If either number is a decimal, both must round to the same value at
+    `float_rounding` decimal places. They must then also agree in their leading significant digits: in 3 digits if
+    `float_rounding` is 6, and in general in half as many digits as `float_rounding`.
 
-    A percentage equals its value, so 50% equals 0.5. A percentage of at least 1 also equals its bare number, so 50%
-    equals 50, because a question may ask "how many percent". The relation is therefore not transitive. The bare number
-    may be a decimal only if the percentage is one too, so 1% does not equal 1.00.
+    50% equals 0.5. It also equals 50, because a question may ask "how many percent". Since 0.5 does not equal 50, this
+    equality is not transitive.
+
+    The percent sign is ignored in this way only for percentages of at least 1%. It is not ignored if only the plain
+    number has a decimal point, so 1% does not equal 1.00.
 
     Example:
         >>> third, half = Number(Fraction(1, 3), False), Number(Fraction(50), False, is_percent=True)

@@ -1,7 +1,7 @@
 """Parses and compares mathematical answers inside worker processes, using math-verify for expressions.
 
-These functions have no timeouts, because the worker that runs them is killed when it exceeds its limit. Equality is
-symmetric but not transitive (50% equals both 0.5 and 50), and callers must handle that.
+These functions have no timeouts, because a worker process is killed when a call exceeds its CPU time limit. Equality is
+symmetric but not transitive: 50% equals both 0.5 and 50, although 0.5 does not equal 50.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from .reading import Kind, Reading, Rules, read, same
 
 FingerprintKind = Literal["value", "interval", "tuple", "set"]
 _NUM_SAMPLE_POINTS = 2
-"""The number of sample points at which an expression with variables is evaluated."""
+"""An expression with variables is evaluated at this many points, to tell it apart from others cheaply."""
 _RELATIVE = 1e-6
 
 
@@ -29,7 +29,7 @@ class Fingerprint:
     kind: FingerprintKind
     letters: tuple[str, ...] = ()
     values: tuple[complex, ...] = ()
-    """The value of a constant expression, or one value per sample point if the expression has variables."""
+    """The numeric value of a constant expression, or the values at a few fixed points if it has variables."""
     members: tuple[Fingerprint | None, ...] = ()
     """The fingerprints of an interval's endpoints, or of the elements of a tuple or set."""
     open_ends: tuple[bool, bool] = (False, False)
@@ -37,7 +37,7 @@ class Fingerprint:
 
 
 def fingerprint(expression: Any) -> Fingerprint | None:
-    """Compute the fingerprint of a sympy object. Return None if only math-verify can compare the object."""
+    """Compute a cheap numeric summary of a sympy object. Return None if only math-verify can compare the object."""
     from sympy import Expr, FiniteSet, Interval, Symbol, Tuple
 
     if isinstance(expression, Interval):
@@ -56,7 +56,9 @@ def fingerprint(expression: Any) -> Fingerprint | None:
 
 
 def surely_differ(one: Fingerprint | None, other: Fingerprint | None, *, strict: bool, decimals: int) -> bool:
-    """Return True if the fingerprints prove that math-verify would find two answers unequal in both directions.
+    """Return True if two numeric summaries prove that math-verify would find their answers unequal.
+
+    A True result lets the caller skip the slow symbolic comparison. A False result proves nothing.
 
     Args:
         one: The fingerprint of the first answer, or None if it has none.
@@ -92,7 +94,7 @@ def surely_differ(one: Fingerprint | None, other: Fingerprint | None, *, strict:
 
 
 def _is_special(expression: Any) -> bool:
-    """Return whether math-verify treats the expression specially, as it does percentages, infinities and text."""
+    """Return whether the expression is a percentage, infinity, text or other special case of math-verify."""
     from sympy import Dummy, UnevaluatedExpr, nan, oo, zoo
 
     return bool(expression.has(UnevaluatedExpr, Dummy, oo, -oo, zoo, nan)) or not expression.is_commutative
@@ -110,7 +112,10 @@ def _values(expression: Any, letters: tuple[str, ...]) -> tuple[complex, ...] | 
 
 
 def _sample_value(letter: str, place: int) -> float:
-    """Return a deterministic pseudo-random value in (1, 2) for a variable at the sample point `place`."""
+    """Return the value in (1, 2) to substitute for the variable `letter` at evaluation point number `place`.
+
+    The value is pseudo-random, but always the same for the same arguments.
+    """
     digest = hashlib.blake2b(f"{place}/{letter}".encode(), digest_size=4).digest()
     return 1 + (int.from_bytes(digest, "big") + 1) / (2**32 + 1)
 
@@ -132,7 +137,7 @@ def _values_differ(one: Fingerprint, other: Fingerprint, strict: bool, decimals:
 
 
 def use_two_stage_parsing() -> None:
-    """Patch `latex2sympy2_extended` in this process to use the faster parser. Repeated calls have no effect."""
+    """Speed up LaTeX parsing in this process by patching `latex2sympy2_extended`. Repeated calls have no effect."""
     from antlr4.atn.PredictionMode import PredictionMode
     from antlr4.error.Errors import ParseCancellationException
     from antlr4.error.ErrorStrategy import BailErrorStrategy
@@ -164,7 +169,7 @@ def use_two_stage_parsing() -> None:
 
 
 def _read_integers_directly(latex2sympy2: Any) -> None:
-    """Patch the converter to build integers directly, because sympy would parse each one as a Python expression."""
+    """Patch the LaTeX-to-sympy converter to build integers without sympy's slow parser for Python expressions."""
     from sympy import Integer
 
     converter: Any = latex2sympy2._Latex2Sympy
@@ -182,17 +187,23 @@ def _read_integers_directly(latex2sympy2: Any) -> None:
 # below what would keep a worker busy until its timeout.
 
 MAX_DEPTH = 20
-"""The maximum nesting depth of brackets. Parsing takes about 2 s at depth 20 and 6 s at depth 40."""
+"""Answers whose brackets nest deeper than this are too expensive to parse.
+
+Parsing takes about 2 s at depth 20 and about 6 s at depth 40.
+"""
 MAX_DIGITS = 1000
-"""The maximum number of digits in an answer."""
+"""Answers with more digits than this are too expensive to parse, and are compared only as text."""
 MAX_COMMANDS = 300
-r"""The maximum number of backslashes in an answer. This limits LaTeX commands, as in \sqrt\sqrt\sqrt."""
+r"""Answers with more LaTeX commands than this, counted by their backslashes, are too expensive to parse."""
 MAX_CELLS = 400
-"""The maximum number of separators between matrix cells or list items in an answer."""
+"""Answers with more separators between matrix cells or list items than this are too expensive to parse."""
 MAX_REPEATED = 12
-"""A run of this many prefix operators, such as minus signs or commands without braces, is too expensive."""
+"""An answer is too expensive to parse if it has this many signs ("---") or bare LaTeX commands in a row."""
 MAX_EXPONENT = 10_000
-"""The largest allowed exponent. This also covers upper limits of sums and exponents in scientific notation."""
+"""Answers with a larger exponent than this are too expensive to evaluate.
+
+The limit also applies to the upper bound of a sum and to the exponent in scientific notation.
+"""
 MAX_FACTORIAL = 3_000
 """The largest number allowed in a factorial or binomial coefficient."""
 
@@ -281,7 +292,10 @@ def _exceeds(digits: str, limit: int) -> bool:
 
 
 def _has_tower(answer: str) -> bool:
-    """Return whether the answer has three stacked exponents, or two whose combined exponent is very large."""
+    """Return whether the answer has a power tower that is too large to evaluate, such as `10^{10^{10}}`.
+
+    Three stacked exponents always count. Two stacked exponents count if their value exceeds `MAX_EXPONENT`.
+    """
     if answer.count("^") + answer.count("**") < 2:
         return False
     stack: list[bool] = []
@@ -307,21 +321,24 @@ def _is_large_power(base: str, exponent: str) -> bool:
 # ---- Parsing and comparing
 
 _PROBE = "123457"
-"""An arbitrary number to compare expressions with. If even that comparison hangs, the expression is at fault."""
+"""An arbitrary number that `check` compares with an expression, to find expressions that make comparisons hang."""
 
 _COMMAND = re.compile(r"\\[A-Za-z]+")
 _POLYNOMIAL = re.compile(r"[-+0-9A-Za-z ^{}]*\^[-+0-9A-Za-z ^{}]*")
 _POWER = re.compile(r"(?<![A-Za-z])([A-Za-z](?<![eEiIdCP]))(?=\^)")
-"""Matches a variable before `^`. In braces it parses ten times faster, as it can no longer be a function name."""
+"""Matches a one-letter variable before `^`, so that it can be put in braces: `x^2` becomes `{x}^2`.
+
+The braced form parses ten times faster, because the parser does not have to try the letter as a function name.
+"""
 _MAX_EXPANDED_POWER = 12
-"""Expressions with a higher exponent than this are not expanded."""
+"""Expressions with a higher exponent than this are not multiplied out when they are compared."""
 
 
 def is_comparable(answer: str) -> bool:
-    r"""Return whether an answer is safe to parse. Other answers are compared only as text.
+    r"""Return whether an answer is safe to parse. Unsafe answers are compared only as text.
 
-    This check is cheap on any input. It rejects unbalanced braces and answers that would probably time out (see
-    `is_too_expensive`).
+    An answer is unsafe if its braces are unbalanced or if parsing it would probably time out (see `is_too_expensive`).
+    This check is cheap on any input.
 
     Example:
         >>> [is_comparable(answer) for answer in (r"\frac{1}{2}", "x y", "Paris", "}{", "10^{10^{10}}")]
@@ -333,8 +350,8 @@ def is_comparable(answer: str) -> bool:
 def check(answer: str, strict: bool, float_rounding: int, numeric_precision: int) -> bool:
     """Return whether an answer can be parsed.
 
-    Each expression in it is also evaluated or compared with a plain number. An answer that makes the worker hang
-    therefore times out here, before it is compared with other answers.
+    As a trial, each expression in the answer is also evaluated or compared with a plain number. An answer that makes
+    the worker hang therefore times out once, here, and not in every comparison with another answer.
     """
     if not is_comparable(answer):
         return False
@@ -372,11 +389,11 @@ _LISTED = r"""
     x=3; 1<x<2; 4x + 3y = 12; (-\infty, 2); [1, 2] \cup (3, 4); \begin{pmatrix} 1 \\ 2 \end{pmatrix}
 """
 _SAMPLES = [answer.strip() for answer in _LISTED.split(";")]
-"""Sample answers of many shapes. Parsing them fills the parser's caches, which forked workers then inherit."""
+"""Example answers that `warm_up` parses to fill the parser's caches. Forked workers inherit the filled caches."""
 
 
 def warm_up() -> None:
-    """Import math-verify, patch its parser and fill its caches. The fork server calls this before starting workers."""
+    """Import math-verify, patch its parser and fill its caches, so that workers forked afterwards start quickly."""
     use_two_stage_parsing()
     for answer in _SAMPLES:
         parsed(answer)
@@ -388,7 +405,10 @@ def warm_up() -> None:
 
 @lru_cache(maxsize=8192)
 def read_cached(answer: str) -> Reading:
-    """Parse an answer into a `Reading` and cache it. An answer that is unsafe to evaluate is treated as plain words."""
+    """Parse an answer into its structure (number, list, equation and so on), and cache the result.
+
+    An answer that is unsafe to evaluate is treated as plain words.
+    """
     return read(answer) if is_comparable(answer) else Reading(Kind.WORDS, answer)
 
 
@@ -399,7 +419,10 @@ def _expressions(reading: Reading) -> list[Reading]:
 
 
 def _expressions_equal(first: str, second: str, strict: bool, float_rounding: int, numeric_precision: int) -> bool:
-    """Return whether two LaTeX expressions are equal. Cheap checks run first, then math-verify in both directions."""
+    """Return whether two LaTeX expressions are equal.
+
+    Cheap checks run first. If they do not decide, math-verify is called with both argument orders.
+    """
     one, other = parsed(first), parsed(second)
     if not one or not other:
         return first == second
@@ -437,7 +460,10 @@ def parsed(latex: str) -> tuple[Any, ...]:
 
 
 def _has_both_cases(latex: str) -> bool:
-    """Return whether a letter appears in both cases, like M and m. Only then are variable names case-sensitive."""
+    """Return whether a letter appears in both upper and lower case, such as M and m.
+
+    Variable names are compared case-sensitively only if such a letter is present.
+    """
     letters = set(_COMMAND.sub("", latex))
     return any(letter.isupper() and letter.lower() in letters for letter in letters)
 
@@ -465,7 +491,7 @@ def _expand_to_same(first: Any, second: Any) -> bool:
 
 
 def _are_distinct_constants(first: str, second: str) -> bool:
-    """Return whether two exact constants provably differ. math-verify would ignore a difference below 1e-15."""
+    """Return whether two exact constants provably differ, even by less than math-verify's tolerance of 1e-15."""
     from sympy import Float, Limit
     from sympy.concrete.expr_with_limits import ExprWithLimits
 
@@ -506,9 +532,10 @@ def _verify(gold: Any, answer: Any, strict: bool, rounding: int, precision: int)
 
 
 def found_in_response(label: str, response: str) -> bool:
-    """Return whether math-verify extracts an answer equal to `label` from a response, as the official SRT code does.
+    """Return whether math-verify finds an answer equal to `label` in a completion's text.
 
-    The result is False if the label cannot be parsed or the comparison fails.
+    This is the reward check of the official SRT code. The result is False if the label cannot be parsed or the
+    comparison fails.
     """
     from math_verify import parse, verify
     from math_verify.parser import ExprExtractionConfig, LatexExtractionConfig

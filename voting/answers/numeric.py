@@ -28,7 +28,10 @@ _COMMA = r"\{,\}|,\\!|,"
 
 
 def _integer_pattern(name: str, separator: str) -> str:
-    """Build a pattern for an integer that has either no thousands separators or the same one throughout."""
+    """Build a regular expression for an integer such as "1234567" or "1,234,567".
+
+    An integer with thousands separators must use the same separator throughout.
+    """
     thousands = rf"[1-9][0-9]{{0,2}}(?P<{name}>{separator})[0-9]{{3}}(?:(?P={name})[0-9]{{3}})*"
     return rf"(?:{thousands}|[0-9]+)"
 

@@ -1,11 +1,12 @@
 r"""Parses an answer into its structure, called a `Reading`, and compares two such structures.
 
 An answer can be words, a number with a unit, a list, tuple, set, interval, matrix or equation. Anything else remains a
-LaTeX expression, which a callback (`Rules.ask`) compares symbolically. This module evaluates nothing itself. Words are
-detected first, because a LaTeX parser reads them as products of letters and would find "listen" equal to "silent".
+LaTeX expression. This module does not evaluate expressions: the caller supplies a function (`Rules.ask`) that compares
+them. Words are detected first, because a LaTeX parser reads a word as a product of letters and would find "listen"
+equal to "silent".
 
-Equality is symmetric if the callback is, but it is not transitive: "x = 3" and "y = 3" both equal "3". The same applies
-to units, percentages and values given with an approximation, such as `10/3 \approx 3.33`.
+Equality is symmetric if the supplied function is. It is not transitive: "x = 3" and "y = 3" both equal "3", but not
+each other. Units, percentages and approximations such as `10/3 \approx 3.33` break transitivity in the same way.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ _CHOICE_AND_CONTENT = re.compile(
 
 
 def is_words(text: str) -> bool:
-    r"""Return whether an answer that `respell` has normalized consists only of words.
+    r"""Return whether an answer consists only of words. The answer must already be normalized by `spelling.respell`.
 
     Example:
         >>> [is_words(text) for text in ("listen", r"\text{no solution}", "Alice and Bob")]
@@ -56,9 +57,10 @@ def is_words(text: str) -> bool:
 
 
 def has_words(text: str) -> bool:
-    r"""Return whether a value without its unit contains a word or names a geometric figure by its vertices.
+    r"""Return whether an answer contains a word, or the name of a geometric figure such as "angle ABC".
 
-    A word needs at least four letters here, because three letters may be a product of variables.
+    The caller must remove any unit first. A word needs at least four letters here, because three letters may be a
+    product of variables.
 
     Example:
         >>> [has_words(text) for text in ("at least 5", r"\angle ABC", r"\sin x", "2abc")]
@@ -149,7 +151,7 @@ def _reverse_inequalities(text: str) -> str:
 MAX_ITEMS = 64
 """A list, set or matrix with more items than this is treated as a plain expression."""
 _MAX_LEVEL = 8
-"""The maximum nesting depth of structures. Anything deeper is treated as a plain expression."""
+"""The maximum nesting depth of lists, tuples and sets. Anything deeper is treated as a plain expression."""
 
 
 class Kind(StrEnum):
@@ -168,7 +170,7 @@ class Kind(StrEnum):
     """An interval with at least one closed end."""
     MATRIX = "matrix"
     EQUATION = "equation"
-    """A name and its value, such as "x = 3". The name may be a sum if the value is a number, as in "m + n = 33"."""
+    """A name and its value, such as "x = 3". A sum with a numeric value, such as "m + n = 33", also counts."""
     RESIDUE = "residue"
     r"""A value and its modulus, such as `3 \pmod 7`."""
     RATIO = "ratio"
@@ -180,14 +182,18 @@ class Reading:
 
     kind: Kind
     text: str
-    """The whole answer as LaTeX for the parser. For words, this is the normalized text from `words_key`."""
+    """The whole answer as LaTeX for the parser. An answer in words is stored without case and punctuation."""
     items: tuple[Reading, ...] = ()
-    """The parts of a structure: its elements, matrix rows, an equation's value, or a residue's value and modulus."""
+    """The parsed parts of a compound answer.
+
+    These are the elements of a collection, the rows of a matrix or the right-hand side of an equation. For "3 mod 7",
+    they are the value and the modulus.
+    """
     name: str = ""
-    """The left-hand side of an equation, or the two brackets of an interval."""
+    """For an equation, its left-hand side. For an interval, its two brackets, such as "[)"."""
     number: Number | None = None
     unit: str = ""
-    """The canonical unit name from `split_unit`, or "" if there is no unit."""
+    """The canonical name of the answer's unit, such as "cm^2", or "" if there is no unit."""
     rounded: Number | None = None
     r"""The approximation that the answer itself states, such as 3.46 in `2\sqrt{3} \approx 3.46`."""
 
@@ -393,7 +399,7 @@ _SET_SIGNS = ("<", r"\le", r"\ge", ">", r"\ne", "=", r"\mathbb", r"\setminus", r
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """The settings and the symbolic comparison function that `same` uses."""
+    """The settings for comparing two parsed answers, and the function that compares LaTeX expressions in them."""
 
     ask: Callable[[str, str], bool]
     """Returns whether two LaTeX expressions are equal."""
@@ -511,7 +517,11 @@ def _same_in_any_order(first: Sequence[Reading], second: Sequence[Reading], rule
 
 
 def _equals_equation(equation: Reading, other: Reading, rules: Rules) -> bool:
-    """Compare a named value ("x = 3") with another kind of answer. The name is ignored unless that is a relation."""
+    """Return whether an equation such as "x = 3" equals an answer of another kind, such as "3".
+
+    Normally only the right-hand side of the equation is compared. If the other answer is itself an equation or
+    inequality, the whole equation is compared.
+    """
     if _is_relation(other):
         return rules.ask(equation.text, other.text)
     return same(equation.items[0], other, rules)
@@ -531,7 +541,10 @@ def _equals_ratio(ratio: Reading, other: Reading, rules: Rules) -> bool:
 
 
 def _same_ratio(first: Reading, second: Reading) -> bool:
-    """Return whether two ratios are proportional. If both look like times (10:15 and 2:03), they must be identical."""
+    """Return whether two ratios are proportional, such as 1:2 and 2:4.
+
+    If both look like times of day, such as 10:15 and 2:03, their numbers must be identical.
+    """
     if len(first.items) != len(second.items):
         return False
     values = [[item.number.value for item in reading.items if item.number] for reading in (first, second)]

@@ -1,7 +1,8 @@
-"""Uses reasoning-gym's scorers as an equivalence: each answer must get full marks with the other as the label.
+"""Compares two answers with the scoring function (scorer) of a task from the reasoning-gym library.
 
-A scorer receives only that label, without the question or metadata, so the ground truth cannot leak into the vote.
-Scorers run in worker processes with a timeout. `check_task` works without importing reasoning-gym.
+A scorer grades a candidate answer against a label. Two answers count as equal if each gets full marks when the other is
+used as the label. The scorer never receives the question or its metadata, so the ground truth cannot leak into the
+vote. Scorers run in worker processes with a timeout.
 """
 
 from __future__ import annotations
@@ -18,7 +19,11 @@ from quorum.reasoning_gym_tasks import load_tasks
 FULL_SCORE = 1.0 - 1e-9
 """The minimum score that counts as full marks, allowing for rounding."""
 _NOT_AN_ANSWER = "~"
-"""A dummy label for detecting unparsable answers. Some scorers treat all unparsable texts as equal."""
+"""A label that no scorer can parse, used to detect unparsable answers.
+
+Some scorers treat all unparsable texts as equal. An answer that gets full marks against this label is therefore
+unparsable too.
+"""
 _ARITHMETIC = re.compile(r"(?:[0-9+*/^()\s-]|\.(?=[0-9])|(?<![A-Za-z0-9.])[A-Za-z](?![A-Za-z0-9]))*", re.ASCII)
 """Matches only digits, operators and single letters, so that evaluating the text cannot run arbitrary Python code."""
 
@@ -35,14 +40,14 @@ FAIR_TASKS: frozenset[str] = frozenset(
     string_manipulation string_splitting string_synthesis syllogism tsumego word_sequence_reversal
     """.split()
 )
-"""The tasks whose scorer can compare two answers.
+"""The reasoning-gym tasks whose scoring function can tell whether two answers are equal.
 
-Such a scorer gives full marks to an answer that matches the label, but not to another prompt's answer or to a slightly
-wrong one. This was measured with reasoning-gym 0.1.25 in each task's default configuration, using a different dataset
-instance from the one that generated the prompts.
+Such a function gives full marks to an answer that matches the label, but not to another prompt's answer or to a
+slightly wrong one. The list was measured with reasoning-gym 0.1.25 in each task's default configuration. The dataset
+object that scored the answers was not the one that generated the prompts.
 
-Each scorer keeps its tolerance: power_function compares 3 significant digits, pool_matrix allows 1 percent, and most
-tasks compare only the text.
+Each task keeps its own tolerance: power_function compares 3 significant digits, pool_matrix allows a difference of 1
+percent, and most tasks compare only the text.
 """
 UNFAIR_TASKS: dict[str, str] = {
     "game_of_life_halting": "ignores_answer",
@@ -62,7 +67,7 @@ UNFAIR_TASKS: dict[str, str] = {
         "needs_metadata",
     ),
 }
-"""The unsupported tasks, each mapped to the key in `REASONS` that explains why."""
+"""The reasoning-gym tasks whose scorer cannot compare two answers. Each maps to an explanation's key in `REASONS`."""
 REASONS = {
     "needs_metadata": "it needs the prompt's metadata, which can reveal the ground truth",
     "ignores_answer": "it gives full marks regardless of the label",
@@ -74,11 +79,11 @@ _ALTERNATIVE = "use equivalence exact with extractor reasoning_gym."
 
 
 def same_by_scorer(task: str, candidate: str, label: str) -> bool:
-    """Return whether a task's scorer treats two answers as equal. This is symmetric and runs in a worker process.
+    """Return whether the scorer of a reasoning-gym task treats two answers as equal. This runs in a worker process.
 
-    Each answer must get full marks with the other as the label. Many scorers are lenient in one direction only, which
-    would make a short answer equal to everything that starts with it. An answer that the scorer cannot parse equals
-    nothing, not even itself.
+    Each answer must get full marks when the other is used as the label. Both directions are checked because many
+    scorers are lenient in one direction, so that a short answer would match every answer that starts with it. An answer
+    that the scorer cannot parse equals nothing, not even itself.
 
     Args:
         task: The name of a reasoning-gym task that passes `check_task`.
@@ -97,10 +102,10 @@ def same_by_scorer(task: str, candidate: str, label: str) -> bool:
 
 
 def earns_full_score(task: str, candidate: str, label: str) -> bool:
-    """Return whether `candidate` gets full marks against `label`, with no question or metadata given to the scorer.
+    """Return whether a task's scorer gives `candidate` full marks against `label`, without seeing the question.
 
-    An exception in the scorer counts as False. Neither answer is executed as code, although some reasoning-gym scorers
-    would normally do that.
+    An exception in the scorer counts as False. Some reasoning-gym scorers normally execute answers as Python code, but
+    this function prevents that.
     """
     scorer = _scorer(task)
     try:
@@ -138,13 +143,13 @@ def check_task(task: str) -> str | None:
 
 
 def warm_up() -> None:
-    """Import reasoning-gym in the fork server, so that workers inherit it."""
+    """Import reasoning-gym once, so that worker processes that are forked afterwards do not have to."""
     load_tasks()
 
 
 @cache
 def _scorer(task: str) -> Callable[[str, dict[str, Any]], Any]:
-    """Return a task's `score_answer` method in its default configuration, guarded against executing answers."""
+    """Return the `score_answer` method of a task in its default configuration, changed to never run answers as code."""
     data_set, configuration = load_tasks()[task]
     score: MethodType = data_set(configuration(seed=0, size=1)).score_answer
     names = score.__func__.__code__.co_names
@@ -154,7 +159,10 @@ def _scorer(task: str) -> Callable[[str, dict[str, Any]], Any]:
 
 
 def _without_eval(method: MethodType) -> MethodType:
-    """Return a copy of a scorer method in which `eval` raises. No scorer needs `eval` to award full marks."""
+    """Return a copy of a scorer method in which Python's `eval` raises an error, so that answers never run as code.
+
+    No scorer needs `eval` to award full marks.
+    """
     function = method.__func__
     assert isinstance(function, FunctionType)
     names = {**function.__globals__, "eval": _refuse}

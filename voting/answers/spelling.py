@@ -171,7 +171,10 @@ _ANY_BRACKET = re.compile(r"[(\[]|\\\{|\\langle")
 
 
 def respell(answer: str) -> str:
-    r"""Normalize an answer to plain LaTeX, without layout commands or Unicode symbols and with one name for each sign.
+    r"""Normalize an answer to plain LaTeX, so that different spellings of the same formula become the same text.
+
+    Layout commands are removed, Unicode symbols become LaTeX commands, and synonyms such as `\dfrac` and `\frac` get
+    one name.
 
     Example:
         >>> respell("\\left( \\dfrac12,\\, 1{,}000 \\right)"), respell("\u22122\u221a3"), respell("x >= 7\u00b2")
@@ -232,7 +235,7 @@ def _strip_markdown(text: str) -> str:
 
 
 def _normalize_dollars(text: str) -> str:
-    """Remove dollar signs that delimit math, and escape a single one before a number as a currency sign."""
+    """Remove dollar signs that delimit math. A lone dollar sign before a number is currency, so it is escaped."""
     if "$" not in text:
         return text
     bare = _BARE_DOLLAR.sub("", text)

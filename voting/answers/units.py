@@ -1,8 +1,8 @@
 """Recognizes the unit after an answer, or the currency before it, and decides whether two units conflict.
 
-Two different known units conflict. Other words after a number conflict if they have no word in common: "12 apples" and
-"12 oranges" conflict, but "6 ways" and "6 different ways" do not. A missing unit conflicts with nothing. This module
-does not convert between units; `wording.convert_to_base_unit` does that.
+Two different known units conflict, such as "cm" and "m". Words that are not known units conflict if the two answers
+share none of them: "12 apples" and "12 oranges" conflict, but "6 ways" and "6 different ways" do not. A missing unit
+conflicts with nothing. Conversion between units is in `wording.convert_to_base_unit`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from .exact_numbers import read_number
 from .spelling import split
 
 UNKNOWN = "?"
-"""The prefix that marks trailing words that are not a known unit. For example, "12 apples" has the unit "? apple"."""
+"""The prefix for words that follow a number but are not a known unit: "12 apples" has the unit "? apple"."""
 
 WORDS: dict[str, Any] = tomllib.loads((files(__package__) / "words.toml").read_text("utf-8"))
 """The tables of units, currencies and synonyms from `words.toml`."""
@@ -64,7 +64,9 @@ _PHRASES: tuple[tuple[re.Pattern[str], str], ...] = (
 
 
 def split_unit(text: str) -> tuple[str, str]:
-    r"""Split a single value, normalized by `respell`, into the value and its unit. Lists must be split beforehand.
+    r"""Split an answer such as "25 cm" into its value and its unit.
+
+    The answer must be a single value, not a list, and must already be normalized by `spelling.respell`.
 
     Returns:
         The value, which is never empty, and the unit. A known unit has one canonical name for all its spellings, such
@@ -143,7 +145,8 @@ def _split_text(text: str) -> tuple[str, str] | None:
 def _split_words(text: str) -> tuple[str, str] | None:
     """Split off a unit that is written as bare words, as in "60 miles per hour". Return None if there is none.
 
-    After a plain number, any word can be a unit. After another expression without variables, only known units count.
+    After a plain number, any word can be a unit, as in "6 ways". After a constant expression such as a square root,
+    only known units are split off.
     """
     match = _WORD_TAIL.search(text)
     if match is None:
@@ -163,7 +166,10 @@ def _split_words(text: str) -> tuple[str, str] | None:
 
 
 def _parse_unit(phrase: str) -> str:
-    """Return the canonical name of a unit phrase, other words prefixed with `UNKNOWN`, or "" if it cannot be a unit."""
+    """Return the canonical name of the unit in `phrase`, or "" if the phrase cannot be a unit.
+
+    Words that are not a known unit are returned with the prefix `UNKNOWN`: "apples" gives "? apple".
+    """
     words = phrase.strip().replace(".", "")
     if words in _SINGLE:
         return _SINGLE[words]

@@ -1,8 +1,9 @@
-"""Rewrites international numbers, units and side conditions into the notation that `reading` understands.
+"""Rewrites answers into one standard notation before they are parsed and compared.
 
-These pure text functions run before the answer is parsed. The parser in `reading` must keep its behavior for stored
-runs, so support for new notations belongs here. Unambiguous notation is rewritten. Ambiguous text such as "34,15" is
-left alone, and `alternative_reading` returns its second interpretation.
+The rewriting covers number formats and units of other languages, and side conditions such as "for any integer k". Add
+support for a new notation here and not to the parser in the `reading` module, whose results must stay the same for
+stored runs. Ambiguous text is left alone: "34,15" may be a list or a decimal, and `alternative_reading` returns the
+second interpretation.
 
 Amounts can be converted between units, but a bare number is never converted: "3 hours" equals "180 minutes" and "3",
 but not "180".
@@ -41,7 +42,10 @@ _AMOUNT = re.compile(
     rf"(?:\\?%|{_CURRENCY_SIGN}|\u00b0|\^\s*\{{?\\circ|\u00d7|\\times|(?:\\(?:text|mathrm)\{{\s*)?(?P<word>(?<=[\s{{])[A-Za-z]+|[A-Za-z]{{2,}})))"
     r"(?:[^0-9,;=]|10(?=\s*\^)|\^\s*\{?-?[0-9]+)*"
 )
-"""Matches a number with commas and a unit or currency, such as "71,00 Euro". The unit shows that it is not a list."""
+"""Matches a number with commas and a unit or currency, such as "71,00 Euro".
+
+The unit shows that the text is one number and not a comma-separated list.
+"""
 _BLANK = r"(?:\s|\\[ ,;:]|~|\\q?quad(?![A-Za-z]))+"
 _ROW = re.compile(
     rf"(?:(?<=[(\[,;=])|(?<=\\\{{)|\A)\s*((?:{_SIGN}[0-9]+(?:\.[0-9]+)?{_BLANK})+{_SIGN}[0-9]+(?:\.[0-9]+)?"
@@ -83,7 +87,7 @@ def normalize_numerals(text: str) -> str:
 def alternative_reading(text: str) -> str | None:
     """Return the second interpretation of an ambiguous answer, or None if it is unambiguous.
 
-    Commas can mark a list or a number, spaces can mark thousands or a row, and a final letter can be a unit or a
+    "34,15" can be a list or a decimal number. "100 200" can be one number or a pair. In "2 L", the L can be a unit or a
     variable.
 
     Example:
@@ -238,9 +242,12 @@ def _amount(text: str) -> _Amount | None:
 # ---- Words
 
 _TIMES = {word: int(zeros) for zeros, words in WORDS["zeros"].items() for word in words.split()}
-"""Maps multiplier words in other languages to their power of ten."""
+"""Maps number words of other languages, such as their word for "million", to the exponent of their power of ten."""
 _BOUNDS = tuple("以上 以下 以内 未満 未满 이상 이하 미만 초과 больше меньше более менее más".split())
-"""Words for "at least", "at most", "within" and "below" in other languages. They must not be removed as units."""
+"""Words for "at least", "at most", "within" and "below" in other languages.
+
+They follow a number as a unit does, but removing them would change the meaning of the answer.
+"""
 _LETTER = (
     r"[A-Za-z\u00c0-\u00d6\u00d8-\u00f6\u00f8-\u1fff\u200c\u200d\u2c00-\u2dff\u3005-\u3007\u3021-\ud7ff\uf900-\ufdff"
     r"\ufe70-\ufefc]"
@@ -278,7 +285,7 @@ _CONSTANT_WITH_INDEX = re.compile(
     r"(?<![A-Za-z\\])([A-Za-z]{0,2})(?:\\(?:text|math(?:bf|it|rm)|boldsymbol|bm)\{([eE])\}|([eE]|\\[gG]amma))(?=_)"
 )
 _LETTERS_FOR_CONSTANTS = {"e": r"\varsigma", "E": r"\omicron", r"\gamma": r"\mho", r"\Gamma": r"\wp"}
-"""Rarely used symbols that replace names which the parser would read as constants."""
+"""Maps names that the parser would read as constants, such as Euler's e, to rare symbols that it reads as variables."""
 _NEGATIVE_POWER = re.compile(r"\^-([0-9]+)")
 _UNION = re.compile(r"(?<=[)\]])\s*U\s*(?=[(\[])")
 _SYNONYMS: dict[str, str] = WORDS["synonyms"]
@@ -345,7 +352,9 @@ def standardize_wording(answer: str) -> str:
 
 
 def layout_free_key(answer: str) -> str:
-    r"""Return the comparison key for an answer that is unsafe to evaluate: its text without layout or extra brackets.
+    r"""Return an answer's text without layout commands and redundant brackets.
+
+    Answers that are too expensive to evaluate, such as power towers, are compared by this text.
 
     Example:
         >>> layout_free_key(r"5^{\left(5^5\right)}") == layout_free_key("5^{5^5}")
@@ -358,15 +367,16 @@ def layout_free_key(answer: str) -> str:
 
 
 def _move_currency_after(text: str) -> str:
-    """Move a currency code after the amount ("Rs. 45" means 45 Rs), and drop the country prefix in "US$45"."""
+    """Move a currency code behind its amount, as "Rs. 45" means 45 Rs. In "US$45", remove the country prefix."""
     text = _DOLLAR_COUNTRY.sub(r"\1", text).removesuffix("/-")
     return _CURRENCY_CODE.sub(r"\1\3\\text{ \2}", text)
 
 
 def _rewrite_variable_names(text: str) -> str:
-    r"""Rewrite indexed and primed variables so that the parser reads them as variable names.
+    r"""Rewrite variables with an index or a prime so that the parser reads them as variable names.
 
-    The parser would otherwise treat e, E and `\gamma` as constants, even with an index.
+    The letters e, E and `\gamma` are replaced with other symbols, because the parser would treat them as constants even
+    if they have an index.
 
     Example:
         >>> _rewrite_variable_names(r"v_{\text{max}}")

@@ -42,7 +42,7 @@ _ONLY_BOX = re.compile(r"\\boxed\{(-?[0-9]+(?:[./][0-9]+)?|[(\[][0-9]+, ?[0-9]+[
 _MAX_CHARACTERS = 200_000
 """Only this many characters at the end of a completion are read."""
 _WINDOW_CHARACTERS = 800
-"""The size in characters of the window searched at the end of a thinking block, or around an unclear answer."""
+"""The number of characters of context that are searched, for example at the end of a thinking block."""
 _END = re.compile(r"</s>|<eo[as]>|<\|(?:endoftext|im_end|eot_id|end_of_text|return)\|>")
 _QUESTION_MARKERS = ("Question", "Problem", "Q", "Exercise", "User", "Human", "Instruction", "<|im_start|>user")
 _NEXT_QUESTION = re.compile(
@@ -50,7 +50,10 @@ _NEXT_QUESTION = re.compile(
 )
 """Matches the start of a new question, which base models often invent after they have answered."""
 _FAST_PATH_BLOCKERS = ("</s>", "<eo", "<|", 'nswer"', "nswer>", *_QUESTION_MARKERS)
-"""Substrings that disable the fast path for a single box: end markers, new questions and higher-priority formats."""
+"""Substrings that stop `extract_auto` from taking the shortcut of returning a completion's only box.
+
+They indicate an end-of-text marker, a new question, or an answer format that has priority over a box.
+"""
 
 _FIELD = re.compile(r'"(?:final[ _]?)?answer"\s*:\s*(?:"((?:[^"\\]|\\.)*)"|([^",}\n]+))', re.IGNORECASE)
 _TAG = re.compile(
@@ -93,7 +96,7 @@ _MONEY = re.compile(
 )
 """Matches an amount with a currency sign, or a single number in square brackets."""
 _LAST_SIDE = re.compile(r"(?:\\text\{[^{}]*\}|[A-Za-z][A-Za-z ]*)\s*=(?:(?:[^=,]|,[0-9])*=)*\s*((?:[^=,]|,[0-9])+)")
-"""Matches a calculation that starts with a name, such as "Total = 3 + 4 = 7", and captures its last side."""
+"""Matches a named calculation such as "Total = 3 + 4 = 7", and captures the text after the last equals sign."""
 _COPULA = re.compile(r"[」』]?(?:です|である|입니다|이다)\Z|\A[「『](?=.*[」』])")
 _WORD = re.compile(r"(?<![^\W\d_])(?!(?:sin|cos|tan|cot|sec|csc|ln|log|exp|sqrt|max|min|pi|mod)(?![a-z]))[^\W\d_]{2}")
 """Matches the start of a word of two or more letters, except for function names such as "sin"."""
@@ -101,9 +104,9 @@ _SYMBOL = re.compile(r"[a-z]\(|[πθ√∞≤≥≠∪∈±]")
 _VERB = re.compile(r" (?:is|are|was|were|has|have|had|will|would|should|can|could|must|does|do|did|may|might) ")
 _DIGIT = re.compile("[0-9]")
 _OPENS = re.compile(r"(?:for|to|if|when|after|given|in|with|since) ", re.IGNORECASE)
-"""Matches the start of an introductory clause, which comes before the actual answer."""
+"""Matches the first word of an introductory clause, as in "after the discount, it costs 8"."""
 _MAX_ANSWER_SPACES = 4
-"""A value with more spaces than this is treated as a sentence."""
+"""Text after "the answer is" that has more spaces than this is treated as a sentence, not as the answer itself."""
 
 _CHOICES = ChoiceOptions(letters="ABCDEFGHIJ")
 _LETTER = re.compile(
@@ -129,7 +132,7 @@ _CHOSEN = re.compile(
     r"|(?:^|[.!?] |\bis )\((?-i:([A-J]))\)(?: [^()]*|\W*)\Z",
     re.IGNORECASE,
 )
-"""Matches a choice at the end of the last line, such as "Conclusion: D" or "(C) 4 minutes"."""
+"""Matches a multiple-choice letter that ends the last line, as in "Conclusion: D" or "(C) 4 minutes"."""
 
 _VERDICT = re.compile(
     r"\W*(?:(No|True|False)\b(?=[*_]*(?:[.,!:;]|\s+[–—-]|\s*\Z))"
@@ -138,9 +141,10 @@ _VERDICT = re.compile(
     r"(?!\W{1,3}(?:wait|problem|worries|i\b|of course|let|here|please|that['’]s (?:right|correct)))",
     re.IGNORECASE,
 )
-"""Matches a leading yes, no, true or false.
+"""Matches a yes, no, true or false that opens a reply.
 
-A "yes" followed by a number, as in "Yes, 16 + 71 equals 87", is usually not the answer. Years are an exception.
+A "yes" is not matched if a number follows, because the answer in "Yes, 16 + 71 equals 87" is the number. Some numbers,
+such as years, do not prevent the match.
 """
 _HENCE_VERDICT = re.compile(
     r"\b(?:so|thus|therefore|hence),? \W{0,2}(yes|no)\b(?=,)"
@@ -169,8 +173,8 @@ def extract_auto(text: str, options: Options | None = None) -> str | None:
         options: Unused.
 
     Returns:
-        The answer as written in a box, in tags or after "answer is". For plain sentences, this is the resulting
-            quantity, or else the name, object or direction that they state.
+        The answer as written in a box, in tags or after "answer is". If the completion has only plain sentences, the
+            number that they give as their result, or else the name, object or direction that they conclude with.
 
     Example:
         >>> extract_auto("51 + 29 = 80."), extract_auto(r"So \boxed{7}."), extract_auto("<answer>5</answer>")
@@ -192,9 +196,10 @@ def extract_auto(text: str, options: Options | None = None) -> str | None:
 
 
 def _follows_bullet_list(text: str, place: int) -> bool:
-    """Return whether the line before `place` is a bullet point.
+    """Return whether the line before the position `place` is a bullet point.
 
-    A "Question:" after a list of facts restates the original problem, so it does not mark the end of the answer.
+    A "Question:" line normally starts a new question that the model invented after its answer. After a bulleted list of
+    facts, such a line only restates the original problem, so the text that follows must still be read.
     """
     return (
         text[max(0, place - _WINDOW_CHARACTERS) : place]
@@ -217,9 +222,10 @@ def _split_thinking(text: str) -> tuple[str, str]:
 
 
 def _try_formats(text: str) -> str | None:
-    """Try each answer format in priority order and return the first result.
+    """Try each answer format in priority order and return the first answer found, or None.
 
-    A format that is present but ambiguous returns "", which stops the search and makes the completion abstain.
+    If a format is present but ambiguous, as in "The answer is A or B", later formats are not tried and the result is
+    None.
     """
     forms = (
         _read_json_field,
@@ -259,7 +265,10 @@ def _read_tags(text: str) -> str | None:
 
 
 def _read_box(text: str) -> str | None:
-    r"""Return the content of the last box, or a choice stated after it: `\boxed{12}. The answer is (C)` gives "C"."""
+    r"""Return the content of the last box, unless a multiple-choice letter is given as the answer after the box.
+
+    For example, `\boxed{12}. The answer is (C)` gives "C".
+    """
     last = text.rfind("box")
     chosen = _read_stated(text[last:]) if last >= 0 and "nswer" in text[last:] else None
     return chosen if chosen and _LETTER_ALONE.fullmatch(chosen) else extract_boxed(text) if last >= 0 else None
@@ -302,8 +311,9 @@ def _read_stated(text: str) -> str | None:
 
 
 def _read_answer_heading(text: str) -> str | None:
-    """Return the value of the last line that starts with "Answer:". Within thinking, "the answer is" is only a
-    draft.
+    """Return the value of the last line that starts with "Answer:", or None.
+
+    This function reads thinking blocks. It ignores "the answer is", because there the phrase introduces only a draft.
     """
     heading = last_match(_HEADED, text)
     return _read_stated(text[heading.start() :]) if heading else None
@@ -336,7 +346,10 @@ def _shorten_value(value: str, text: str) -> str:
 
 
 def _strip_value(value: str) -> str:
-    """Strip a value to its core: an amount without its currency, a sentence's only formula, or an equation's result."""
+    """Remove the text around an answer: a currency sign, words around a single formula, or a calculation's steps.
+
+    For example, "$12" gives "12", and "Total = 3 + 4 = 7" gives "7".
+    """
     if (money := _MONEY.fullmatch(value)) and (amounts := read_clause(money[1] or money[2]).values):
         return amounts[0]
     around = _MATH.sub("", value)

@@ -12,7 +12,7 @@ from collections import deque
 from quorum.registry import Options
 
 _TAIL = 400
-"""`last_match` first searches about this many characters at the end of the text."""
+"""`last_match` searches about this many characters at the end of a text before it searches the whole text."""
 _THINKING = ("think", "thinking", "thought")
 
 
@@ -42,8 +42,8 @@ def last_match(pattern: re.Pattern[str], text: str) -> re.Match[str] | None:
     The worst case takes twice as long as a single search.
 
     Args:
-        pattern: A pattern whose matches are the same if the search starts after any space. This holds if no match
-            contains a space, or if no match can start inside another.
+        pattern: The pattern to find. The search of the end starts at a space, so the pattern must be safe to start
+            there: either no match contains a space, or no match can start inside another match.
         text: The text to search. The positions of the match refer to the whole text.
 
     Example:
@@ -69,7 +69,10 @@ _COMMAND = (
 )
 _BOX = re.compile(rf"\\(?:boxed|fbox|framebox)(?:\s*+\{{|[ \t]*+({NUMBER}|{_COMMAND}))")
 _PREFIXES = {"\\": 1, "f": 2, "e": 6}
-r"""Maps the character before "box" to the distance back to the backslash, for `\boxed`, `\fbox` and `\framebox`."""
+r"""The number of characters from the backslash to "box" in `\boxed`, `\fbox` and `\framebox`.
+
+The key is the character just before "box".
+"""
 _BRACE = re.compile(r"[{}]")
 BRACE_OR_ESCAPE = re.compile(r"\\.|[{}]", re.DOTALL)
 _PLACEHOLDER = re.compile(
@@ -83,7 +86,10 @@ _BETWEEN = re.compile(
 )
 r"""Matches the text allowed between the boxes of one list, as in `\boxed{3}, x = \boxed{5} and \boxed{7}`."""
 _JOINS = re.compile(r"[,;&\u3001\uff0c\u548c\u4e0e]|and|[$=}].*(?:or|\u6216)", re.DOTALL)
-"""Matches the connector that a list of boxes requires. A bare "or" is not enough, as it often marks a correction."""
+"""Matches a connector, such as a comma or "and", which shows that two boxes belong to one list.
+
+A bare "or" does not match, because the second box is then often a correction of the first.
+"""
 _NAME = re.compile(r"\\?([A-Za-z]+)(?:_\{?\w\}?)?\s*=\s*\Z")
 """Matches the variable assignment before a box, such as "x =", and captures the variable."""
 _CODE = re.compile(
@@ -91,7 +97,7 @@ _CODE = re.compile(
 )
 _FENCE = "```"
 _MAX_BOXES = 20
-"""The maximum number of boxes joined into one list, and of placeholder boxes skipped."""
+r"""The limit on boxes joined into one list, and also on skipped placeholders such as `\boxed{answer}`."""
 
 
 def extract_boxed(text: str, options: Options | None = None) -> str | None:
@@ -139,7 +145,7 @@ def extract_boxed(text: str, options: Options | None = None) -> str | None:
 
 
 def _only_number(text: str) -> str | None:
-    """Return the digits if the text has exactly one box and it holds only digits. This is the fast path."""
+    """Return the content of the text's only box if it consists of digits, or else None. This common case is fast."""
     start = text.find("box")
     if start < 1 or text.find("box", start + 3) >= 0 or not text.startswith(_BRACED, start - 1) or _FENCE in text:
         return None
@@ -166,14 +172,15 @@ def _join_box_list(text: str, start: int, last: str) -> str:
 
 
 def _strip_outer_braces(content: str) -> str:
-    r"""Strip one pair of braces around the whole content, as left by a format string in `\boxed{{7}}`."""
+    r"""Strip one extra pair of braces around the content of a box, so that `\boxed{{7}}` gives "7"."""
     is_held = content.startswith("{") and closing_brace(BRACE_OR_ESCAPE, content, 1) == len(content) - 1
     return content[1:-1].strip() if is_held else content
 
 
 def _last_box(text: str, end: int) -> tuple[int, int, str | None] | None:
-    """Return (start, end, content) of the last box before `end`, or None. The content is None if the box is
-    unclosed.
+    """Return (start, end, content) of the last box before the position `end`, or None if there is no box.
+
+    The content is None if the box is never closed.
     """
     at = end
     while (at := text.rfind("box", 0, at)) > 0:

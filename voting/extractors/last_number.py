@@ -32,15 +32,18 @@ _RELATION = re.compile(r"<|>|\\(?:le|ge|leq|geq|ne|neq|in|cup|lt|gt)(?![A-Za-z])
 _EQUALS = re.compile(r"=|\\approx(?![A-Za-z])|\u2248|\\implies|\\Rightarrow|\\to(?![A-Za-z])")
 _OPENING, _CLOSING = "([{", ")]}"
 _PADDING = ".,;&" + "".join(filter(str.isspace, map(chr, range(0x3001))))
-"""The punctuation and whitespace stripped from a formula. U+3000 is the highest whitespace character in Unicode."""
+"""The punctuation and whitespace characters that are stripped from both ends of a formula.
+
+The range that collects the whitespace ends at U+3000, the last whitespace character in Unicode.
+"""
 _STOPS = frozenset("*`|\"'$<>\n\u3002\uff0c\uff1a")
 _LIST = re.compile(rf"(?:[-+\u2212]?(?:{NUMBER.pattern}),?\s+)+(?:and|or)\s+[-\u2212]?\Z")
 """Matches the part of a list before its last number, such as "2, 3 and " in "2, 3 and 7"."""
 _OPERATOR = re.compile(r"[\w)}\]]\s*(?:[+*\u00d7\u00b7\u22c5\u00f7]|\\(?:cdot|times|div|pm))\s*\Z")
-"""Matches an operator before the last number, which means that the text ends in an unevaluated calculation."""
+"""Matches an operator before the last number, as in "3 + 4". Such a text ends in a calculation without a result."""
 _WORD = re.compile(r"(?<![\\A-Za-z])[A-Za-z]{2}")
 _GROUPS = re.compile(r"(?<![0-9.,/])[1-9][0-9]{0,2}(?:[ \u00a0\u202f'\u2019][0-9]{3})*[ \u00a0\u202f'\u2019]\Z")
-"""Matches the thousands groups before the last three digits, such as "12 " in "12 500"."""
+"""Matches the part of a number before its last three digits if spaces or apostrophes group it: "12 " in "12 500"."""
 _DECIMALS = re.compile(r"(?<![0-9.,])(?:[0-9]{1,3}(?:[. \u00a0\u202f][0-9]{3})+|[0-9]+),\Z")
 """Matches the integer part and the decimal comma of a number, such as "34," in "34,15"."""
 _WHOLES = re.compile(r"(?<![\w.,/^)])[-\u2212]?[0-9]{1,3} \Z")
@@ -59,8 +62,8 @@ def extract_last_number(text: str, options: Options | None = None) -> str | None
     r"""Extract the last number in the text, with its sign and without thousands separators.
 
     If the number is part of a formula such as `\frac{3}{5}`, `3/5`, `2^{10}` or `[2, 5)`, the whole formula is
-    returned. For an equation, its last side is returned. A minus counts as a sign only if it cannot be an operator, so
-    "5-3" gives "3" and "is -3" gives "-3".
+    returned. For an equation, the text after the last equals sign is returned. A minus counts as a sign only if it
+    cannot be a subtraction, so "5-3" gives "3" and "is -3" gives "-3".
 
     Args:
         text: The text of one completion.
@@ -98,8 +101,9 @@ def extract_last_number(text: str, options: Options | None = None) -> str | None
 
 
 def _extend_number(text: str, last: re.Match[str]) -> str | None:
-    """Extend the last match with adjacent parts of the same number, as in "12 500" or "3²". Return None if it has
-    none.
+    """Return the whole number if the digits matched by `last` are only a part of it, and None otherwise.
+
+    For example, the match "500" in "12 500" gives "12500", and the match "3" in "3²" gives "3²".
     """
     start, end = last.span()
     if squared := _SQUARED_UNIT.search(text, max(0, start - 40), start):
@@ -142,9 +146,10 @@ def _enclosing_math(text: str, start: int, end: int) -> str | None:
 
 
 def _formula_around(text: str, start: int, end: int) -> str | None:
-    """Return the undelimited formula around `text[start:end]`, such as "3/5".
+    """Return the formula, written without math delimiters, that contains the number at `text[start:end]`.
 
-    The result is None if the number is not part of a formula, and "" if the formula is incomplete.
+    For example, the 5 in "it is 3/5" gives "3/5". The result is None if the number is not part of a formula, and "" if
+    the formula is incomplete.
     """
     if (several := _enclosing_tuple(text, start, end)) is not None:
         return several
@@ -162,8 +167,9 @@ def _formula_around(text: str, start: int, end: int) -> str | None:
 
 
 def _contiguous_formula(text: str, start: int, end: int) -> str:
-    """Extend `text[start:end]` in both directions, up to whitespace outside brackets or an unmatched closing
-    bracket.
+    """Return the unbroken stretch of text around the number at `text[start:end]`, such as "2^{10}" around the 10.
+
+    The stretch ends at whitespace outside brackets, at markup such as "*", or at a closing bracket without a partner.
     """
     left, depth = start, 0
     while left > max(0, start - _MAX_FORMULA_CHARACTERS):
@@ -209,7 +215,7 @@ def _enclosing_tuple(text: str, start: int, end: int) -> str | None:
 
 
 def _formula_result(formula: str) -> str | None:
-    """Return the answer that a formula gives: the last side of an equation, or else the whole formula."""
+    """Return the answer that a formula gives: the text after its last equals sign, or else the whole formula."""
     if "\\boxed" in formula or "\\fbox" in formula:
         return extract_boxed(formula)
     value = formula if _RELATION.search(formula) else _EQUALS.split(formula)[-1]

@@ -1,8 +1,8 @@
-"""The legacy extractors of the first release, registered under names that end in `_1`.
+"""The answer extractors of the first release, registered under names that end in `_1`.
 
-Resumed runs from that release and the `ttrl_compat` preset use them, so their results must never change, even where
-they are wrong. They share helpers with the current extractors. Before you change such a helper, copy its old version
-into this module.
+Runs that were started with that release use these extractors, and so does the `ttrl_compat` preset. Their results must
+therefore never change, even where they are wrong. They share helper functions with the current extractors. Before you
+change a shared helper, copy its old version into this module.
 """
 
 from __future__ import annotations
@@ -96,7 +96,10 @@ def extract_last_number(text: str, options: Options | None = None) -> str | None
 
 _ANSWER_IS = rf"(?<![A-Za-z0-9].)(?i:nswer)(?:{_STATES})"
 _MARKER = re.compile(rf"a{_ANSWER_IS}|A{_ANSWER_IS}|\n{HEADING}")
-"""Matches an answer marker. Each branch starts with a literal character, which is much faster than ignoring case."""
+"""Matches a phrase that introduces the answer, such as "answer is" or "Answer:".
+
+"a" and "A" are separate alternatives because that is much faster than a case-insensitive search.
+"""
 _SKIPPED = re.compile(r"(?:[\s}]|[*_]++(?=\s))*+")
 _END_OF_SENTENCE = re.compile(r"""\n|</|<\||[.!?](?=[*_"'\u201d]*+(?:\s|\Z|<))|\u3002""")
 _LOOSE = SPACE + "*_"

@@ -50,7 +50,7 @@ def extract_answer_tags(text: str, options: TagOptions = _ANSWER_TAG) -> str | N
 
 
 def last_tag(text: str, options: TagOptions) -> str | None:
-    """Return the content of the last closed tag, or None. Unlike `extract_answer_tags`, this also searches thinking."""
+    """Return the content of the last closed answer tag, or None. Tags inside a thinking block also count."""
     opening, closing = f"<{options.tag}>", f"</{options.tag}>"
     start = text.rfind(opening, 0, max(0, text.rfind(closing)))
     if start < 0:
@@ -72,8 +72,8 @@ _ABSTAIN = ReasoningGymOptions()
 def extract_reasoning_gym(text: str, options: ReasoningGymOptions = _ABSTAIN) -> str | None:
     """Extract the content of the last `<answer>...</answer>`, as reasoning-gym's `extract_answer` does.
 
-    Each opening tag is paired with the next closing tag. Unlike in reasoning-gym, unclosed tags take only linear time,
-    and an empty answer abstains.
+    Each opening tag is paired with the next closing tag. This function differs from reasoning-gym's in two ways: it
+    runs in linear time even if many tags are unclosed, and it returns None for an empty answer.
 
     Returns:
         The content without surrounding whitespace. If no tag is closed, this is the result of `options.fallback`.
@@ -143,9 +143,7 @@ def extract_json_field(text: str, options: JsonFieldOptions = _ANSWER_FIELD) -> 
 
 
 def last_field(text: str, options: JsonFieldOptions) -> str | None:
-    """Return the field of the last JSON object that has it. Unlike `extract_json_field`, this also searches
-    thinking.
-    """
+    """Return the answer field of the last JSON object that has one, even if the object is in a thinking block."""
     path = options.field.split(".")
     found: Any = None
     position = 0

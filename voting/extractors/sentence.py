@@ -1,8 +1,8 @@
 """Heuristics that extract an answer from plain sentences: "Ivan will spend $27 filling all 9 pots" gives 27.
 
-A sentence often mentions given quantities (the 9 pots) as well as its result. Each quantity is replaced with the
-placeholder `MARK`, and the surrounding words determine which one is the result. If that is ambiguous, no answer is
-extracted. The phrases for all languages are in `phrases.toml`.
+A sentence often repeats numbers from the question (the 9 pots) beside its result ($27). To tell them apart, each
+quantity is replaced with the placeholder "¤", and the words around each placeholder are matched against known phrases.
+If the result remains ambiguous, no answer is extracted. The phrases for all languages are in `phrases.toml`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ _WORDS = re.compile("«([^»]*)»")
 
 
 def phrase(name: str) -> str:
-    """Return a regular expression that matches any phrase of one entry in `phrases.toml`. Match it ignoring case."""
+    """Return a regular expression that matches any of the phrases listed under `name` in `phrases.toml`.
+
+    The caller must compile the expression with `re.IGNORECASE`.
+    """
     alternatives = _WORDS.sub(lambda words: words_of(words[1]), "|".join(_PHRASES[name]))
     return "(?:" + alternatives.replace("\n", "") + ")"
 
@@ -45,7 +48,7 @@ def phrases(name: str) -> re.Pattern[str]:
 
 
 _CONTEXT_CHARACTERS = 60
-"""The number of characters on each side of a quantity that are used to classify it."""
+"""This many characters on each side of a number are read to decide whether it is the sentence's result."""
 
 
 _DIGITS = (
@@ -113,7 +116,10 @@ _PLAIN_MATH = re.compile(
 )
 """Matches delimited math without LaTeX commands, exponents or indices. Its delimiters can safely be removed."""
 _OF_LETTERS = re.compile(r"(?:[0-9)]|\b)[a-z]\)? ?[-+*/] ?[0-9a-z(]|[0-9a-z)] ?[-+*/] ?[0-9(]*[a-z]\b|[<>≤≥]")
-"""Matches algebra with variables, or an inequality. A formula that ends in either is not a plain number."""
+"""Matches algebra with variables, such as "2x + 1", or an inequality sign.
+
+A formula with such a match after its last equals sign is kept as a formula and not reduced to a number.
+"""
 _UNREDUCED = re.compile(r"(= ?[0-9]+) / ([0-9]+)(?=[^0-9=]*\Z)")
 """Matches a fraction with spaces at the end of a calculation, such as "= 3 / 4"."""
 _EMPHASIS = re.compile(r"\*\*|__")
@@ -121,7 +127,7 @@ _EMPHASISED = re.compile(r"(?:\*\*|__)(?=\S)([^*_\n]+)(?:\*\*|__)")
 _SIDE = re.compile(
     r"=\s*((?:[-+*/^()0-9. ]|(?<![A-Za-z])[a-z](?![A-Za-z])){3,}[a-z0-9)])(?: ?[^\x00-\x7f]+){0,2}[. ]*\Z"
 )
-"""Matches the last side of a formula in plain text, such as "3x^2 + 2x" in "f'(x) = 3x^2 + 2x"."""
+"""Matches a plain-text equation's part after the last equals sign, such as "3x^2 + 2x" in "f'(x) = 3x^2 + 2x"."""
 _TERM = re.compile(r"[0-9][a-z]|\^")
 _ROOTS = re.compile(r"\b([a-z]) ?=[^=]*,[^=]*\b\1 ?=|=[^=$]*\$, (?:and )?\$[^=$]*=")
 """Matches several solutions in one sentence, such as "x = 1, x = 2" or "$x = 1$, $y = 2$"."""
@@ -144,7 +150,7 @@ _WHY = re.compile(
     rf"^[^{MARK}]+(?:,?\s(?:because|since|if|as (?:the|it|this|they|you|we))|,\s(?:with|by|who))\s[^{MARK}]*{MARK}"
     rf"|\bthe (?:most|least)\W*$|^(?i:since|because)\b[^{MARK},]+{MARK}[^{MARK}]*$"
 )
-"""Matches a clause in which quantities only support a non-numeric answer, such as "Maria has most, with 45"."""
+"""Matches a clause whose numbers only justify an answer that is not a number, as in "Maria has most, with 45"."""
 _WHICH = re.compile(rf",\s*which (?:is|was|equals|makes|means|rounds to)\b(?! {MARK} (?:\w+ )?(?:more|less|fewer))")
 
 _CALCULATED = re.compile(
@@ -166,7 +172,7 @@ _ORDER = phrases("order")
 _NAMED_BY = re.compile(
     rf"(?i)\W*the [^{MARK}]*\b(?:that|which|who)\b.*{MARK}[^{MARK}]*\b(?:is|are|was|were)\b [^{MARK}]+"
 )
-"""Matches a clause in which quantities only identify the subject: "the class that begins at 10 is a private one"."""
+"""Matches a clause whose numbers only identify its subject, as in "the class that begins at 10 is a private one"."""
 _AND = re.compile(r"(?: [\w'-]+){1,3},? and ")
 _ADVERB = phrases("adverb")
 _KNOWN_QUANTITY = phrases("known")
@@ -199,7 +205,10 @@ _RATIO = re.compile(rf"(?i)ratio\b[^{MARK}]*{MARK} to {MARK}")
 
 @dataclass(frozen=True, slots=True)
 class Clause:
-    """A piece of text with its quantities extracted. `pattern` is the text with `MARK` in place of each quantity."""
+    """A piece of text whose quantities have been replaced with a placeholder and stored separately.
+
+    For "Tom has $5", `pattern` is "Tom has ¤" and `values` is ("5",).
+    """
 
     pattern: str
     values: tuple[str, ...]
@@ -224,9 +233,10 @@ class Clause:
 
     @property
     def results(self) -> list[str]:
-        """The quantities after an equals sign that are not used as operands, such as 7 in "3 + 4 = 7".
+        """The quantities that follow an equals sign and are not operands of a further calculation.
 
-        If the text explicitly calls some of them the solution, only those are returned.
+        For example, "3 + 4 = 7" gives 7. If the text calls some values the solution, as in "x = 2 is the solution",
+        only those are returned.
         """
         equals = list(_SOLVED.finditer(self.pattern)) or list(_EQUALS.finditer(self.pattern))
         places = [self.index(match.start(match.lastindex or 0)) for match in equals]
@@ -280,7 +290,8 @@ def stated_quantity(sentence: str, text: str = "") -> str | None:
 
     Args:
         sentence: The sentence without its final punctuation.
-        text: The surrounding text. If the sentence has several candidates, the last result calculated there is chosen.
+        text: The text around the sentence. If several quantities in the sentence could be its result, the one that
+            equals the result of the last calculation in this text is chosen.
 
     Returns:
         The quantity, or a comma-separated list if the sentence states several. The result is "" if the sentence is
@@ -316,9 +327,10 @@ def stated_quantity(sentence: str, text: str = "") -> str | None:
 
 
 def _result_clause(sentence: str) -> Clause:
-    """Return the part of a sentence that holds its result, as a `Clause`.
+    """Return the part of a sentence that holds its result, with its quantities extracted.
 
-    Bold text is preferred, and parenthetical remarks are ignored. Number words are converted if they state the result.
+    If one bold passage contains a quantity, only that passage is used. Remarks in parentheses are ignored. A result
+    that is spelled out, as in "is twelve", is converted to digits.
     """
     spans = _EMPHASISED.findall(sentence)
     if word := next((span for span in spans if span.strip(" .").lower() in _VALUES), None):
@@ -338,7 +350,8 @@ def _result_clause(sentence: str) -> Clause:
 def _clause_result(clause: Clause, results: Collection[str]) -> str | None:
     """Return the quantity that one clause states as its result, "" if that is ambiguous, or None if there is none.
 
-    `results` holds values calculated elsewhere in the text, which decide between several candidates.
+    `results` holds the results of calculations elsewhere in the completion. If several quantities in the clause could
+    be its result, one that is also in `results` is chosen.
     """
     if (together := _combine_quantities(clause)) is not None:
         return together
@@ -364,8 +377,10 @@ def _clause_result(clause: Clause, results: Collection[str]) -> str | None:
 
 
 def _combine_quantities(clause: Clause) -> str | None:
-    """Combine quantities that form one answer: an amount in two units, a ratio, or one value for each of several
-    items.
+    """Return the quantities of a clause as one answer if they belong together, and None otherwise.
+
+    For example, "2 hours and 10 minutes" gives "2 hours 10 minutes", "the ratio is 3 to 4" gives "3:4", and "9 hens and
+    4 ducks" gives "9, 4".
     """
     if mixed := _MIXED.search(clause.pattern):
         first, second = clause.part(mixed.start(), mixed.end()).values
@@ -389,10 +404,12 @@ def _merge_quantity_list(clause: Clause) -> Clause:
 
 
 def _new_quantity(clause: Clause, results: Collection[str]) -> str | None:
-    """Return the quantity that a clause presents as new, not as given: 27 in "he spends 27 on the 9 pots".
+    """Return the quantity that a clause presents as its result, skipping quantities that it treats as already known.
 
-    If there are several candidates, one that is in `results` is chosen, and otherwise the result is "". If there are
-    none, the result is None.
+    For example, "he spends 27 on the 9 pots" gives "27", because "the" marks the 9 as known.
+
+    If several quantities remain, one that is also in `results` (the results of calculations elsewhere in the
+    completion) is chosen. The function returns "" if the choice stays ambiguous, and None if no quantity remains.
     """
     operands = clause.operands
     comes_to: list[str] = []
@@ -465,7 +482,7 @@ _COMES_TO_NAME = re.compile(
     rf"|\b(?:is|was|were|are|be) (?:an? |the )?(?:\"[^\"0-9]+\"?|[A-Z][a-z][^0-9,]*(?<!['’]s)){_BESIDE_NAME}$"
     rf"|^(?:[^,]*, )?{_NAME} (?:is|was|has|had) (?:\w+ )?(?:the (?:most|least|\w+est)|first)\b"
 )
-"""Matches a sentence whose answer is a name although it has quantities, such as "the sector with 5% is Mining"."""
+"""Matches a sentence that contains numbers but whose answer is a name, as in "the sector with 5% is Mining"."""
 _SAID_FIRST = re.compile(rf"(?i)^\W*{phrase('said_first')},? ")
 
 
@@ -492,9 +509,13 @@ def stated_name(sentence: str) -> str | None:
 
 
 def _choose_quantity_or_name(sentence: str, told: str | None) -> str | None:
-    """Choose between the quantity `told` and a name stated in the sentence.
+    """Return the answer of a sentence, which is either the quantity `told` found in it or a name that it states.
 
-    The name wins if there is no quantity, if the sentence leads up to the name, or if its last "so" clause states it.
+    The name is returned in three cases:
+
+    - No quantity was found.
+    - The numbers only describe the name, as in "the sector with 5% is Mining".
+    - The sentence ends in a conclusion without numbers, as in "5 is more than 3, so Dana is the tallest".
     """
     if told and not _COMES_TO_NAME.search(sentence):
         last = _SO.split(sentence)[-1]
@@ -507,10 +528,10 @@ def _choose_quantity_or_name(sentence: str, told: str | None) -> str | None:
 _MAX_CHARACTERS = 3000
 """Only this many characters at the end of a text are read."""
 _MAX_VALUE_LINE_CHARACTERS = 100
-"""The maximum length, in characters, of a line that can count as holding only a value."""
+"""A line with more characters than this is never treated as a bare result such as "12 apples" or "Total: 12"."""
 _MAX_PARTS = 8
 _MAX_NAME_SENTENCES = 2
-"""Only this many sentences at the end of a text are searched for a name."""
+"""Only this many sentences at the end of a text are searched for an answer that is a name, such as "Dana"."""
 _DISPLAY = re.compile(r"\\\[.*?\\\]|\$\$.*?\$\$|\\begin\{([a-z]+\*?)\}.*?\\end\{\1\}", re.DOTALL)
 _END_INSIDE = re.compile(r"[.,]\s*(?=(?:\\\]|\$\$)\Z)")
 _PROGRAM = re.compile(r"```[ \t]*(?!output|text|plain)[A-Za-z+]+[0-9]?[ \t]*\n(.*?)(?:```|\Z)", re.DOTALL)
@@ -521,7 +542,10 @@ _SENTENCE = re.compile(
 )
 _BULLET = re.compile(r"[#>\s]*(?:[-*+•]\s+|[*_]*[0-9]{1,2}[.)]\s+)?(?=\S)")
 _FIRST = re.compile(r"(?!1\.)([0-9]{1,2})\.\s+(?=[A-Z가-힣])")
-"""Matches a leading number before a sentence, as in "12. This is because". "1." is excluded, as it starts a list."""
+"""Matches a number that opens a reply as its answer, such as the 12 in "12. This is because ...".
+
+"1." does not match, because it usually starts a numbered list.
+"""
 _ASIDE = re.compile(rf"(?im)(?:^|(?<=[.!?:] )|(?<=[^\x00-\x7f][.!?]))[\s>#*_(]*{phrase('aside')}")
 _WRONG = phrases("wrong")
 UNANSWERED = phrases("unanswered")
@@ -551,9 +575,9 @@ def extract_conclusion(text: str) -> str | None:
     """Return the result of a completion that is written in plain sentences, without an answer marker.
 
     Returns:
-        The number without thousands separators or currency, but with any percent sign, AM/PM or fraction. Several
-            results are joined with commas. A name is returned if the text concludes with one. The result is None if the
-            text is ambiguous or states no result.
+        The resulting number. Thousands separators and currency signs are removed. A percent sign, AM/PM or fraction is
+            kept. Several results are joined with commas. A name is returned if the text concludes with one. The result
+            is None if the text is ambiguous or states no result.
 
     Example:
         >>> extract_conclusion("Each pot costs $3. In total, Ivan will spend $27 filling all 9 pots.")
@@ -582,8 +606,10 @@ def extract_conclusion(text: str) -> str | None:
 
 
 def _remove_asides(text: str) -> str:
-    """Cut the text at the first explanation, check or sign-off that follows a number, unless a mistake is noted
-    later.
+    """Remove a trailing explanation, verification or sign-off, so that its numbers are not taken for the answer.
+
+    The text is cut at the first such passage after its first number. Nothing is cut if the text admits a mistake after
+    that number, because the corrected answer may come later.
     """
     number = re.search("[0-9]", text) or _NUMBER_WORD.search(text)
     if number is None or _WRONG.search(text, number.end()):
@@ -593,9 +619,10 @@ def _remove_asides(text: str) -> str:
 
 
 def _is_cut_off(text: str) -> bool:
-    """Return whether the text appears to be cut off.
+    """Return whether a completion appears to break off before its end.
 
-    That is the case if it ends where something must follow, or if only its last sentence lacks final punctuation.
+    One sign is an ending that needs a continuation, such as an unclosed formula or an empty list item. Another is a
+    last sentence without final punctuation in a text whose earlier sentences have it.
     """
     text = text.rstrip(" \n$")
     if _CUT_OFF_ENDING.search(text) or text.rfind("\\[") > text.rfind("\\]"):
@@ -632,7 +659,11 @@ def _program_output(program: str) -> str | None:
 
 
 def _result_from_lines(lines: list[str]) -> str | None:
-    """Return the values of lines that hold only a result: a bare number, parts like "a) 5", or a table's total."""
+    """Return the result from lines that are not sentences, or None if they give none.
+
+    The result can be a number alone on the first or last line, the total in a table, or a list of values. For example,
+    the lines "a) 5" and "b) 7" give "5, 7".
+    """
     if lines[-1].startswith("|"):
         cell = lines[-1].strip("| ").rpartition("|")[2].strip(" *_$")
         has_total = any(line.startswith("|") and _TOTAL.search(line) for line in lines)
@@ -675,7 +706,10 @@ def _split_sentences(lines: list[str]) -> list[str]:
 
 
 def _result_from_sentences(lines: list[str], text: str) -> str | None:
-    """Return the result stated by the last sentence that states one. `text` is the full text, used to break ties."""
+    """Return the result of the last sentence in `lines` that states one, or None.
+
+    `text` is the whole reply. Its calculations decide between several possible results in one sentence.
+    """
     if (first := _FIRST.match(lines[0])) and not any(line.startswith(f"{int(first[1]) + 1}.") for line in lines):
         results = read_clause("\n".join(lines)).results
         if not results or first[1] in results:
@@ -704,10 +738,13 @@ def _result_from_sentences(lines: list[str], text: str) -> str | None:
 
 
 def _result_before_explanation(first: Clause, last: Clause) -> str | None:
-    """Return the quantity in `first` if the two quantities in `last` combine arithmetically to give it, or else None.
+    """Return the answer of a two-sentence reply whose first sentence gives the result and whose second explains it.
 
-    The result is "" (ambiguous) if nothing marks that quantity as a result: "Tom has 20 apples. He eats 8 and keeps
-    12."
+    The first sentence must have one quantity, and the second must have two whose sum, difference, product or quotient
+    equals it. For example, 20 is explained by 8 and 12, as 8 + 12 gives 20. Otherwise the result is None.
+
+    If no wording in the first sentence marks its quantity as a result, the reply is ambiguous and "" is returned. In
+    "Tom has 20 apples. He eats 8 and keeps 12", the answer could be 20 or 12.
     """
     if len(first.values) != 1 or len(last.values) != 2 or _RESULT.search(last.pattern):
         return None

@@ -31,7 +31,7 @@ _BEFORE = re.compile(
     r"(?![A-Za-z])[ \t]*+[:,\uff1a]?)*+",
     re.IGNORECASE,
 )
-"""Matches filler between an answer marker and the value: horizontal rules, quote marks, bullets and stock phrases."""
+"""Matches filler between a phrase such as "the answer is" and the value, for example a bullet or "as follows"."""
 _FENCE = re.compile(r"(```|~~~|`)(?:(?<=[`~]{3})[ \t]*+[\w+-]*+[ \t]*+\n)?+")
 _BLOCK_END = re.compile(rf"\\end{_BLOCK}")
 EMPHASIS = re.compile(r"[*_]{1,3}")
@@ -56,10 +56,11 @@ _REASON = re.compile(
 )
 """Matches the start of an explanation after the answer, such as ", since".
 
-The alternatives in the group `number` apply only after a number, a formula or a single letter.
+The phrases in the regex group named `number` count as an explanation only if the answer before them is a number, a
+formula or a single letter.
 """
 _MAX_STATEMENT_CHARACTERS = 500
-"""Only this many characters of a statement are searched for the start of an explanation."""
+"""Only this many characters after "the answer is" are searched for an explanation to cut off, such as ", since"."""
 _IS_VALUE = re.compile(r"[0-9=\\$^\u221a\u03c0]|[A-Z]\Z|\(?[A-Z]\)\Z")
 _NOT_AN_ANSWER = re.compile(
     r"(?:\W*|(?:as )?(?:follows|above|below|shown.*|given (?:above|below).*|boxed.*)|the following.*)\Z",
@@ -100,7 +101,10 @@ def read_value(text: str, start: int) -> str | None:
 
 
 def statement_at(text: str, start: int) -> str:
-    """Return the whole sentence or line after the answer marker that ends at `start`, including any explanation."""
+    """Return the rest of the sentence or line after a phrase such as "the answer is", which ends at `start`.
+
+    Any explanation after the answer is included.
+    """
     return _statement(text, _skip_filler(text, start))
 
 
@@ -115,7 +119,10 @@ def _statement(text: str, start: int) -> str:
 
 
 def sentence_at(text: str, start: int, end: re.Pattern[str]) -> str:
-    """Return the text from `start` to the next match of `end`. Matches inside a leading math expression are ignored."""
+    """Return the text from the position `start` up to the next match of the sentence-ending pattern `end`.
+
+    If the text begins with a math expression, punctuation inside that expression does not end the sentence.
+    """
     position = start
     for opening, closing in MATH:
         if text.startswith(opening, start):
@@ -147,9 +154,7 @@ def _remove_explanation(statement: str) -> str:
 
 
 def _is_closed(head: str) -> bool:
-    """Return whether all math and brackets opened in the text are also closed. A half-open interval counts as
-    closed.
-    """
+    """Return whether every math delimiter and bracket in the text is closed. "[0, 1)" counts as closed."""
     opened = sum(map(head.count, "([{")) - sum(map(head.count, ")]}"))
     return opened <= 0 and (head.count("$") % 2 == 0 or "$$" not in head and not _has_open_math(head))
 
@@ -188,13 +193,16 @@ _IS = r"[\s*_]++(?i:is|(?:should|must|would) be)\b(?:[ \t*_]*+[:\uff1a])?|[ \t*_
 _STATES = rf"(?<![A-Za-z0-9].)(?i:nswer)(?:{_IS})"
 HEADING = r"[#*_ \t]*+(?i:final answer)[*_ \t\r]*+(?=\n\s*+(?!is\b))"
 _MARKER = re.compile(rf"a{_STATES}|A{_STATES}|\n{HEADING}")
-"""Matches an answer marker. Each branch starts with a literal character, which is much faster than ignoring case."""
+"""Matches a phrase that introduces the answer, such as "answer is" or "Answer:".
+
+"a" and "A" are separate alternatives because that is much faster than a case-insensitive search.
+"""
 _ELSEWHERE = re.compile(
     r"\u7b54(?!\u3048)\u6848?[*_ ]*(?:\u662f|\u4e3a|\u70ba)?[*_ ]*[:\uff1a]?|\u7b54\u3048[*_ ]*(?:\u306f|[:\uff1a])"
     r"|\ub2f5[*_ ]*(?:\uc740|[:\uff1a])|(?i:\u043e\u0442\u0432\u0435\u0442)[*_ ]*[:\u2014\u2013-]"
     r"|(?i:r\u00e9ponse)(?: finale)?[*_ ]*(?:est|:)"
 )
-"""Matches an answer marker in Chinese, Japanese, Korean, Russian or French."""
+"""Matches the equivalent of "the answer is" in Chinese, Japanese, Korean, Russian or French."""
 
 
 def extract_final_answer(text: str, options: Options | None = None) -> str | None:
@@ -240,17 +248,21 @@ _OPEN = r"""(?:[\s*_"'(\[{$]|\\[(\[]|\\(?:text|mathrm|mathbf|rm|bf)[a-z]{0,2}\b|
 _CLOSE = r"""(?:[\s*_"')\]}$.:!]|\\[)\]])*+"""
 _PUNCTUATION = r"""(?:[,;:!?)\]}$"<\u2013\u2014]|\.(?!\d)|\*(?!\w)|_(?![\w{])|'(?!\w)|\\[)\]\\]|\s*+\Z|[ \t\r]*+\n)"""
 _STATING = tuple((word[0], word[1:]) for lower in ("answer", "option", "choice") for word in (lower, lower.title()))
-"""Marker words, split into first letter and rest. A literal first letter is much faster than ignoring case."""
-_EACH = ("each", "every", "each answer")
-"""Words that cancel a following marker: "each option:" introduces a discussion of all options.
+"""The words that introduce a multiple-choice letter, each split into its first letter and the rest.
 
-The lookbehind that uses them relies on every marker word having six letters.
+The split lets the pattern start with a literal letter, which is much faster than a case-insensitive search.
+"""
+_EACH = ("each", "every", "each answer")
+"""Words after which "answer", "option" or "choice" does not introduce the chosen letter.
+
+For example, "each option: A) ..." starts a discussion of all options. The pattern that checks for these words looks
+back a fixed distance, which works because "answer", "option" and "choice" all have six letters.
 """
 _AFTER_ARTICLE = r"(?:because|since|as|which|due|for|from)\b"
 _CHOICE_ELSEWHERE = ("\u7b54", "\u9009", "\u9078", "\ub2f5")
 """The characters for "answer" and "choose" in Chinese, Japanese and Korean."""
 _ARTICLES = "AI"
-"""Letters that are also English words. They do not count as a choice if another word follows."""
+"""Option letters that are also English words. They are not read as a choice before another word, as in "I think"."""
 
 
 class ChoiceOptions(Options):
