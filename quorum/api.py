@@ -33,10 +33,13 @@ class RunResult:
     seed: int
 
     def figures(self) -> dict[str, float]:
-        """Return the metrics of the RESULT line: avg@n and maj@n before and after training, their gains, and seconds.
+        """Return the summary metrics that `quorum train` prints as JSON in its last line of output.
 
-        The final accuracies are omitted if the audit has not scored the last evaluation. The gains are omitted unless
-        at least two evaluations used the current evaluation prompts.
+        They are the single-sample (avg@n) and majority-vote (maj@n) accuracy before and after training, the gain in
+        each, and the duration in seconds.
+
+        The final accuracies are omitted if the last evaluation has not been scored against ground truth. The gains are
+        omitted unless at least two evaluations used the current evaluation prompts.
         """
         scored = RunView(self.path).evaluations
         found = {"seconds": self.seconds}
@@ -72,7 +75,8 @@ def train(
             samplers, steps, paths and timeouts, but not settings that affect what the run learns.
         live: whether to show the live display. With None, the configuration and the terminal decide.
         times: startup timings that the caller began to measure before this call.
-        open_stack: provides the run's actors. By default they are started for this run and stopped afterwards.
+        open_stack: a function that provides the run's Ray actors, such as samplers and learner ranks. By default, the
+            actors are started for this run and stopped afterwards.
 
     Raises:
         ConfigError, DataError, ResourceError: a pre-run check failed.

@@ -21,8 +21,8 @@
     |-- StoppedByGuard         the collapse guard stopped the run (exit 6, checkpoint saved)
     `-- Interrupted            Ctrl-C or SIGTERM (exit 130 / 143, checkpoint saved)
 
-Each message states the problem, the offending value and the fix. Every class can be pickled, because it passes its
-constructor's arguments on as `args`.
+Each message states the problem, the offending value and the fix. Errors cross process boundaries, so every class must
+be picklable. Each class therefore stores its constructor's arguments in `args`.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def first_line(error: BaseException) -> str:
 def last_line(error: BaseException | None) -> str:
     """Return the last line of an exception's message.
 
-    For Ray's errors, this is the cause that follows the traceback.
+    Ray's error messages contain a traceback, and their last line states the actual cause.
     """
     if (death := _summarize_oom_kill(error)) is not None:
         return death
@@ -194,7 +194,7 @@ class StoppedByGuard(QuorumError):
     def __init__(self, message: str, best_step: int) -> None:
         """Create the error.
 
-        `best_step` is the step of the best checkpoint by estimated accuracy; 0 is the base model.
+        `best_step` is the step of the checkpoint with the highest estimated accuracy. Step 0 is the base model.
         """
         super().__init__(message, best_step)
         self.message, self.best_step = message, best_step
@@ -209,7 +209,7 @@ class Interrupted(QuorumError):
     def __init__(self, signum: int, way_on: str | None = None, *, has_saved: bool = True) -> None:
         """Create the error.
 
-        `way_on` is the command that resumes the run; `has_saved` is whether a checkpoint exists.
+        `way_on` is the command that resumes the run. `has_saved` says whether a checkpoint exists.
         """
         super().__init__(signum, way_on)
         self.signum, self.way_on, self.has_saved = signum, way_on, has_saved
@@ -227,8 +227,8 @@ class Interrupted(QuorumError):
 def translate(exc: BaseException, who: str, default: type[QuorumError]) -> QuorumError:
     """Convert a Ray exception from a remote call into a Quorum error. `who` names the actor in the message.
 
-    A Quorum error raised by the actor keeps its class, and a `StageError` is prefixed with `who`. A dead actor or node
-    becomes `EngineDied`. Any other failure becomes `default`.
+    If the actor raised a Quorum error, the result has the same class. If the actor or its node died, the result is an
+    `EngineDied`. Any other failure becomes an error of the class `default`.
     """
     cause = getattr(exc, "cause", None)
     if isinstance(cause, StaleSamplerError):
@@ -243,7 +243,10 @@ def translate(exc: BaseException, who: str, default: type[QuorumError]) -> Quoru
 
 
 def storage_error(exc: BaseException, what: str) -> StorageError:
-    """Convert a Ray exception from a write-ahead log call into a StorageError. `what` describes the operation."""
+    """Convert a failed Ray call to the actor that logs groups to disk into a StorageError.
+
+    `what` describes the operation, and completes the message "could not ...".
+    """
     cause = getattr(exc, "cause", None)
     return cause if isinstance(cause, StorageError) else StorageError(f"could not {what}: {last_line(exc)}")
 

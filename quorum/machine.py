@@ -15,7 +15,7 @@ from itertools import product
 from pathlib import Path
 
 FRESH_MEMORY = {"THP_MEM_ALLOC_ENABLE": "1"}
-"""Environment that makes torch use transparent huge pages for large CPU tensors. Set it before importing torch.
+"""Environment variables that make torch use huge pages for large CPU tensors. Set them before importing torch.
 
 Huge pages make the first access to new memory several times faster.
 """
@@ -25,7 +25,7 @@ KEPT_MEMORY = {
     "MALLOC_MMAP_THRESHOLD_": str(1 << 32),
     "MALLOC_TRIM_THRESHOLD_": str(1 << 40),
 }
-"""Environment that makes glibc keep freed memory for the next step. Set it before a learner process starts.
+"""Environment variables that make glibc keep freed memory for reuse. Set them before a learner process starts.
 
 By default, glibc returns every large tensor to the kernel, which must then zero new pages. On a CPU, that takes a
 quarter of an update's time.
@@ -34,9 +34,10 @@ quarter of an update's time.
 
 @contextmanager
 def gc_paused() -> Iterator[None]:
-    """Disable garbage collection during process startup, then freeze the existing objects so they are never scanned.
+    """Disable garbage collection within the context, then exclude all existing objects from later collections.
 
-    Otherwise the collector takes a fifth of vLLM's import time without finding any garbage.
+    This speeds up process startup. Without it, the collector takes a fifth of vLLM's import time without finding any
+    garbage.
     """
     gc.disable()
     try:
@@ -91,8 +92,8 @@ def release_pages(address: int, num_bytes: int) -> None:
 SPINS = "3000000"
 """Value of GOMP_SPINCOUNT, which makes OpenMP threads in torch and vLLM spin for 0.05 to 0.2 s before sleeping.
 
-With GNU's default of one tenth of this, threads sleep between the layers of a forward pass. A virtual machine then
-yields its CPU and must wait to get it back, which doubles generation time on a busy host.
+GNU OpenMP's default is one tenth of this value, which lets threads fall asleep between the layers of a forward pass. A
+virtual machine then gives up its CPU and must wait to get it back. On a busy host, that doubles generation time.
 """
 _NUM_SAMPLES, _PAUSE_SECONDS = 5, 0.01
 
@@ -144,8 +145,8 @@ def one_thread() -> Iterator[None]:
 def own_address(host: str) -> str:
     """Return the local IP address that this machine uses to reach `host`, which is a host name or an address.
 
-    The result is a loopback address if `host` is one. Resolving the machine's name would not work, because Debian maps
-    it to 127.0.1.1.
+    If `host` is a loopback address, the result is a loopback address too. Looking up this machine's own host name would
+    not give a usable address, because Debian maps that name to 127.0.1.1.
 
     Example:
         >>> own_address("127.0.0.1")
@@ -166,4 +167,4 @@ def interface_of(address: str) -> str | None:
 
 
 SUBMITTED_AS = "QUORUM_SUBMITTED_AS"
-"""Environment variable that gives the driver its submitted job name, which is the name used to resume the run."""
+"""Environment variable that tells the driver its run's name on the cluster, as used in `quorum resume NAME`."""

@@ -17,17 +17,22 @@ from .wire import TransferAborted
 
 _POLL_SECONDS = 0.1
 _ENQUEUE_SECONDS = 1.0
-"""Time that an abort waits for a broadcast call to return. A call that takes longer is blocked inside NCCL, and only
-the abort can release it."""
+"""How long an abort waits for a running broadcast call to return before it proceeds anyway.
+
+A call that takes longer is blocked inside NCCL, and only the abort can release it.
+"""
 _ABORT_SECONDS = 10.0
-"""Time to wait for an abort in another thread. vLLM waits at most 5 seconds for NCCL."""
+"""How long to wait for an abort that another thread has started.
+
+This leaves a margin over vLLM's own limit, which is 5 seconds for NCCL to abort.
+"""
 
 
 class NcclGroup:
     """Replaces vLLM's `PyNcclCommunicator` in its transfer engines, and can be aborted from any thread.
 
-    vLLM marks a communicator as disabled only after NCCL has freed it, and then skips broadcasts silently. This wrapper
-    refuses broadcasts from the moment that an abort begins, and raises an error for them.
+    With vLLM's class, a broadcast during an abort can use a communicator that NCCL is freeing, and a broadcast after
+    the abort is silently skipped. This wrapper instead raises an error for every broadcast once an abort has begun.
     """
 
     def __init__(self, communicator: Any) -> None:
@@ -65,10 +70,13 @@ class NcclGroup:
 
     @contextmanager
     def watch(self, seconds: float, is_cancelled: Callable[[], bool]) -> Iterator[None]:
-        """Guard one transfer. The body must synchronize its CUDA streams before it ends.
+        """Abort the weight transfer in the `with` block if it stalls, is cancelled or fails.
+
+        The block must synchronize its CUDA streams before it ends.
 
         The group is aborted if no broadcast starts for `seconds`, if `is_cancelled` returns true, or if the body
-        raises. vLLM starts a broadcast only after an earlier one has completed, so `seconds` is a timeout per bucket.
+        raises. vLLM starts a broadcast only after an earlier one has completed, so `seconds` is a timeout for each
+        broadcast, not for the whole transfer.
 
         Raises:
             TransferAborted: the group was aborted. Any bytes that the body received are undefined.

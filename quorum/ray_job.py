@@ -34,7 +34,7 @@ def refuse_run_dir_in_upload(run_dir: Path) -> None:
 
 @contextmanager
 def without_job_config() -> Iterator[None]:
-    """Hide the job's runtime environment while a private Ray instance starts.
+    """Hide the enclosing Ray job's runtime environment while this process starts a separate, local Ray instance.
 
     `ray.init` would otherwise ask the new instance for uploaded packages that only the job's cluster has.
     """

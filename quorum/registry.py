@@ -20,7 +20,8 @@ class Options(BaseModel):
 class Entry(Generic[T]):
     """A registered plug-in: its implementation and the pydantic model that validates its options.
 
-    Each registry documents the signature of `target`. The validated options are passed as its last argument.
+    `target` is the implementation, usually a function or class. Its signature depends on the registry. It receives the
+    validated options as its last argument.
     """
 
     target: T

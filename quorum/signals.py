@@ -36,7 +36,7 @@ def _handled_by(handler: Any) -> Iterator[None]:
 
 @contextmanager
 def exit_on_signal() -> Iterator[None]:
-    """Exit immediately on a stop signal within the context. This is used while a command imports its modules.
+    """Exit immediately on Ctrl-C, SIGTERM or SIGHUP within the context, which wraps a command's imports.
 
     There is nothing to save or clean up at that point. Raising an exception inside a half-imported library would
     produce a misleading error or a traceback.
@@ -89,15 +89,17 @@ def signals_blocked_in_children() -> Iterator[None]:
 DUPLICATE_SECONDS = 5.0
 """A second SIGTERM within this interval is ignored as a duplicate.
 
-Duplicates occur when every process of a run is signalled and the supervisor also forwards the signal.
+The driver can receive one SIGTERM twice: once directly, when all processes of a run are signalled, and once forwarded
+by its parent process.
 """
 
 
 class StopSignals:
-    """A context manager that raises `Interrupted` on a stop signal: immediately, or within `deferred` at `check`.
+    """A context manager that turns Ctrl-C, SIGTERM and SIGHUP into the exception `Interrupted`.
 
-    A second signal is raised immediately even within `deferred`, so pressing Ctrl-C twice forces a stop. The exception
-    is while the learner ranks write a checkpoint.
+    The exception is normally raised immediately. Inside a `deferred` block, it is postponed until the next call of
+    `check`. A second signal is not postponed, so pressing Ctrl-C twice forces a stop. Only while the learner ranks
+    write a checkpoint does the second signal wait too.
     """
 
     def __init__(self) -> None:
@@ -121,7 +123,7 @@ class StopSignals:
     def translate_errors(self) -> Iterator[None]:
         """Raise `Interrupted` if a library converted a stop signal into another exception, such as an ImportError.
 
-        Exiting the `StopSignals` context does the same.
+        The same conversion is applied to an exception that leaves the `StopSignals` context.
         """
         try:
             yield

@@ -75,7 +75,7 @@ def append(file: FileIO, data: bytes) -> None:
 
 
 def nearest_folder(path: Path) -> Path:
-    """Return `path` if it exists, otherwise its nearest existing ancestor. The result identifies the file system."""
+    """Return `path` or its nearest existing ancestor, to find the file system on which `path` would be created."""
     return next(folder for folder in (path, *path.parents) if folder.exists())
 
 

@@ -100,7 +100,7 @@ def _unmarked_utf16(head: bytes) -> str | None:
 
 
 def _is_western(data: bytes) -> bool:
-    """Return whether the bytes are plausible Windows-1252 text, with no different plausible reading in another page."""
+    """Return whether the bytes are plausible as Windows-1252 text, and as no different text in a similar code page."""
     if (text := _plausible(data, "cp1252", _WESTERN)) is None:
         return False
     others = (_plausible(data, page, alphabets) for page, alphabets in _SIMILAR_CODE_PAGES)

@@ -59,16 +59,16 @@ class AdapterMerge(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransferInit:
-    """Parameters with which a sampler joins the weight sync process group. Rank 0 is the learner.
+    """Parameters with which a sampler joins the process group for weight sync. Rank 0 of the group is the learner.
 
-    Rank 0 broadcasts the buckets in `WeightManifest` order. Each bucket is a flat uint8 tensor that concatenates the
-    bytes of its tensors.
+    The learner broadcasts the weights in buckets, in the order that `WeightManifest` lists. Each bucket is a flat uint8
+    tensor that concatenates the bytes of several weight tensors.
     """
 
     backend: str
     """Transport to use: "gloo", "nccl" or "ipc"."""
     epoch: int
-    """Membership generation of the process group. It increases whenever a sampler joins, rejoins or leaves."""
+    """Version number of the process group. It increases whenever a sampler joins, rejoins or leaves."""
     host: str
     port: int
     world_size: int
@@ -129,7 +129,7 @@ class WeightReceipt:
     num_drafted: int = 0
     """Number of draft tokens that speculative decoding proposed since the last weight update."""
     num_accepted: int = 0
-    """Number of those draft tokens that were accepted."""
+    """Number of draft tokens that speculative decoding accepted since the last weight update."""
 
 
 # ---- Objects that pass through the pipeline
@@ -142,7 +142,10 @@ COMPLETION_INDEX_BITS = 20
 
 
 class Role(StrEnum):
-    """The purpose for which a group is generated. Group IDs are numbered separately for each (branch, role)."""
+    """The purpose for which a group of completions is generated, such as training or evaluation.
+
+    Group IDs are numbered separately for each role and after each rollback.
+    """
 
     TRAIN = "train"
     EVAL = "eval"
@@ -186,7 +189,10 @@ WeightBackend = Literal["gloo", "nccl", "ipc"]
 
 
 class GroupKey(NamedTuple):
-    """Identifies a group across restarts, rollbacks and resumes. `branch` is the number of rollbacks before it."""
+    """Identifies a group across restarts, rollbacks and resumes.
+
+    `branch` is the number of times that the run had been rolled back when the group was generated.
+    """
 
     branch: int
     role: Role
@@ -194,7 +200,10 @@ class GroupKey(NamedTuple):
 
 
 class VersionSpan(NamedTuple):
-    """Records that policy `version` sampled a completion's tokens from index `start` until the next span."""
+    """A range of a completion's tokens that one policy version sampled.
+
+    The range begins at token `start`. It ends where the completion's next span begins, or at the last token.
+    """
 
     version: int
     start: int
@@ -208,8 +217,8 @@ def prompt_id_of(source: str, row_key: str) -> str:
 def group_seed(run_seed: int, key: GroupKey) -> int:
     """Return the sampling seed of a group's first completion. Completion i uses `group_seed + i`.
 
-    The seed depends only on the run's seed and the group's key, never on timing or on which sampler runs the group. The
-    low `COMPLETION_INDEX_BITS` bits are zero, so the seed ranges of different groups do not partly overlap.
+    The seed depends only on the run's seed and the group's key, never on timing or on which sampler runs the group. Its
+    lowest `COMPLETION_INDEX_BITS` bits are zero, so adding a completion index never reaches a different group seed.
 
     Returns:
         A seed in [0, 2**63).
@@ -278,22 +287,26 @@ class GroupRequest:
     required_version: int
     """The policy version that the sampler must hold."""
     allows_newer: bool = False
-    """Whether a later policy version may generate the group, including by a weight update during generation."""
+    """Whether the sampler may use a policy version newer than `required_version`, even switching in mid-generation."""
     attempt: int = 0
-    """Number of earlier attempts that failed because the sampler was lost."""
+    """Number of earlier attempts to generate this group that ended because their sampler failed."""
     indices: tuple[int, ...] | None = None
     """Indices of the completions to generate if the group is split across samplers. None generates all of them.
 
     The resulting `RolloutGroup` holds only these completions, with their indices in the full group.
     """
     vote_only: tuple[int, ...] = ()
-    """Indices of the completions that may be aborted once the vote is decided. Empty disables early stopping."""
+    """Indices of the completions that only vote, and may be aborted once they can no longer change the winner.
+
+    An empty tuple disables this early stopping.
+    """
     voter: Any = None
-    """Handle of the voting worker whose `decided` method reports when the vote is decided. None if not needed."""
+    """The Ray actor that the sampler asks whether the vote is already decided, or None without early stopping."""
     past: tuple[Any, ...] = ()
     """Earlier completions of this prompt, used as drafts for speculative decoding.
 
-    The driver sends Ray references to groups. The sampler replaces them with token arrays for its engine.
+    The driver fills this field with Ray object references to earlier groups. The sampler replaces the references with
+    token arrays before it passes the request to its inference engine.
     """
 
     @property
@@ -334,7 +347,7 @@ class GroupScores:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RolloutGroup:
-    """All completions of one prompt. A sampler creates it, and it stays one object through voting and training."""
+    """All completions of one prompt. A sampler creates the group, which then passes through voting and training."""
 
     group_id: int
     prompt_id: str
@@ -347,17 +360,17 @@ class RolloutGroup:
     """[k] The completions, in index order."""
     attempts: int = 1
     scores: GroupScores | None = None
-    """Confidence scores, attached only while a vote rule that needs them weights the votes."""
+    """The policy's confidence in each completion. It is set only during voting, and only if the vote rule uses it."""
 
     @property
     def key(self) -> GroupKey:
         return GroupKey(self.branch, self.role, self.group_id)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the group with its 2k small arrays concatenated into two.
+        """Pickle the group compactly, with all token IDs in one array and all log-probabilities in another.
 
-        A group passes through three processes, and the overhead of pickling each array would exceed the cost of its
-        data.
+        A group passes through three processes. Pickling two small arrays per completion would cost more in overhead
+        than in copying the data.
         """
         return _unpacked_group, _packed_group(self)
 
@@ -410,7 +423,10 @@ class RolloutMetadata:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RevealedLabel:
-    """An external label that the configuration allows training to use. Only `data.references` creates these."""
+    """A label from the ground truth or from a label table that the configuration allows training to use.
+
+    Only `data.references` creates these objects.
+    """
 
     prompt_id: str
     answer: str
@@ -422,8 +438,9 @@ class RevealedLabel:
 class Tally:
     """The result of the first voting phase: one group's extracted answers, clustered by equivalence and counted.
 
-    External votes, called the jury, come from sources such as a teacher model, a paraphrase or a ground-truth label.
-    They are clustered together with the group's answers, so agreeing with them also means sharing a cluster.
+    A cluster is a set of equivalent answers. Votes can also come from outside the group, such as from a teacher model,
+    a paraphrase of the prompt or a ground-truth label. These external votes, stored in `jury`, are clustered together
+    with the group's answers. A completion agrees with an external vote if both are in the same cluster.
     """
 
     group_id: int
@@ -432,16 +449,19 @@ class Tally:
     outcomes: tuple[Outcome, ...]
     """[k] Result of answer extraction for each completion."""
     cluster: tuple[int, ...]
-    """[k] Cluster of each completion, as an index into `sizes` and `representatives`. -1 means it abstained."""
-    sizes: tuple[int, ...]
-    """[C] Number of the group's completions in each cluster, in order of first appearance.
+    """[k] Each completion's cluster of equivalent answers, as an index into `sizes` and `representatives`.
 
-    A cluster that contains only external votes has size 0.
+    The index is -1 if the completion has no answer.
+    """
+    sizes: tuple[int, ...]
+    """[C] Number of the group's completions in each cluster of equivalent answers, in order of first appearance.
+
+    The size is 0 if only a voter outside the group, such as a teacher model, gave that answer.
     """
     representatives: tuple[str, ...]
     """[C] One representative answer per cluster, chosen independently of the order of the completions."""
     num_intransitive_merges: int = 0
-    """Number of answer pairs that share a cluster through transitivity, although they did not compare as equal."""
+    """Number of answer pairs that count as equivalent only indirectly: A equals B and B equals C, but A is not C."""
     num_undecided_pairs: int = 0
     """Number of answer comparisons that failed or timed out. Those pairs count as unequal."""
     is_doubtful: bool = False
@@ -449,9 +469,9 @@ class Tally:
     weights: tuple[float, ...] = ()
     """[k] Weight of each completion's vote. Empty means that every vote has weight 1."""
     jury: tuple[int, ...] = ()
-    """Cluster of each external vote. -1 means that the external voter abstained."""
+    """The answer cluster of each vote from outside the group, such as a teacher's. -1 means that it had no answer."""
     jury_provenance: str = ""
-    """Source of the external votes, or an empty string if there are none."""
+    """Name of the source of the votes from outside the group, such as a teacher. Empty if there are no such votes."""
     entropies: tuple[float, ...] = ()
     """[k] Mean token entropy of each completion (see `GroupScores`). Empty unless the vote rule needs it."""
     self_certainties: tuple[float, ...] = ()
@@ -459,9 +479,9 @@ class Tally:
 
     @property
     def num_stopped(self) -> int:
-        """Number of completions aborted after the vote was decided.
+        """Number of completions that were aborted because they could no longer change the winning answer.
 
-        If any were, agreement and margin are lower bounds.
+        Their answers are unknown, so if there are any, the group's agreement and margin are only lower bounds.
         """
         return self.outcomes.count(Outcome.STOPPED)
 
@@ -475,17 +495,21 @@ class Resolution:
 
     group_id: int
     label_cluster: int
-    """Index of the winning cluster, or -1 if no pseudo-label was selected."""
+    """Index of the winning cluster of equivalent answers, or -1 if no pseudo-label was selected."""
     pseudo_label: str | None
     provenance: str
-    """Origin of the label: "majority" for the group's vote, or the name of the external source."""
+    """Origin of the label: "majority" for the group's own vote, or else the name of its source, such as a teacher."""
     agreement: float
-    """Fraction of the votes that the winner received, relative to `voting.elect.denominator`. 0 without a winner.
+    """Fraction of the votes that the winning answer received, or 0 if there is no winner.
 
-    Aborted completions count as not agreeing, which makes this a lower bound.
+    `voting.elect.denominator` selects which completions count toward the total. Completions that were aborted early
+    count as not agreeing, so the value is a lower bound if there are any.
     """
     margin: float
-    """The winner's vote fraction minus the runner-up's. Aborted completions are counted for the runner-up."""
+    """The winning answer's fraction of the votes minus the runner-up's.
+
+    Completions that were aborted early count as votes for the runner-up, which makes the margin a lower bound.
+    """
     end_state: EndState | None
     """The reason for dropping the group from the batch, or None to keep it."""
     is_paid: bool = True
@@ -495,9 +519,10 @@ class Resolution:
     penalty: float = 0.0
     """Amount subtracted from each of the group's advantages before `weight` is applied."""
     minority: tuple[float, ...] = ()
-    """[C] Extra reward for the members of each cluster. Empty means none.
+    """[C] Extra reward for the completions in each answer cluster, which lets minority answers earn some reward.
 
-    The vote rule's reward is scaled by 1 - sum(minority) before this is added.
+    A completion in cluster c gets `(1 - sum(minority)) * reward + minority[c]`, where `reward` comes from the vote
+    rule. An empty tuple leaves the rewards unchanged.
     """
 
 
@@ -527,7 +552,7 @@ class ScoredGroup:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScoreReceipt:
-    """Lengths and rewards of a scored group, which are enough to plan micro-batches without loading its tokens."""
+    """A group's completion lengths and rewards, which suffice to plan micro-batches without loading its tokens."""
 
     group_id: int
     prompt_tokens: int
@@ -558,15 +583,15 @@ class ScoreReceipt:
 class TrainingBatch:
     """The groups that one step trains on, in group order.
 
-    `groups` holds `RolloutGroup` objects, or Ray references to them in the driver. `receipts` holds the rewards and
-    weights.
+    `groups` holds `RolloutGroup` objects, or Ray references to them in the driver. `receipts` holds each group's
+    rewards and the factor that scales its advantages.
     """
 
     step: int
     branch: int
     groups: tuple[Any, ...]
     receipts: tuple[ScoreReceipt, ...]
-    """One receipt per group, in the same order as `groups`."""
+    """The completion lengths and rewards of each group, in the same order as `groups`."""
 
     @property
     def num_completions(self) -> int:
@@ -652,10 +677,10 @@ _REQUEST_VALUES, _PROMPT_VALUES, _SAMPLING_VALUES = (attrgetter(*names) for name
 
 
 def packed_request(request: GroupRequest) -> GroupRequest | bytes:
-    """Serialize a request for a remote call to a sampler, omitting `past`, which is passed as separate arguments.
+    """Serialize a request for a Ray call to a sampler. The field `past` is omitted, because it is sent separately.
 
-    Ray's pickler calls into Python for every object, so the request is pre-pickled from plain values. A request that
-    holds a Ray actor handle needs Ray's pickler and is returned as an object.
+    Ray's pickler is slow for nested objects, so the request is converted to plain values and pickled here. A request
+    that holds a Ray actor handle needs Ray's pickler, so it is returned as an object instead of bytes.
     """
     if request.voter is not None:
         return replace(request, past=())

@@ -1,6 +1,7 @@
 """The parts of a weight transfer that learner and samplers share: bucket layout, checksums and connection setup.
 
-A bucket consists of its tensors' raw little-endian bytes in C order, concatenated in manifest order without padding.
+A bucket is a batch of tensors that is sent as one message. It consists of the tensors' raw little-endian bytes in C
+order, concatenated without padding in the order that the `WeightManifest` lists.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ from .machine import interface_of, own_address
 from .types import TensorMeta
 
 _ROW, _PART_ROWS = 4096, 2048
-"""Number of 8-byte words in one row of a checksum's table, and number of rows (64 MiB) that are processed together."""
+"""`checksum` views a tensor as rows of `_ROW` 8-byte words, and processes `_PART_ROWS` rows (64 MiB) at a time."""
 _SHUFFLED_ROWS = 32
-"""Number of leading rows (1 MiB) in which the checksum also depends on the order of the words within a row."""
+"""The number of leading rows (1 MiB of a tensor) in which `checksum` also detects words that swap places in a row."""
 _STEP = 6364136223846793005
 
 
 class TransferAborted(WeightSyncError):
-    """A weight transfer ended early because another member failed or stalled. This member can take part in a retry."""
+    """A weight transfer ended early because another process failed or stalled. This process can join a retry."""
 
 
 def bucket_bytes(bucket: Sequence[TensorMeta]) -> int:
@@ -61,7 +62,7 @@ def join_gloo(host: str, port: int, epoch: int, rank: int, world_size: int, seco
     Args:
         host: address of the learner's rendezvous store.
         port: port of that store.
-        epoch: generation number of the group. It separates groups that use the same store.
+        epoch: version number of the process group. It keeps successive groups apart, because they share one store.
         rank: this process's rank in the group. The learner is rank 0.
         world_size: number of members.
         seconds: timeout for joining, and the default timeout of the group's operations.
@@ -82,9 +83,9 @@ def join_gloo(host: str, port: int, epoch: int, rank: int, world_size: int, seco
 def select_nccl_interface(address: str, environ: MutableMapping[str, str]) -> None:
     """Make NCCL use the network interface that has `address`, the node's address in the Ray cluster.
 
-    Learner ranks and samplers both call this, because they share a communicator. By default NCCL takes the first
-    interface that it finds, which other nodes may not reach. A value that the user has set is kept. A loopback address
-    means that the cluster has one node, where every interface works.
+    By default, NCCL takes the first interface that it finds, which other nodes may be unable to reach. Learner ranks
+    and samplers exchange weights, so both call this function. It changes nothing if the user has already chosen an
+    interface. It also changes nothing for a loopback address, because the cluster then has only one node.
     """
     if (interface := interface_of(address)) not in (None, "lo"):
         environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
@@ -98,7 +99,7 @@ def raw_bytes(tensor: Any) -> Any:
 
 
 def checksum(raw: Any) -> str:
-    """Return a hash of a tensor's bytes as 16 hex digits. It is about as fast as reading them.
+    """Return a hash of a tensor's bytes as 16 hex digits. Hashing is about as fast as reading the bytes.
 
     The bytes are treated as a table of 8-byte words with rows of 32 KiB. Each row is summed, and so is each column of
     the first MiB. The sums are mixed, weighted by position and added. After the first MiB, the hash therefore misses
@@ -126,7 +127,7 @@ def checksum(raw: Any) -> str:
 
 
 def _mixed(words: Any) -> Any:
-    """XOR the high half of each 64-bit word into its low half. Different words stay different."""
+    """XOR the high half of each 64-bit word into its low half. This is invertible, so it causes no hash collisions."""
     return words ^ ((words >> 32) & 0xFFFFFFFF)
 
 

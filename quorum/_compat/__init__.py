@@ -2,8 +2,8 @@
 
 `quorum/__init__.py` installs the import hook. No other module refers to this package, and Quorum works without it.
 
-- `released.py` lists what the releases offered. Entries are added but never changed.
-- `names.py` says where each offered name is now. Update it when you move or rename one.
+- `released.py` lists the public names of each earlier release. Entries are added but never changed.
+- `names.py` says where each of those names is now. Update it when you move or rename one.
 - `importer.py` is the import hook that connects the two.
-- `shims.py` and `learner_group.py` implement offered names that have no current equivalent.
+- `shims.py` and `learner_group.py` implement the released names that have no current equivalent.
 """

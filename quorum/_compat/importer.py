@@ -1,10 +1,12 @@
-"""The import hook that serves the module paths, names and `python -m` commands of earlier releases.
+"""An import hook that keeps the module paths, names and `python -m` commands of earlier releases working.
 
-A released path that no longer exists becomes a small alias module with only the names that it offered. A module that
-still exists gets back the names and class members that it has lost. Both hand out the current objects.
+If a released module no longer exists, importing it gives a small alias module that holds only its public names. If the
+module still exists, the hook adds back any public names and class members that have since been moved or removed. In
+both cases, an old name refers to the current object.
 
-A top-level path such as `data` is served only if the user has no module of that name. A folder without `__init__.py`
-does not hide the alias, and the modules in that folder can still be imported.
+The first release had top-level packages such as `data`. The hook provides such a package only if the user has no module
+of that name. If the user has a `data/` folder without `__init__.py`, both Quorum's alias and the modules in that folder
+can be imported.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from .names import COMMANDS, CURRENT_LOCATIONS, REMOVED_FIELDS, RENAMED, RENAMED
 from .released import OFFERED_NAMES
 
 LOCATION_OF = {name: module for module, names in CURRENT_LOCATIONS.items() for name in names.split()}
-"""Offered name -> the module that provides it now."""
+"""Maps each public name of an earlier release to the module that provides it now."""
 _PACKAGES = {
     path.rsplit(".", depth)[0] for path in (*OFFERED_NAMES, *COMMANDS) for depth in range(1, path.count(".") + 1)
 }
@@ -44,12 +46,16 @@ def install() -> None:
 
 
 def resolve(name: str) -> Any:
-    """Return the current object for an offered name."""
+    """Return the current object for a public name of an earlier release."""
     return getattr(import_module(LOCATION_OF[name]), RENAMED.get(name, name))
 
 
 class _Finder:
-    """Finds released module paths. It comes first in `sys.meta_path`, so that a plain folder cannot hide an alias."""
+    """An import finder for the module paths of earlier releases.
+
+    It comes first in `sys.meta_path`. Otherwise, Python would import any folder named `data`, for example, as a
+    namespace package instead of Quorum's alias module.
+    """
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -72,7 +78,8 @@ class _Finder:
 def _is_our_folder(name: str, file: str | None) -> bool:
     """Return whether `file` is the `__init__.py` of one of Quorum's top-level folders.
 
-    The contents are compared because an upload to a Ray cluster turns the links in `quorum/` into copies.
+    In a checkout, `quorum/voting` and its siblings are symbolic links to those folders. An upload to a Ray cluster
+    replaces the links with copies, so this function compares file contents instead of paths.
     """
     import filecmp
 
@@ -91,7 +98,7 @@ def _alias_spec(path: str) -> ModuleSpec:
 
 
 class _AliasLoader:
-    """Loads a released module path that no longer exists."""
+    """Creates an alias module in place of a module that an earlier release had and that no longer exists."""
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None
@@ -100,7 +107,10 @@ class _AliasLoader:
         _add_offered_names(module)
 
     def get_code(self, fullname: str) -> CodeType | None:
-        """Return the code for `python -m`. It runs the current module by name, so that relative imports work."""
+        """Return the code that `python -m OLD_NAME` executes, or None if the module was not a command.
+
+        The code runs the current module under its current name, so that the module's relative imports work.
+        """
         if (command := COMMANDS.get(fullname)) is None:
             return None
         try:
@@ -114,7 +124,7 @@ class _AliasLoader:
 
 
 class _RestoringLoader:
-    """Loads a current module with its own loader, then restores the names and class members that it has lost."""
+    """Loads a current module normally, then adds back the names and class members that it had in earlier releases."""
 
     def __init__(self, loader: Any) -> None:
         self._loader = loader
@@ -133,12 +143,12 @@ class _RestoringLoader:
 
 
 def _moved_names(path: str) -> list[str]:
-    """List the names that a module path offered and that now have another location or spelling."""
+    """List the public names that module `path` had in an earlier release and that have since moved or been renamed."""
     return [name for name in OFFERED_NAMES.get(path, "").split() if LOCATION_OF[name] != path or name in RENAMED]
 
 
 def _add_offered_names(module: ModuleType) -> None:
-    """Give a module a `__getattr__` that imports its moved names on first use."""
+    """Give a module a `__getattr__` that resolves its former public names, importing each one on first use."""
     if not (names := _moved_names(module.__name__)):
         return
     own_getattr = vars(module).get("__getattr__")

@@ -1,4 +1,7 @@
-"""The `LearnerGroup` of the first release. It has its own module because importing the learner loads torch."""
+"""Keeps the class `LearnerGroup` of the first release working.
+
+It is not in `shims.py`, because importing the learner loads torch, which the other shims do not need.
+"""
 
 from __future__ import annotations
 

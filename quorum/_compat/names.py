@@ -70,7 +70,7 @@ CURRENT_LOCATIONS = {
     "quorum.voting.service": "Voter VotingService",
     "quorum.voting.workers": "WorkerPool",
 }
-"""Current module -> the offered names that it provides, in their released spelling."""
+"""Maps each current module to the public names of earlier releases that it provides, spelled as they were then."""
 
 RENAMED = {"RolloutPhase": "RolloutManager", "SamplerProbe": "EngineProbe"}
 """Released name -> current name."""
@@ -83,7 +83,10 @@ REMOVED_FIELDS: dict[str, dict[str, object]] = {
     "SamplerSettings": {"leaves_groups_alone": False, "log_level": "ERROR"},
     "WeightUpdate": {"payload": MappingProxyType({})},
 }
-"""Released class name -> {field: value}. Engine plug-ins can still read these fields, and get their old defaults."""
+"""Fields that were removed from released classes, as {class name: {field: old default value}}.
+
+Each field is restored as a class attribute, so that inference engine plug-ins that read it keep working.
+"""
 
 COMMANDS = {
     "benchmarks.gpu_check": "quorum.benchmarks.gpu_check",
@@ -104,4 +107,7 @@ COMMANDS = {
     "quorum.orchestration.watch.audit.__main__": "quorum.orchestration.monitoring.audit.audit",
     "quorum.orchestration.watch.audit.audit": "quorum.orchestration.monitoring.audit.audit",
 }
-"""Module in a released `python -m` command -> the module that runs now. Those in `scripts` need a checkout."""
+"""Maps the module of each released `python -m` command to the module that now implements the command.
+
+The modules in `scripts` are not installed, so they run only from a checkout of the repository.
+"""

@@ -1,6 +1,7 @@
-"""The Python names that the released commits 5283677, c0142db and d9da07a offered, under the paths they had then.
+"""The public Python names of the releases (commits 5283677, c0142db and d9da07a), by their module paths at the time.
 
-5283677 installed the stages as top-level packages, such as `voting`. The later releases install them inside `quorum`.
+Release 5283677 installed the pipeline stages as top-level packages, such as `voting`. The later releases install them
+inside `quorum`.
 """
 
 OFFERED_NAMES = {
@@ -146,7 +147,8 @@ OFFERED_NAMES = {
     "voting.sources": "LABEL_SOURCES",
     "voting.workers": "WorkerPool",
 }
-"""Module path in a release -> the names that it offered, separated by spaces.
+"""Maps each module path of an earlier release to the module's public names, separated by spaces.
 
-The `library` modules are listed because pickled results of `vote` refer to them.
+The former `library` modules are included so that results of `quorum.vote` that were pickled by an earlier release can
+still be loaded. Those pickles refer to classes by their old module path.
 """

@@ -1,4 +1,4 @@
-"""Offered names that have no current equivalent, implemented on top of the current code."""
+"""Reimplements the public names of earlier releases that have no equivalent in the current code."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ OLD_NAMES = COMMANDS | {
 
 
 def view_id(identity: str, key: str, *, is_paraphrase: bool) -> str:
-    """Return the prompt ID of a row's prompt, or of its paraphrase."""
+    """Return the prompt ID for row `key` of the data set `identity`, or the ID of that prompt's paraphrase."""
     return prompt_id_of(identity, f"{key}\0paraphrase" if is_paraphrase else key)
 
 
 class PeakLoss(guard.PeakLoss):
-    """The peak-loss detector with the field `_excuse`, which is now called `_best_override`."""
+    """The guard's `PeakLoss` detector, with its field `_best_override` also available under the old name `_excuse`."""
 
     def __init__(
         self, options: guard.PeakLossOptions, _peak: float = -1.0, _peak_step: int = 0, _excuse: float = -math.inf

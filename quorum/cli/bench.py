@@ -33,39 +33,51 @@ BENCHES = {
     "sync": ("sync", "weight sync, compared with a plain Gloo broadcast and a memory copy"),
     "vote": ("vote", "answers voted on per second, compared with a plain loop over math-verify"),
 }
-"""The module in `quorum.benchmarks` and the help text of each mode, keyed by the words that select the mode.
+"""Maps each benchmark mode, such as `pipeline --schedule`, to (its module in `quorum.benchmarks`, its help text).
 
-Except for `run`, each module has a function `run(root, repeats, seed, **options)`. It writes its files below `root` and
-returns figures by name, the most important first."""
+Every module except that of the mode `run` has a function `run(root, repeats, seed, **options)`. The function writes its
+files below `root` and returns its measurements by name, the most important first.
+"""
 OPTIONS: Mapping[str, Mapping[str, object]] = {
     "pipeline --against trl": {"workload": "spread"},
     "rollout": {"samplers": [1, 2, 4], "model": "3m-spread"},
     RUN: {"config": None, "overrides": [], "samplers": [], "steps": None, "warm_up": 1},
 }
-"""The options that define each mode's workload, with their defaults. Results compare only if these are equal."""
+"""The options that define each benchmark mode's workload, with their defaults.
+
+Two results can be compared only if they were measured with the same options.
+"""
 WORSE_EXIT = 5
-"""The exit code when a figure is worse than its baseline by more than the tolerance."""
+"""The exit code when a measurement is worse than the stored result given to --against by more than --tolerance."""
 DEFAULT_CHART, NO_CHART = "runs/bench-run.html", "none"
 
 Samplers = Annotated[
     str | None,
     typer.Option(
         metavar="N,N...",
-        help="Numbers of samplers to measure. run: defaults to the configuration's. rollout: defaults to 1,2,4.",
+        help="Numbers of samplers to measure. Mode `run` defaults to the configured number, and `rollout` to 1,2,4.",
     ),
 ]
 Steps = Annotated[
-    int | None, typer.Option(min=1, help="run: measured steps per number of samplers. Defaults to --repeats.")
+    int | None,
+    typer.Option(min=1, help="Mode `run`: steps to measure for each number of samplers. Defaults to --repeats."),
 ]
-WarmUp = Annotated[int | None, typer.Option(min=0, help="run: steps discarded before each measurement. Defaults to 1.")]
+WarmUp = Annotated[
+    int | None, typer.Option(min=0, help="Mode `run`: warm-up steps before each measurement. Defaults to 1.")
+]
 Chart = Annotated[
-    str | None, typer.Option(metavar="FILE|none", help=f"run: HTML page with the chart. Defaults to {DEFAULT_CHART}.")
+    str | None,
+    typer.Option(metavar="FILE|none", help=f"Mode `run`: HTML file for the chart. Defaults to {DEFAULT_CHART}."),
 ]
 JobAddress = Annotated[
-    str | None, typer.Option(metavar="URL", help="run: submit the benchmark as a Ray job to http://HEAD:8265.")
+    str | None,
+    typer.Option(
+        metavar="URL", help="Mode `run`: submit the benchmark as a Ray job to this address, as in http://HEAD:8265."
+    ),
 ]
 WorkingDir = Annotated[
-    str | None, typer.Option(metavar="DIR|none", help="--address: directory to upload. Defaults to the current one.")
+    str | None,
+    typer.Option(metavar="DIR|none", help="With --address: directory to upload. Defaults to the current one."),
 ]
 
 
@@ -82,8 +94,8 @@ class JobOptions:
 def bench(
     context: typer.Context,
     name: Annotated[str, typer.Argument(help="The mode: one of those listed above.")],
-    config: Annotated[str | None, typer.Argument(help="run: preset name or YAML file.")] = None,
-    overrides: Annotated[list[str] | None, typer.Argument(help="run: settings as section.field=value.")] = None,
+    config: Annotated[str | None, typer.Argument(help="Mode `run`: preset name or YAML file.")] = None,
+    overrides: Annotated[list[str] | None, typer.Argument(help="Mode `run`: section.field=value settings.")] = None,
     samplers: Samplers = None,
     steps: Steps = None,
     warm_up: WarmUp = None,
@@ -94,46 +106,46 @@ def bench(
     runtime_env: RuntimeEnvOption = None,
     repeats: Annotated[int, typer.Option(min=1, help="Number of measurements after the warm-up.")] = 5,
     seed: Annotated[
-        int, typer.Option(min=0, help="Random seed for prompts and sampling. run: replaces run.seed only if given.")
+        int, typer.Option(min=0, help="Random seed for prompts and sampling. Mode `run` defaults to run.seed.")
     ] = 0,
     schedule: Annotated[
-        bool, typer.Option("--schedule", help="pipeline: compare synchronous with asynchronous training.")
+        bool, typer.Option("--schedule", help="Mode `pipeline`: compare synchronous with asynchronous training.")
     ] = False,
-    speculate: Annotated[bool, typer.Option("--speculate", help="rollout: measure speculative decoding.")] = False,
+    speculate: Annotated[bool, typer.Option("--speculate", help="Mode `rollout`: speculative decoding.")] = False,
     against: Annotated[
         list[str] | None,
         typer.Option(
             metavar="FILE|trl",
-            help="Compare with a result stored by --json, and exit with code 5 if a figure is worse by more than "
-            "--tolerance. For pipeline, trl compares with TRL's GRPOTrainer. Can be repeated.",
+            help="Compare with a result stored by --json, and exit with code 5 if a measurement is worse by over "
+            "--tolerance. In mode `pipeline`, the value `trl` compares with TRL's GRPOTrainer. Can be repeated.",
         ),
     ] = None,
-    tolerance: Annotated[float, typer.Option(min=0, help="Percentage by which a figure may be worse.")] = 10.0,
+    tolerance: Annotated[float, typer.Option(min=0, help="With --against: allowed regression in percent.")] = 10.0,
     json: Annotated[
         Path | None, typer.Option("--json", metavar="FILE", help="Store the result and the machine's description.")
     ] = None,
     workload: Annotated[
-        str | None, typer.Option(help="pipeline --against trl: spread (default), short, or real (0.5B parameters).")
+        str | None, typer.Option(help="For `pipeline --against trl`: spread (default), short, or real (0.5B model).")
     ] = None,
     model: Annotated[
         str | None,
         typer.Option(
             metavar="SHAPE",
-            help="rollout: a model shape to fill with random weights: qwen2.5-0.5b to 72b, llama-3.1-8b, qwen3-14b or "
-            "tiny. Defaults to a model of 3.2M parameters.",
+            help="Mode `rollout`: the model architecture to run with random weights: qwen2.5-0.5b to 72b, "
+            "llama-3.1-8b, qwen3-14b or tiny. Defaults to a model of 3.2M parameters.",
         ),
     ] = None,
     keep: Annotated[Path | None, typer.Option(help="Keep generated models, prompts and runs in this folder.")] = None,
 ) -> None:
-    """Measure throughput, and print a table and a RESULT line with the machine and library versions.
+    """Measure the throughput of your configuration or of one component, and print it as a table and as JSON.
 
     To find the bottleneck of your model, prompts and layout:
 
     \b
       quorum bench run my.yaml --samplers 1,2,4 --steps 5
 
-    The other modes use fixed workloads on this machine. Those that compare two implementations alternate between them
-    and report the median ratio, which other load on the machine affects less than it affects seconds.
+    All modes other than `run` use fixed workloads on this machine. A mode that compares two implementations alternates
+    between them and reports the median ratio of their speeds, because a ratio is less sensitive to background load.
     """
     from quorum.benchmarks.results import read_baseline
 
@@ -167,7 +179,7 @@ def _measure_fixed(
     repeats: int,
     keep: Path | None,
 ) -> BenchResult:
-    """Run a mode with a fixed workload, and print its table and RESULT line."""
+    """Run a benchmark that has a fixed workload, and print its results as a table and as JSON."""
     from quorum.benchmarks.harness import folder, report_progress, showing_activity
     from quorum.benchmarks.results import BenchResult
 
@@ -194,7 +206,7 @@ def _resolve_run(options: Mapping[str, Any], repeats: int, seed: int | None) -> 
 
 
 def _measure_run(options: Mapping[str, Any], seed: int, keep: Path | None, job: JobOptions, chart: str) -> BenchResult:
-    """Benchmark a configuration here or as a job, print its table and RESULT line, and write the chart."""
+    """Benchmark a configuration on this machine or as a Ray job, print the results and write the chart."""
     from quorum.benchmarks.results import BenchResult
     from quorum.benchmarks.run_summary import format_chart_page, format_summary
 
@@ -252,7 +264,10 @@ def _run_as_job(options: Mapping[str, Any], keep: Path | None, job: JobOptions) 
 def _store_and_compare(
     result: BenchResult, path: Path | None, baselines: Mapping[str, Mapping[str, Any]], percent: float
 ) -> None:
-    """Store the result and print each comparison. Exit with `WORSE_EXIT` if a figure is worse by over `percent`."""
+    """Write the result to `path`, if given, and compare it with each earlier result in `baselines`.
+
+    The command exits with `WORSE_EXIT` if a measurement is more than `percent` percent worse than in a baseline.
+    """
     from quorum.benchmarks.results import compare, write_result
 
     if path is not None:
@@ -269,7 +284,7 @@ def _store_and_compare(
 
 
 def _list_modes() -> str:
-    """Return the list of modes for `--help`, indented like the docstring that it is appended to."""
+    """Return the list of benchmark modes for `--help`, indented so that it can be appended to `bench.__doc__`."""
     lines = ["\b", "Modes:"]
     for mode, (_, description) in BENCHES.items():
         lines += wrap(f"{mode:<22}  {description}", 78, initial_indent="  ", subsequent_indent=" " * 26)
@@ -309,7 +324,7 @@ def _resolve_options(mode: str, given: Mapping[str, object]) -> dict[str, Any]:
 
 
 def _check_run_options(mode: str, job: JobOptions, chart: str | None) -> None:
-    """Raise ConfigError if an option for the chart or for a job would have no effect."""
+    """Raise ConfigError if --chart or a Ray job option, such as --env, was given where it has no effect."""
     for option, value in {"--address": job.address, "--chart": chart}.items():
         if value is not None and mode != RUN:
             raise ConfigError(f"`quorum bench {mode}` does not take {option}. It belongs to `quorum bench run`.")

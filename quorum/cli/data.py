@@ -167,9 +167,10 @@ def report(
     """Find duplicate prompts in TRAIN and prompts that also occur in test sets. Print a summary and write JSON.
 
     Texts are compared after normalizing Unicode, case and whitespace. An `exact` match has equal text. A `near` match
-    has similar 3-grams of words and symbols, which can include problems that differ only in a number. An `ngram` match
-    shares 13 consecutive words with a test prompt, or contains a whole test prompt of 8 to 12 words. Use --kinds exact
-    for data generated from one template.
+    shares most of its three-word sequences (3-grams), with symbols counted as words. Two problems that differ only in a
+    number can therefore be near matches. An `ngram` match shares 13 consecutive words with a test prompt, or contains a
+    whole test prompt of 8 to 12 words. If all prompts come from one template, they resemble each other, so use --kinds
+    exact.
 
     \b
     Examples:
@@ -183,7 +184,7 @@ def report(
 
     wanted = tuple(kind for kind in KINDS if kind in kinds.split(","))
     if not wanted or set(kinds.split(",")) - set(KINDS):
-        raise ConfigError(f"--kinds {kinds}: expected a comma-separated list of {', '.join(KINDS)}")
+        raise ConfigError(f"--kinds {kinds} is invalid. Choose from {', '.join(KINDS)}, separated by commas.")
     where = out or train.with_suffix(".overlap.json")
     check_no_overwrite([where, *(prepared_paths(drop) if drop else ())], [train, *(against or [])])
     made = make_report(train, against or [], OverlapOptions(kinds=wanted, threshold=threshold, ngram=ngram))
@@ -240,7 +241,7 @@ def subset(
 
     Prompts keep their IDs, so existing label tables still match. Random choices depend only on the seed and the prompt
     IDs, and the manifest records the options. --noise and --labelled also write NAME.labels.parquet for use with
-    voting.labels=table. The ground-truth answers stay unchanged, so the audit can measure how many labels are wrong.
+    voting.labels=table. The ground-truth answers stay unchanged, so a run can still measure how many labels are wrong.
 
     \b
     Examples:
@@ -256,9 +257,9 @@ def subset(
     from quorum.data.prepare.subset import COLUMNS, SubsetOptions, labels_path, make_subset
 
     if by is not None and by not in COLUMNS:
-        raise ConfigError(f"--by {by}: expected {' or '.join(COLUMNS)}")
+        raise ConfigError(f"--by {by} is not a column that can rank prompts. Use {' or '.join(COLUMNS)}.")
     if noise_kind not in ("swap", "plus_one"):
-        raise ConfigError(f"--noise-kind {noise_kind}: expected swap or plus_one")
+        raise ConfigError(f"--noise-kind {noise_kind} is not a known kind of label noise. Use swap or plus_one.")
     given: dict[str, Any] = {"by": by, "noise_kind": noise_kind}
     options = SubsetOptions(
         **given,
@@ -286,7 +287,7 @@ def subset(
 def _pairs(text: str | None) -> dict[str, str]:
     pairs = [pair.partition("=") for pair in (text or "").split(",") if pair]
     if any(not role.strip() or not column.strip() for role, _, column in pairs):
-        raise ConfigError(f"--columns {text}: expected ROLE=COLUMN,... as in prompt=Problem,answer=Answer")
+        raise ConfigError(f"--columns {text} is malformed. Use ROLE=COLUMN,... as in prompt=Problem,answer=Answer.")
     return {role.strip(): column.strip() for role, _, column in pairs}
 
 
@@ -296,7 +297,7 @@ def _fraction(text: str | None) -> Fraction | None:
     try:
         return Fraction(text)
     except (ValueError, ZeroDivisionError) as error:
-        raise ConfigError(f"--easiest {text}: expected a fraction such as 1/3 or 0.25") from error
+        raise ConfigError(f"--easiest {text} is not a valid fraction. Use a value such as 1/3 or 0.25.") from error
 
 
 def _range(option: str, text: str | None) -> tuple[float, float] | None:
@@ -306,7 +307,7 @@ def _range(option: str, text: str | None) -> tuple[float, float] | None:
     try:
         return float(low), float(high)
     except ValueError as error:
-        raise ConfigError(f"{option} {text}: expected A..B, as in 0.3..0.7") from error
+        raise ConfigError(f"{option} {text} is not a valid range. Use the form A..B, as in 0.3..0.7.") from error
 
 
 def _short(text: str) -> str:

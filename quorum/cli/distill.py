@@ -72,11 +72,13 @@ def distill(
     \b
     sft    Supervised training on every completion that matches its group's pseudo-label.
     dpo    Prefer a completion with the pseudo-label over one with the least common answer (arXiv 2305.18290).
-    scpo   Like dpo, with each pair weighted by (chosen votes - rejected votes) / group size (arXiv 2411.04109).
+    scpo   Self-Consistency Preference Optimization (arXiv 2411.04109): like dpo, but each pair is weighted by
+           (votes for the chosen answer - votes for the rejected answer) / group size.
 
-    A group yields no pair if all its answers agree or if it has no pseudo-label. Truncated completions and completions
-    without an answer are never used. The token IDs are used exactly as sampled. The labels are those of the run: if the
-    run trained on ground-truth labels, this command does too and reports it.
+    dpo and scpo build one preference pair per group. A group yields no pair if all its answers agree or if it has no
+    pseudo-label. Truncated completions and completions without an answer are never used. The token IDs are used exactly
+    as sampled. The labels are the ones that the run used. If the run trained on ground-truth labels, this command
+    trains on them too and says so.
 
     Training runs in one process and requires TRL (pip install '.[distill]'). It uses at most one GPU, which needs 16
     bytes of memory per parameter. The reference model of dpo and scpo needs 2 more bytes per parameter.

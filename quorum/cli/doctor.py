@@ -22,7 +22,7 @@ FIRST_RUN: dict[Device, str] = {
     "cpu": "quorum train demo",
     "cuda": "quorum train demo cluster.colocate=true rollout.num_samplers=1 learner.num_ranks=1 rollout.dtype=bfloat16",
 }
-"""The command that a ready machine can run first, by device. The CUDA command needs only one GPU."""
+"""The first training command to suggest once all checks pass, by device. The CUDA command needs only one GPU."""
 
 
 def doctor(
@@ -51,7 +51,8 @@ def doctor(
     """Check this machine and show how to fix what is missing. Exits with code 4 if training cannot run here.
 
     With --determinism, exit code 0 means that the model's tokens and log-probabilities are reproducible. Exit code 5
-    means that they are not. A resumed run then reuses its logged completions, but a repeated run generates others.
+    means that they depend on how requests are batched. In that case, repeating a run generates different completions.
+    You can still resume a run, because it reuses the completions that it has logged.
     """
     if determinism is not None:
         _report_determinism(determinism, dtype)

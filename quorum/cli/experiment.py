@@ -179,9 +179,13 @@ def _check_publish(loaded: ExperimentConfig, *, is_whole: bool, is_here: bool) -
 def _finish_and_report(
     name: str, loaded: ExperimentConfig, runs: list[ArmRun], root: Path, *, is_here: bool, publish: bool
 ) -> None:
-    """Run the offline training and the evaluations at further temperatures, then write the report.
+    """Do the work that follows an experiment's runs, then write the report.
 
-    If either stage fails, the results so far are written, but not published, before the error is raised.
+    That work is offline training (`quorum distill`) for the configurations that use it, and evaluation at any
+    additional temperatures.
+
+    If either fails, the function writes the results so far and then raises the error. It does not publish those partial
+    results.
     """
     from ..experiments.runner import evaluate_other_temperatures, finish_offline
 
@@ -311,7 +315,8 @@ def _check(run: str, preset: str | None, variant: str | None) -> None:
     if variant not in variants:
         wanted = ", ".join(name or "the run itself (without --variant)" for name in variants)
         raise ConfigError(
-            f"--variant {variant or 'is missing'}: choose a model of {preset} that has published results: {wanted}."
+            f"--variant {variant or 'is missing'}: the comparison needs a model variant for which {preset} has "
+            f"published results. Choose one of: {wanted}."
         )
     checks = check_targets(read_run_rows(resolve_run(run)), targets, variant=variant)
     for one in checks:

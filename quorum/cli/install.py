@@ -73,6 +73,6 @@ def describe_changes(device: str, found: list[Change]) -> list[str]:
 
 
 def stopping(device: str) -> list[str]:
-    """Return lines that describe the problems that would prevent training even after the installation, with fixes."""
+    """List the problems of this machine that would prevent training even after the installation, each with its fix."""
     found = missing(check_host("cuda" if device == "cuda" else "cpu", pins(device)["torch"]))
     return ["These problems would still prevent training:", *(f"  {check}" for check in found)] if found else []

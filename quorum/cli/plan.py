@@ -39,7 +39,7 @@ def plan(
     gpu_memory: Annotated[
         float | None,
         typer.Option(
-            "--gpu-memory", min=1, help="Memory per GPU in GB (10^9 bytes). Defaults to that of --device-name."
+            "--gpu-memory", min=1, help="Memory per GPU in GB (10^9 bytes). The default depends on --device-name."
         ),
     ] = None,
     gpus_per_node: Annotated[
@@ -58,16 +58,18 @@ def plan(
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object instead of the table.")] = False,
     check: Annotated[
-        bool, typer.Option("--check", help="Compare the predicted memory of small learners with measurements here.")
+        bool, typer.Option("--check", help="Run small learners here, and compare their memory use with the prediction.")
     ] = False,
     scale_study: Annotated[
         bool, typer.Option("--scale-study", help="Project runs of 1.5B to 72B parameters on up to 1,000 GPUs.")
     ] = False,
     fit: Annotated[
         Path | None,
-        typer.Option("--fit", help="--scale-study: fit the driver's cost to this output of `quorum bench scale`."),
+        typer.Option(
+            "--fit", help="With --scale-study: estimate the driver's overhead from this output of `quorum bench scale`."
+        ),
     ] = None,
-    seed: Annotated[int | None, typer.Option(min=0, help="--check: random seed for the tokens. Defaults to 0.")] = None,
+    seed: Annotated[int | None, typer.Option(min=0, help="With --check: random seed. Defaults to 0.")] = None,
 ) -> None:
     """Estimate a run's memory and step time from its configuration and the model's config.json.
 
@@ -159,7 +161,10 @@ def _given_options(values: Mapping[str, object]) -> Set[str]:
 
 
 def _check_mode_options(given: Set[str]) -> None:
-    """Raise ConfigError if an option does not apply to the chosen mode."""
+    """Raise ConfigError if --check or --scale-study is combined with an option that it does not use.
+
+    Also raise it for --seed without --check, and for --fit without --scale-study.
+    """
     for mode, own in (("--check", "--seed"), ("--scale-study", "--fit")):
         if mode in given and (wrong := given - {mode, own}):
             raise ConfigError(f"`quorum plan {mode}` does not take {', '.join(sorted(wrong))}. It takes only {own}.")

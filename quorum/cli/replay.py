@@ -51,8 +51,8 @@ def replay(
     """Repeat voting and training on a run's stored completions, and compare the results with the original run.
 
     The replay starts from a checkpoint and generates no new completions. With unchanged settings, the votes and update
-    metrics must match the run bit for bit. So must the weights, if the replay ends at a checkpoint. The exit code is 0
-    if everything matches. Otherwise it is 5, and the differences are listed.
+    metrics must match the run bit for bit. If the replay ends at a checkpoint, the weights must match that checkpoint
+    too. The exit code is 0 if everything matches. Otherwise it is 5, and the differences are listed.
 
     With --algorithm, or an override that changes training, the original and new metrics are shown side by side and the
     weights are not compared.
@@ -64,8 +64,9 @@ def replay(
       quorum replay runs/my-run --steps 50..60 --algorithm grpo
       quorum replay runs/my-run learner.learning_rate=1e-5 voting.elect.min_agreement=0.5 --steps 50
 
-    The run directory is not modified. If the labels came from external votes (voting.labels), the replay reuses the
-    stored answers instead of extracting them again. The last line of output is RESULT followed by a JSON summary.
+    The run directory is not modified. If the labels came from a teacher or another source outside the group
+    (voting.labels), the replay reuses the stored answers instead of extracting them again. The last line of output is
+    RESULT followed by a JSON summary.
     """
     chosen = parse_steps(steps)
     words = [*([_algorithm(algorithm)] if algorithm else []), *(settings or []), *(overrides or [])]

@@ -99,10 +99,11 @@ def export(
 
 
 def trust(run: Run) -> None:
-    """Allow a run from another source to execute code, download from the Hub or write through symbolic links.
+    """Allow someone else's run to execute code, download from the Hub or write through symbolic links.
 
-    Without this approval, no command performs those actions for the run. Each approved action is printed. If the run
-    changes later, it needs a new approval. Runs that you started on this machine need none.
+    A run's configuration can name plug-ins and models, so opening an unknown run could execute its author's code.
+    Quorum therefore refuses these actions until you approve them. This command prints each action that it approves. If
+    the run changes later, it needs a new approval. Runs that you started on this machine need no approval.
     """
     from quorum.configs import trust
     from quorum.orchestration.records.run_dir import read_config, resolve_run

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 POLL_SECONDS = 0.5
 READY = "ready"
 GONE = ("dead", "retired")
-"""The states of samplers that have left the run for good."""
+"""The states of a sampler that has permanently left the run."""
 
 
 def scale(
@@ -40,10 +40,15 @@ def scale(
 ) -> None:
     """Change the number of samplers in a running run, without pausing it or losing groups.
 
-    New samplers receive the current weights while the others keep working. Removed samplers finish or requeue their
-    groups, and whole nodes are emptied first. The exit code is 4 if the run cannot be reached or the samplers are not
-    ready in time. In the second case the request stays in effect. A submitted run is scaled by a short job on its
-    cluster, so the command works from any machine that reaches the job server.
+    New samplers receive the current weights while the others keep working. A sampler that is removed finishes its
+    groups or returns them to the queue. When scaling down, Quorum prefers to remove samplers in a way that frees whole
+    nodes.
+
+    The exit code is 4 if the run cannot be reached, or if the samplers are not ready in time. After such a timeout, the
+    run keeps working toward the requested number.
+
+    For a run started with `quorum submit`, the request is sent as a short Ray job on the run's cluster. The command
+    therefore works from any machine that can reach Ray's job server.
     """
     from quorum.orchestration.cluster.scaling import connected
     from quorum.orchestration.jobs.client import submitted_run
@@ -62,7 +67,7 @@ def scale(
 
 
 def _scale_through_job(jobs: Jobs, job: Job, num_samplers: int, wait: float | None, no_wait: bool) -> int:
-    """Scale a submitted run through a job on its cluster, and return that job's exit code."""
+    """Run `quorum scale` as a second Ray job on a submitted run's cluster, and return that job's exit code."""
     if not job.is_live:
         raise ConfigError(
             f"Run {job.name} {job.end} (exit code {job.exit_code}), so it has no samplers. Continue it with "
@@ -121,7 +126,10 @@ def describe_samplers(status: dict[str, Any]) -> str:
 
 
 def new_events(before: list[str], after: list[str]) -> list[str]:
-    """Return the events in `after` that are not in `before`. Both are snapshots of a log that drops old entries."""
+    """Return the events that were added between two snapshots of the run's event log.
+
+    The log drops its oldest entries, so the function finds where the end of `before` overlaps the start of `after`.
+    """
     for dropped in range(len(before) + 1):
         kept = before[dropped:]
         if after[: len(kept)] == kept:

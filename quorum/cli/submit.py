@@ -72,11 +72,14 @@ def submit(
     env: Env = None,
     runtime_env: RuntimeEnvOption = None,
 ) -> None:
-    """Submit a run to a Ray cluster, print its log and exit with its exit code. Ctrl-C leaves the run going.
+    """Submit a run to a Ray cluster, print its log and exit with its exit code. Ctrl-C does not stop the run.
 
     If the driver is killed or fails with exit code 1 or 5, it resumes from the last checkpoint, at most --retries times
     per checkpoint. If the job's node is lost while this command waits, the job is submitted again, also at most
-    --retries times. Ray's token comes from your environment. Set all other secrets on the cluster's nodes.
+    --retries times.
+
+    If the cluster requires authentication, Ray's token is read from your environment. Set all other secrets on the
+    cluster's nodes.
     """
     from quorum.orchestration.jobs.client import Jobs, submission_from_config
 
@@ -107,7 +110,7 @@ def _submit(jobs: Jobs, wanted: Submission, what: str, *, no_wait: bool) -> None
 def parse_job_options(
     working_dir: str, runtime_env: str | None, env: list[str] | None
 ) -> tuple[Path | None, dict[str, Any]]:
-    """Convert --working-dir, --runtime-env and --env to a new job's directory to upload and its runtime environment."""
+    """Return a new job's (directory to upload, Ray runtime environment) from --working-dir, --runtime-env and --env."""
     from quorum.orchestration.jobs.client import require_ray
     from quorum.orchestration.jobs.runtime_env import user_runtime_env
 
@@ -142,8 +145,9 @@ def follow_and_report(jobs: Jobs, job: Job, resubmit: Submission | None = None, 
     Args:
         jobs: The connection to the cluster.
         job: The job to follow.
-        resubmit: The submission to send if the job is lost with its node.
-        order: A description of the request, if the job only passes a request such as scaling to a live run.
+        resubmit: The submission to send again if the job's node fails.
+        order: Empty if the job is a training run. If the job only delivers a request to a live run, this names the
+            request for use in messages, as in "the request for 4 samplers".
     """
     from quorum.orchestration.jobs.client import follow
 
@@ -217,8 +221,9 @@ def stop(
     while (job := jobs.job(job.id)).is_live:
         if time.monotonic() - began > wait:
             raise ResourceError(
-                f"Run {name} is still stopping after {wait:g} s. Ray will kill it when the grace period ends. See "
-                f"`quorum logs {name}`."
+                f"Run {name} is still stopping after {wait:g} s. The stop request remains in effect. Ray will kill the "
+                "run if it has not stopped by the end of its grace period, the time allowed for finishing the update "
+                f"and saving a checkpoint. See `quorum logs {name}`."
             )
         time.sleep(LOOK_SECONDS)
     print_escaped(
@@ -230,7 +235,10 @@ def status(
     name: Annotated[str | None, typer.Argument(help="Name of a submitted run. Omit it to list all runs.")] = None,
     address: Address = None,
 ) -> None:
-    """Show the state, age, completed steps and directory of all submitted runs, or every submission of one run."""
+    """Show the state, age, completed steps and directory of all submitted runs.
+
+    With NAME, the command shows every submission of that run instead.
+    """
     from quorum.orchestration.jobs.client import Jobs
 
     jobs = Jobs(address)
@@ -310,7 +318,8 @@ def resume(
     run's CONFIG file. Otherwise, choose a directory with --working-dir. The earlier --env and --runtime-env still
     apply.
 
-    A new cluster knows no run names. There, use `quorum submit CONFIG run.dir=... --resume`.
+    Run names are known only to the cluster that the run was submitted to. To resume on a new cluster, use `quorum
+    submit CONFIG run.dir=... --resume`.
     """
     from quorum.orchestration.jobs.client import Jobs, directory_to_upload, submission_from_job
     from quorum.orchestration.jobs.runtime_env import user_runtime_env

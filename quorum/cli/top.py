@@ -36,8 +36,8 @@ def top(
     """Show a live view of a run's samplers, voting workers, learner, latest metrics and alarms.
 
     Ctrl-C closes the view and does not stop the run. A run that has ended is shown in its final state. For a submitted
-    run, the run directory must be readable from this machine, and the live status is available only on a node of its
-    cluster.
+    run, the run directory must be readable from this machine. To also see the live status of its workers, run this
+    command on a node of its cluster.
     """
     from rich.console import Console
     from rich.live import Live
@@ -80,7 +80,7 @@ def _watch(path: Path, show: Callable[[RenderableType], None], *, once: bool = F
 # ---- The view, built from the status that the run's control actor reports and the last rows of its metrics
 
 TAIL_BYTES = 1_048_576
-"""The number of bytes read from the end of metrics.jsonl per refresh, so that long runs refresh just as quickly."""
+"""The number of bytes read from the end of metrics.jsonl per refresh. The limit keeps refreshes fast in long runs."""
 MORE = {
     "rollout/idle_share": "samplers idle",
     "learn/idle_share": "learner idle",
@@ -121,7 +121,7 @@ def frame(path: Path, status: Mapping[str, Any], note: str) -> RenderableType:
 
     Args:
         path: the run directory.
-        status: the status that the run's control actor reported. Empty if it is unavailable.
+        status: the live status of the run's workers, as reported by the run. Empty if it is unavailable.
         note: an optional warning, such as the reason why the status is unavailable.
     """
     from rich.console import Group

@@ -50,8 +50,9 @@ def train(
 ) -> None:
     """Train a model on unlabeled prompts by rewarding the completions that agree with the majority answer.
 
-    The run directory (run.dir) receives the rollouts as Parquet, metrics, checkpoints, audit results, model/ and
-    report.html. The command ends with a summary and a RESULT line. Ctrl-C and SIGTERM save a checkpoint before exiting.
+    The run directory (run.dir) receives the rollouts as Parquet, metrics, checkpoints, any scores against ground truth
+    (audit/), the trained model (model/) and report.html. The output ends with a summary and a line with the word RESULT
+    followed by JSON. Ctrl-C and SIGTERM save a checkpoint before exiting.
     """
     words = list(overrides or [])
     if config is not None and "=" in config and not Path(config).is_file():
@@ -79,10 +80,12 @@ def train(
 
 
 def _finish_upload(config: str | None, overrides: list[str], resume: str) -> RunResult | None:
-    """Complete the final upload of a run that has finished training. Return None if the run is in any other state.
+    """Finish copying a fully trained run to remote storage (`run.copy_to`), if its last upload is incomplete.
+
+    The result is None if there is no such upload, or if the run still has steps to train.
 
     Raises:
-        ResourceError: The store cannot be reached.
+        ResourceError: The remote storage cannot be reached.
         StorageError: The upload is still incomplete.
     """
     from quorum.orchestration.driver.resume import config_of_run
@@ -111,10 +114,11 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
 
 
 def _job_overrides(resume: str, *, has_config: bool) -> list[str]:
-    """Return the overrides that move a resumed run onto the cluster of the Ray job that resumes it.
+    """Return `cluster.address=auto` if a run is resumed inside a Ray job and should use that job's cluster.
 
-    A stored configuration lists every setting, so its `cluster.address: local` may be just the default. The address
-    is kept if it names a cluster or if an earlier command line set it. With a CONFIG argument, that file decides.
+    A stored configuration lists every setting, so `cluster.address: local` in it may be only the default. The function
+    returns no override if the user chose the address. That is the case if the stored address is not `local`, if an
+    earlier command line set it, or if this command was given a CONFIG file (`has_config`).
 
     Raises:
         ConfigError: The run directory is inside the job's temporary upload.

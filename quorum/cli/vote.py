@@ -101,9 +101,10 @@ def vote(
       answers      Mean number of distinct answers per group.
       seconds      Time spent extracting and comparing answers, selecting labels and computing rewards.
 
-    For keep_fraction, the groups of one step form one batch, as do all rows of a table. The accuracies cover only
-    prompts with a ground-truth answer. Those answers are loaded after voting, from --answers, the table's answer column
-    or the run's dataset. The last output line starts with RESULT and contains the same figures as JSON.
+    The setting keep_fraction keeps a fraction of each batch. Here, a batch is the groups of one step, or all rows if
+    the input is a table. The accuracies cover only prompts with a ground-truth answer. Those answers are loaded after
+    voting, from --answers, the table's answer column or the run's dataset. The last output line starts with RESULT and
+    contains the same figures as JSON.
     """
     _check_out_path(out)
     if answers is not None and not answers.is_file():

@@ -1,11 +1,12 @@
 """The metric curves of an experiment's runs, and the summary metrics ("figures") computed from them.
 
-An experiment file lists its summary metrics by their names in `FIGURES`. Each is a pure function that takes ({arm:
-runs}, options) and returns a number. It returns None if the number is undefined, for example because a run is missing.
-An arm is one training configuration, which is run once per seed. Accuracies are fractions, so 0.1 is ten percentage
-points.
+An arm is one training configuration, which is run once per seed. An experiment file lists its summary metrics by their
+names in `FIGURES`. Each metric is a pure function that takes the runs of each arm and its own options, and returns a
+number. The function returns None if the number is undefined, for example because a run is missing. Accuracies are
+fractions, so 0.1 is ten percentage points.
 
-A run counts as collapsed once its accuracy has fallen 10% below its best value so far.
+A run counts as collapsed once its accuracy has fallen to 90% of its best value so far, as from 0.60 to 0.54. The next
+evaluation, if there is one, must be that low too.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class Band(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RunCurves:
-    """The metric curves and metadata of one run, which is one arm of an experiment with one seed."""
+    """The metric curves and metadata of one run: one arm (configuration) of an experiment, trained with one seed."""
 
     arm: str
     seed: int
@@ -66,11 +67,11 @@ class RunCurves:
     evaluations: Mapping[int, Mapping[str, Any]] = field(default_factory=dict)
     """The rows of `audit/eval.jsonl` that have scores, by step."""
     guard: Replay | None = None
-    """The result of running the collapse detectors on these curves, including the step of the actual collapse."""
+    """When each collapse detector fires on these curves, and the step at which accuracy actually collapsed."""
     model: str = ""
     """Path of the base model."""
     interventions: tuple[str, ...] = ()
-    """The actions that the guard took during the run, each described like "rollback after 20"."""
+    """The collapse guard's actions during the run, such as "rollback after 20" for a rollback at step 20."""
     last_scores: Mapping[str, float] = field(default_factory=dict)
     """Fraction of correct completions for each prompt ID in the last evaluation."""
     best_scores: Mapping[str, float] = field(default_factory=dict)
@@ -164,14 +165,17 @@ def _registered(name: str) -> str:
 
 _Listed = BeforeValidator(lambda names: (names,) if isinstance(names, str) else names)
 Names = Annotated[tuple[str, ...], Field(min_length=1), _Listed]
-"""One or more arm names, whose runs are pooled. A single name does not need to be in a list."""
+"""The names of one or more arms (configurations of the experiment), whose runs are pooled.
+
+A single name can be given as a string instead of a list.
+"""
 Metric = Annotated[str, AfterValidator(_registered)]
 """The name of a metric that is registered in `orchestration.monitoring.metrics`."""
 
 
 class RunOptions(Options):
     arm: Annotated[tuple[str, ...], _Listed] = ()
-    """The arms whose runs are included. If empty, all arms are included."""
+    """The arms (configurations of the experiment) whose runs are included. If empty, all arms are included."""
 
 
 class ArmOptions(RunOptions):
@@ -180,7 +184,7 @@ class ArmOptions(RunOptions):
 
 class KeptOptions(ArmOptions):
     worst: bool = False
-    """Report the lowest ratio of any run instead of the mean over runs."""
+    """Whether to report the lowest final-to-peak ratio of any run instead of the mean over runs."""
 
 
 class ShareOptions(ArmOptions):
@@ -189,20 +193,22 @@ class ShareOptions(ArmOptions):
 
 class PickOptions(ArmOptions):
     by: Metric = HEALTH
-    """The label-free metric that serves as an estimate of `metric`."""
+    """The metric that is computed without labels and serves as an estimate of the true metric, the option `metric`."""
 
 
 class AlarmOptions(RunOptions):
     detectors: tuple[Plugin, ...] = ()
     """The detectors to evaluate, in the format of `guard.detectors`. If empty, each run's own detectors are used."""
     health: Metric = HEALTH
-    """The metric that the detectors receive as `eval/health`. Passing the true accuracy simulates a perfect
-    estimate."""
+    """The metric that is given to the collapse detectors in place of the estimated accuracy, `eval/health`.
+
+    Choosing the true accuracy shows how the detectors would perform with a perfect estimate.
+    """
 
     @model_validator(mode="after")
     def _check(self) -> AlarmOptions:
         if self.health != HEALTH and not self.detectors:
-            raise ValueError("`health` applies only to the detectors listed in `detectors`. List at least one.")
+            raise ValueError("The option `health` is set, but `detectors` is empty. List at least one detector.")
         for index, plugin in enumerate(self.detectors):
             if problems := check_plugin(plugin, DETECTORS, f"detectors.{index}"):
                 raise ValueError("\n".join(problems))
@@ -215,7 +221,7 @@ class AlarmOptions(RunOptions):
 
 class LongerOptions(RunOptions):
     than: Names
-    """The baseline arms to compare with."""
+    """The arms (configurations of the experiment) that serve as the baseline of the comparison."""
 
 
 class PredictsOptions(RunOptions):
@@ -224,8 +230,11 @@ class PredictsOptions(RunOptions):
     minus: Metric | None = None
     """A metric to subtract from the predictor `by`."""
     after: PositiveInt | None = None
-    """If set, the change in `by` over this many steps predicts the remaining gain. If None, its initial value is
-    used."""
+    """The number of initial steps over which the predictor `by` is observed.
+
+    If set, the change in `by` during those steps is compared with the gain in accuracy after them. If None, the value
+    of `by` before training is compared with the gain over the whole run.
+    """
 
     @model_validator(mode="after")
     def _check(self) -> PredictsOptions:
@@ -241,7 +250,10 @@ def _first_and_last_values(runs: Sequence[RunCurves], metric: str) -> list[tuple
 
 
 def gains(runs: Sequence[RunCurves], metric: str = ACCURACY) -> list[float]:
-    """Return each run's last minus first value of a metric, or an empty list if any run has fewer than two values."""
+    """Return how much a metric changed in each run, from its first value to its last.
+
+    The list is empty if any run has fewer than two values.
+    """
     return [last - first for first, last in _first_and_last_values(runs, metric)]
 
 
@@ -251,8 +263,10 @@ def gain(runs: Runs, options: ArmOptions) -> float | None:
 
 
 def share_of(runs: Runs, options: ShareOptions) -> float | None:
-    """Return the mean gain of `arm` divided by the mean gain of the baseline `of`, or None if the baseline did not
-    gain."""
+    """Return the mean gain of the runs in `options.arm` as a fraction of that of the baseline, `options.of`.
+
+    The result is None if the baseline did not improve.
+    """
     one, other = (_mean(gains(_runs_of_arms(runs, arm), options.metric)) for arm in (options.arm, options.of))
     return None if one is None or other is None or other <= 0 else one / other
 
@@ -263,7 +277,7 @@ def final(runs: Runs, options: ArmOptions) -> float | None:
 
 
 def ahead_of(runs: Runs, options: ShareOptions) -> float | None:
-    """Return the mean final value of `arm` minus the mean final value of the baseline `of`."""
+    """Return a metric's mean final value in `options.arm` minus its mean final value in the baseline, `options.of`."""
     one, other = (final(runs, ArmOptions(arm=arm, metric=options.metric)) for arm in (options.arm, options.of))
     return None if one is None or other is None else one - other
 
@@ -287,9 +301,10 @@ def lost_from_peak(runs: Runs, options: ArmOptions) -> float | None:
 
 
 def pick_gap(runs: Runs, options: PickOptions) -> float | None:
-    """Return how much of `metric` is lost by selecting the checkpoint with the best `by`, averaged over runs.
+    """Return how much is lost by choosing a checkpoint with an estimate instead of the true metric, averaged over runs.
 
-    A result of 0 means that `by` selects the best checkpoint. Ties go to the earliest step.
+    The loss is the best value of `options.metric` minus its value at the step where the estimate `options.by` is
+    highest. A result of 0 means that the estimate selects the best checkpoint. Ties go to the earliest step.
     """
     gaps = []
     for run in _runs_of_arms(runs, options.arm):
@@ -303,7 +318,7 @@ def pick_gap(runs: Runs, options: PickOptions) -> float | None:
 
 
 def collapsed(runs: Runs, options: RunOptions) -> float | None:
-    """Return the number of runs whose accuracy fell 10% below its peak."""
+    """Return the number of runs that collapsed, meaning that accuracy fell to 90% of its best value so far."""
     return float(sum(one.lost_step is not None for one in _replays(runs, options)))
 
 
@@ -320,7 +335,8 @@ def early_alarms(runs: Runs, options: AlarmOptions) -> float | None:
 def false_alarms(runs: Runs, options: AlarmOptions) -> float | None:
     """Return the number of runs in which the guard raised an alarm although accuracy never collapsed.
 
-    The result is None if the guard intervened in any run, because its outcome without the intervention is unknown.
+    The result is None if the guard intervened in any run, because that run's outcome without the intervention is
+    unknown.
     """
     found = _uninterrupted_replays(runs, options)
     return None if found is None else float(sum(one.is_false_alarm is True for one in found))
@@ -338,7 +354,7 @@ def false_alarm_rate(runs: Runs, options: AlarmOptions) -> float | None:
 
 
 def estimate_error(runs: Runs, options: PickOptions) -> float | None:
-    """Return the mean absolute difference between the estimate `by` and `metric`, over all evaluations of all runs."""
+    """Return the mean absolute error of the estimate `options.by` against `options.metric`, over all evaluations."""
     pairs = [
         (run.series.get(options.by, {}), run.series.get(options.metric, {})) for run in _runs_of_arms(runs, options.arm)
     ]
@@ -355,7 +371,7 @@ def alarm_lead(runs: Runs, options: AlarmOptions) -> float | None:
 
 
 def times_as_long(runs: Runs, options: LongerOptions) -> float | None:
-    """Return how many times longer the runs of `arm` last than those of `than`, as a ratio of mean step counts.
+    """Return the mean number of steps that the runs of `options.arm` last, divided by the same for `options.than`.
 
     A run lasts until it collapses or, if it never does, until its final step.
     """
@@ -366,11 +382,13 @@ def times_as_long(runs: Runs, options: LongerOptions) -> float | None:
 
 
 def predicts(runs: Runs, options: PredictsOptions) -> float | None:
-    """Return Spearman's rank correlation, across arms, between an early predictor and the gain in accuracy.
+    """Measure how well an early metric (`options.by`) predicts which configurations gain the most accuracy.
 
-    A low initial accuracy leaves more room to gain, so any metric related to it will correlate too. Use
-    `by: eval/average_accuracy` as a control. The result is None with fewer than three arms, missing values or constant
-    values.
+    The result is Spearman's rank correlation across the arms (configurations) of the experiment. It is None with fewer
+    than three arms, with missing values or with constant values.
+
+    A low initial accuracy leaves more room to gain, so any metric that tracks initial accuracy also correlates with the
+    gain. To control for this, compare the result with that of `by: eval/average_accuracy`.
     """
     arms = [_runs_of_arms(runs, [arm]) for arm in options.arm or runs]
     pairs = [[pair for run in arm if (pair := _early_and_late(run, options)) is not None] for arm in arms]
@@ -414,7 +432,10 @@ FIGURES: Registry = {
 
 
 def decide(figures: Mapping[str, Plugin], runs: Runs, missing: Collection[str] = ()) -> dict[str, float | None]:
-    """Compute an experiment's summary metrics by name. A metric is None if it needs an arm listed in `missing`."""
+    """Compute an experiment's summary metrics, keyed by name.
+
+    `missing` lists the arms (configurations) whose runs are not available. A metric that needs one of them is None.
+    """
     decided = {}
     for name, plugin in figures.items():
         entry = FIGURES[plugin.name]

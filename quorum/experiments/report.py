@@ -39,7 +39,7 @@ Table = tuple[list[str], list[list[str]]]
 
 
 def has_alarms(runs: Runs) -> bool:
-    """Return whether any run had a collapse, a guard alarm or a guard intervention."""
+    """Return whether any run collapsed, or the collapse guard raised an alarm or intervened in any run."""
     return any(
         run.interventions or (guard.alarm_step, guard.lost_step) != (None, None)
         for run, guard in _runs_with_guard_results(runs)
@@ -71,7 +71,7 @@ def run_rows(runs: Runs) -> Table:
 
 
 def detector_rows(runs: Runs) -> Table:
-    """Build a table with one row per detector that fired, with the most early warnings first.
+    """Build a table with one row per collapse detector that fired, sorted by how often it warned in time.
 
     Runs in which the guard intervened are excluded, because their outcome without the intervention is unknown.
     """
@@ -117,7 +117,7 @@ PLOTS: tuple[tuple[str, str, Callable[[float], str]], ...] = (
     ("Distinct answers across prompts", "vote/distinct_answers", number),
 )
 ARM_CURVES = {"true accuracy": ACCURACY, "estimated accuracy": "eval/health", "agreement": "eval/agreement_mean"}
-"""The curves in each arm's plot, as {legend label: metric}. All are measured on the held-out prompts."""
+"""The curves plotted for each arm (configuration), as {legend label: metric}. All use the held-out prompts."""
 COLUMNS = {
     "label accuracy": ("audit/label_accuracy", share),
     "reward accuracy": ("audit/reward_accuracy", share),
@@ -129,20 +129,25 @@ COLUMNS = {
 """The table columns that show a metric's final value, as {heading: (metric, formatter)}."""
 BANDS = (
     "Each row is one arm (training configuration), averaged over its seeds. Initial, peak and final accuracy are "
-    "single-sample accuracies on held-out prompts, taken from each run separately. Parentheses give the 95% "
-    "bootstrap interval over prompts. The gain is final minus initial accuracy, in percentage points. The +- values "
-    "and the bands in metric plots are 95% t-intervals over seeds, and are omitted for a single seed. The collapse "
-    "step, listed per seed, is when accuracy first fell 10% below its peak. Seconds per step is the median over all "
-    "steps. Majority-vote accuracy (maj@n) and the columns after it are final values."
+    "single-sample accuracies on held-out prompts, taken from each run separately. Parentheses give the 95% bootstrap "
+    "interval over prompts. The gain is final minus initial accuracy, in percentage points. The +- values and the "
+    "bands in metric plots are 95% t-intervals over seeds, and are omitted for a single seed. The collapse step, "
+    "listed per seed, is the step at which accuracy first fell to 90% of its best value so far, for example from 60% "
+    "to 54%. Seconds per step is the median over all steps. Majority-vote accuracy (maj@n) and the columns after it "
+    "are final values."
 )
 ALARMS = (
-    "These results use the guard's thresholds at the time this report was written. A run collapses when its accuracy "
-    "falls 10% below its best value so far, interpolated linearly between evaluations. The lead is the number of "
-    "steps from the alarm to the collapse, so a negative lead means a late alarm. Only the first time that a "
-    "detector fires is counted."
+    "A run collapses when its held-out accuracy falls to 90% of its best value so far, for example from 60% to 54%. "
+    "The next evaluation, if there is one, must be that low too. A later recovery does not undo the collapse. The "
+    "collapse step is interpolated linearly between evaluations. The lead is the number of steps by which the "
+    "collapse guard's alarm preceded the collapse, so a negative lead means a late alarm. Only the first time that a "
+    "detector fires is counted. These results use the guard's thresholds at the time this report was written."
 )
 MAX_ARMS = 6
-"""Maximum number of arms in one plot, limited by the number of colors. With more arms, the SVG has one plot per arm."""
+"""The maximum number of arms (configurations) in one plot, which is limited by the number of colors.
+
+With more arms, the SVG has one plot per arm instead of one per metric.
+"""
 RANGES = "Each arm on the held-out prompts, with bands from the lowest to the highest seed"
 
 
@@ -170,7 +175,7 @@ class Provenance:
 
 @dataclass(frozen=True, slots=True)
 class Results:
-    """An experiment's finished runs, together with its summary metrics, evaluation scores and provenance."""
+    """An experiment's finished runs, with its summary metrics, its evaluation scores and how to reproduce them."""
 
     experiment: ExperimentConfig
     runs: Runs
@@ -184,13 +189,13 @@ class Results:
         return sum(map(len, self.runs.values()))
 
     def lines(self) -> list[str]:
-        """Return the report's header lines, which give the provenance and the number of finished runs."""
+        """Return the report's header lines: the command, commit, machine and so on, and the number of finished runs."""
         wanted = len(self.experiment.arms) * self.experiment.seeds
         return [*self.origin.lines(), f"Finished runs: {self.num_runs} of {wanted}"]
 
 
 def arm_rows(runs: Runs) -> Table:
-    """Build the main results table, with one row per arm."""
+    """Build the main results table, with one row per arm (training configuration)."""
     head = [
         "arm",
         "seeds",
@@ -292,7 +297,10 @@ def charts(runs: Runs) -> list[tuple[str, str]]:
 
 
 def arm_charts(runs: Runs) -> list[tuple[str, str]]:
-    """Return one accuracy plot per evaluated arm, all on the same scale. Each is (arm, HTML with legend and SVG)."""
+    """Return one accuracy plot for each evaluated arm (training configuration), all on the same scale.
+
+    Each plot is (the arm's name, HTML with legend and SVG).
+    """
     lines = {arm: [_range(name, held, metric) for name, metric in ARM_CURVES.items()] for arm, held in runs.items()}
     return [(arm, chart) for arm in runs if (chart := line_chart(lines[arm], shown=share, span=(0.0, 1.0)))]
 
@@ -376,8 +384,10 @@ _STYLE = """text { font-family: system-ui, sans-serif; } .grid { stroke: #e4e5e7
 
 
 def sheet(title: str, arms: Sequence[str], charts: Sequence[tuple[str, str]]) -> str:
-    """Lay out `charts`, given as (title, chart) pairs, in one SVG image. `arms` are the legend labels in color
-    order."""
+    """Lay out `charts`, given as (title, chart) pairs, in one SVG image.
+
+    `arms` are the legend labels, in the order in which the charts assign their colors.
+    """
     rows = -(-len(charts) // SHEET_COLUMNS)
     cell = (WIDTH + GAP, HEIGHT + TITLE + GAP)
     width, height = SHEET_COLUMNS * cell[0] + GAP, HEAD + rows * cell[1] + GAP
@@ -461,8 +471,10 @@ def _read(path: Path) -> dict[str, Any]:
 
 
 def is_scored(run: Path) -> bool:
-    """Return whether the audit process has handled a run's last evaluation. It writes a row even without ground
-    truth."""
+    """Return whether the scoring of a run's last evaluation has finished.
+
+    The scoring process writes a result row even if there is no ground truth, so this also works for unlabeled data.
+    """
     reader = RunReader(run)
     return max(reader.rows(EVALUATIONS_FILE), default=-1) >= max(reader.files(Role.EVAL), default=-1)
 
@@ -483,7 +495,7 @@ def gather(
     Args:
         others: the scores measured at additional temperatures.
         say: receives a message for each finished run that has to be skipped.
-        earlier: previously published curves, which replace the runs that have not finished locally.
+        earlier: previously published curves. They are used for any run that has not finished on this machine.
     """
     held: dict[str, list[RunCurves]] = {}
     missing = set()

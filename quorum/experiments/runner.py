@@ -1,6 +1,8 @@
 """Executes an experiment's runs, either in this process or as cluster jobs.
 
-After training, it also trains the offline arms and evaluates every model on each evaluation set and temperature.
+An experiment compares several training configurations, called arms. An offline arm first generates completions with the
+frozen base model and then trains on them with `distill`. This module runs that second stage too. It also evaluates
+every model on each evaluation set and at each temperature.
 """
 
 from __future__ import annotations
@@ -82,7 +84,7 @@ class ArmRun:
 
 
 def arm_runs(name: str, experiment: ExperimentConfig, out: Path | None = None) -> list[ArmRun]:
-    """List an experiment's runs, ordered by seed so that every arm runs once before any arm runs twice.
+    """List an experiment's runs by seed, so that every arm (configuration) runs once before any arm runs twice.
 
     Raises:
         ConfigError: an arm's configuration is invalid.
@@ -225,8 +227,8 @@ def run_on_cluster(
 ) -> list[Outcome]:
     """Submit the unfinished runs as cluster jobs, at most `at_once` at a time, and return their outcomes in order.
 
-    Runs that already have an active job are not submitted again. The call waits until all jobs end, relying on each
-    run's own timeouts. All nodes must share the run directories.
+    Runs that already have an active job are not submitted again. The call waits until all jobs end. It has no overall
+    timeout, because each run enforces its own timeouts. All nodes must share the run directories.
 
     Raises:
         ConfigError: a run's configuration cannot be submitted.
@@ -308,7 +310,10 @@ class Cell(NamedTuple):
     """The single-sample and majority-vote accuracy of one model on one evaluation set at one temperature."""
 
     arm: str
-    """The arm that trained the model, or BASE for the base model. With several base models, the path is appended."""
+    """The name of the arm (configuration) that trained the model, or BASE for the untrained base model.
+
+    If the experiment has several base models, BASE is followed by the model's path.
+    """
     seed: int
     temperature: float
     source: str
@@ -318,11 +323,11 @@ class Cell(NamedTuple):
 
 
 def cells_of(curves: Sequence[RunCurves], temperature: float, presets: Mapping[str, str] | None = None) -> list[Cell]:
-    """Return accuracy table cells from each run's first evaluation (base model) and last evaluation (trained model).
+    """Return the accuracies of each run's base model (first evaluation) and trained model (last evaluation).
 
-    `temperature` is the evaluation temperature used during training. `presets` maps arms to the presets that define
-    their evaluation sets. The preset name is appended to the set name, because sets from different presets can share a
-    name.
+    `temperature` is the evaluation temperature used during training. `presets` maps an arm (a configuration of the
+    experiment) to the preset that defines its evaluation sets. Sets from different presets can have the same name, so
+    such a set is reported as "SET of PRESET".
     """
     cells, bases = [], {run.model for run in curves}
     for run in curves:
@@ -338,9 +343,10 @@ def cells_of(curves: Sequence[RunCurves], temperature: float, presets: Mapping[s
 def evaluate_other_temperatures(
     experiment: ExperimentConfig, runs: Sequence[ArmRun], root: Path, say: Callable[[str], None]
 ) -> list[Cell]:
-    """Evaluate the base and final models at the experiment's additional temperatures and return the table cells.
+    """Evaluate the base and final models at the experiment's additional temperatures and return their accuracies.
 
-    Results are cached on disk, so each model is evaluated only once. Raises the same errors as `measure`.
+    Results are cached on disk, so each model is evaluated only once. Raises ConfigError, DataError or ResourceError if
+    an evaluation cannot start, and StageError if it fails.
     """
     others = experiment.evaluation.temperatures[1:]
     if not others or not runs:
@@ -419,11 +425,13 @@ def config_for(config: RunConfig, model: Path, path: Path) -> RunConfig:
 # ---- Offline arms: the frozen base model generates the groups, `distill` trains on them, and the result is evaluated.
 
 FOLDER = "distilled"
-"""The subdirectory of a run that holds the evaluation of its offline-trained model."""
+"""The subdirectory of a run that holds the evaluation of the model that `distill` trained on the run's completions."""
 
 
 def check_offline(experiment: ExperimentConfig, runs: Sequence[ArmRun]) -> None:
-    """Check the prerequisites of the offline arms up front, instead of failing after hours of generation.
+    """Check that the configurations that train offline with `distill` will be able to do so.
+
+    Offline training comes last, so without this check it could fail after hours of generation.
 
     Raises:
         ResourceError: TRL is not installed.
@@ -445,7 +453,7 @@ def check_offline(experiment: ExperimentConfig, runs: Sequence[ArmRun]) -> None:
 
 
 def finish_offline(experiment: ExperimentConfig, runs: Sequence[ArmRun], say: Callable[[str], None]) -> None:
-    """Train and evaluate the models of the offline arms, skipping finished work.
+    """Run `distill` for each configuration that trains offline, and evaluate its model. Skip what is already done.
 
     A failure does not stop the other runs. The first error is raised at the end.
     """

@@ -25,17 +25,17 @@ from .runner import ArmRun
 
 KEYS = {"arm": pa.string(), "seed": pa.int32(), "step": pa.int32()}
 NOTE = b"quorum.runs"
-"""The Parquet metadata key for a JSON list that holds each run's settings and other data besides its curves."""
+"""The Parquet metadata key under which each run's settings and other non-curve data are stored, as a JSON list."""
 _METADATA_FIELDS = ("arm", "seed", "model", "last_scores", "best_scores", "seconds", "settings", "commit", "machine")
 Stored = dict[tuple[str, int], RunCurves]
-"""Stored run curves, keyed by (arm, seed)."""
+"""Stored run curves, keyed by (name of the experiment's configuration, seed)."""
 
 
 def curves_table(runs: Runs) -> pa.Table:
-    """Build a table of the runs' metrics, with one row per arm, seed and step, and one column per metric.
+    """Build a table with one row per arm (training configuration), seed and step, and one column per metric.
 
-    Missing values are null. Values are not rounded, because fractions over few prompts can lie exactly on a detector's
-    threshold.
+    Missing values are null. Values are not rounded. A fraction over few prompts can lie exactly on a collapse
+    detector's threshold, so rounding could change whether the detector fires.
     """
     rows, notes = [], []
     for run in chain.from_iterable(runs.values()):
@@ -51,7 +51,7 @@ def curves_table(runs: Runs) -> pa.Table:
 
 
 def stored_runs(path: Path, runs: Sequence[ArmRun]) -> Stored:
-    """Load the stored curves of those `runs` that the file contains with matching settings.
+    """Load the curves of `runs` from the file. Skip any run that is absent or was stored with different settings.
 
     The result is empty if the file does not exist or has no run metadata.
 

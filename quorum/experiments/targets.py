@@ -33,8 +33,10 @@ class Target(Section):
     metric: str
     """The name of a registered metric."""
     sets: tuple[str, ...] = ()
-    """The data sources to average over, with equal weights. If empty, the metric is used as logged, which for
-    evaluations is the macro average."""
+    """The data sources to average the metric over, with equal weights.
+
+    If empty, the logged value is used. For an evaluation metric, that is the unweighted mean over all data sources.
+    """
     steps: tuple[NonNegativeInt, NonNegativeInt]
     """The first and last step to check, both inclusive."""
     of: Literal["all", "any", "last", "max"] = "last"
@@ -55,7 +57,7 @@ class Target(Section):
     @model_validator(mode="after")
     def _check(self) -> Target:
         if sum(value is not None for value in (self.about, self.at_least, self.at_most)) != 1:
-            raise ValueError("Set exactly one of about, at_least and at_most.")
+            raise ValueError("A target needs exactly one of the fields about, at_least and at_most.")
         if self.tolerance is not None and self.about is None:
             raise ValueError("tolerance applies only to about. Remove it from a target with at_least or at_most.")
         if self.steps[0] > self.steps[1]:
@@ -110,7 +112,7 @@ class Check:
 def check_targets(
     rows: Iterable[Mapping[str, Any]], targets: Sequence[Target], *, variant: str | None = None
 ) -> list[Check]:
-    """Compare a run's metrics with those of a preset's targets that apply to the model `variant`.
+    """Compare a run's metrics with a preset's published results (targets) for the model `variant`.
 
     Args:
         rows: metric rows, each with a `step` and values by metric name. Targets that name data sources also need
@@ -158,7 +160,9 @@ def _value(row: Mapping[str, Any], target: Target) -> float | None:
 
 
 def load_targets(path: Path = TARGETS_FILE) -> dict[str, str | tuple[Target, ...]]:
-    """Load each preset's targets. A preset without targets maps to a string that explains why.
+    """Load the published results (targets) that each preset should reproduce.
+
+    A preset without targets maps to a string that explains why it has none.
 
     Raises:
         ConfigError: the file is invalid. The error lists all problems.
@@ -175,7 +179,7 @@ def load_targets(path: Path = TARGETS_FILE) -> dict[str, str | tuple[Target, ...
 
 
 def read_run_rows(run_dir: str | Path) -> list[dict[str, Any]]:
-    """Read a run's current metric rows and per-source evaluation scores, in the form that `check_targets` takes."""
+    """Read a run's metrics and its evaluation scores for each data source, as input for `check_targets`."""
     run = RunReader(run_dir)
     scored = [(step, held[-1]) for step, held in run.rows(EVALUATIONS_FILE).items()]
     return [*run.metrics.to_pylist(), *({"step": step, "sources": row.get("sources")} for step, row in scored)]

@@ -1,2 +1,1 @@
-"""Tools that work on a run or a model outside training: replay, re-voting, distillation, labeling, evaluation,
-trials."""
+"""Tools outside the training loop: replay, re-voting, distillation, labeling, evaluation and short trial runs."""

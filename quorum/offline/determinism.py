@@ -1,7 +1,8 @@
 """Checks whether an inference engine returns the same tokens and log-probabilities regardless of batching.
 
 This implements `quorum doctor --determinism MODEL`. If the check passes, a run is bitwise reproducible across restarts
-and sampler counts. Otherwise, only the completions that were already logged are reproduced exactly.
+and sampler counts. If it fails, a resumed run still reuses its logged completions, but newly generated completions can
+differ.
 """
 
 from __future__ import annotations
@@ -121,7 +122,7 @@ async def _check(model: str, dtype: str, say: Callable[[str], None]) -> Verdict:
 
 
 async def _one_completion_at_a_time(sampler: Sampler, requests: Sequence[GroupRequest]) -> list[RolloutGroup]:
-    """Generate each completion in a batch of one row, for which some processors use a separate matrix kernel."""
+    """Generate every completion alone, because some processors use a different matrix kernel for a batch of one."""
     from quorum.rollout.engine import group_of
 
     groups = []

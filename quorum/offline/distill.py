@@ -1,4 +1,8 @@
-"""Offline SFT, DPO and ScPO training on a run's stored completions, as baselines for online self-training."""
+"""Offline training on a run's stored completions, as a baseline for online self-training.
+
+The methods are supervised fine-tuning (SFT), Direct Preference Optimization (DPO) and Self-Consistency Preference
+Optimization (ScPO). ScPO is DPO with each pair weighted by the difference in votes between its two answers.
+"""
 
 from __future__ import annotations
 
@@ -33,27 +37,31 @@ Method = Literal["sft", "dpo", "scpo"]
 METHODS: tuple[Method, ...] = ("sft", "dpo", "scpo")
 FILE_NAME = "distill.json"
 MIN_VOTES = {"sft": 0, "dpo": 2, "scpo": 2}
-"""Default threshold for each method: a pair is used only if its chosen answer has more votes than this."""
+"""The default of --min-votes by method. A preference pair is used only if its chosen answer has more votes."""
 _SKIP_REASONS = {
     "no whole completion with the label": "every completion with the label was truncated",
     "no answer is less consistent": "no other answer has fewer votes than the label",
     "only cut completions": "all candidates for the chosen or the rejected completion were truncated",
 }
-"""Wording for the keys of `Distilled.left_out` that do not explain themselves. The keys are stored in distill.json."""
+"""Readable descriptions of the reasons why a group yields no training example.
+
+The keys are the reasons as stored in distill.json. A reason that is not listed is shown as stored.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DistillOptions:
-    """Options of offline training. The defaults follow the baselines in the SRT paper (arXiv 2505.21444), where
-    given."""
+    """Options of offline training. Where the SRT paper (arXiv 2505.21444) gives a value, that value is the default."""
 
     method: Method
     model: str | None = None
-    """Directory or Hub name of the initial model, also used as the DPO and ScPO reference. None means the run's base
-    model."""
+    """Directory or Hub name of the initial model. None means the run's base model.
+
+    The preference methods, `dpo` and `scpo`, also use it as their reference model.
+    """
     learning_rate: float = 1e-6
     batch_size: int = 64
-    """Number of completions (SFT) or preference pairs (DPO, ScPO) per optimizer update."""
+    """Number of completions (method `sft`) or preference pairs (methods `dpo` and `scpo`) per optimizer update."""
     micro_batch_size: int = 8
     epochs: float = 1.0
     max_tokens: int | None = None
@@ -61,7 +69,7 @@ class DistillOptions:
     beta: float = 0.1
     nll_weight: float = 1.0
     min_votes: int | None = None
-    """A pair is used only if its chosen answer has more votes than this. None selects the default in MIN_VOTES."""
+    """A preference pair is used only if its chosen answer has more votes than this. None selects `MIN_VOTES`."""
     steps: range | None = None
     """The steps of the run whose groups are used, or None for all steps."""
     seed: int = 0
@@ -76,13 +84,13 @@ class Distilled:
     method: Method
     num_groups: int
     num_examples: int
-    """Number of training completions (SFT) or preference pairs (DPO, ScPO)."""
+    """Number of training completions (method `sft`) or preference pairs (methods `dpo` and `scpo`)."""
     left_out: dict[str, int]
     """Number of groups that yielded no training example, by reason."""
     provenances: dict[str, int]
     """Number of groups that yielded examples, by label source. "majority" means the group's own vote."""
     mean_weight: float | None
-    """Mean ScPO weight of the preference pairs, or None for SFT."""
+    """Mean over preference pairs of (chosen votes - rejected votes) / group size, or None for the method `sft`."""
     num_updates: int
     num_tokens: int
     """Number of prompt and completion tokens that the policy processed."""
@@ -166,7 +174,7 @@ def _check(out: Path, options: DistillOptions) -> None:
 
 
 def describe_skip_reason(reason: str) -> str:
-    """Return the text to show users for a key of `Distilled.left_out`."""
+    """Return a readable description of a stored reason why a group yielded no training example."""
     return _SKIP_REASONS.get(reason, reason)
 
 
@@ -252,14 +260,16 @@ class Example(NamedTuple):
 
 
 class Pair(NamedTuple):
-    """A preference pair for one prompt. The chosen completion has the pseudo-label, and the rejected one the rarest
-    answer."""
+    """Two completions of one prompt: a chosen one with the pseudo-label, and a rejected one with the rarest answer."""
 
     prompt_ids: tuple[int, ...]
     chosen_ids: tuple[int, ...]
     rejected_ids: tuple[int, ...]
     weight: float
-    """ScPO's pair weight: (chosen votes - rejected votes) / group size (arXiv 2411.04109, equation 3)."""
+    """The pair's loss weight: (votes for the chosen answer - votes for the rejected answer) / group size.
+
+    Only Self-Consistency Preference Optimization (`scpo`) uses it. See arXiv 2411.04109, equation 3.
+    """
 
 
 @dataclass(slots=True)

@@ -1,6 +1,7 @@
 """Evaluates a model against ground-truth answers, using the same samplers and voting workers as training.
 
-`open_session` starts these workers without a learner. `quorum label` uses it too.
+`open_session` starts the samplers and voting workers without a learner. Both `quorum eval` and `quorum label` use that
+function.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class ModelSession:
     """The running components that `quorum eval` and `quorum label` use to generate completions and vote on them."""
 
     path: Path
-    """The output directory created for this session."""
+    """The directory that receives the generated completions and the results."""
     prompts: Sequence[Prompt]
     """The prompts loaded from `evaluation.data`."""
     rollout: RolloutManager
@@ -95,8 +96,10 @@ def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]
 # ---- The evaluation
 
 SLOWEST_SCORING = 100.0
-"""Slowest expected scoring rate, in answers per second. It extends the scoring timeout beyond
-`deadlines.vote_seconds`."""
+"""The slowest expected rate of comparing answers with the ground truth, in answers per second.
+
+The timeout for scoring is `deadlines.vote_seconds` plus the number of answers divided by this rate.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +110,10 @@ class EvaluationResult:
     """The output directory, which holds the completions as Parquet files and the scores in `audit/eval.jsonl`."""
     seed: int
     scores: dict[float, dict[str, Any]] = field(default_factory=dict)
-    """The `audit/eval.jsonl` row for each sampling temperature. docs/reference/formats.md describes its fields."""
+    """The accuracy metrics for each sampling temperature.
+
+    Each value is a row of `audit/eval.jsonl`, whose fields docs/reference/formats.md describes.
+    """
 
 
 def evaluate(
@@ -125,7 +131,7 @@ def evaluate(
 
     Args:
         model: a Hugging Face model directory or Hub name.
-        data: a dataset with ground-truth answers, in any form that `data.train.N.path` accepts.
+        data: a dataset with ground-truth answers, as a JSONL or Parquet file, a `datasets` directory or a Hub name.
         temperatures: the sampling temperatures, by default `evaluation.temperature`. Temperature 0 generates one greedy
             completion per prompt.
         num_completions: the n in avg@n and maj@n, by default `evaluation.completions_per_prompt`.

@@ -38,7 +38,10 @@ class LabelResult:
     """Mean agreement with the label across the labeled prompts, or 0 if there are none."""
     seed: int
     pass_rates: Path | None = None
-    """Path of the per-prompt pass rates against ground truth. None without ground truth or if `report.audit` is off."""
+    """Path of the table that records how many completions of each prompt were correct.
+
+    It is None if the data has no ground truth or if `report.audit` is off.
+    """
 
 
 def label(
@@ -59,8 +62,8 @@ def label(
 
     Args:
         model: a Hugging Face model directory or Hub name.
-        data: a dataset, in any form that `data.train.N.path` accepts. Labels are matched to prompts by file name and
-            row, so train on the same file.
+        data: a dataset, as a JSONL or Parquet file, a `datasets` directory or a Hub name. Labels are matched to prompts
+            by file name and row, so train on the same file.
         out: the directory to create for the completions and the label table.
         preset: the preset or YAML file that supplies the prompt suffix, length limits, voting and sampler settings.
         overrides: settings to override, each as `section.field=value`.
@@ -144,7 +147,9 @@ def _provenance(config: RunConfig) -> dict[str, str]:
 
 
 def write_labels(path: Path, rows: Sequence[dict[str, Any]], provenance: dict[str, str]) -> Path:
-    """Atomically write a label table (see docs/reference/formats.md), with `provenance` as its Parquet metadata.
+    """Atomically write a table of pseudo-labels, one row per prompt (see docs/reference/formats.md).
+
+    `provenance` describes how the labels were made, and is stored as Parquet metadata.
 
     Raises:
         StorageError: the write failed.

@@ -25,10 +25,12 @@ from .evaluate_model import config_for
 # available, the verdict also checks that the majority vote is more accurate than a single completion.
 
 MIN_ANSWERED = 0.5
-"""If a smaller fraction of completions has an answer, the prompt or the extractor is probably misconfigured."""
+"""The minimum fraction of completions with an answer. Fewer suggests a misconfigured prompt or answer extractor."""
 MIN_GAIN = 0.03
-"""Smallest rise in `eval/health` that counts as learning. It is about twice the noise at 100 prompts x 16
-completions."""
+"""The smallest rise in estimated accuracy (`eval/health`) that counts as learning.
+
+It is about twice the estimate's sampling noise when 100 prompts are evaluated with 16 completions each.
+"""
 
 NOTHING_LEFT = 0.97
 """At or above this single-sample accuracy, there is no room for a gain of MIN_GAIN."""
@@ -39,8 +41,7 @@ class TrialResult:
     """The measurements of a short training trial, and the resulting verdict on a full run."""
 
     answered: float
-    """Fraction of completions with an extractable answer. This, `agreement` and `margin` are measured before
-    training."""
+    """Fraction of completions with an extractable answer, measured before training like `agreement` and `margin`."""
     agreement: float
     margin: float
     num_steps: int
@@ -48,11 +49,11 @@ class TrialResult:
     health: tuple[float, float]
     """The label-free accuracy estimate `eval/health` before and after training."""
     collapse_step: int | None
-    """Step count at which the collapse guard raised an alarm, or None. A run can still recover after an alarm."""
+    """The step at which the collapse guard raised an alarm, or None if it raised none."""
     accuracy: tuple[float, float] | None = None
     """Single-sample (avg@n) and majority-vote (maj@n) accuracy before training, or None without ground truth."""
     thresholds: Mapping[str, Any] = field(default_factory=dict)
-    """Accuracy as a function of the minimum agreement, or empty without ground truth."""
+    """Accuracy on the prompts whose agreement reaches each of several thresholds. Empty without ground truth."""
 
     @property
     def gain(self) -> float:
@@ -90,7 +91,7 @@ class TrialResult:
         return found
 
     def figures(self) -> dict[str, object]:
-        """Return the trial's measurements and verdict for the JSON RESULT line."""
+        """Return the trial's measurements and verdict for the JSON line that `quorum probe` prints last."""
         average, majority = self.accuracy or (None, None)
         return {
             "go": not self.objections,
@@ -168,8 +169,10 @@ def _curve_lines(curve: Mapping[str, Any]) -> list[str]:
 NUM_EVALUATIONS = 10
 """Number of evaluations to aim for during the trial."""
 MAX_GENERATED = 100_000
-"""Maximum number of training prompts generated for a reasoning-gym task. Evaluation seeds start at this number, so they
-do not overlap with training seeds."""
+"""The maximum number of training prompts that are generated for a reasoning-gym task.
+
+The seeds of the evaluation prompts start at this number, so that they differ from all training seeds.
+"""
 
 
 def run_trial(
@@ -187,7 +190,8 @@ def run_trial(
 
     Args:
         model: a Hugging Face model directory or Hub name.
-        data: a dataset, in any form that `data.train.N.path` accepts. Ground-truth answers are optional.
+        data: a dataset, as a JSONL or Parquet file, a `datasets` directory or a Hub name. Ground-truth answers are
+            optional.
         num_steps: the maximum number of training steps.
         num_prompts: the number of prompts to evaluate on, taken from the start of `data`.
         out: the run directory to create.

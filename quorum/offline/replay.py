@@ -53,7 +53,7 @@ _LABEL = ("label_cluster", "pseudo_label", "provenance", "agreement", "margin")
 _REWARD = ("rewards", "train_mask", "kl_mask", "is_paid", "num_unjudged", "weight", "penalty")
 _ANSWERS = tuple(name for name, _ in VOTE_FIELDS if name not in (*_LABEL, *_REWARD, "end_state"))
 _PARTS = {"answers": _ANSWERS, "labels": _LABEL, "rewards": _REWARD, "end states": ("end_state",)}
-"""The aspects of a vote that are compared, each with the group file columns that store it."""
+"""Maps each aspect of a vote that a replay compares, such as the labels, to the stored columns that hold it."""
 _NEWER_COLUMNS = (
     *("weights", "entropies", "self_certainties", "jury", "jury_provenance", "num_undecided_pairs"),
     *("label_cluster", "is_paid", "num_unjudged", "weight", "penalty"),
@@ -63,16 +63,16 @@ _NEWER_COLUMNS = (
 
 @dataclass(frozen=True, slots=True)
 class StoredStep:
-    """The P groups that were voted on in one completed step, loaded from disk in voting order."""
+    """The P groups that one completed step voted on, loaded from disk in the order of the original vote."""
 
     step: int
     branch: int
     groups: tuple[RolloutGroup, ...]
     """[P] the rollout groups, with their original tokens and log-probabilities."""
     tallies: tuple[Tally, ...]
-    """[P] the vote tallies that the original run computed."""
+    """[P] each group's extracted answers and vote counts, as the original run computed them."""
     rows: pa.Table
-    """[P] the stored rows, with GROUP_SCHEMA."""
+    """[P] each group's row in the step's Parquet file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,8 +83,11 @@ class VoteComparison:
     num_kept: int
     """Number of groups that the replayed vote keeps for training."""
     differing: Mapping[str, int]
-    """Number of groups that differ in each aspect: tokens (compared with the ledger), answers, labels, rewards and end
-    states."""
+    """The number of groups that differ from the original run, by aspect.
+
+    The aspects are tokens, answers, labels, rewards and end states (trained on or dropped). Tokens are checked against
+    the hash that the run logged for each group.
+    """
 
     @property
     def is_equal(self) -> bool:
@@ -113,11 +116,12 @@ def vote_on(
 ) -> list[VotedGroup]:
     """Repeat answer extraction, clustering, label selection and reward computation for a stored step.
 
-    If the labels came from external votes, the stored tallies are reused and only the last two stages are repeated.
+    If the labels came from a source outside the group, such as a teacher model, the stored answers and vote counts are
+    reused. Only label selection and reward computation are then repeated.
 
     Args:
         extractors: the extractor name by prompt ID, for datasets that specify one.
-        scores: the learner's scores for each group, if the vote rule needs them.
+        scores: the policy's confidence in each group's completions, such as entropy, if the vote rule needs it.
         pasts: the voting history of each group's prompt, if the vote needs it.
     """
     groups, tallies = list(stored.groups), list(stored.tallies)
@@ -153,8 +157,9 @@ def compare_votes(
 
     Args:
         votes: the replayed vote of each group.
-        ledger: the run's ledger rows by (branch, group ID). A group without a row counts as differing in tokens.
-        kept: the end state of each group that the replayed vote keeps, in order.
+        ledger: the run's log of group outcomes, keyed by (number of rollbacks, group ID). It holds the hash of each
+            group's tokens. A group that is missing from it counts as having different tokens.
+        kept: for each group that the replayed vote keeps, in order, whether it was then trained on or dropped.
     """
     ends = iter(kept)
     records = [
@@ -242,8 +247,10 @@ def replay(
 ) -> Replay:
     """Repeat voting and training for the steps in `span` and compare the results. The run is not modified.
 
+    `changed` names the overridden settings that can affect the results. If there are any, the weights are not compared.
+
     Args:
-        config, changed: the results of `replay_config`. If any setting was changed, the weights are not compared.
+        config: the run's configuration with the user's overrides applied.
 
     Raises:
         DataError, ResourceError: a check failed before anything started.
@@ -343,11 +350,11 @@ class Span:
     """The range of steps to replay, from `first` up to but not including `last`."""
 
     first: int
-    """Step count of the checkpoint to start from, where 0 is the base model."""
+    """The first step to replay. The replay starts from the checkpoint at this step, or from the base model for 0."""
     last: int
     """Number of completed steps at the end of the replay."""
     has_end: bool
-    """Whether the run has a checkpoint after `last` steps to compare the weights with."""
+    """Whether the run has a checkpoint at exactly `last` completed steps to compare the weights with."""
 
 
 def replay_config(path: Path, overrides: Sequence[str]) -> tuple[RunConfig, tuple[str, ...]]:
@@ -359,7 +366,7 @@ def replay_config(path: Path, overrides: Sequence[str]) -> tuple[RunConfig, tupl
     old = read_config(path)
     if old.run.mode == "rollout_only":
         raise ConfigError(
-            f"Run {path} did not train (run.mode=rollout_only), so there is nothing to learn again. Use `quorum vote` "
+            f"Run {path} did not train (run.mode=rollout_only), so it has no updates to replay. Use `quorum vote` "
             "to repeat its votes."
         )
     names = {text: f"{canonical_name(text.partition('=')[0].strip())}." for text in overrides}
@@ -375,18 +382,22 @@ def replay_config(path: Path, overrides: Sequence[str]) -> tuple[RunConfig, tupl
 
 
 def _check_votes(old: VotingSection, new: VotingSection) -> None:
-    """Reject voting changes that a replay cannot apply, because it can neither collect nor re-extract external
-    votes."""
+    """Raise ConfigError for changes to the voting settings that a replay cannot apply.
+
+    A replay cannot generate votes from outside the group, such as a teacher's, or extract their answers again. It can
+    only reuse the answers that the run stored.
+    """
     if new.labels.name not in (old.labels.name, "vote"):
         raise ConfigError(
-            f"A replay cannot collect the external votes that voting.labels={new.labels.name} needs. Keep the run's "
-            "label source or set voting.labels=vote."
+            f"A replay cannot switch to voting.labels={new.labels.name}, because the run did not store labels from "
+            "that source. Remove the override, or set voting.labels=vote to use each group's own majority."
         )
     read = [name for name in ("extractor", "equivalence", "truncated") if getattr(old, name) != getattr(new, name)]
     if read and new.labels.name != "vote":
         raise ConfigError(
-            f"A replay cannot change voting.{read[0]} with voting.labels={new.labels.name}, because it reuses the "
-            "stored answers. Set voting.labels=vote too."
+            f"A replay cannot change voting.{read[0]} with voting.labels={new.labels.name}. With that label source, "
+            "it reuses the stored answers instead of extracting them again. Remove the override, or also set "
+            "voting.labels=vote."
         )
 
 
@@ -394,7 +405,7 @@ def find_span(path: Path, first: int, last: int | None) -> Span:
     """Determine the range of steps to replay from the run's available checkpoints.
 
     Args:
-        first: the first step to replay. Unless it is 0, the run must have a checkpoint after that many steps.
+        first: the first step to replay. Unless it is 0, the run must have a checkpoint at exactly this step.
         last: the step to stop before. With None, the replay ends at the next checkpoint, or after the last completed
             step if there is none.
 
@@ -406,9 +417,10 @@ def find_span(path: Path, first: int, last: int | None) -> Span:
         starts = ", ".join(map(str, [0, *held]))
         before = max((step for step in held if step <= first), default=0)
         raise ConfigError(
-            f"There is no checkpoint after {first} steps in {path}/checkpoints. A replay can start after {starts} "
-            f"steps (0 is the base model). To reach step {first}, use `--steps {before}..{first + 1}`. To keep more "
-            "checkpoints in future runs, set checkpoint.keep and checkpoint.every_steps."
+            f"The replay cannot start at step {first}, because {path}/checkpoints has no checkpoint at that step. The "
+            f"available checkpoints were saved after {starts} steps (0 is the base model). To replay step {first}, "
+            f"start earlier with `--steps {before}..{first + 1}`. To keep more checkpoints in future runs, set "
+            "checkpoint.keep and checkpoint.every_steps."
         )
     if last is None:
         last = next((step for step in held if step > first), None)
@@ -424,7 +436,8 @@ def find_span(path: Path, first: int, last: int | None) -> Span:
 def check_steps(path: Path, span: Span) -> None:
     """Raise DataError if the steps in `span` cannot be replayed.
 
-    That is the case if groups are missing, a needed checkpoint is damaged, or the guard changed the training settings.
+    The steps cannot be replayed if their groups are missing or a needed checkpoint is damaged. They also cannot be
+    replayed if the collapse guard changed a training setting, such as the learning rate, before the span ends.
     """
     changes = {"lower_lr", "raise_kl", "switch_vote"}
     since = [
@@ -434,8 +447,8 @@ def check_steps(path: Path, span: Span) -> None:
     ]
     if since and min(since) < span.last:
         raise DataError(
-            f"The guard changed the training settings of {path} after {min(since)} steps, which a replay cannot "
-            f"reproduce. Replay only earlier steps (--steps 0..{min(since)})."
+            f"The collapse guard changed the training settings of {path} at step {min(since)}, and a replay cannot "
+            f"reproduce that change. Replay only earlier steps (--steps 0..{min(since)})."
         )
     missing = sorted(set(range(span.first, span.last)) - closed_files(path).keys())
     if missing:

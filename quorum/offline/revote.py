@@ -1,8 +1,8 @@
 """Reruns voting on stored rollouts with several rules and compares the results. It needs no model, Ray or torch.
 
-Rules with the same extractor and equivalence share one tally. Rollouts are processed in chunks and the votes are
-written to temporary files, so a long run does not have to fit in memory. Ground-truth answers are loaded only after all
-votes are complete.
+Answers are extracted and counted only once for all rules that use the same extractor and equivalence. Rollouts are
+processed in chunks and the votes are written to temporary files, so a long run does not have to fit in memory.
+Ground-truth answers are loaded only after all votes are complete.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ _COLUMNS = (
 """The columns of a group file that voting can depend on."""
 _TOKENS = ("completions.token_ids", "completions.rollout_logprobs")
 PART_CHARACTERS, COMPLETION_CHARACTERS = 1 << 26, 1 << 11
-"""The size at which a chunk of rollouts is complete, and the overhead counted per completion, both in characters.
+"""The size limit of one chunk of rollouts, and the overhead counted for each completion, both in characters.
 
 A step is never split across chunks.
 """
@@ -92,7 +92,11 @@ class StoredRollouts:
 
     @property
     def section(self) -> VotingSection:
-        """The run's voting settings, or the defaults. The label source is reset, as external votes are not stored."""
+        """The run's voting settings, or the default settings if the run is unknown.
+
+        `voting.labels` is reset to the group's own vote, because votes from other sources, such as a teacher, cannot be
+        repeated from the stored completions.
+        """
         voting = self.config.voting if self.config else VotingSection()
         return voting.model_copy(update={"labels": VotingSection().labels})
 
@@ -138,8 +142,9 @@ class StoredRollouts:
 
         Args:
             groups: The groups whose prompts need an answer.
-            answers: A file that has a `prompt_id` column, is the run's data file, or follows the table's row order.
-                None uses the table's `answer` column or the dataset in the run's configuration.
+            answers: A file of ground-truth answers. It must have a `prompt_id` column, be the run's own data file, or
+                have the same row order as the table of completions. With None, the answers come from the table's
+                `answer` column or from the dataset in the run's configuration.
 
         Raises:
             DataError: A file cannot be read, or `answers` matches none of the prompts.
@@ -364,7 +369,7 @@ def _parse_rule(text: str, base: VotingSection) -> RuleChoice:
 
 
 def _preset(name: str, base: VotingSection) -> VotingSection:
-    """Return the voting settings of a preset or configuration file, with `labels` and `service` taken from `base`."""
+    """Return the voting settings of a preset or YAML file, but keep `voting.labels` and `voting.service` of `base`."""
     voting = load_config(name).voting
     return voting.model_copy(update={"labels": base.labels, "service": base.service})
 
@@ -388,7 +393,10 @@ def _split_at_commas(text: str) -> Iterator[str]:
 
 
 def needs_tokens(choices: Sequence[RuleChoice]) -> bool:
-    """Return whether any rule may need token data. Custom `weigh` and `refine` functions are assumed to need it."""
+    """Return whether any vote rule may need token IDs or log-probabilities.
+
+    A rule with a custom `weigh` or `refine` function is assumed to need them.
+    """
 
     def may_read_them(rule: VoteRule, options: Any) -> bool:
         is_weighed = options.weight != "one" if rule.weigh is weigh_by_option else rule.weigh is not _NO_WEIGHTS
@@ -409,12 +417,18 @@ OUT_SCHEMA = pa.schema([("rule", pa.string()), *(GROUP_SCHEMA.field(name) for na
 For a dropped group, `rewards` is null and `end_state` gives the reason.
 """
 _SCORING_COLUMNS = ("data_source", "answers", "outcomes", "cluster", "sizes", "representatives", "completions")
-"""The additional columns that `score_rows` reads. `completions` is stored as empty lists."""
+"""The extra columns of the temporary vote files that are needed to score the votes against ground truth.
+
+The scoring code requires the column `completions` but not its contents, so that column holds empty lists.
+"""
 _TEMPORARY_SCHEMA = pa.schema([GROUP_SCHEMA.field(name) for name in (*_OUT, *_SCORING_COLUMNS)])
 
 
 def make_step_record(group: RolloutGroup, vote: VotedGroup, kept: EndState | None = None) -> StepRecord:
-    """Convert a vote to the record stored in group files. `kept` is the end state for a group that is not dropped."""
+    """Convert a group's vote result to the record that is stored in a run's group files.
+
+    `kept` is the final state to record, such as "trained", if the vote did not drop the group.
+    """
     receipt = None if vote.scored is None else summarize_scores(vote.scored)
     return StepRecord(group.key, vote.tally, vote.resolution, vote.end_state or kept, receipt)
 
@@ -438,7 +452,10 @@ class Votes:
         self.asked: dict[PromptKey, None] = {}
         """The prompts seen so far, as an ordered set, for looking up their ground-truth answers."""
         self._seconds = {choice.text: 0.0 for choice in choices}
-        """The time that each rule would take alone, including the extraction and clustering that rules share."""
+        """The seconds that each rule would take if run alone.
+
+        Answer extraction and clustering are shared between rules, but their time is counted for each rule.
+        """
         self._open = ExitStack()
         folder = Path(self._open.enter_context(tempfile.TemporaryDirectory(prefix="quorum-votes-")))
         self._paths = {choice.text: folder / f"{number}.arrow" for number, choice in enumerate(choices)}

@@ -1,4 +1,7 @@
-"""Renders one group as HTML or JSON: its answers with their votes, and each distinct completion once."""
+"""Renders a group (all completions of one prompt) as HTML or JSON.
+
+The output shows the votes for each answer. Completions with identical text are shown only once.
+"""
 
 from __future__ import annotations
 
@@ -106,7 +109,7 @@ SHOWN_COMPLETIONS = 40
 """The number of distinct completions per page."""
 SHOWN_ANSWERS = 60
 END_CHARACTERS = 60
-"""The number of final characters shown for each duplicate of a completion."""
+"""A completion that duplicates another is shown in short form, as this many characters from its end."""
 _FACT_LABELS = {
     "label from": "label source",
     "end state": "final state",
@@ -116,7 +119,10 @@ _FACT_LABELS = {
     "completions right": "correct completions",
     "change": "change in correctness",
 }
-"""Row labels on the group page, where they differ from the names that the JSON keys are derived from."""
+"""Display labels for the table of facts on a group's page, keyed by each fact's internal name.
+
+A fact that is not listed is shown under its internal name. The JSON output always uses the internal names.
+"""
 
 
 def share(value: float | None) -> str:
@@ -130,7 +136,9 @@ def group_url(role: Role, row: Mapping[str, Any], **more: int) -> str:
 
 
 def group_part(index: RoleIndex, step: int, group_id: int, first: int = 0) -> tuple[str, str]:
-    """Return a group's HTML and its prompt ID. The HTML lists the distinct completions starting at index `first`.
+    """Render one group, and return (HTML, prompt ID).
+
+    The HTML shows one page of the group's distinct completions. `first` is the index at which that page starts.
 
     Raises:
         DataError: the step has no such group.
@@ -154,7 +162,9 @@ def group_part(index: RoleIndex, step: int, group_id: int, first: int = 0) -> tu
 
 
 def group_json(index: RoleIndex, step: int, group_id: int) -> str:
-    """Return a group as JSON, with its vote result, its answers, and each distinct completion with its indices.
+    """Return a group's vote result and answers as JSON.
+
+    Each answer lists its distinct completion texts, and each text lists the indices of the completions that have it.
 
     Raises:
         DataError: the step has no such group.
@@ -213,7 +223,7 @@ class _Group:
         }
 
     def is_elected(self, number: int) -> bool:
-        """Return whether the answer cluster `number` was selected as the label."""
+        """Return whether the vote chose cluster `number` (a set of equivalent answers) as the pseudo-label."""
         return number >= 0 and number == self.columns["label_cluster"]
 
     def by_text(self, places: list[int]) -> dict[str, list[int]]:
@@ -236,7 +246,7 @@ class _Group:
         return f'<table class="answers">{lines}</table>'
 
     def _render_answer(self, number: int) -> str:
-        """Render a cluster's answer as source text, followed by the typeset formula if it looks like LaTeX."""
+        """Render the answer of cluster `number` as plain text, and also as a typeset formula if it looks like LaTeX."""
         if number < 0:
             return "no answer"
         answer = self.columns["representatives"][number]
@@ -294,6 +304,10 @@ class _Group:
 
 
 def versions(spans: Sequence[VersionSpan]) -> str:
-    """Describe the policy versions that sampled a completion, as in "version 3" or "version 3, 4 from token 120"."""
+    """Describe which policy versions sampled a completion.
+
+    The result is "version 3" for a single version. It is "version 3, 4 from token 120" if the weights were updated
+    during generation.
+    """
     later = [f"{span.version} from token {span.start}" for span in spans[1:]]
     return ", ".join([f"version {spans[0].version}", *later]) if spans else ""

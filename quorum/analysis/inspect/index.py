@@ -1,6 +1,6 @@
 """An in-memory index of a run's groups, and the filters of the group list.
 
-The index holds a few small columns per group and no completions, so its size does not depend on their length.
+The index holds a few small columns per group and no completion texts, so long completions do not make it larger.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ MAX_LABEL_CHARACTERS = 200
 """The index truncates labels to this length. The group's page shows the full label."""
 PROMPT_CHARACTERS = 90
 _SEARCH_CACHE_SIZE = 1 << 14
-"""The number of cached search results. Each covers one search text in one file, and takes one byte per group."""
+"""The maximum number of cached prompt searches.
+
+One cache entry records which groups of one file match one search text, and takes one byte per group.
+"""
 _SOURCE_COLUMNS = (
     *("group_id", "prompt_id", "data_source", "answers", "cluster", "sizes", "representatives"),
     *("label_cluster", "pseudo_label", "agreement", "margin", "end_state"),
@@ -52,8 +55,9 @@ SCHEMA = pa.schema(
 )
 """The columns of the index, which has one row per group.
 
-Evaluation groups have no vote result, so their agreement, margin and label come from the largest answer cluster.
-`flipped` says whether the label differs from the prompt's previous label, and is null if either is missing.
+Evaluation groups have no stored vote result, so their agreement, margin and label are computed from their most common
+answer. `flipped` says whether the label changed since the prompt last occurred. It is null if the old or the new label
+is missing.
 """
 
 
@@ -66,34 +70,39 @@ class RunIndex:
 
     @property
     def roles(self) -> list[Role]:
-        """The roles that currently have finished group files, with training first."""
+        """The group roles (training, evaluation and so on) that have finished files in the run, training first."""
         present = {file.role for file in list_group_files(self.run) if file.is_closed}
         return [role for role in Role if role in present]
 
     def of(self, role: Role) -> RoleIndex:
-        """Refresh and return the index of one role."""
+        """Return the up-to-date index of the groups with one role, such as training or evaluation."""
         index = self._roles.setdefault(role, RoleIndex(self.run, role))
         index.refresh()
         return index
 
 
 class RoleIndex:
-    """An index of the finished groups of one role, in step order. Call `refresh` before reading it."""
+    """An index of a run's finished groups with one role, such as training or evaluation, in step order.
+
+    Call `refresh` before reading it.
+    """
 
     def __init__(self, run: Path, role: Role) -> None:
         self.run, self.role = run, role
         self._audit = run / "audit" / "prompts.jsonl"
         self._tail = RowTail(self._audit)
         self._verdicts: dict[tuple[int, ...], dict[int, bool]] = {}
-        """Whether each majority answer was correct, keyed by (step, branch, incarnation) and then by group ID.
+        """Whether each group's majority answer was correct, according to `audit/prompts.jsonl`.
 
-        The key is the group because a prompt can occur twice in a step. A later audit row replaces an earlier one.
+        The outer key is (step, number of rollbacks, number of the driver's attempt). The inner key is the group ID, not
+        the prompt ID, because a prompt can occur twice in a step. If a group was scored twice, the later result is
+        kept.
         """
         self._reset()
 
     def _reset(self) -> None:
         self.files: dict[int, GroupFile] = {}
-        """The current group file of each step, in step order. Superseded files are excluded."""
+        """The group file of each step, in step order. If a step was repeated, only its latest file is listed."""
         self.problems: dict[Path, str] = {}
         """Maps each unreadable file to its error message. These files are not indexed."""
         self.table = SCHEMA.empty_table()
@@ -102,7 +111,10 @@ class RoleIndex:
         self._tokens: dict[int, np.ndarray] = {}
 
     def refresh(self) -> None:
-        """Add new group files and audit results. Rebuild the index if a step was repeated or arrived out of order."""
+        """Index the group files and ground-truth scores that the run has written since the last call.
+
+        The index is rebuilt from scratch if a step was repeated or arrived out of order.
+        """
         for row in self._tail.new():
             if row["role"] == self.role.value:
                 self._verdicts.setdefault((row["step"], *supersession(row)), {})[row["group_id"]] = row["is_correct"]
@@ -152,7 +164,7 @@ class RoleIndex:
         return int(self._verdicts.get((file.step, file.branch, file.incarnation), {}).get(row["group_id"], -1))
 
     def audited(self, row: Row) -> Row:
-        """Return the `audit/prompts.jsonl` row for an index row, or an empty dict if the group was not scored."""
+        """Return a group's ground-truth scores from `audit/prompts.jsonl`, or an empty dict if it was not scored."""
         file = self.files[row["step"]]
         place = {"role": file.role.value, "step": file.step, "branch": file.branch, "incarnation": file.incarnation}
         wanted = place | {"group_id": row["group_id"]}
@@ -170,7 +182,7 @@ class RoleIndex:
     def prompts(self, step: int, rows: Sequence[int]) -> list[str]:
         """Return the beginning of the prompt in each given row of a step's file.
 
-        Raises DataError if it is unreadable.
+        Raises DataError if the file is unreadable.
         """
         column = read_file(self.files[step].path, ("prompt_text",))["prompt_text"]
         return [(column[row].as_py() or "")[:PROMPT_CHARACTERS] for row in rows]
@@ -183,7 +195,7 @@ class RoleIndex:
 
     @property
     def open_steps(self) -> list[int]:
-        """The steps that have only an unfinished log, because they are in progress or their driver was killed."""
+        """The steps whose group file is unfinished, because the step is in progress or the driver was killed."""
         running = {file.step for file in list_group_files(self.run, self.role) if not file.is_closed}
         return sorted(running - self.files.keys())
 
@@ -236,7 +248,7 @@ class Selection(BaseModel):
     """The minimum agreement in percent. `high` is the maximum."""
     high: Percent = None
     verdict: Literal["", "right", "wrong", "none"] = ""
-    """Whether the majority answer must be right, wrong or not scored (`none`)."""
+    """Keeps only groups whose majority answer is `right`, `wrong`, or not scored against ground truth (`none`)."""
     flipped: Literal["", "yes", "no"] = ""
     state: str = ""
     source: str = ""

@@ -216,9 +216,10 @@ class _Side:
 
 
 def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
-    """Render a comparison of the prompts that occur on both sides.
+    """Compare two runs, or two step ranges of one run, on the prompts that occur in both.
 
-    Prompts whose label changed come first. Within each part, a larger change in agreement comes first.
+    Prompts whose label changed are listed before all others. Both sets are sorted by the size of the change in
+    agreement, largest first. Within each part, a larger change in agreement comes first.
 
     Args:
         runs: the main run and, optionally, the comparison run.

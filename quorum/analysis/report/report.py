@@ -199,7 +199,10 @@ def _evaluation_plot(view: RunView) -> str:
 
 
 STEPS_POOLED = 50
-"""The number of final training steps that are pooled into one curve. A single step has too few prompts."""
+"""The number of final training steps that are pooled for the curve of accuracy by agreement threshold.
+
+A single step has too few prompts for a reliable curve.
+"""
 
 
 def _threshold_section(view: RunView) -> str:
@@ -296,7 +299,7 @@ CHANGED_MAX = 500
 
 
 def _changed_sections(view: RunView, between: Between) -> list[str]:
-    """Render the right/wrong matrix of two evaluations, and the lists of prompts whose correctness changed.
+    """Compare two evaluations: count the prompts that were right or wrong in each, and list those that changed.
 
     Raises:
         DataError: a step in `between` has no scored evaluation.
@@ -363,7 +366,7 @@ _CHARACTERS = 120
 
 
 def _extraction_section(view: RunView) -> str:
-    """Render the answer counts and examples per extractor, for the first and the last finished step."""
+    """Show how many answers each extractor found, with examples, for the first and the last finished step."""
     steps = [*view.files()]
     rows = [row for step in dict.fromkeys((*steps[:1], *steps[-1:])) for row in _extractor_rows(view, step)]
     note = (
@@ -402,9 +405,10 @@ def _extractor_rows(view: RunView, step: int) -> Iterator[list[str]]:
 
 
 def _rerunnable_chain(plugin: Plugin) -> ChainOptions | None:
-    """Return the options of an extractor chain that is safe to rerun without a worker process, or else None.
+    """Return the options of a chain of answer extractors if the report can safely rerun it in this process.
 
-    Extractors from a run's plug-ins also give None, because a report never imports plug-ins.
+    The result is None if the extractors need a separate worker process. It is also None for extractors from a run's
+    plug-ins, because a report never imports plug-ins.
     """
     with suppress(ConfigError):
         extractor = make_extractor(plugin)

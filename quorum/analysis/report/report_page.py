@@ -86,7 +86,7 @@ LEFT, RIGHT, TOP, BOTTOM = 52, 18, 12, 30
 MAX_POINTS = 400
 """A series with more points than this is downsampled by averaging consecutive points."""
 SHARE_FROM_ZERO = 0.25
-"""The axis of a fraction starts at 0 if any value is below this, so that small fractions look small."""
+"""An axis that shows fractions starts at 0 if any value is below this limit, so that small values look small."""
 Shown = Callable[[float], str]
 """A function that formats a value for display."""
 

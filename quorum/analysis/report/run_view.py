@@ -1,4 +1,4 @@
-"""Prepares a run's metrics, audit results and groups for the report and the text summary."""
+"""Prepares a run's metrics, ground-truth scores and groups for the report and the text summary."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class SampleGroup:
         self.step, self.prompt_text = step, row["prompt_text"]
         self.texts = [completion["text"] for completion in row["completions"]]
         self.answers = row["answers"]
-        """[k] the answer extracted from each completion, or None if it has none."""
+        """The answer extracted from each completion, or None for a completion without an answer."""
         clusters = by_cluster(row["cluster"])
         self.votes = {row["representatives"][number]: places for number, places in clusters.items() if number >= 0}
         """Maps each distinct answer to the indices of the completions that gave it, most common answer first."""
@@ -58,7 +58,8 @@ class SampleGroup:
     def representative_indices(self, count: int) -> list[int]:
         """Return the indices of up to `count` representative completions.
 
-        One completion per distinct answer comes first, starting with the most common answer. The rest follow in order.
+        The list starts with one completion for each distinct answer, most common answer first. Any remaining places are
+        filled with the other completions in order.
         """
         return [*self._first, *(place for place in range(len(self.answers)) if place not in self._first)][:count]
 
@@ -69,7 +70,7 @@ class SamplePrompt:
 
     prompt_text: str
     reference: str | None
-    """The ground-truth answer from the audit, or None if there is none."""
+    """The prompt's ground-truth answer, or None if it is unknown."""
     before: SampleGroup | None
     after: SampleGroup | None
 
@@ -87,11 +88,11 @@ class RunView(RunReader):
 
     @cached_property
     def health(self) -> dict[int, float]:
-        """The eval/health values by step, for the evaluations that are comparable with the latest one."""
+        """The estimated accuracy (eval/health) by step, for the evaluations that are comparable with the latest one."""
         return health_of_run(self.path)
 
     def ends(self, name: str) -> tuple[float, float] | None:
-        """Return the means of a metric's first and last values, or None if it was never measured.
+        """Return a metric's (mean at the start, mean at the end) of the run, or None if it was never measured.
 
         Each mean covers five values, or half of the values if there are fewer than ten.
         """
@@ -103,11 +104,13 @@ class RunView(RunReader):
 
     @cached_property
     def audited_prompts(self) -> Rows:
-        """The audit's result for each evaluation prompt, keyed by step and then by prompt ID."""
+        """The ground-truth scores of each evaluation prompt, keyed by step and then by prompt ID."""
         return prompt_rows(self.path, Role.EVAL)
 
     def transitions(self, between: Between = None) -> Transitions | None:
-        """Classify prompts by their correctness in two evaluations. Return None if the run has fewer than two.
+        """Classify prompts by whether their majority answer was correct in each of two evaluations.
+
+        The result is None if the run has fewer than two scored evaluations.
 
         Raises:
             DataError: a step in `between` has no scored evaluation.
@@ -124,8 +127,9 @@ class RunView(RunReader):
         return found
 
     def other_regressions(self, found: Transitions) -> dict[str, bool]:
-        """Find the prompts that turned from right to wrong at some evaluation but are not in `found.right_to_wrong`.
+        """Find the prompts that turned from right to wrong at some point, but that the comparison `found` misses.
 
+        `found` compares only two evaluations, so it misses a prompt that went wrong and then recovered, for example.
         The result maps each prompt ID to whether the prompt was right in its last evaluation.
         """
         others = (*found.right_to_right, *found.wrong_to_right, *found.wrong_to_wrong)
@@ -137,7 +141,11 @@ class RunView(RunReader):
         }
 
     def threshold_curves(self, role: Role) -> list[Row]:
-        """Return the curves in `audit/thresholds.jsonl` for a role in step order, except those on outdated prompts."""
+        """Return the curves of accuracy by agreement threshold for the groups of one role, in step order.
+
+        The curves come from `audit/thresholds.jsonl`. If the evaluation prompts changed when the run was resumed, the
+        evaluations on the old prompts are left out.
+        """
         rows = [held[-1] for held in self.rows(f"audit/{THRESHOLDS_FILE}", role).values() if "threshold" in held[-1]]
         others = attempts_with_other_prompts(self.path) if role is Role.EVAL else ()
         return [row for row in rows if row["incarnation"] not in others]
@@ -152,8 +160,7 @@ class RunView(RunReader):
         return dict(zip(*table.to_pydict().values(), strict=True))
 
     def samples(self) -> list[SamplePrompt]:
-        """Pick `report.num_sample_prompts` prompts to show before and after training, from largest gain to largest
-        loss.
+        """Pick `report.num_sample_prompts` prompts to show before and after training, sorted by gain, best first.
 
         The first and the last evaluation are compared. With fewer than two evaluations, the first and the last training
         step are used. The gain is measured in accuracy if there is ground truth, and in agreement otherwise.
@@ -187,7 +194,7 @@ class RunView(RunReader):
         ]
 
     def reference(self, prompt_id: str) -> str | None:
-        """Return the ground truth of an evaluation prompt, or None if the audit did not score it."""
+        """Return the ground truth of an evaluation prompt, or None if the prompt was not scored."""
         return next((rows[prompt_id]["reference"] for rows in self.audited_prompts.values() if prompt_id in rows), None)
 
 

@@ -14,7 +14,10 @@ from .report_page import number, share
 from .run_view import Between, RunView, SamplePrompt
 
 COLLAPSE_SHARE = 0.5
-"""The summary can warn of a collapse if more than this fraction of prompts share the same top answer."""
+"""The summary warns of a collapse if one answer wins on more than this fraction of the prompts.
+
+That fraction must also have grown by more than half since the start of the run.
+"""
 LOGPROB_GAP = 0.02
 """The summary warns if the mean difference between sampler and learner log-probabilities exceeds this, in nats."""
 _TURN = re.compile(
@@ -27,7 +30,7 @@ _HEADER = re.compile(r"(?:assistant|model)(?:<\|end_header_id\|>)?(?: ?<\w+>)?")
 
 
 def sentences(view: RunView) -> list[str]:
-    """Return the statements of a run's summary. The run does not need to have evaluations or audit results."""
+    """Return the statements of a run's summary. The run does not need to have evaluations or ground-truth scores."""
     parts = [_describe_training(view), *_describe_evaluations(view)]
     if agreement := view.ends("vote/agreement_mean"):
         parts.append(f"Agreement with the majority answer {_describe_change(*agreement)} during training.")
@@ -91,7 +94,8 @@ def _describe_training(view: RunView) -> str:
 def _describe_change(before: float, after: float, interval: tuple[float, float] | None = None) -> str:
     """Describe how a fraction changed, as in "rose from 50% to 60% (+10.0 points)".
 
-    `interval` is the confidence interval of `after`. If it contains `before`, the change is described as noise.
+    `interval` is the confidence interval of `after`. If that interval contains `before`, the change is described as
+    noise.
     """
     points = 100 * (after - before)
     if abs(points) < 0.05:
@@ -187,7 +191,7 @@ def _describe_warnings(view: RunView) -> list[str]:
 
 
 def list_outputs(view: RunView) -> list[str]:
-    """Return one line per output of the run, plus the commands to view its plots and to resume it if they apply."""
+    """List the run's output files, one per line. Add the commands to view its plots or resume it, where relevant."""
     places = {
         "report": "report.html",
         "model": "model",
