@@ -3,10 +3,10 @@
 Adjacent sequences of equal length are viewed as one batch, so a row sorted by length needs one kernel call per distinct
 length. On a GPU in half precision, a variable-length kernel handles the whole row in one call.
 
-A sequence may continue a shared prefix, as completions continue their prompt. The prefix is stored once in the row, and
-every sequence that continues it attends to it.
+Several sequences may share a prefix, as the completions of a group share their prompt. The prefix is stored once in the
+row, and each of those sequences attends to it.
 
-The second half of this module implements sequence parallelism, which splits each row across adjacent ranks.
+This module also implements sequence parallelism, which splits each row across adjacent ranks.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ KINDS = frozenset({"full_attention", "sliding_attention"})
 class Packing:
     """The layout of the S sequences in a packed row of T tokens.
 
-    It reaches every layer as a keyword argument of the model. It is therefore still available when activation
-    checkpointing reruns a layer after the forward pass.
+    This object is passed to the model as a keyword argument, which the model passes on to every layer. A layer
+    therefore still has the layout when activation checkpointing reruns the layer in the backward pass.
     """
 
     def __init__(self, lengths: tuple[int, ...], device: torch.device, continues: tuple[int, ...] = ()) -> None:
@@ -57,7 +57,7 @@ class Packing:
         """[S] length of each sequence's shared prefix, or 0 if it has none."""
         positions = [torch.arange(past, past + length) for past, length in zip(self.pasts, lengths, strict=True)]
         self.positions = torch.cat(positions).unsqueeze(0).to(device)
-        """[1, T] position ID of each token, counted from the start of its sequence's prefix."""
+        """[1, T] position ID of each token. A sequence with a shared prefix continues the prefix's numbering."""
         self.bounds = torch.tensor([0, *itertools.accumulate(lengths)], dtype=torch.int32).to(device)
         """[S + 1] start offset of each sequence in the row, followed by T."""
         self.keys = Keys.of(lengths, parents, device) if any(self.pasts) else None
@@ -65,7 +65,10 @@ class Packing:
 
     @property
     def runs(self) -> list[tuple[int, int, int]]:
-        """(count, sequence length, prefix length) for each block of adjacent sequences with equal shape."""
+        """The blocks of adjacent sequences that have the same length and the same prefix length.
+
+        Each block is given as (number of sequences, sequence length, prefix length).
+        """
         alike = itertools.groupby(zip(self.lengths, self.pasts, strict=True))
         return [(len(list(run)), length, past) for (length, past), run in alike]
 
@@ -77,13 +80,16 @@ class Keys(NamedTuple):
     """
 
     tokens: Tensor
-    """[K] for each expanded token, its position in the packed row."""
+    """[K] for each token of the layout with copied prefixes, the position in the packed row that it is copied from."""
     uses: Tensor
-    """[K] the inverse mapping: positions in the expanded layout, grouped by the row token that they copy."""
+    """[K] the positions of all key and value copies, sorted by the token of the packed row that they were copied from.
+
+    The backward pass uses this list to sum the gradients of each token's copies.
+    """
     starts: Tensor
-    """[T] for each row token, the offset in `uses` at which its copies are listed."""
+    """[T] for each token of the packed row, the index in `uses` at which the list of that token's copies begins."""
     bounds: Tensor
-    """[S + 1] int32 start offset of each sequence in the expanded layout, followed by K."""
+    """[S + 1] int32 start offset of each sequence after shared prefixes are copied, then the total length K."""
 
     @classmethod
     def of(cls, lengths: tuple[int, ...], parents: tuple[int, ...], device: torch.device) -> Keys:
@@ -97,7 +103,10 @@ class Keys(NamedTuple):
         return cls(*(torch.from_numpy(array).to(device) for array in arrays))
 
     def of_row(self, states: Tensor) -> Tensor:
-        """Expand keys or values from [1, T, heads, head_dim] to [1, K, heads, head_dim]."""
+        """Copy the keys or values of each shared prefix in front of every sequence that continues the prefix.
+
+        The shape changes from [1, T, heads, head_dim] to [1, K, heads, head_dim], where K includes the copies.
+        """
         return _Repeat.apply(states, self.tokens, self.uses, self.starts)
 
 
@@ -150,7 +159,10 @@ def packed_attention(
         raise TypeError("Packed attention needs the `packing` argument. Run the model through learner.packed.")
     unknown = [name for name in ("s_aux", "position_bias") if kwargs.get(name) is not None]
     if attention_mask is not None or unknown:
-        raise TypeError(f"Packed attention supports neither attention masks nor these arguments: {unknown}.")
+        raise TypeError(
+            f"Packed attention was given an attention mask or another input that it does not support. The unsupported "
+            f"keyword arguments are {unknown}."
+        )
     device, window = query.device, sliding_window or 0
     if torch.is_autocast_enabled(device.type):  # The rotary embedding returns float32 tensors even under autocast.
         query, key, value = (states.to(torch.get_autocast_dtype(device.type)) for states in (query, key, value))
@@ -170,7 +182,8 @@ def _variable_lengths(
 ) -> Tensor:
     """Compute attention [1, T, heads, head_dim] for all sequences with one call of the variable-length kernel.
 
-    If a sequence has more keys than queries because of a shared prefix, its queries align with the last keys.
+    A sequence with a shared prefix has more keys than queries, because only the keys include the prefix. The kernel
+    aligns the causal mask with the last keys, so every query attends to the whole prefix.
     """
     bounds = packing.bounds if packing.keys is None else packing.keys.bounds
     rows = [states.squeeze(0) for states in (query, key, value)]
@@ -236,7 +249,11 @@ class Groups:
     sequence: dist.ProcessGroup
     """The sequence-parallel group: the ranks that split one packed row among them."""
     data: dist.ProcessGroup
-    """The data-parallel group, with one rank from each sequence-parallel group. It covers each completion once."""
+    """The data-parallel group, which has one rank from each sequence-parallel group.
+
+    The ranks of a sequence-parallel group hold the same completions, so only a sum over the data-parallel group counts
+    each completion once.
+    """
 
 
 _groups: Groups | None = None
@@ -265,12 +282,18 @@ def groups() -> Groups | None:
 
 
 def data_group() -> dist.ProcessGroup | None:
-    """Return the data-parallel group, over which a sum counts each completion once. None stands for all ranks."""
+    """Return the process group over which to sum statistics so that each completion is counted once.
+
+    Without sequence parallelism, return None, which torch.distributed takes to mean all ranks.
+    """
     return _groups.data if _groups is not None else None
 
 
 def local_slice(row: Tensor, length: int) -> Tensor:
-    """Return this rank's slice [1, length] of a per-token tensor. Without sequence parallelism, return all of it."""
+    """Return this rank's slice [1, length] of the per-token tensor `row`.
+
+    Without sequence parallelism, return the whole row.
+    """
     if row.shape[1] == length:
         return row
     assert _groups is not None, "A row was split although sequence parallelism is disabled."
@@ -339,7 +362,7 @@ class _AllToAll(torch.autograd.Function):
 
 
 class Slice:
-    """This rank's slice of a packed row and its completion tokens under sequence parallelism."""
+    """The part of a packed row and its completion tokens that this rank computes under sequence parallelism."""
 
     def __init__(self, row: Tensor, lengths: Sequence[int], positions: Tensor, targets: Tensor) -> None:
         """Slice the `Policy.forward` inputs of a full row for this rank. `positions` must be in ascending order."""
@@ -357,8 +380,11 @@ class Slice:
             positions[own] - _groups.rank * length,
             targets[own],
         )
-        """The arguments (input_ids, lengths, positions, targets) for this rank's forward pass. The lengths still
-        describe the full row, with any padding as an extra sequence."""
+        """This rank's arguments for `Policy.forward`: (input_ids, lengths, positions, targets).
+
+        Only `lengths` still describes the full row. If the row was padded to divide evenly among the ranks, the padding
+        counts as one more sequence.
+        """
 
     def whole(self, values: Tensor) -> Tensor:
         """Gather all ranks' per-token values into one tensor [N]. Gradients flow only through this rank's part."""

@@ -1,11 +1,11 @@
 """Batch planning: assigns the completions of a training step to optimizer updates, ranks and micro-batches.
 
 Planning is pure and deterministic. It uses only per-completion scalars such as lengths and rewards, so the driver never
-loads tokens. If prompts make up a large fraction of the tokens, a group's completions stay together and each
+loads tokens. If prompts make up a large fraction of the tokens, a group's completions stay together, and each
 micro-batch computes their prompt only once.
 
 Every rank receives the scalars of all completions in the step and derives advantages and loss weights from them. The
-result therefore does not depend on how completions are split across ranks and micro-batches.
+loss therefore does not depend on how completions are split across ranks and micro-batches.
 
 This module also defines the plan that the driver sends to each rank and the statistics that the ranks return.
 """
@@ -30,16 +30,23 @@ from .algorithms import ALGORITHMS, LOSSES, Algorithm
 from .devices import DEVICES
 
 MIN_REPEATED_SHARE = 0.1
-"""Prompts are computed once per group when their repeated copies would exceed this fraction of all tokens.
+"""Threshold for computing a prompt once for all completions of its group, instead of once per completion.
 
-Keeping a group together mixes different lengths in one micro-batch, so attention needs more kernel calls than with
-sequences sorted by length. Below this threshold, that overhead cancels most of the saving.
+Prompts are shared in this way only if their repeated copies would exceed this fraction of all tokens. Sharing has a
+cost, because it puts completions of different lengths in one micro-batch, so attention needs more kernel calls than for
+sequences sorted by length. Below this threshold, the extra calls cancel most of the saving.
 """
 ATTENTION_TOKENS = 8192
-"""Sequence length at which the cost model makes attention as expensive as the rest of the model."""
+"""Sequence length at which attention is assumed to cost as much as the rest of the model.
+
+To balance work across ranks, a sequence of n tokens is given the cost n * (1 + n / ATTENTION_TOKENS).
+"""
 REPEATED_WEIGHT = 4
-"""This many reused prompt tokens count as one token toward the micro-batch limit. A reused token is cheaper than a
-computed one because only its keys and values are copied."""
+"""Discount for a prompt that several completions in one micro-batch share.
+
+The first use of the prompt counts fully toward the micro-batch's token limit. Each further use counts as the prompt's
+length divided by this number, because only the keys and values are copied.
+"""
 
 RowKey = tuple[int, int]
 """Identifies a completion as (position of its group in the batch, index of the completion in the group)."""
@@ -114,8 +121,11 @@ def plan_rows(
 
 
 def _by_length(row: Row) -> tuple[int, int, int, int]:
-    """Return a sort key that puts the longest sequence first. Ties are ordered by shared prompt length, so that
-    attention can batch sequences of equal shape."""
+    """Return a sort key that puts the longest sequence first.
+
+    Sequences of equal length are ordered by the length of their shared prompt, so that attention can process sequences
+    of equal shape as one batch.
+    """
     return -row.num_tokens, -row.prompt_tokens if row.is_shared else 0, row.group, row.completion
 
 
@@ -137,8 +147,10 @@ def _balance(rows: Sequence[Row], num_ranks: int) -> list[list[Row]]:
 
 
 def _assign_contiguous(rows: Sequence[Row], num_ranks: int) -> list[list[Row]]:
-    """Give each rank a contiguous range of sequences of similar total cost. At most `num_ranks - 1` groups are
-    split."""
+    """Give each rank a contiguous range of `rows`, so that all ranks have a similar total cost.
+
+    Contiguous ranges keep a group's completions on one rank. At most `num_ranks - 1` groups are split between ranks.
+    """
     shares: list[list[Row]] = [[] for _ in range(num_ranks)]
     costs = []
     for row, previous in zip(rows, [None, *rows], strict=False):
@@ -155,7 +167,10 @@ def _reuses_prompt(row: Row, previous: Row | None) -> bool:
 
 
 def _split_by_limit(rows: Sequence[Row], max_tokens: int) -> list[MicroBatch]:
-    """Split sequences, in order, into micro-batches of at most `max_tokens`. A longer sequence forms one by itself."""
+    """Split sequences, in order, into micro-batches of at most `max_tokens` tokens.
+
+    A sequence that exceeds the limit gets a micro-batch to itself.
+    """
     micro_batches: list[list[Row]] = []
     used = 0
     for row, previous in zip(rows, [None, *rows], strict=False):
@@ -172,8 +187,9 @@ def _split_by_limit(rows: Sequence[Row], max_tokens: int) -> list[MicroBatch]:
 def _split_into(rows: Sequence[Row], count: int, max_tokens: int) -> list[MicroBatch]:
     """Split sequences into exactly `count` micro-batches of similar size.
 
-    A binary search finds the smallest token limit, up to `max_tokens`, that yields at most `count` micro-batches. If it
-    yields fewer, those with the most sequences are halved, and empty dummies fill the remainder.
+    A binary search finds the smallest token limit, up to `max_tokens`, that yields at most `count` micro-batches. While
+    there are too few micro-batches, the one with the most sequences is split in half. If none can be split, empty
+    micro-batches are added.
     """
     limit = 1 + bisect_left(range(1, max_tokens), True, key=lambda limit: len(_split_by_limit(rows, limit)) <= count)
     micro_batches = _split_by_limit(rows, limit)
@@ -207,7 +223,7 @@ class StepTable:
     has_kl: NDArray[np.bool_]
     """[P] whether the KL penalty applies to the group."""
     weights: NDArray[np.float64]
-    """[P] factor that multiplies the group's advantages after `penalties` is subtracted."""
+    """[P] factor that scales each group's advantages: the result is (advantage - `penalties`) * `weights`."""
     penalties: NDArray[np.float64]
     """[P] amount subtracted from every advantage in the group."""
 
@@ -236,7 +252,7 @@ class StepTable:
 
     @property
     def is_weighted(self) -> bool:
-        """Whether any group has a weight other than 1 or a nonzero penalty."""
+        """Whether any group's advantages are scaled by a weight other than 1 or reduced by a nonzero penalty."""
         return bool((self.weights != 1.0).any() or self.penalties.any())
 
     def trained_groups(self) -> list[int]:
@@ -244,7 +260,10 @@ class StepTable:
         return [int(position) for position in np.flatnonzero(self.is_trained.any(axis=1))]
 
     def advantages(self, section: LearnerSection, rewards: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Compute advantages [P, K] from `rewards` [P, K]. The configured estimator must be a per-completion one."""
+        """Compute advantages [P, K] from `rewards` [P, K] with the estimator that `section` selects.
+
+        The estimator must give one advantage per completion, as RLOO does, and not one per token, as PPO does.
+        """
         entry = ALGORITHMS[section.algorithm.name]
         options = entry.options.model_validate(section.algorithm.options)
         found = [entry.target.estimate(*group, options) for group in zip(rewards, self.is_trained, strict=True)]
@@ -294,15 +313,18 @@ def needs_reference(section: KLSection) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class UpdateShare:
-    """The micro-batches that one rank processes in one optimizer update, with the update's global counts."""
+    """The micro-batches that one rank processes in one optimizer update, with the update's totals over all ranks."""
 
     micro_batches: tuple[MicroBatch, ...]
     """This rank's micro-batches. The first `num_without_gradient` of them need no gradient."""
     row_tokens: tuple[int, ...]
-    """The largest token count on any rank, per micro-batch. It determines the number of logit chunks. Under
-    ZeRO-3, every entry is the maximum over all micro-batches."""
+    """For each micro-batch index, the largest number of tokens that any rank has in its micro-batch at that index.
+
+    All ranks use this number to split the logit computation into equally many chunks. Under ZeRO-3, every entry is
+    instead the maximum over all micro-batches of the update.
+    """
     positions: tuple[int, ...]
-    """Batch positions of all groups in the update, across all ranks."""
+    """The index in the step's batch of every group that this update trains on, on any rank."""
     num_tokens: int
     """Number of trained completion tokens in the update, across all ranks."""
     num_completions: int
@@ -317,10 +339,11 @@ class UpdateShare:
 
 
 def token_weights(table: StepTable, section: LearnerSection, limit: int, share: UpdateShare) -> NDArray[np.float64]:
-    """Return the per-token loss weight of each completion, according to `learner.aggregation`.
+    """Return the factor by which each completion's token losses are multiplied, according to `learner.aggregation`.
 
-    The loss of an update is the sum of the token losses times these weights. Constant-length aggregation divides by
-    `limit`, the maximum completion length, unless `aggregation_length` is set.
+    The loss of an update is the sum of the token losses times these factors. With "sequence_constant" aggregation, each
+    completion's loss is divided by a fixed length. That length is `learner.aggregation_length` if it is set, and
+    otherwise `limit`, the maximum completion length.
 
     Returns:
         Weights of shape [P, K]. Entries for completions outside this update are meaningless.
@@ -375,7 +398,7 @@ class StepSums:
     sums: Mapping[str, float]
     """Per-token statistics summed over all applied updates, keyed by the names in `learner.objective.SUMS`."""
     left_out: tuple[int, ...] = ()
-    """Batch positions of the groups that no applied update trained on, because their updates were skipped."""
+    """The index in the step's batch of each group that was not trained on, because all its updates were skipped."""
 
     def mean(self, name: str) -> float:
         """Return the statistic `name` from `sums`, averaged over the trained tokens."""
@@ -439,27 +462,31 @@ def plan_step(
 
 
 MAX_COALESCED_BYTES = 1 << 28
-"""Under ZeRO-2, float32 gradients up to this size are accumulated unsharded and reduced once per update.
+"""The largest total size of float32 gradients that ZeRO-2 accumulates unsharded and reduces only once per update.
 
 Larger gradients are reduced and sharded after every micro-batch, which is how ZeRO-2 saves memory. The gradients of
-bfloat16 weights always are, because accumulating them in bfloat16 would round away small contributions.
+bfloat16 weights are also reduced after every micro-batch, because accumulating them in bfloat16 would round away small
+contributions.
 """
 MAX_BUCKET_ELEMENTS, MIN_BUCKET_ELEMENTS = 500_000_000, 1 << 24
-"""Bounds on the size of the gradient bucket, in elements. The upper bound is DeepSpeed's default (2 GB in float32).
-Below the lower bound, the overhead of the additional collective calls becomes noticeable."""
+"""Bounds on the number of elements in the bucket (buffer) through which ZeRO reduces gradients across ranks.
+
+The upper bound is DeepSpeed's default (2 GB in float32). A bucket below the lower bound would need so many collective
+calls that their overhead becomes noticeable.
+"""
 
 
 def bucket_elements(trained: int, largest: int, section: LearnerSection) -> int:
-    """Return the number of elements in the bucket that ZeRO uses to reduce gradients.
+    """Return the number of elements in the bucket (buffer) through which ZeRO reduces gradients across ranks.
 
-    The size is one eighth of the trained parameters, clamped to [MIN_BUCKET_ELEMENTS, MAX_BUCKET_ELEMENTS], but never
-    less than the largest parameter.
+    The default is one eighth of the trained elements, clamped to [MIN_BUCKET_ELEMENTS, MAX_BUCKET_ELEMENTS]. The bucket
+    is never smaller than the largest parameter. If a gradient did not fit, ZeRO would reduce it in place, in memory to
+    which the backward pass may already be writing.
 
     Args:
         trained: the total number of elements in all trained parameters.
-        largest: the number of elements in the largest parameter. A gradient that does not fit in the bucket is reduced
-            in place, where the backward pass may already be writing. Under ZeRO-3, this may be 0.
-        section: the learner settings. A `reduce_bucket_size` in `learner.deepspeed` replaces the default of one eighth.
+        largest: the number of elements in the largest parameter. Under ZeRO-3, the caller may pass 0.
+        section: the learner settings. A `reduce_bucket_size` in `learner.deepspeed` replaces the default size.
     """
     wanted = int(section.deepspeed.get("zero_optimization", {}).get("reduce_bucket_size", 0))
     return max(largest, wanted or min(MAX_BUCKET_ELEMENTS, max(MIN_BUCKET_ELEMENTS, trained // 8)))

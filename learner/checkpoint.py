@@ -38,10 +38,10 @@ def staging_directory(path: Path) -> Path:
 
 @contextmanager
 def weight_write_errors(path: Path) -> Iterator[None]:
-    """Convert failures to write weights into `StorageError`.
+    """Raise `StorageError` in place of any failure to write weights inside the `with` block.
 
-    Torch's writers report a full disk as a generic RuntimeError. The partial file still occupies the disk at that
-    point, so the remaining free space shows whether a full disk was the cause.
+    Torch's writers report a full disk as a generic RuntimeError. To tell whether the disk was full, this function
+    checks the free space while the partly written file still occupies it.
     """
     with storage_errors(path):
         try:
@@ -71,7 +71,10 @@ def hash_file(path: Path) -> str:
 
 
 def hash_share(directory: Path, rank: int, world_size: int) -> dict[str, str]:
-    """Hash the files under `directory` that are assigned to this rank. Return the hashes keyed by relative path."""
+    """Hash this rank's share of the files under `directory`, and return the hashes keyed by relative path.
+
+    The ranks divide the files among them, so that each file is hashed once.
+    """
     files = sorted(file for file in directory.rglob("*") if file.is_file() and file.name != MANIFEST)
     return {str(file.relative_to(directory)): hash_file(file) for file in files[rank::world_size]}
 
@@ -118,7 +121,9 @@ def read_manifest(path: Path) -> dict[str, Any]:
 
 
 def verify_share(path: Path, manifest: Mapping[str, Any], rank: int, world_size: int) -> None:
-    """Verify the checkpoint files that are assigned to this rank against the hashes in the manifest.
+    """Check this rank's share of the checkpoint's files against the hashes in the manifest.
+
+    The ranks divide the files among them, so that each file is read once.
 
     Raises:
         LearnerError: a file is missing or damaged. The message names the file.

@@ -21,16 +21,26 @@ class Device(NamedTuple):
     has_streams: bool
     """Whether copies and collectives can overlap with compute kernels."""
     max_tokens: int
-    """The most tokens in a micro-batch. On a CPU, larger ones are no faster because activations overflow the caches."""
-    max_logits: int
-    """The most logits held at once. Beyond this, logits are computed in chunks and recomputed in the backward pass.
+    """The maximum number of tokens in a micro-batch.
 
-    Each chunk reads the output layer's weights and updates their whole gradient, so small chunks are slow on a GPU.
+    On a CPU, larger micro-batches are no faster, because their activations overflow the processor's caches.
+    """
+    max_logits: int
+    """The maximum number of logit elements (tokens times vocabulary size) that are held in memory at once.
+
+    Larger outputs are computed in chunks, and recomputed in the backward pass. Each chunk reads all of the output
+    layer's weights and adds to their whole gradient, so small chunks are slow on a GPU.
     """
     max_scored: int
-    """The most logits that are scored in one call. Scoring allocates two temporary tensors of this size."""
+    """The maximum number of logit elements that one call converts to log-probabilities and entropies.
+
+    The conversion allocates two temporary tensors of this size.
+    """
     bucket_mib: int
-    """The largest weight transfer bucket. On a CPU, small buckets are faster: packing, sending and loading overlap."""
+    """The maximum size in MiB of a bucket, which is a batch of weights that is sent to the samplers in one piece.
+
+    On a CPU, small buckets are faster, because one bucket can be packed while others are being sent and loaded.
+    """
 
 
 DEVICES = {
@@ -49,10 +59,11 @@ MARGIN = 0.08
 
 
 def allocator(device: str, environ: Mapping[str, str], *, is_shared: bool) -> dict[str, str]:
-    """Return the environment variables for torch's CUDA allocator, or none if the user has configured it.
+    """Return the environment variables that configure torch's CUDA allocator for a learner rank.
 
-    Expandable segments avoid fragmentation from sequences of varying length. They are off if the GPU `is_shared`,
-    because colocated samplers must map the learner's memory through CUDA IPC.
+    The result is empty on a CPU, and if `environ` already configures the allocator. Expandable segments are enabled to
+    avoid fragmentation from sequences of varying length. They stay off if the rank shares its GPU with a sampler
+    (`is_shared`), because that sampler must map the learner's memory through CUDA IPC.
     """
     if device == "cpu" or ALLOCATOR & environ.keys():
         return {}
@@ -61,7 +72,10 @@ def allocator(device: str, environ: Mapping[str, str], *, is_shared: bool) -> di
 
 
 def trim_heap_if_short(device: str) -> None:
-    """Return a CPU rank's freed memory to the system if the machine has little left. See `machine.KEPT_MEMORY`."""
+    """On a CPU, return this process's freed memory to the operating system if the machine is short of memory.
+
+    A rank normally keeps freed memory to reuse it in the next step (see `machine.KEPT_MEMORY`).
+    """
     total, available = memory_bytes()
     if device == "cpu" and available < LOW_MEMORY_FRACTION * total:
         trim_heap()
@@ -76,7 +90,10 @@ def reset_peak(device: str) -> None:
 
 
 def spare_bytes(device: str) -> int:
-    """Return the GPU memory left at the peak since `reset_peak`. Return 0 on a CPU, whose memory is shared."""
+    """Return how many more bytes would have fit on the GPU at the highest memory use since `reset_peak`.
+
+    A safety margin is subtracted. On a CPU, return 0, because other processes use the same memory.
+    """
     import torch
 
     if device == "cpu":
@@ -97,9 +114,10 @@ def supports_grouped_query_attention(query: Tensor, mask: Tensor | None) -> bool
 
 
 def has_float32_product(device: torch.device) -> bool:
-    """Return whether `float32_product` is about as fast as a half-precision matrix product on this device.
+    """Return whether this device can multiply half-precision matrices into a float32 result at little extra cost.
 
-    On a CPU with bfloat16 hardware it is several times slower, because it must compute entirely in float32.
+    A CPU cannot, because `float32_product` must compute entirely in float32 there. On a CPU with bfloat16 hardware,
+    that is several times slower than a bfloat16 product.
     """
     import torch
 

@@ -1,7 +1,8 @@
 """Converts the policy's weights to the checkpoint layout that samplers load, and writes Hugging Face directories.
 
-transformers fuses a layer's experts into one parameter and renames the weights of some older model families. It
-reverses both when it saves a model. Samplers expect the saved layout, so weight transfers use the same conversion.
+When transformers loads a model, it fuses a layer's experts into one parameter and renames the weights of some older
+model families. It undoes both changes when it saves the model, which this module calls the save conversion. Samplers
+expect the saved layout, so the save conversion is also applied to the weights that are sent to them.
 """
 
 from __future__ import annotations
@@ -29,21 +30,24 @@ from .zero import ZeroEngine, shape_of
 
 @dataclass(frozen=True, eq=False)
 class Part:
-    """Model weights that must be read together, and the checkpoint tensors that are made from them."""
+    """One unit of a weight transfer or export: a few model weights, and the checkpoint tensors that are made from them.
+
+    Weights belong to the same part if they must be read together to build one checkpoint tensor.
+    """
 
     tensors: tuple[TensorMeta, ...]
     weights: tuple[Weight, ...]
     """The weights as the model holds them. There are several if one checkpoint tensor combines them."""
     model: nn.Module | None = None
-    """The model whose save conversion turns the weights into the tensors, or None if they need no conversion."""
+    """The model, if transformers renames or reshapes these weights when it saves them. None if they are saved as is."""
 
     @property
     def sources(self) -> list[Tensor]:
-        """The parameters and buffers that must be gathered before `read` is called."""
+        """The parameters and buffers that `read` uses. Under ZeRO-3, gather them before calling `read`."""
         return [source for weight in self.weights for source in weight.sources]
 
     def read(self) -> list[tuple[str, Tensor]]:
-        """Return the checkpoint tensors as (name, tensor) pairs. The sources must be gathered."""
+        """Return this part's checkpoint tensors as (name, tensor) pairs. Under ZeRO-3, gather `sources` first."""
         held = {weight.name: weight.read() for weight in self.weights}
         made = list(held.values())
         if self.model is not None:
@@ -53,14 +57,17 @@ class Part:
 
 
 def published_parts(model: nn.Module, dtype: str) -> list[Part]:
-    """List the tensors that samplers need, in the model's order. Tied weights appear once, and adapters are merged.
+    """List the tensors that samplers need, in the model's order, grouped into parts that can be read separately.
+
+    Tied weights appear once, and LoRA adapters are merged into their base weights.
 
     Args:
-        model: the model. It may be partitioned, because no weight is read.
-        dtype: the samplers' dtype. Buffers keep their own dtype, because a router's bias needs more precision.
+        model: the model. It may be sharded by ZeRO-3, because this function reads no weight.
+        dtype: the samplers' dtype. Buffers keep their own dtype, because some need more precision, such as the bias of
+            a mixture-of-experts router.
 
     Raises:
-        DataError: transformers' save conversion cannot be applied to each part separately.
+        DataError: transformers cannot convert the parts to their saved layout one at a time.
     """
     named = {name for name, _ in model.named_buffers()}
     buffers = [Weight(base_name(n), tuple(b.shape), (b,)) for n, b in model.state_dict().items() if n in named]
@@ -83,11 +90,11 @@ def published_parts(model: nn.Module, dtype: str) -> list[Part]:
 
 
 def _saved_together(model: nn.Module, shells: Mapping[str, Tensor]) -> list[list[str]]:
-    """Partition the weights' names so that weights which contribute to one checkpoint tensor share a group.
+    """Partition the weights' names, so that weights which transformers saves in one tensor are in the same list.
 
     Args:
-        model: the model whose save conversion applies.
-        shells: a meta tensor with the shape of each weight, by name.
+        model: the model that the weights belong to.
+        shells: a meta tensor (a shape without data) for each weight, by name.
     """
     groups: list[list[str]] = []
     of_saved: dict[str, list[str]] = {}
@@ -143,7 +150,7 @@ def _record_current_stream(named: tuple[str, Tensor]) -> tuple[str, Tensor]:
 
 
 def adapter_matrices(parts: Sequence[Part]) -> list[Part]:
-    """Return one part for each LoRA matrix in `parts`, leaving out the base weights.
+    """Return one `Part` for each LoRA matrix in `parts`, so that the adapters can be sent without the base weights.
 
     The matrices keep their training dtype, so that samplers compute the same merged weights as the learner.
     """
@@ -187,15 +194,19 @@ _RENAMED = {
 }
 """The RoPE settings that some model types name differently in transformers 4, by model type."""
 _BY_LAYER_TYPE = ("gemma3_text", "gemma3n_text", "olmo3", "modernbert-decoder")
-"""Model types in transformers 4 whose RoPE settings depend on the layer type. OLMo 3 has only one base frequency."""
+"""Model types whose RoPE settings depend on the layer type in transformers 4.
+
+OLMo 3 is a special case, because all of its layer types use the same base frequency.
+"""
 _THREE_FIELDS = ("phi3", "phi4_multimodal")
 """Model types whose `rope_scaling` must have exactly the keys `type`, `short_factor` and `long_factor`."""
 
 
 def with_older_rope(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a model configuration with the transformers 4 RoPE settings added beside each `rope_parameters`.
+    """Return a model configuration whose RoPE settings both transformers 4 and transformers 5 can read.
 
-    These are `rope_theta`, `rope_scaling` and `partial_rotary_factor`. Nested configurations are converted too.
+    Version 5 stores these settings in `rope_parameters`. This function adds the keys of version 4 next to it:
+    `rope_theta`, `rope_scaling` and `partial_rotary_factor`. Nested configurations are converted too.
     """
     values = {name: with_older_rope(value) if _is_config(value) else value for name, value in config.items()}
     rope, kind = values.get("rope_parameters"), str(values.get("model_type", ""))
@@ -236,9 +247,10 @@ def _is_config(value: Any) -> bool:
 
 
 def _scaling(rope: Mapping[str, Any], kind: str) -> dict[str, Any] | None:
-    """Return the transformers 4 `rope_scaling` for the RoPE parameters `rope` of the model type `kind`.
+    """Convert the RoPE parameters `rope` of the model type `kind` to the `rope_scaling` value of transformers 4.
 
-    The result is None if nothing is scaled. That must be written too, because some model types scale by default.
+    The result is None if the model uses no RoPE scaling. The caller must write that None to the configuration, because
+    some model types enable scaling when the key is absent.
     """
     scaling = {name: value for name, value in rope.items() if name not in ("rope_theta", "partial_rotary_factor")}
     if scaling.get("rope_type", "default") == "default":
@@ -251,7 +263,7 @@ def _scaling(rope: Mapping[str, Any], kind: str) -> dict[str, Any] | None:
 # ---- The Hugging Face directory
 
 GATHER_BYTES = 1 << 28
-"""Bytes of parameters that an export gathers together under ZeRO-3."""
+"""The number of bytes of sharded parameters that a model export gathers at a time under ZeRO-3."""
 
 
 def collect_state(model: nn.Module, engine: ZeroEngine, dtype: str, *, keep: bool) -> dict[str, Tensor]:
@@ -314,10 +326,10 @@ def write_model(
 
 
 def keep_valid_defaults(model: Any) -> None:
-    """Reset the model's generation config to its special tokens if transformers would refuse to save it.
+    """Make the model's generation config valid, so that transformers can save it.
 
-    Some older models set a temperature without enabling sampling. transformers loads that with a warning, but does not
-    save it.
+    Some older models set a temperature without enabling sampling. transformers loads such a config with a warning, but
+    refuses to save it. An invalid config is replaced by one that keeps only the BOS, EOS and padding token IDs.
     """
     from transformers import GenerationConfig
 

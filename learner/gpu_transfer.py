@@ -1,6 +1,6 @@
 """vLLM's trainer-side transfer engines for NCCL and CUDA IPC, extended to survive samplers that fail or are absent.
 
-This module imports vLLM and torch, so only ranks that send to GPUs import it.
+This module imports vLLM and torch, so a learner rank imports it only to send weights to samplers on GPUs.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ _COUNTER_ARGUMENTS = slice(11, 13)
 class NcclTrainer(NCCLTrainerWeightTransferEngine):
     """Broadcasts weights from rank 0 to all sampler workers over one NCCL communicator.
 
-    If the communicator fails, the transfer is aborted and reported through the client. All ranks still gather every
-    weight, so their collectives stay matched and training can continue.
+    If the communicator fails, the transfer is aborted and the failure is recorded in the `SamplerClient`. All learner
+    ranks still gather the remaining weights, so that no rank is left waiting in a collective and training can continue.
     """
 
     client: Any
@@ -103,17 +103,20 @@ class NcclTrainer(NCCLTrainerWeightTransferEngine):
 
 
 class IpcTrainer(IPCTrainerWeightTransferEngine):
-    """Passes weights from each rank to the sampler worker on the same GPU through a shared buffer.
+    """Passes weights from each learner rank to the sampler worker on the same GPU through a CUDA IPC buffer.
 
-    torch frees a shared buffer only after a receiver has opened and closed it. A rank without a receiver therefore
-    shares no buffer, and only takes part in the collectives.
+    A rank whose GPU has no receiving worker creates no buffer, and only takes part in the ranks' collective calls. Its
+    buffer would leak, because torch frees a shared buffer only after a receiver has opened and closed it.
     """
 
     has_receiver = True
-    """Whether a worker on this rank's GPU takes part in the transfer."""
+    """Whether a sampler worker on this rank's GPU receives weights in the current transfer."""
     client: Any
     _handle: tuple[Any, ...] | None = None
-    """The arguments of torch's `rebuild_cuda_tensor` for the buffer that this rank shared in the current transfer."""
+    """The CUDA IPC handle of the buffer that this rank shared in the current transfer, or None if it shared none.
+
+    The handle consists of the arguments of torch's `rebuild_cuda_tensor`.
+    """
 
     def send_weights(self) -> None:
         """Send the weights, and reclaim this rank's buffer even if a sampler fails. All ranks must call this."""
@@ -150,7 +153,11 @@ class IpcTrainer(IPCTrainerWeightTransferEngine):
             self._announce_chunk(chunk)
 
     def _announce_chunk(self, chunk: list[TensorMeta]) -> None:
-        """Exchange the other ranks' buffer handles for one chunk, and wait until the samplers have loaded it."""
+        """Take part in sending one chunk of weights, on a rank that has no sampler worker to share a buffer with.
+
+        The rank joins the collective exchange of buffer handles without contributing one. It then waits until the
+        samplers have loaded the chunk.
+        """
         self._do_send(
             names=[meta.name for meta in chunk],
             dtype_names=[meta.dtype for meta in chunk],

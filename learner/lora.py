@@ -1,8 +1,8 @@
-"""Low-rank adapters (LoRA, arXiv 2106.09685) through peft. A weight is W + (alpha / rank) * B A, and only A and B
-train.
+"""Low-rank adapters (LoRA, arXiv 2106.09685), implemented with peft.
 
-Adapters are injected into the model in place. Weight transfers and exports get merged copies under the base model's
-names. The model that is trained is never merged.
+An adapted weight is W + (alpha / rank) * B A, and only the matrices A and B are trained. Adapters are injected into the
+model in place, and are never merged into the model that is being trained. Weight transfers and exports instead use
+merged copies, which have the base model's parameter names.
 """
 
 from __future__ import annotations
@@ -69,7 +69,10 @@ class Weight:
 
     @torch.no_grad()
     def read(self) -> Tensor:
-        """Return the base parameter, or its float32 sum with the adapter. The sources must be gathered."""
+        """Return the base weight, with the adapter merged into a float32 copy if the weight has an adapter.
+
+        Under ZeRO-3, gather `sources` from all ranks first.
+        """
         if len(self.sources) == 1:
             return self.sources[0].detach()
         base, a, b = (source.detach() for source in self.sources)

@@ -1,7 +1,10 @@
-"""Estimates how long samplers lag behind a LoRA learner because merged weights are rounded. Imports no torch.
+"""Estimates for how many steps rounding hides a LoRA learner's updates from the samplers.
 
-The learner applies the adapters separately from the base weights. Samplers receive the sum, rounded to `rollout.dtype`.
-Base weights that are stored in 16 bits are already representable, so a small change is rounded back to the old value.
+The learner keeps the adapters separate from the base weights, so even a tiny update changes its output. Samplers
+instead receive the base weights plus the adapters, rounded to `rollout.dtype`. A 16-bit base weight plus a tiny change
+rounds back to the same base weight. The samplers therefore stay close to the base model until the change has grown.
+
+This module does not import torch.
 """
 
 from __future__ import annotations
@@ -11,18 +14,21 @@ import math
 from quorum.configs.schema import RunConfig
 
 HALF_KEPT_CHANGE = {"bfloat16": 2e-5, "float16": 2.5e-6}
-"""Root mean square of a weight change of which rounding keeps one half, by the samplers' dtype. The values hold for
-base weights with a standard deviation of 0.02."""
+"""The size (root mean square) that a weight change must reach for half of it to survive rounding, by sampler dtype.
+
+Smaller changes are mostly rounded away. The values assume base weights with a standard deviation of 0.02.
+"""
 TOLERATED_STEPS = 10
-"""Longest estimated lag, in training steps, that causes no warning."""
+"""A warning is given if rounding is estimated to hide LoRA updates from the samplers for more steps than this."""
 TYPICAL_HIDDEN_SIZE = 4096
 
 
 def estimate_lag_steps(config: RunConfig, hidden_size: int = TYPICAL_HIDDEN_SIZE) -> float:
-    """Return the number of steps until the samplers' weights contain half of the adapters' change.
+    """Estimate after how many training steps half of the learned LoRA change survives rounding to the samplers' dtype.
 
-    The estimate is optimistic. It assumes that every update moves each entry of the adapter's matrix B by the full
-    learning rate in the same direction. It is 0 if the run has no trained adapters or its samplers use float32.
+    The real number is likely higher, because the estimate assumes the fastest possible change: every update moves each
+    entry of the adapter's matrix B by the full learning rate, always in the same direction. The result is 0 if the run
+    trains no adapters or its samplers use float32.
     """
     learner, lora = config.learner, config.learner.lora
     threshold = HALF_KEPT_CHANGE.get(config.rollout.dtype)
@@ -34,7 +40,10 @@ def estimate_lag_steps(config: RunConfig, hidden_size: int = TYPICAL_HIDDEN_SIZE
 
 
 def rounding_warning(config: RunConfig, hidden_size: int = TYPICAL_HIDDEN_SIZE) -> str | None:
-    """Return a warning if the estimated lag exceeds `TOLERATED_STEPS`, and otherwise None."""
+    """Return a warning if rounding would hide LoRA updates from the samplers for more than `TOLERATED_STEPS` steps.
+
+    Otherwise, return None.
+    """
     steps, learning_rate = estimate_lag_steps(config, hidden_size), config.learner.learning_rate
     if steps <= TOLERATED_STEPS:
         return None

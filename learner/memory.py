@@ -30,7 +30,10 @@ _OUT_OF_MEMORY_TEXTS = (
 
 @contextmanager
 def translate_out_of_memory(rank: int, doing: str) -> Iterator[None]:
-    """Convert any out-of-memory error into LearnerOutOfMemory. `doing` names the work, as in "the update of step 7"."""
+    """Convert any out-of-memory error inside the `with` block into LearnerOutOfMemory.
+
+    `doing` describes the operation for the error message, as in "the update of step 7".
+    """
     try:
         yield
     except (torch.OutOfMemoryError, MemoryError, RuntimeError) as error:
@@ -41,7 +44,10 @@ def translate_out_of_memory(rank: int, doing: str) -> Iterator[None]:
 
 
 def storage_of(tensor: Tensor) -> int:
-    """Return an ID of a tensor's storage. All views share it, and it is valid while the storage is alive."""
+    """Return an ID of a tensor's underlying storage.
+
+    All views of the storage have the same ID. The ID is valid only until the storage is freed.
+    """
     return tensor.untyped_storage()._cdata
 
 
@@ -117,19 +123,25 @@ def min_over_ranks(value: int, device: str) -> int:
 
 
 class Recomputation:
-    """Chooses how many layers of a model keep their activations instead of recomputing them.
+    """Turns off activation checkpointing for as many of a model's last layers as the free GPU memory allows.
 
-    All ranks make the same choice, because under ZeRO-3 each pass through a layer is a collective.
+    Those layers keep their activations, so the backward pass does not need to recompute them. All ranks choose the same
+    number of layers, because under ZeRO-3 each pass through a layer is a collective call.
     """
 
     def __init__(self, model: nn.Module, num_tokens: int, device: str) -> None:
-        """Start measuring a model that has gradient checkpointing on. `num_tokens` is its largest micro-batch."""
+        """Prepare to measure the activation memory of `model`, which must have gradient checkpointing enabled.
+
+        `num_tokens` is the number of tokens in the largest micro-batch that must fit.
+        """
         from transformers.modeling_layers import GradientCheckpointingLayer
 
         self._layers = [one for one in model.modules() if isinstance(one, GradientCheckpointingLayer)]
         self._num_tokens, self._device = num_tokens, device
         self._bytes_per_token = self._peak_per_token = 0.0
-        """Bytes per token that one layer saves, and at a step's peak (all layer inputs plus two layers' activations).
+        """Activation memory in bytes per token, for one layer and for the whole model at its peak.
+
+        The peak is estimated as the inputs of all layers plus the activations of two layers.
         """
         self._has_optimizer = False
         self.num_kept = min(1, len(self._layers))
@@ -140,10 +152,11 @@ class Recomputation:
             last.forward = functools.partial(self._measured, last, last.forward)
 
     def tune_kept_layers(self, num_tokens: int) -> None:
-        """Record a finished step whose largest trained micro-batch had `num_tokens` tokens.
+        """Choose how many layers keep their activations, based on measured memory use. Call this after every step.
 
-        The first step allocates the optimizer state, so the choice is based on the second step's peak memory. That
-        second call is a collective. Later calls do nothing.
+        The first call only resets the peak memory statistics, because the first step allocates the optimizer state. The
+        second call makes the choice, and all ranks must make that call together. Later calls do nothing. `num_tokens`
+        is the size of the largest micro-batch that the finished step trained on.
         """
         if not self._bytes_per_token:
             return
@@ -159,12 +172,19 @@ class Recomputation:
         for layer in self._layers[len(self._layers) - self.num_kept :]:
             layer.gradient_checkpointing = False
         self._bytes_per_token = 0.0
-        logger.info("%d of %d layers keep their activations", self.num_kept, len(self._layers))
+        logger.info(
+            "To save time, activation checkpointing is off for the last %d of the model's %d layers.",
+            self.num_kept,
+            len(self._layers),
+        )
 
     def _measured(
         self, layer: Any, forward: Callable[..., Any], hidden: Tensor, *arguments: Any, **options: Any
     ) -> Any:
-        """Run the layer's first training forward pass and measure the activation bytes that it saves per token."""
+        """Run a layer's forward pass, and measure the bytes per token that the layer stores for the backward pass.
+
+        This wrapper removes itself after the first pass that has gradients enabled.
+        """
         if not torch.is_grad_enabled():
             return forward(hidden, *arguments, **options)
         kept: dict[int, int] = {}

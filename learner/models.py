@@ -55,7 +55,10 @@ class ValueModel(nn.Module):
     def forward(
         self, input_ids: Tensor, lengths: Sequence[int], positions: Tensor, *_: Any, continues: Sequence[int] = ()
     ) -> tuple[Tensor]:
-        """Return a 1-tuple of the [N] float32 values at `positions`. Other `Policy.forward` arguments are ignored."""
+        """Return the critic's [N] float32 value estimates at `positions`, as a tuple of one tensor.
+
+        The signature matches `Policy.forward`, so that both models can be called alike. Unneeded arguments are ignored.
+        """
         with torch.autocast(input_ids.device.type, dtype=self.autocast, enabled=self.autocast is not None):
             hidden = run_body(self.model, input_ids, lengths, continues)[positions]
         return (self.head(hidden.to(self.head.weight.dtype)).squeeze(-1).float(),)
@@ -83,17 +86,21 @@ def value_losses(values: Tensor, old_values: Tensor, returns: Tensor, clip: floa
 
 _CONVERSION_TIMEOUT = timedelta(hours=12)
 _load = functools.partial(torch.load, mmap=True, map_location="cpu")
-"""Loads a checkpoint file into host memory. By default, tensors would return to the GPU that saved them."""
+"""Loads a checkpoint file into host memory. Plain `torch.load` would put each tensor on the GPU that it came from."""
 
 
 def load_any_layout(engine: ZeroEngine, directory: Path, manifest: Mapping[str, Any]) -> dict[str, Any]:
-    """Load a checkpoint of any rank count and ZeRO stage into a new engine, and return its `client_state`.
+    """Load a checkpoint into a new ZeRO engine, even if it was saved with another rank count or ZeRO stage.
 
-    This is a collective call.
+    A sharded checkpoint with another layout is first converted to a temporary, unsharded copy on disk. All ranks must
+    call this together.
+
+    Returns:
+        The `client_state` dictionary that was saved with the checkpoint.
 
     Raises:
         LearnerError: the checkpoint lacks the state of a trained parameter.
-        StorageError: the disk has no space for the converted copy.
+        StorageError: the disk has no space for the unsharded copy.
     """
     num_ranks, zero_stage = manifest["num_ranks"], manifest["zero_stage"]
     if (num_ranks, zero_stage) == (engine.world_size, engine.section.stage):
@@ -124,7 +131,10 @@ def load_any_layout(engine: ZeroEngine, directory: Path, manifest: Mapping[str, 
 
 
 def _read(parts: Path, name: str) -> dict[str, Any]:
-    """Read one parameter's master weights, moments and step count, in either format of DeepSpeed's converter."""
+    """Read one parameter's float32 weights, Adam moments and step count from an unsharded checkpoint in `parts`.
+
+    DeepSpeed's checkpoint converter writes these files in one of two formats, and both are accepted.
+    """
     folder = parts / "zero" / name
     missing = [key for key in ("fp32", *MOMENTS) if not (folder / f"{key}.pt").is_file()]
     if missing:
@@ -171,7 +181,10 @@ class AverageModule:
         self._follow(1.0)
 
     def follow(self) -> None:
-        """Update the average, once per step. This is a collective call for bfloat16 weights at stages 1 and 2."""
+        """Move the average toward the current policy. Call this once per training step.
+
+        With bfloat16 weights at ZeRO stage 1 or 2, all ranks must call this together.
+        """
         self._follow(1.0 - self.decay)
 
     @torch.no_grad()
@@ -190,9 +203,10 @@ class AverageModule:
 
     @torch.no_grad()
     def load(self, directory: Path) -> None:
-        """Load an average that was saved with any rank count and ZeRO stage.
+        """Load the moving average from a checkpoint that was saved with any rank count and ZeRO stage.
 
-        If the checkpoint has none, because the average was enabled on resume, it starts from the loaded policy.
+        A checkpoint has no average if the feature was first enabled when the run was resumed. The average then starts
+        as a copy of the loaded policy.
         """
         files = [directory / f"average_{rank}.pt" for rank in range(len(list(directory.glob("average_*.pt"))))]
         if not files:
@@ -221,16 +235,20 @@ class LearnerModels:
     engine: ZeroEngine
     policy: Forward
     reference: Forward | None = None
-    """The KL reference's forward pass, or None if the KL is neither penalized nor measured."""
+    """The forward function of the KL reference model, or None if the KL is neither penalized nor logged."""
     average: AverageModule | None = None
     """The policy's moving average, or None if nothing needs it."""
     critic_engine: ZeroEngine | None = None
     critic: Forward | None = None
     frozen: FrozenModule | None = None
-    """The separate reference model. None if the reference is the moving average or the policy without its adapters."""
+    """A separately loaded, frozen model that serves as the KL reference, or None if the run needs none.
+
+    No such model is needed if the reference is the policy's moving average, or the policy with its LoRA adapters
+    disabled.
+    """
 
     def idle(self) -> Iterator[Tensor]:
-        """Yield the tensors that only an update needs, which can be offloaded between updates."""
+        """Yield the tensors that are needed only during training updates, so that they can be offloaded in between."""
         for engine in (self.engine, self.critic_engine):
             if engine is not None:
                 yield from engine.idle()

@@ -29,9 +29,10 @@ KL_CLAMP = 10.0
 
 
 def kl_penalty_estimator(section: KLSection) -> str:
-    """Return the name of the KL estimator used in the penalty. The default is k1 in the reward and k3 in the loss.
+    """Return the name of the KL estimator that the KL penalty uses, such as "k1" or "k3" (see `kl_per_token`).
 
-    Logging and the adaptive KL controller always use k3, which is never negative.
+    The default is k1 if the penalty is subtracted from the reward, and k3 if it is added to the loss. Logging and the
+    adaptive KL controller always use k3, because k3 is never negative.
     """
     return section.estimator or ("k1" if section.place == "reward" else "k3")
 
@@ -39,9 +40,11 @@ def kl_penalty_estimator(section: KLSection) -> str:
 def kl_per_token(reference: Tensor, policy: Tensor, estimator: str) -> Tensor:
     """Estimate KL(policy || reference) from the log-probabilities of sampled tokens (Schulman, "Approximating KL").
 
-    With d = reference - policy, k1 is -d, k2 is d^2 / 2, and k3 is exp(d) - d - 1. For k1 and k2, d is clamped to [-10,
-    10]. k3 grows exponentially, so its value is capped at 10 instead. Under k2 and k3, a clamped token that is very
-    unlikely under the reference keeps the gradient at the bound, because it needs the penalty most.
+    With d = reference - policy, the estimator k1 is -d, k2 is d^2 / 2, and k3 is exp(d) - d - 1.
+
+    To limit outliers, k1 and k2 clamp d to [-10, 10]. k3 grows exponentially, so its result is capped at 10 instead.
+    Clamping would remove the gradient of a token that is far less likely under the reference than under the policy.
+    Such tokens need the penalty most, so k2 and k3 give them the gradient that applies at the clamping bound.
     """
     d = reference - policy
     if estimator == "k3":
@@ -55,8 +58,10 @@ def kl_per_token(reference: Tensor, policy: Tensor, estimator: str) -> Tensor:
 
 
 def _gradient_at_bound(policy: Tensor, is_bounded: Tensor, d: Tensor, slope: float) -> Tensor:
-    """Return zeros whose gradient with respect to `policy` is `slope` for clamped tokens with d < 0, and 0
-    elsewhere."""
+    """Return a zero-valued term that restores the gradient of tokens whose KL estimate was clamped.
+
+    Its gradient with respect to `policy` is `slope` where `is_bounded` is true and d < 0, and is 0 elsewhere.
+    """
     return torch.where(is_bounded & (d < 0), slope * (policy - policy.detach()), torch.zeros_like(policy))
 
 
@@ -75,14 +80,18 @@ class MicroBatchTokens(LossInputs):
     reference: Tensor | None = None
     """[N] log-probabilities under the reference model, or None if neither the loss nor a metric needs them."""
     is_held: Tensor | None = None
-    """[N] bool mask of the tokens selected by Clip-Cov or KL-Cov, or None if both are disabled."""
+    """[N] bool mask of the tokens that Clip-Cov excludes from the loss or that KL-Cov penalizes.
+
+    Both methods slow the fall of the policy's entropy. The mask is None if neither is enabled.
+    """
 
 
 def importance_weights(tokens: MicroBatchTokens, section: ImportanceSection) -> Tensor:
     """Return importance weights [N], without gradient, that correct the training-inference mismatch.
 
-    A weight is the learner's probability before the update divided by the sampler's, per token or per sequence. Mode
-    "truncate" caps it at `section.high`. Otherwise, weights outside [low, high] are set to 0.
+    A weight is the learner's probability before the update divided by the sampler's probability, per token or per
+    sequence. If `section` selects truncation, weights are capped at `section.high`. Otherwise, weights below
+    `section.low` or above `section.high` are set to 0.
     """
     difference = (tokens.old_logprobs - tokens.rollout_logprobs).detach()
     if section.level == "sequence":

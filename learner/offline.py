@@ -1,4 +1,7 @@
-"""Offline training on fixed completions with TRL's trainers: SFT, DPO and ScPO's weighted preference loss.
+"""Offline training on fixed completions with TRL's trainers.
+
+The methods are supervised fine-tuning (SFT), direct preference optimization (DPO) and self-consistency preference
+optimization (ScPO). ScPO is a variant of DPO that weights each pair of completions by its margin of votes.
 
 The trainers receive the token IDs exactly as they were sampled. Nothing is tokenized, no chat template is applied and
 no EOS token is added. Training runs in one process, on a GPU if one is available. It requires the `distill` extra,
@@ -38,20 +41,20 @@ class OfflineSettings:
 
     method: Method
     model: ModelSection
-    """The initial model. DPO and ScPO also use it as the reference model."""
+    """The model that training starts from. The preference losses also use it as their reference model."""
     learning_rate: float
     """The learning rate, which stays constant throughout training."""
     batch_size: int
-    """Number of examples (SFT) or preference pairs (DPO, ScPO) per optimizer update."""
+    """Number of examples per optimizer update. For the preference losses, an example is a pair of completions."""
     micro_batch_size: int
     """Number of examples or pairs per forward pass. It must divide `batch_size`."""
     epochs: float
     max_tokens: int | None
     """Token budget. Training stops after the update that reaches it. With None, all epochs run."""
     beta: float
-    """The DPO and ScPO coefficient beta. Larger values keep the policy closer to the reference model."""
+    """The coefficient beta of the DPO-style losses. Larger values keep the policy closer to the reference model."""
     nll_weight: float
-    """Weight of the chosen completion's negative log-likelihood in the DPO and ScPO losses."""
+    """Weight of an extra term in the DPO-style losses: the negative log-likelihood of the chosen completion."""
     seed: int
     """Random seed for shuffling the examples."""
     precision: Literal["float32", "bfloat16"]
@@ -143,7 +146,7 @@ class PreferenceTrainer(DPOTrainer):
 
 
 class WeightedTrainer(PreferenceTrainer):
-    """A `PreferenceTrainer` that uses the weighted ScPO loss instead of the DPO loss."""
+    """A DPO trainer that uses `scpo_loss` (self-consistency preference optimization), which weights pairs by votes."""
 
     nll_weight = 1.0
 

@@ -33,10 +33,11 @@ from .batching import MicroBatch, RowKey
 logger = logging.getLogger(__name__)
 
 EXACT = "quorum_exact"
-"""Registered name of the attention function that runs a model's eager attention in float32.
+"""Name under which a float32 version of eager attention is registered with transformers.
 
-Eager attention in bfloat16 is too inaccurate to compare against. For example, Qwen2 adds a large constant to every
-attention score of a query, so bfloat16 rounds away the differences between scores. Fused kernels keep them in float32.
+Its output is the baseline against which `choose_attention` tests faster attention functions. Eager attention in
+bfloat16 is too inaccurate for that purpose. For example, Qwen2 adds a large constant to all attention scores of a
+query, so bfloat16 rounds away the differences between the scores. Fused kernels keep the scores in float32.
 """
 
 
@@ -52,12 +53,19 @@ AttentionInterface.register(PACKED, packed_attention)
 AttentionInterface.register(ULYSSES, sequence_parallel_attention)
 
 PROBE_LENGTHS, PROBE_CONTINUES = (7, 3, 3, 2, 2, 1), (-1, -1, -1, 0, 0, 1)
-"""Layout of the probe sequences. It covers different lengths, equal lengths and shared prefixes."""
+"""The small test input with which `choose_attention` checks that packing does not change a model's output.
+
+The first tuple gives each sequence's length, and the second the index of its shared prefix, or -1. The input covers
+different lengths, equal lengths and shared prefixes.
+"""
 TOLERANCES = {torch.float32: 1e-4, torch.float64: 1e-4}
-"""Largest accepted relative error of the probe's hidden states, keyed by data type."""
+"""Largest accepted relative error between a model's hidden states with and without sequence packing, by data type."""
 HALF_TOLERANCE = 5e-2
-"""Largest accepted relative error in half precision. Attention that leaks across sequences causes a larger error,
-unless the model barely depends on attention."""
+"""Largest accepted relative error between a model's hidden states with and without packing, in half precision.
+
+The bound is loose enough for rounding errors. If tokens wrongly attend to other sequences, the error exceeds the bound,
+unless the model barely depends on attention.
+"""
 _UNSUPPORTED_ERRORS = (TypeError, ValueError, KeyError, AttributeError, RuntimeError)
 """Exception types that a model may raise when it does not support an attention function."""
 
@@ -156,8 +164,10 @@ def choose_attention(model: Any) -> None:
 
 
 def _expected_states(model: Any, tokens: Tensor) -> Tensor:
-    """Compute the expected last hidden states [T, H] of the probe by running each sequence separately with its
-    prefix."""
+    """Compute the last hidden states [T, H] of the test input `tokens` without packing, to compare packed results with.
+
+    Each sequence is run separately, preceded by its shared prefix if it has one.
+    """
 
     def under(name: str) -> Tensor:
         model.set_attn_implementation(name)
@@ -169,7 +179,8 @@ def _expected_states(model: Any, tokens: Tensor) -> Tensor:
         return under(EXACT)
     except _UNSUPPORTED_ERRORS as error:  # The model bypasses the attention interface of transformers.
         logger.info(
-            "%s cannot run its attention in float32, so it is tested in its native precision: %r",
+            "%s cannot run its attention in float32, so the check for packed attention support uses the model's own "
+            "precision. The error was: %r",
             type(model).__name__,
             error,
         )
@@ -202,8 +213,10 @@ class Collated:
 
     micro_batch: MicroBatch
     row_tokens: int
-    """Upper bound on any rank's token count in this micro-batch. All ranks use the same value, so they split the logit
-    computation into the same number of chunks."""
+    """Upper bound on the number of tokens that any rank processes in this forward pass.
+
+    All ranks have the same value and use it to split the logit computation into equally many chunks.
+    """
     input_ids: NDArray[np.int64]
     """[1, T] the packed tokens, each prompt followed by its completion. If prompts are shared, all prompts come first
     and the completions follow."""

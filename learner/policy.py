@@ -83,9 +83,10 @@ class _Product(torch.autograd.Function):
 def score(
     logits: Tensor, targets: Tensor, want_entropy_gradient: bool = False, want_self_certainty: bool = False
 ) -> tuple[Tensor, ...]:
-    """Return the log-probabilities of `targets` [N], the entropies and, if requested, the self-certainties.
+    """Return the log-probabilities of `targets` [N] and the entropies [N] of the distributions that `logits` define.
 
-    The float32 `logits` [N, V] are overwritten. `Policy.forward` describes the outputs.
+    With `want_self_certainty`, also return each distribution's self-certainty, KL(uniform || p). To save memory, the
+    float32 `logits` [N, V] are overwritten.
     """
     logprobs, entropies, certainties = _Scores.apply(logits, targets, want_entropy_gradient, want_self_certainty)
     return (logprobs, entropies, certainties) if want_self_certainty else (logprobs, entropies)
@@ -171,10 +172,10 @@ class Policy(nn.Module):
         enable_sequence_parallel(model)
 
     def shares_prompts(self, device: torch.device) -> bool:
-        """Return whether computing a prompt once for several completions is supported and worthwhile on `device`.
+        """Return whether the model should compute a prompt only once for several completions on `device`.
 
-        It is not supported with padded batches or sequence parallelism. It is also disabled on GPUs without the
-        variable-length attention kernel, where it would need a large attention mask.
+        Such sharing does not work with padded batches or sequence parallelism. Sharing is also disabled on GPUs without
+        the variable-length attention kernel, because it would need a large attention mask there.
         """
         if self.model.config._attn_implementation != PACKED:
             return False
@@ -238,10 +239,11 @@ class Policy(nn.Module):
             return tuple(torch.cat(pieces) for pieces in zip(*parts, strict=True))
 
     def _score_chunk(self, index: int, hidden: Tensor, targets: Tensor, *options: bool) -> tuple[Tensor, ...]:
-        """Apply the output layer to one chunk of hidden states and score its targets.
+        """Apply the output layer to a chunk of hidden states, and return the targets' log-probabilities and entropies.
 
-        Under reentrant checkpointing, each chunk has a separate backward pass that adds to the output layer's gradient,
-        with chunk 0 last. ZeRO-3 must reduce that gradient only once, after it is complete.
+        Under reentrant checkpointing, each chunk has a separate backward pass that adds to the output layer's gradient.
+        ZeRO-3 must not reduce that gradient across ranks before all chunks have added to it. The backward pass of chunk
+        0 runs last, so only chunk 0 may mark the gradient as complete.
         """
         if self.use_reentrant and torch.is_grad_enabled():
             head = self.model.get_output_embeddings().weight
@@ -266,7 +268,9 @@ class Policy(nn.Module):
 def load_policy_model(
     section: ModelSection, dtype: torch.dtype, *, gradient_checkpointing: bool = False, use_reentrant: bool = False
 ) -> nn.Module:
-    """Load a causal language model for training. Dropout is disabled so that the on-policy ratio is exactly 1.
+    """Load a causal language model for training.
+
+    Dropout is disabled, so that the importance ratio of an on-policy update is exactly 1.
 
     Raises:
         DataError: no usable model was found in the directory or under the hub name.
@@ -301,8 +305,10 @@ def _turn_dropout_off(model: nn.Module) -> None:
 
 
 def _has_plain_head(model: Any) -> bool:
-    """Return whether the logits are exactly the output layer applied to the last hidden state, without scaling or
-    soft-capping."""
+    """Return whether the model's logits are simply its output layer applied to the last hidden state.
+
+    This is false for models that scale or soft-cap their logits afterwards.
+    """
     head = model.get_output_embeddings()
     if head is None or model.base_model is model:
         return False
@@ -381,10 +387,10 @@ def score_groups(
     device: torch.device,
     on_progress: Callable[[str], None],
 ) -> list[GroupScores]:
-    """Compute each completion's mean entropy and mean self-certainty under the current policy.
+    """Compute each completion's mean entropy and mean self-certainty, KL(uniform || p), under the current policy.
 
-    Empty completions score 0. All ranks must call this together, even with no groups, because they run the same number
-    of forward passes. Each pass holds at most `max_tokens` tokens.
+    Both values are 0 for an empty completion. Each forward pass holds at most `max_tokens` tokens. All ranks must call
+    this together, even a rank without groups, because all ranks must run the same number of forward passes.
     """
     rows = [
         Row(i, completion.index, len(group.prompt_token_ids) + len(completion.token_ids), len(group.prompt_token_ids))
@@ -407,9 +413,10 @@ def score_groups(
 
 
 def _align_across_ranks(own: tuple[MicroBatch, ...], device: torch.device) -> list[tuple[MicroBatch, int]]:
-    """Pad this rank's micro-batches with dummies so that all ranks have equally many. All ranks must call this.
+    """Add empty micro-batches to this rank's until all ranks have equally many. All ranks must call this together.
 
-    Each micro-batch is returned with the largest token count that any rank has at the same index.
+    Return pairs of a micro-batch and a token count. The count is the size of the largest micro-batch that any rank
+    processes in the same forward pass.
     """
     count = torch.tensor([len(own)], device=device)
     dist.all_reduce(count, op=dist.ReduceOp.MAX)

@@ -1,7 +1,8 @@
 """One learner rank: a Ray actor that holds a ZeRO shard of the policy.
 
-Calls run in three Ray concurrency groups. The default group trains, sends weights, saves and loads. The "storage" group
-hashes a written checkpoint during the next update. The "probe" group reports progress during an update.
+The actor has three Ray concurrency groups, so that some calls can run while it trains. The default group trains, sends
+weights, saves and loads. The "storage" group hashes the last checkpoint while training continues. The "probe" group
+answers the driver's requests for progress.
 """
 
 from __future__ import annotations
@@ -74,9 +75,12 @@ class Rank:
         self._progress = Progress(0, "created")
         self._weights: dict[WeightsOf, PolicyWeights] = {}
         self._published: dict[WeightsOf, int] = {}
-        """The version number of the current weights. An optimizer step clears it."""
+        """The version number that `describe_version` gave to the current weights of the policy and of its average.
+
+        An optimizer step changes the weights, so it clears these numbers.
+        """
         self._connections: dict[tuple[WeightsOf, str], Connection] = {}
-        """Open connections to the samplers, keyed by the weights they carry and their transport."""
+        """Open connections to the samplers, keyed by ("policy" or "average", name of the transfer backend)."""
         self._offloader: CpuOffloader | None = None
         self._prepare_environment()
 
@@ -114,7 +118,10 @@ class Rank:
         return os.getpid()
 
     def progress(self) -> Progress:
-        """Return this rank's progress. This call runs in the "probe" group, so it works during an update."""
+        """Return this rank's current phase and progress counter.
+
+        Ray runs this call in a separate thread, so the rank can answer while it trains.
+        """
         return self._progress
 
     def _report(self, phase: str) -> None:
@@ -131,8 +138,8 @@ class Rank:
         """Join the process group, load the model and wrap it in ZeRO. This is a collective call.
 
         Returns:
-            The seconds of each startup phase, in order, and whether the policy can compute a prompt once for all its
-                completions. The latter is the same on all ranks.
+            A pair. The first item maps each startup phase, in order, to its duration in seconds. The second item says
+                whether the policy can compute a prompt once for all its completions, and is the same on all ranks.
 
         Raises:
             DataError: the model cannot be loaded.
@@ -241,7 +248,10 @@ class Rank:
             self._offloader.restore()
 
     def score(self, groups: Sequence[Any]) -> list[GroupScores]:
-        """Fetch this rank's groups by reference and score them with `score_groups`. This is a collective call."""
+        """Compute the mean entropy and self-certainty of each completion in this rank's groups.
+
+        `groups` holds Ray object references. This is a collective call.
+        """
         import ray
 
         from .memory import translate_out_of_memory
@@ -256,14 +266,15 @@ class Rank:
         return scores
 
     def _empty_cache_if_colocated(self) -> None:
-        """Free torch's cached GPU memory, which the engine's process could not use otherwise."""
+        """If a sampler shares this rank's GPU, release torch's cached GPU memory so that the sampler can use it."""
         if self.settings.device == "cuda" and self.settings.config.cluster.colocate:
             self.release_gpu_memory(offload=False)
 
     def describe_version(self, version: int, incarnation: int, of: WeightsOf = "policy") -> WeightManifest:
-        """Label the current weights of the policy or its average as `version`, and return their manifest.
+        """Assign the number `version` to the current weights, and list the tensors that samplers will receive.
 
-        `send` can transfer them until the next update. With `sync.lora=adapters`, they are only the LoRA adapters.
+        `of` selects the policy or its moving average. `send` can transfer this version until the next training update
+        changes the weights. With `sync.lora=adapters`, the list contains only the LoRA matrices.
         """
         config = self.settings.config
         if of not in self._weights:
@@ -282,14 +293,14 @@ class Rank:
         return self._weights[of].manifest(version, incarnation)
 
     def checksums(self, version: int) -> dict[str, str]:
-        """Return the checksum of every tensor of `version`, by name."""
+        """Return the checksum of each policy tensor, by name. `version` must be the current policy version."""
         return self._held(version, "policy").read_checksums()
 
     def send(self, sending: TransferRequest) -> TransferResult | None:
-        """Send the most recently described weight version to the samplers. Only rank 0 returns the result.
+        """Send the current weights to the samplers. Call `describe_version` first. Only rank 0 returns the result.
 
         Raises:
-            WeightSyncError: the weights have changed since they were described, or the port is in use.
+            WeightSyncError: the weights have changed since `describe_version`, or the transfer's port is in use.
         """
         of: WeightsOf = "average" if sending.is_average else "policy"
         weights = self._held(sending.update.manifest.version, of)
@@ -302,8 +313,9 @@ class Rank:
     def _held(self, version: int, of: WeightsOf) -> PolicyWeights:
         if (held := self._published.get(of)) != version:
             raise WeightSyncError(
-                f"{of} version {version} is not held by the learner. Its current version is {held} (None means that "
-                "the weights have changed since the last sync)."
+                f"The learner cannot provide the {of} weights of version {version}, because it keeps only its current "
+                f"weights. Their version is {held}, where None means that no version has been assigned since they "
+                "last changed. Call describe_version first."
             )
         return self._weights[of]
 
@@ -333,7 +345,7 @@ class Rank:
         }
 
     def hash_saved(self, path: str) -> dict[str, str]:
-        """Hash and fsync this rank's part of the checkpoint files. Call this after every rank has finished `save`."""
+        """Hash and fsync this rank's share of the checkpoint files. Call this after every rank has finished `save`."""
         staged = staging_directory(Path(path))
         with weight_write_errors(staged):
             return hash_share(staged, self.settings.rank, self.settings.world_size)

@@ -25,16 +25,25 @@ from .rank import CONCURRENCY_GROUPS, Progress, Rank, RankSettings, WeightsOf
 from .transfer import TransferRequest, TransferResult
 
 PAUSE_SECONDS = 10.0
-"""If a wait overruns by more than this, the machine is assumed to have been paused and the timeout is extended."""
+"""A wait that returns this much later than requested indicates that the whole machine was suspended.
+
+The ranks could not work during the suspension, so its duration is added to their timeout.
+"""
 POLL_SECONDS = 2.0
-"""How often the ranks are asked for progress while they work."""
+"""Interval at which the driver asks busy learner ranks for their progress."""
 CALLBACK_SECONDS = 0.02
-"""The time given to the driver's other work between two polls of the ranks."""
+"""The time budget of each call to the `while_waiting` callback, in which the driver does other work as ranks train."""
 GRACE_SECONDS = 5.0
-"""The time to wait for the other ranks' errors after one fails, so that a dead rank is reported as the cause."""
+"""After one rank fails, the driver waits this long for the other ranks' errors.
+
+The first error to arrive may be only a consequence of another rank's death, which is the better cause to report.
+"""
 PROBE_SECONDS = 10.0
 KILL_GRACE_SECONDS = 2.0
-"""The time a local rank has to exit after `ray.kill` before it gets SIGKILL. A suspended process would never exit."""
+"""The time that a rank on this machine has to exit after `ray.kill`, before it is sent SIGKILL.
+
+SIGKILL is needed because a suspended process does not react to `ray.kill`.
+"""
 MIN_DISK_BYTES_PER_SECOND = 50e6
 """The slowest disk throughput, in bytes per second, that the checkpoint timeouts allow for."""
 
@@ -56,7 +65,10 @@ class PendingSave(NamedTuple):
     description: dict[str, Any]
     """Metadata for the checkpoint's manifest."""
     hashes: list[Any]
-    """One future per rank for its file hashes. Passing these to an actor call would block the calls behind it."""
+    """One Ray future per rank, which resolves to the hashes of that rank's share of the checkpoint files.
+
+    Do not pass these futures to an actor method. The method, and all later calls to the actor, would wait for them.
+    """
 
 
 class LearnerRanks:
@@ -71,7 +83,7 @@ class LearnerRanks:
         self._version = 0
         self._may_share = False
         self.factors = StepFactors()
-        """Multipliers for the coming steps. The collapse guard changes them."""
+        """Multipliers for the learning rate and KL coefficient of future steps. The collapse guard changes them."""
         self.start_seconds: dict[str, float] = {}
         """The duration of each startup phase on the slowest rank."""
 
@@ -210,7 +222,9 @@ class LearnerRanks:
         return shown
 
     def score(self, groups: Sequence[Any]) -> list[GroupScores]:
-        """Compute each group's entropies and self-certainty under the current policy. Blocks, and keeps the order.
+        """Compute the mean entropy and self-certainty of each completion under the current policy.
+
+        The call blocks until the ranks finish, and returns one result per group, in the order of `groups`.
 
         Args:
             groups: Ray references to RolloutGroups, which only the ranks fetch.
@@ -233,7 +247,10 @@ class LearnerRanks:
         self._call_all("release_gpu_memory", offload, limit=self._update_timeout())
 
     def describe_version(self, version: int, incarnation: int, of: WeightsOf = "policy") -> WeightManifest:
-        """Label the current weights as `version` and return their manifest. They can be sent until the next update."""
+        """Assign the number `version` to the current weights, and list the tensors that samplers will receive.
+
+        `send` can transfer this version until the next training update changes the weights.
+        """
         manifest = self._call_all("describe_version", version, incarnation, of, limit=self._sync_timeout())[0]
         if of == "policy":
             self._version = version
@@ -244,11 +261,12 @@ class LearnerRanks:
         return self._call_all("checksums", version, limit=self._sync_timeout())[0]
 
     def send(self, sending: TransferRequest) -> Callable[[float], TransferResult | None]:
-        """Start sending the most recently described weight version to the samplers.
+        """Start sending the current weights to the samplers, without waiting. Call `describe_version` first.
 
         Returns:
-            A function that waits for up to the given number of seconds. It returns the transfer's result, or None if
-                the transfer is still running. It raises LearnerError if a rank died, failed or hangs.
+            A function that waits for the transfer for up to a given number of seconds. That function returns the
+                transfer's result, or None if the transfer is still running. It raises LearnerError if a rank has died,
+                failed or stopped making progress.
         """
         refs = [actor.send.remote(sending) for actor in self.actors]
         limit = RankTimeout(sending.stall_seconds, "deadlines.sync_seconds")
@@ -411,7 +429,11 @@ class LearnerRanks:
         return [ray.get(ref, timeout=PROBE_SECONDS) for ref in refs]
 
     def _failure(self, refs: Sequence[Any], phase: str) -> QuorumError:
-        """Kill all ranks and return the error that best explains a failure. A dead rank causes errors in the others."""
+        """Kill all ranks after a failed call, and return the error that best explains the failure.
+
+        When one rank dies, the other ranks' collectives fail too. A death is therefore reported in preference to other
+        errors.
+        """
         import ray
 
         ray.wait(list(refs), num_returns=len(refs), timeout=GRACE_SECONDS)
@@ -441,10 +463,10 @@ class LearnerRanks:
         return RankTimeout(self.config.deadlines.sync_seconds, "deadlines.sync_seconds")
 
     def _storing(self, more_seconds: float = 0.0, growing: str | None = None) -> RankTimeout:
-        """Return the timeout for checkpoint I/O. It raises StorageError, because restarting ranks cannot fix a slow
-        disk.
+        """Return the timeout for reading or writing a checkpoint: `deadlines.save_seconds` plus `more_seconds`.
 
-        The timeout restarts whenever the directory `growing` or its temporary sibling grows.
+        The timeout restarts whenever the directory `growing`, or the temporary directory in which it is written, grows.
+        Expiry raises StorageError instead of a rank failure, because restarting the ranks cannot fix a slow disk.
         """
         progress = (
             None if growing is None else lambda: (_num_bytes(Path(growing)), _num_bytes(temporary_path(Path(growing))))
@@ -473,7 +495,11 @@ def _references(batch: TrainingBatch, orders: RankBatchPlan) -> dict[int, Any]:
 
 
 def checkpoint_read_timeout(checkpoint: Path) -> float:
-    """Return the time to allow for loading a checkpoint: four passes on a slow disk (verify, read, convert, reread)."""
+    """Return the seconds to allow for loading a checkpoint from a slow disk.
+
+    The time covers four passes over the data: verifying the hashes, reading the files, writing a copy for another rank
+    count or ZeRO stage, and reading that copy.
+    """
     return 4 * _num_bytes(checkpoint) / MIN_DISK_BYTES_PER_SECOND
 
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from .zero import ZeroEngine
 
 REPLY_SECONDS = 20.0
-"""Extra time for a sampler's answer to arrive after the sampler's own timeout has expired."""
+"""Extra time that the learner waits beyond a sampler's own timeout, so that the sampler's reply can still arrive."""
 POLL_SECONDS = 0.5
 
 
@@ -40,11 +40,11 @@ class Member(NamedTuple):
 
     sampler_id: str
     pid: int
-    """Process ID of the sampler's actor. It tells a restarted sampler from its predecessor."""
+    """Process ID of the sampler's actor. It distinguishes a restarted sampler from its predecessor."""
     num_workers: int
     actor: Any
     shared_ranks: tuple[int, ...] = ()
-    """Learner ranks whose GPUs the sampler's workers share. Empty if it is not colocated or the ranks are unknown."""
+    """The learner ranks that share a GPU with this sampler. Empty if there are none, or if they are unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,12 +62,18 @@ class TransferRequest:
 
     @property
     def stall_seconds(self) -> float:
-        """Longest time for which a working rank 0 may report no progress. It covers joining and one bucket."""
+        """The longest time that a healthy learner rank 0 may go without reporting progress during this transfer.
+
+        The time allows for the samplers to join the process group and for one bucket of weights to be sent.
+        """
         return self.update.timeout_seconds + 2 * (self.join_seconds + REPLY_SECONDS)
 
 
 class TransferResult(NamedTuple):
-    """The outcome of a weight transfer. A sampler that was only interrupted by another's failure is not listed."""
+    """The outcome of a weight transfer: which samplers loaded the weights, which reported an error and which died.
+
+    If a sampler's transfer was cut short only because another sampler failed, it appears in none of the fields.
+    """
 
     receipts: dict[str, WeightReceipt]
     failed: dict[str, str]
@@ -79,24 +85,26 @@ class TransferResult(NamedTuple):
 
 
 class SamplerClient:
-    """Calls the sampler actors on behalf of a transfer engine. It implements vLLM's `VLLMWeightSyncClient`.
+    """Makes the Ray calls to the sampler actors that a weight transfer needs. Implements vLLM's `VLLMWeightSyncClient`.
 
-    A sampler's failure is recorded instead of raised, so that the learner ranks can finish their collectives.
-    `delivery` returns the outcome. `Connection.send` describes when an engine calls the protocol's methods.
+    The transfer engine, which moves the bytes, uses this client to tell the samplers when to connect and receive. A
+    sampler's failure is recorded instead of raised, so that the learner ranks can finish their collectives. Call
+    `delivery` afterwards to get the outcome.
     """
 
     def __init__(
         self, sending: TransferRequest, first_epoch: int, on_progress: Callable[[], None] = lambda: None
     ) -> None:
-        """Assign the samplers to process groups, whose generation numbers start at `first_epoch`.
+        """Assign the samplers to the process groups over which they will receive weights.
 
         With Gloo, each sampler has a separate group with the learner, so that its failure affects no other sampler.
-        With NCCL, all samplers share one group. `on_progress` is called whenever the transfer advances.
+        With NCCL, all samplers share one group. Each group gets an identifying number (its epoch), counting up from
+        `first_epoch`. `on_progress` is called whenever the transfer advances.
         """
         self._on_progress = on_progress
         self._abort_reason: str | None = None
         self.places: dict[str, dict[str, int]] = {}
-        """Each sampler's group generation (`epoch`), group size and first rank in the group, by sampler ID."""
+        """For each sampler ID, its process group's number (`epoch`) and size, and the rank of its first worker."""
         is_alone, rank = sending.backend == "gloo", 1
         everybody = 1 + sum(member.num_workers for member in sending.members)
         for number, member in enumerate(sending.members):
@@ -116,9 +124,9 @@ class SamplerClient:
         self.failed: dict[str, str] = {}
         self.lost: dict[str, str] = {}
         self._interrupted: dict[str, str] = {}
-        """Reason by sampler ID, for samplers whose transfer ended through another member's failure."""
+        """Error message by sampler ID, for samplers whose transfer was aborted through no fault of their own."""
         self._hurried: dict[str, float] = {}
-        """Time by which a sampler whose group is broken must answer, by sampler ID."""
+        """An earlier reply deadline (monotonic time) for each sampler whose connection has failed, by sampler ID."""
         self._last_progress = time.monotonic()
 
     @property
@@ -129,7 +137,7 @@ class SamplerClient:
 
     @property
     def is_aborted(self) -> bool:
-        """Whether the transfer was given up for all samplers. This happens only with NCCL."""
+        """Whether the transfer was aborted for all samplers. Only NCCL transfers can be aborted."""
         return self._abort_reason is not None
 
     def init_weight_transfer_engine(self, init_info: dict[str, Any]) -> None:
@@ -152,7 +160,12 @@ class SamplerClient:
             self._updates[one.sampler_id] = one.actor.update_weights.remote(update)
 
     def update_weights(self, update_info: Any) -> None:
-        """With IPC, have the samplers load one chunk. Otherwise wait for their receipts while the rank broadcasts."""
+        """Wait for the samplers to load weights that the transfer engine is sending.
+
+        With CUDA IPC, the engine calls this once per chunk. The method passes the chunk's description, `update_info`,
+        to the samplers and waits until they have loaded the chunk. With NCCL or Gloo, the weights arrive by broadcast,
+        so the method only waits until each sampler acknowledges the whole update.
+        """
         if self.sending.backend != "ipc":
             self._wait_for_receipts()
             return
@@ -174,7 +187,7 @@ class SamplerClient:
         self._on_progress()
 
     def hurry(self, name: str) -> None:
-        """Give a sampler whose group is broken only `REPLY_SECONDS` more to answer."""
+        """Shorten the wait for the sampler `name` to `REPLY_SECONDS` from now, because its connection has failed."""
         self._hurried.setdefault(name, time.monotonic() + REPLY_SECONDS)
 
     def abort(self, why: str) -> None:
@@ -190,8 +203,9 @@ class SamplerClient:
     def delivery(self, checksums: dict[str, str]) -> TransferResult:
         """Return the outcome of the finished transfer, with the `checksums` of the tensors that were sent.
 
-        If the transfer broke although no sampler failed, it counts as a failure of every sampler without a receipt.
-        This limits the number of retries.
+        A transfer can break without any sampler being at fault. Every sampler that did not acknowledge the weights is
+        then reported as failed. Failures are counted per sampler, so this keeps such a transfer from being retried
+        forever.
         """
         failed = self.failed
         if not failed and not self.lost:
@@ -204,11 +218,13 @@ class SamplerClient:
         self.receipts = self._wait_for_answers(calls, self.sending.update.timeout_seconds + REPLY_SECONDS)
 
     def _wait_for_answers(self, calls: Iterable[tuple[str, Any]], seconds: float) -> dict[str, Any]:
-        """Wait for each sampler's first answer. Return the successful ones by sampler ID, and record the failures.
+        """Wait until one call to each sampler has ended. Return the successful results by sampler ID.
+
+        Samplers whose call fails or times out are recorded for `delivery` to report.
 
         Args:
             calls: pairs of a sampler ID and the Ray reference of a call to that sampler.
-            seconds: time without progress after which samplers that have not answered count as lost.
+            seconds: time without progress after which a sampler that has not replied is considered dead.
         """
         import ray
 
@@ -269,7 +285,7 @@ class PolicyWeights:
         self._merges = plan_merges(published) if only_adapters else ()
         self._engine, self.max_bytes = engine, max_bytes
         self.checksums: dict[str, str] | None = None
-        """If this is set to a dictionary, iteration stores each tensor's checksum in it, by name."""
+        """Set this to a dictionary to have each tensor's checksum stored in it, by name, as the tensor is yielded."""
         self.on_read: Callable[[], None] = lambda: None
         """Called after each tensor is read, to report progress."""
 
@@ -369,7 +385,10 @@ class GlooTrainer:
         next(pairs, None)  # Exhaust the iterator, as the other ranks do.
 
     def _finish(self, under_way: dict[str, Any], seconds: float) -> None:
-        """Wait for a bucket's broadcasts, given by sampler ID. Drop samplers whose broadcast fails or times out."""
+        """Wait for one bucket of weights to reach the samplers, and drop those whose broadcast fails or times out.
+
+        `under_way` maps each sampler ID to its pending broadcast.
+        """
         for name, work in under_way.items():
             try:
                 work.wait(timedelta(seconds=seconds))
@@ -379,12 +398,15 @@ class GlooTrainer:
         self.client.report_progress()
 
     def shutdown(self) -> None:
-        """Close all groups. Samplers that are waiting in one get an error."""
+        """Close all Gloo process groups. A sampler that is still waiting for weights gets an error."""
         self.groups, self._store = {}, None
 
 
 class Connection:
-    """One rank's connection to a set of samplers. It is reused until the set changes or a transfer fails."""
+    """A learner rank's connection for sending weights to a set of samplers.
+
+    The connection is reused until the set of samplers changes or a transfer fails.
+    """
 
     def __init__(self, rank: int, host: str, on_progress: Callable[[], None] = lambda: None) -> None:
         """Prepare a connection that listens on `host`, and calls `on_progress` whenever a transfer advances."""

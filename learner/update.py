@@ -1,7 +1,8 @@
 """Runs one rank's part of a training step: preliminary forward passes, advantage estimation and optimizer updates.
 
-In synchronous training with one update per step, the old log-probabilities are the current ones, detached. The
-importance ratio is then exactly 1, and no extra forward pass is needed.
+The importance ratio needs the log-probabilities from before the step's first update. In synchronous training with one
+update per step, these are simply the current log-probabilities, detached. The ratio is then exactly 1, and no extra
+forward pass is needed.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ from .policy import run_passes
 from .zero import STEP_SKIPPED_HINT
 
 MAX_ERROR = 0.2
-"""The adaptive KL controller clips its relative error to this magnitude (arXiv 1909.08593, section 2.2)."""
+"""The adaptive KL controller clips (measured KL / target KL - 1) to this magnitude (arXiv 1909.08593, section 2.2)."""
 
 # ---- Advantage estimation from rewards, the KL reward penalty and critic values.
 #
@@ -148,7 +149,10 @@ class _Step:
     """
     kl_weight: float
     kl_sum: float
-    """The k3 KL estimate summed over the step's trained tokens. It is 0 unless the KL is part of the reward."""
+    """The estimated KL to the reference model (k3 estimator), summed over the step's trained tokens.
+
+    The sum is 0 unless the KL penalty is subtracted from the reward.
+    """
 
 
 class Updater:
@@ -270,7 +274,10 @@ class Updater:
         return loss, norm, sums
 
     def _step(self, rate: float, critic_rate: float) -> float:
-        """Step the optimizers of policy and critic, either both or neither, and return the policy's gradient norm."""
+        """Apply the optimizer steps of the policy and the critic, and return the policy's gradient norm.
+
+        If either gradient is not finite, neither model is updated.
+        """
         critic = self.models.critic_engine
         if critic is not None:
             # Each check is a collective operation, so run both without short-circuiting.
@@ -281,9 +288,9 @@ class Updater:
         return self.engine.step(rate)
 
     def _handle_non_finite(self, step: _Step, share: UpdateShare, error: NonFiniteLoss) -> None:
-        """Discard the gradients, then raise the error or skip the update, according to `learner.non_finite`.
+        """Discard the gradients, then raise `error` or skip the update, according to `learner.non_finite`.
 
-        All ranks take the same action because they see the same reduced values.
+        All ranks take the same action, because the loss and the gradient were checked across all ranks.
         """
         for engine in (self.engine, self.models.critic_engine):
             if engine is not None:
@@ -339,8 +346,7 @@ class Updater:
         local.add({"value_loss": losses.detach().double().sum(), "value_clipped": is_clipped.double().sum()})
 
     def _joined(self, step: _Step, batch: Collated, name: str) -> Tensor:
-        """Return the per-token array `name` for the micro-batch, concatenated into a float32 tensor [N] on the
-        device."""
+        """Return the values of `step.arrays[name]` for a micro-batch, as a float32 tensor [N] on the device."""
         return self._on_device(batch.joined(step.arrays[name]))
 
     def _on_device(self, array: NDArray[Any]) -> Tensor:
@@ -350,9 +356,9 @@ class Updater:
 def learning_rate(section: LearnerSection, num_updates: int, peak: float) -> float:
     """Return the learning rate of the next update, given that `num_updates` updates have been applied.
 
-    Let W = warmup_steps and D = decay_updates. During warm-up (i < W), update i uses peak * (i + 1) / W, counting from
-    0. The linear and cosine schedules then decay from the peak at i = W to min_learning_rate at i = D, and stay there.
-    The rate can be below min_learning_rate during warm-up, or if the peak itself is lower.
+    Let i = num_updates, W = warmup_steps and D = decay_updates. During warm-up (i < W), the rate is peak * (i + 1) / W.
+    The linear and cosine schedules then decay from the peak at i = W to min_learning_rate at i = D, and stay there. The
+    rate can be below min_learning_rate during warm-up, or if `peak` is below min_learning_rate.
     """
     lowest = section.min_learning_rate
     if num_updates < section.warmup_steps:

@@ -1,7 +1,8 @@
 """A small interface to DeepSpeed ZeRO. No other module imports deepspeed.
 
-It guarantees that nothing is compiled, that every collective has a timeout, and that a non-finite gradient never
-reaches the optimizer. Gradients are sums over all tokens, however these are split across ranks and micro-batches.
+The interface guarantees that DeepSpeed compiles no code at run time, that every collective has a timeout, and that a
+non-finite gradient never reaches the optimizer. Gradients are summed over all ranks and micro-batches, not averaged, so
+they do not depend on how the tokens are split.
 """
 
 from __future__ import annotations
@@ -34,10 +35,11 @@ from .memory import storage_of
 
 
 def weights_dtype(section: LearnerSection) -> torch.dtype:
-    """Return the dtype of the weights that the forward pass uses.
+    """Return the dtype in which the model's weights are stored for the forward pass.
 
-    Under bfloat16, stages 0 and 1 keep float32 weights and compute in bfloat16 by autocast; stages 2 and 3
-    keep bfloat16 weights beside partitioned float32 masters, and accumulate gradients in float32.
+    With bfloat16 precision, the dtype depends on the ZeRO stage. Stages 0 and 1 store float32 weights and compute in
+    bfloat16 through autocast. Stages 2 and 3 store bfloat16 weights, keep sharded float32 master weights for the
+    optimizer, and accumulate gradients in float32.
     """
     if section.precision == "bfloat16" and section.stage >= 2:
         return torch.bfloat16
@@ -95,7 +97,10 @@ STEP_SKIPPED_HINT = (
 
 CHECKPOINT_TAG = "zero"
 BYTES_PER_CONVERTER, MAX_CONVERTERS = 8 << 30, 8
-"""Checkpoint conversion uses one process per this many bytes, up to a limit, because each is slow to start."""
+"""Limits on the worker processes that convert a checkpoint for another rank count or ZeRO stage.
+
+Each process is slow to start, so one is added only per BYTES_PER_CONVERTER of checkpoint, up to MAX_CONVERTERS.
+"""
 MOMENTS = ("exp_avg", "exp_avg_sq")
 """The keys of Adam's per-parameter state."""
 
@@ -103,7 +108,8 @@ MOMENTS = ("exp_avg", "exp_avg_sq")
 def prepare_deepspeed(device: str) -> None:
     """Import DeepSpeed for a device and disable all of its just-in-time compiled operations.
 
-    Otherwise its first Gloo group would compile a shared-memory collective, which is slow and needs a compiler.
+    Otherwise, DeepSpeed would compile a shared-memory collective operation when it creates its first Gloo process
+    group. That compilation is slow and needs a compiler.
     """
     os.environ.setdefault("DS_ACCELERATOR", device)
     import deepspeed
@@ -137,7 +143,9 @@ def _check_zero_options(options: dict[str, Any], section: LearnerSection) -> Non
         if not section.deepspeed:
             raise
         said = "; ".join(f"{'.'.join(map(str, one['loc']))}: {one['msg'].lower()}" for one in error.errors())
-        raise DataError(f"learner.deepspeed.zero_optimization: DeepSpeed rejects {said}") from error
+        raise DataError(
+            f"learner.deepspeed.zero_optimization: DeepSpeed rejects these options ({said}). Correct or remove them."
+        ) from error
 
 
 def _shard_module(module: nn.Module, config: dict[str, Any], device: str) -> None:
@@ -177,11 +185,14 @@ class ZeroEngine:
         if is_float32 and section.stage and section.offload == "none":
             self._drop_masters()
         self._skips_reduction = section.stage == 0 and self.world_size == 1
-        """Whether to skip gradient reduction. DeepSpeed would copy every gradient even for a single rank."""
+        """Whether to skip gradient reduction, because there is only one rank and ZeRO is off.
+
+        DeepSpeed's reduction would needlessly copy every gradient in that case.
+        """
         self._coalesces = section.stage == 2 and is_float32 and gradient_bytes <= MAX_COALESCED_BYTES
 
     def _drop_masters(self) -> None:
-        """Make DeepSpeed's master weights share memory with the model's weights, since both are float32."""
+        """Save memory by making DeepSpeed's master weights share storage with the model's float32 weights."""
         optimizer = self._engine.optimizer
         if self.section.stage == 3:
             weights = optimizer.fp16_partitioned_groups_flat
@@ -209,7 +220,10 @@ class ZeroEngine:
 
     @contextlib.contextmanager
     def accumulation(self) -> Iterator[None]:
-        """Wrap the backward passes of one update. If memory allows, gradients are reduced only once, at the end."""
+        """Return a context manager that must enclose all backward passes of one optimizer update.
+
+        If memory allows, gradients are reduced across ranks only once, at the end, instead of after each micro-batch.
+        """
         with self._engine.coalesce_grad_reduction() if self._coalesces else contextlib.nullcontext():
             yield
 
@@ -266,7 +280,8 @@ class ZeroEngine:
     def discard(self) -> None:
         """Discard the accumulated gradient without changing the weights or the optimizer state.
 
-        DeepSpeed has no API for this. It skips steps with non-finite gradients, so the gradient is filled with NaN.
+        At ZeRO stages 1 to 3, DeepSpeed has no API for this. However, it skips an optimizer step and frees the gradient
+        if the gradient is not finite. This method therefore fills the gradient with NaN and requests a step.
         """
         optimizer = self._engine.optimizer
         if self.section.stage == 0:
@@ -304,7 +319,8 @@ class ZeroEngine:
     def master(self, parameter: nn.Parameter) -> Tensor:
         """Return a parameter's highest-precision copy. Under ZeRO-3, return only this rank's flat shard.
 
-        This is a collective call for trained bfloat16 weights at stages 1 and 2, whose float32 masters are sharded.
+        For a trained bfloat16 parameter at ZeRO stage 1 or 2, all ranks must call this together, because the float32
+        master copy has to be gathered from its shards.
         """
         from deepspeed.utils import safe_get_full_fp32_param, safe_get_local_fp32_param
 
@@ -317,7 +333,10 @@ class ZeroEngine:
         return parameter.detach() if whole is None else whole
 
     def idle(self) -> Iterator[Tensor]:
-        """Yield the tensors that no forward pass needs: Adam's moments, master weights and ZeRO-3's gradient buffer."""
+        """Yield the tensors that no forward pass needs, so that they can be offloaded between updates.
+
+        These are Adam's moments, the master weights and ZeRO-3's gradient buffer.
+        """
         if self.section.offload != "none":
             return
         weights = {storage_of(local_shard(parameter)) for parameter in self._engine.module.parameters()}
@@ -424,7 +443,10 @@ def check_safe_to_load(file: Path) -> None:
 
 
 def to_universal(directory: Path, into: Path) -> None:
-    """Convert a ZeRO stage 1 to 3 checkpoint into INTO/zero/PARAMETER/STATE.pt files. Call this on one rank only."""
+    """Convert a checkpoint of ZeRO stage 1, 2 or 3 to unsharded files that any number of ranks can load.
+
+    The files are written to `into`/zero/PARAMETER/STATE.pt. Call this on one rank only.
+    """
     import argparse
     from concurrent.futures import ProcessPoolExecutor
     from multiprocessing import get_context

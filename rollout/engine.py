@@ -25,7 +25,7 @@ from quorum.types import (
 # ---- Sampler settings. The driver builds them, so this module must not import any heavy library.
 
 NO_VERSION = -1
-"""The policy version of a sampler whose weights are unknown or partly updated. It rejects all requests."""
+"""The policy version of a sampler whose weights are unknown or partly updated. Such a sampler does not generate."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,7 +42,7 @@ class SamplerSettings:
     trust_remote_code: bool = False
     dtype: Literal["bfloat16", "float16", "float32"] = "bfloat16"
     tensor_parallel_size: int = 1
-    """The number of engine workers. Each one is a separate receiver in a weight transfer."""
+    """The number of tensor-parallel worker processes in the engine. Each worker receives weight transfers itself."""
     device: Device = "cpu"
     plugins: tuple[str, ...] = ()
     """The user's plug-in modules, which are imported before the engine is looked up."""
@@ -57,12 +57,15 @@ class SamplerSettings:
     kv_cache_gib: float = 1.0
     """The size of the KV cache in GiB. It applies only on a CPU."""
     seed: int = 0
-    """The run's seed, for engine plug-ins. Sampling must use the seed of each request instead."""
+    """The run's seed, which an engine plug-in may use for its setup. Token sampling must use each request's seed."""
     weight_backend: WeightBackend = "gloo"
     shares_device: bool = False
     """Whether the sampler is colocated with the learner. If so, the engine sleeps while the learner works."""
     gpu_bundles: tuple[int, ...] = ()
-    """The placement group bundles whose GPUs the engine shares with learner ranks. The actor runs in the first one."""
+    """Indices of the Ray placement group bundles whose GPUs this sampler shares with learner ranks.
+
+    The sampler's actor runs in the first of these bundles.
+    """
     gpu_share: float | None = None
     """Largest fraction of each GPU's memory that the engine may use. None keeps the engine's default."""
     kv_cache_bytes: int | None = None
@@ -74,12 +77,13 @@ class SamplerSettings:
     is_batch_invariant: bool = False
     """Whether to enable VLLM_BATCH_INVARIANT, which makes a request's results independent of the rest of its batch.
 
-    The value comes from the driver's environment, which actors on an existing cluster do not inherit.
+    The driver reads that variable from its own environment and passes it here, because actors on an existing Ray
+    cluster do not inherit the driver's environment.
     """
     speculates: bool = False
     """Whether to use speculative decoding, with drafts taken from earlier completions of the same prompt."""
     driver: tuple[str, int] | None = None
-    """The driver's Ray node ID and process ID. A sampler on the same node exits when that process does."""
+    """The driver's Ray node ID and process ID. A sampler on the driver's node exits when the driver process exits."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,17 +102,18 @@ class SamplerInfo:
 
     node_id: str
     pid: int
-    """The actor's process ID. When that process exits, its watchdog kills all processes that it started."""
+    """The process ID of the sampler's actor. When the actor exits, a watchdog kills all processes that it started."""
     started_at: str | None
-    """The actor's start time from `watchdog.started_at`, which tells it apart from a later process with the same ID."""
+    """The start time of the actor's process, which distinguishes it from a later process that reuses its process ID."""
     start_seconds: float
 
 
 class Engine(Protocol):
     """The protocol for an inference engine, which runs in the sampler's process or in a separate one.
 
-    The sampler creates it as `entry.target(settings, options)` from `rollout.engines.ENGINES`. All calls come from one
-    event loop. Many `generate` calls run concurrently, while the other methods are called one at a time.
+    The sampler looks up the engine's class in `rollout.engines.ENGINES` and calls it with `(settings, options)`. All
+    method calls come from one event loop. Many `generate` calls run concurrently, while the other methods are called
+    one at a time.
     """
 
     async def start(self) -> None:
@@ -166,22 +171,22 @@ class Engine(Protocol):
         """
 
     async def join_transfer(self, init: TransferInit) -> None:
-        """Leave the previous weight transfer group, if any, and join the one that `init` describes.
+        """Join the process group that `init` describes, to receive weights. Leave the previous such group, if any.
 
         Raises:
             WeightSyncError: not all members joined before the timeout.
         """
 
     async def update_weights(self, update: WeightUpdate, sampler_id: str) -> WeightReceipt:
-        """Receive and load a new policy version. No group is running unless `update.keeps_requests` is set.
+        """Receive and load a new policy version. No group is being generated unless `update.keeps_requests` is set.
 
         With `keeps_requests`, running completions pause, keep their tokens and continue under the new weights. Their
-        `spans` record which version generated which tokens. New requests never reuse KV cache entries from old weights.
-        With `update.kv_cache == "recompute"`, continuing requests do not either.
+        `spans` record which version generated which tokens. New requests never reuse KV cache entries that the old
+        weights computed. The paused completions keep using their old entries, unless `update.kv_cache` is "recompute".
 
         Raises:
-            WeightSyncError: the update failed in the named phase and bucket. The weights are undefined until another
-                update succeeds. Running completions stay paused until then, or until `abandon`.
+            WeightSyncError: the update failed, and the message says where. The weights are undefined until another
+                update succeeds. Running completions stay paused until then, or until `abandon` is called.
         """
 
     def probe(self) -> EngineProbe:
@@ -198,7 +203,9 @@ class Engine(Protocol):
 
 
 def version_spans(spans: Iterable[VersionSpan]) -> tuple[VersionSpan, ...]:
-    """Merge consecutive spans of the same policy version, which occur when a restarted learner sends it again.
+    """Merge consecutive token spans that have the same policy version.
+
+    Such spans occur when a restarted learner sends the same version again while a completion is being generated.
 
     Example:
         >>> version_spans([VersionSpan(4, 0), VersionSpan(5, 9), VersionSpan(5, 12)])

@@ -30,7 +30,7 @@ class SamplerState(StrEnum):
 
 
 MEAN_WEIGHT = 0.1
-"""Weight of the newest group in exponential moving averages."""
+"""Weight of the newest finished group in the moving averages of completion length and sampler speed."""
 ALIVE = (SamplerState.STALE, SamplerState.READY, SamplerState.SUSPECT)
 """The states of samplers that have started and are not leaving."""
 
@@ -42,28 +42,31 @@ def mean_length(receipt: RolloutMetadata) -> float:
 
 @dataclass(slots=True, eq=False)
 class Work:
-    """A group, or a part of a group, that is waiting or running in the sampler pool."""
+    """A request to generate a group of completions, or a part of a group, while it is queued or running in the pool."""
 
     request: GroupRequest
     order: tuple[float, ...]
-    """The dispatch priority. Lower values go first, and each value is unique."""
+    """The sort key in the pool's queue. The request with the lowest key is sent first, and no two keys are equal."""
     expected_tokens: float = 0.0
     group_ref: Any = None
     """The Ray reference to the generated group. None until the request is sent to a sampler."""
     losses: int = 0
-    """Number of samplers that failed while they were running this work."""
+    """Number of samplers that crashed or hung while they were generating this request."""
     losses_alone: int = 0
-    """Number of those failures in which the sampler was running nothing else."""
+    """Number of samplers that crashed or hung while this request was the only one that they were generating."""
     refused_by: list[SamplerHandle] = field(default_factory=list)
-    """Samplers that rejected the request and kept running. A sampler appears twice if no other was available."""
+    """The samplers that rejected this request with an error but did not crash.
+
+    A sampler appears twice if the request was retried on it because no other sampler was available.
+    """
     whole: Work | None = None
-    """The group that this work is a part of. None for a complete group."""
+    """If this request is one part of a group that was split across samplers, the request for the whole group."""
     num_parts_left: int = 0
-    """The number of unfinished parts, if the group was split."""
+    """If this group was split across samplers, the number of its parts that have not finished."""
     parts: list[tuple[RolloutMetadata, Any]] = field(default_factory=list)
-    """The metadata and Ray reference of each finished part, if the group was split."""
+    """If this group was split across samplers, the metadata and Ray reference of each part that has finished."""
     is_given_up: bool = False
-    """Whether a part of this split group was dropped. The whole group is then dropped."""
+    """Whether this group was split across samplers and one part failed for good, which drops the whole group."""
 
     @property
     def group_id(self) -> int:
@@ -76,51 +79,54 @@ class Work:
 
 @dataclass(slots=True, eq=False)
 class SamplerHandle:
-    """The driver's record of one sampler actor. A replacement in the same slot gets a new handle."""
+    """The driver's record of one sampler actor. The replacement of a failed sampler gets a new record."""
 
     slot: int
     settings: SamplerSettings
     actor: Any
     state: SamplerState = SamplerState.STARTING
     since: float = field(default_factory=time.monotonic)
-    """The monotonic time at which the state began. While STARTING, the start timeout counts from here."""
+    """The monotonic time at which the sampler entered its current state. The startup timeout counts from this time."""
     info: SamplerInfo | None = None
     """The sampler's node and process. None until its engine has started."""
     version: int = NO_VERSION
     """The policy version that the sampler holds."""
     calls: dict[int, Work] = field(default_factory=dict)
-    """The running work, by call number."""
+    """The requests that this sampler is generating, keyed by the number that the pool gave to each call."""
     load: float = 0.0
-    """Expected number of tokens in the running work."""
+    """The estimated total number of tokens in the requests that this sampler is generating."""
     num_completions: int = 0
-    """Number of completions in the running work."""
+    """The total number of completions in the requests that this sampler is generating."""
     is_in_transfer: bool = False
-    """Whether it is receiving weights. Health checks pause meanwhile, because the transfer has its own timeout."""
+    """Whether the sampler is receiving weights. Health checks pause meanwhile, because the transfer has a timeout."""
     failed_transfers: int = 0
     """Number of consecutive failed weight transfers."""
     num_finished: int = 0
     seconds_per_token: float = 0.0
-    """Moving average of a group's wall time divided by its mean completion length."""
+    """The sampler's speed, as a moving average of a group's generation time divided by its mean completion length."""
     is_slow: bool = False
-    """Whether it is currently a straggler and has been logged as one."""
+    """Whether the sampler is currently much slower than the others, and the log has already reported that."""
     placed_ref: Any = None
-    """A Ray reference that resolves when the actor's process is running. None once the driver has seen that."""
+    """A Ray reference that resolves once Ray has started the sampler's process on a node.
+
+    The driver sets this field to None when it sees that the reference has resolved.
+    """
     is_unschedulable: bool = False
-    """Whether no node has had room for it for `deadlines.start_seconds`. It keeps waiting for one."""
+    """Whether the sampler is still waiting for a node with room after more than `deadlines.start_seconds`."""
     is_preparing: bool = False
-    """Whether its engine's start is waiting for the node check or the model download."""
+    """Whether the sampler cannot start its engine until its node has been checked and has downloaded the model."""
     is_evicted: bool = False
-    """Whether its node is draining. A replacement has started in another slot."""
+    """Whether the sampler's node is about to shut down, so that a replacement sampler has been started."""
     last_sign: float = 0.0
-    """The monotonic time of its last progress while busy, or of its last response while idle."""
+    """The monotonic time of the sampler's last sign of life: generation progress if busy, or any reply if idle."""
     tokens_seen: int = -1
     probed_at: float = 0.0
     is_probed: bool = False
-    """Whether the health probe sent at `probed_at` is still unanswered."""
+    """Whether the sampler has yet to answer the health check that was sent at `probed_at`."""
     asked_since: float | None = None
-    """The monotonic time of the first health probe after `last_sign`. None if there has been none."""
+    """The monotonic time of the first health check since the sampler's last sign of life, or None if none was sent."""
     busy_seconds: float = 0.0
-    """Time spent with running work, counted up to `counted_at`."""
+    """The time during which the sampler had at least one request to generate, counted up to the time `counted_at`."""
     counted_at: float = 0.0
     _generate: Any = None
     """The actor's generation method with its Ray call options, cached after the first call."""
@@ -142,7 +148,7 @@ class SamplerHandle:
         self.state, self.since = state, time.monotonic()
 
     def record_progress(self) -> None:
-        """Record that the sampler made progress or responded. This resets probing and clears the SUSPECT state."""
+        """Record that the sampler made progress or replied, so that it is no longer suspected of hanging."""
         self.last_sign, self.asked_since, self.is_probed = time.monotonic(), None, False
         if self.state is SamplerState.SUSPECT:
             self.enter(SamplerState.READY)
@@ -156,7 +162,7 @@ class SamplerHandle:
         return receipt_ref, group_ref
 
     def add(self, number: int, work: Work) -> None:
-        """Record that `work` has started on this sampler as call `number`."""
+        """Record that this sampler has started generating the request `work`. `number` identifies the call."""
         self.count_busy()
         if not self.calls:
             self.record_progress()
@@ -165,7 +171,7 @@ class SamplerHandle:
         self.num_completions += work.num_completions
 
     def take(self, number: int) -> Work:
-        """Remove and return the work of call `number`, because it has finished or is being reassigned."""
+        """Remove and return the request of the call `number`, because it has finished or moves to another sampler."""
         self.count_busy()
         work = self.calls.pop(number)
         self.load = self.load - work.expected_tokens if self.calls else 0.0
@@ -173,11 +179,14 @@ class SamplerHandle:
         return work
 
     def take_all(self) -> list[Work]:
-        """Remove and return all running work."""
+        """Remove and return all requests that this sampler is generating."""
         return [self.take(number) for number in list(self.calls)]
 
     def count_busy(self) -> None:
-        """Bring `busy_seconds` up to date. Call this before reading it and before changing `calls`."""
+        """Add the time since the last call to `busy_seconds` if the sampler is generating.
+
+        Call this before reading `busy_seconds`, and before adding or removing a request.
+        """
         now = time.monotonic()
         if self.calls:
             self.busy_seconds += now - self.counted_at

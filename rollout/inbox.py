@@ -11,9 +11,10 @@ Then = Callable[[Any, BaseException | None], None]
 """A callback that receives a call's (value, error). The error is None on success, and the value is None on failure."""
 
 _BATCHING_THRESHOLD, _BATCHING_SECONDS = 256, 0.005
-"""With more calls than this pending, the inbox sleeps briefly after the first reply to let others accumulate.
+"""When more than _BATCHING_THRESHOLD calls are pending, the inbox processes replies in batches.
 
-Switching threads for every reply costs about 10% more.
+After the first reply, it sleeps for _BATCHING_SECONDS so that more can arrive. Switching threads for every single reply
+would cost about 10% more.
 """
 
 

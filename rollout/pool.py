@@ -1,8 +1,10 @@
 """Dispatches group requests to samplers and retries the groups that fail.
 
-If a sampler crashes, hangs or leaves, another sampler generates its groups from the same seeds. A group that is
-suspected of crashing samplers runs alone from then on. It is dropped only if the crashes cannot be explained by
-unrelated failures. A large group can be split across idle samplers, and a Ray task then joins its parts.
+If a sampler crashes, hangs or leaves, another sampler generates its groups from the same seeds. A group that was on
+several failed samplers may be the cause of the failures, so it gets a sampler to itself from then on. The group is
+dropped if it keeps crashing samplers more often than unrelated failures would explain.
+
+A large group can be split across idle samplers, and a Ray task then joins its parts.
 """
 
 from __future__ import annotations
@@ -27,18 +29,25 @@ from .inbox import Inbox
 from .supervisor import POLL_SECONDS, Placements, SamplerSupervisor
 
 _FETCH_SECONDS = 0.1
-"""Timeout for fetching a result that has either arrived already or missed its timeout."""
+"""Timeout for `ray.get` on a call that has already been waited for. It is short, because no more waiting is needed."""
 KILLED_ENGINE_SECONDS = 5.0
 """Time for the processes of a killed engine to exit and free their GPU memory before a colocated learner needs it."""
 SUSPECT_LOSSES = 2
-"""A group runs alone after this many samplers have failed with it. One failure may be due to another group."""
-QUARANTINING_LOSSES = 2
-"""A group is dropped after this many samplers have failed while running it alone.
+"""After this many samplers have failed while generating a group, the group gets a sampler to itself.
 
-These failures must also outnumber the recent failures that did not involve the group. Otherwise they may be chance.
+That shows whether the group causes the failures. A single failure may be due to another group on the same sampler.
+"""
+QUARANTINING_LOSSES = 2
+"""A group can be dropped once this many samplers have failed while generating only that group.
+
+These failures must also outnumber the last hour's sampler failures that did not involve the group. Otherwise, samplers
+are failing in general, and the group may not be the cause.
 """
 MOST_LOSSES_ALONE = 6
-"""A group is always dropped after this many samplers have failed while running it alone."""
+"""A group is dropped once this many samplers have failed while generating only that group.
+
+This limit applies even if samplers often fail for unrelated reasons.
+"""
 MAX_REFUSALS = 2
 """A group is dropped after samplers have rejected it this many times."""
 _STAYING = (SamplerState.STARTING, *ALIVE)
@@ -47,7 +56,10 @@ _STAYING = (SamplerState.STARTING, *ALIVE)
 
 @dataclass(frozen=True, slots=True)
 class FinishedGroup:
-    """The result of a group request. `receipt` is None if the group was dropped after repeated failures."""
+    """The result of a request to generate a group.
+
+    `receipt` holds the group's metadata. It is None if the group was dropped after repeated failures.
+    """
 
     request: GroupRequest
     receipt: RolloutMetadata | None
@@ -81,7 +93,7 @@ class Backlog:
         self.put(Work(request, (request.required_version, place, next(self._numbers)), expected))
 
     def put(self, work: Work) -> None:
-        """Queue a retried group, or one part of a split group, at its assigned position."""
+        """Queue a request that already has its sort key, such as a retried group or one part of a split group."""
         heapq.heappush(self._heap, (work.order, work))
 
     def first(self) -> Work:
@@ -251,8 +263,8 @@ class SamplerPool:
     def finish_starting(self, check: Callable[[], None] = lambda: None) -> None:
         """Wait until no sampler is starting, calling `check` regularly.
 
-        Colocated runs need this before the learner uses the GPUs, because a starting engine measures the free memory
-        and cannot sleep yet.
+        When samplers share GPUs with the learner, call this before the learner uses the GPUs. A starting engine
+        measures the free GPU memory, and cannot release its own memory until it has started.
         """
         while self.supervisor.num_starting and self.supervisor.failure is None:
             check()
@@ -260,15 +272,17 @@ class SamplerPool:
             self._inbox.process_replies(POLL_SECONDS)
 
     def cancel_starts(self) -> None:
-        """End the samplers that are still starting. A run that is stopping has no time to wait for them."""
+        """Terminate the samplers that are still starting, so that a stopping run need not wait for them."""
         for sampler in self.supervisor.in_state(SamplerState.STARTING):
             self.supervisor.retire(sampler)
             self._num_cancelled += 1
 
     def sleep(self, check: Callable[[], None] = lambda: None) -> None:
-        """Make colocated engines free their GPU memory. They need `wake_up` and new weights before they generate again.
+        """Make the engines that share GPUs with the learner free their GPU memory.
 
-        No group may be running, unless it was abandoned. `check` is called while starting samplers are awaited.
+        Every group must have finished or been abandoned before this call. The method first waits for samplers that are
+        still starting, and calls `check` regularly meanwhile. Before the engines can generate again, they need
+        `wake_up` and a weight transfer.
         """
         import ray
 
@@ -290,7 +304,10 @@ class SamplerPool:
         self._call_alive("wake")
 
     def _call_alive(self, method: Literal["sleep", "wake"]) -> None:
-        """Call a method that discards the weights on every started sampler, and replace those that fail or time out."""
+        """Call `sleep` or `wake` on every started sampler, and replace the samplers that fail or time out.
+
+        After either call, a sampler has no valid weights until the next weight transfer.
+        """
         import ray
 
         calls = {sampler: getattr(sampler.actor, method).remote() for sampler in self.alive}
@@ -370,9 +387,9 @@ class SamplerPool:
             self._backlog.put(work)
 
     def _take_free_sampler(self, work: Work, free: list[tuple[float, int, SamplerHandle]]) -> SamplerHandle | None:
-        """Remove and return the first sampler in `free` that has capacity for `work`, or return None.
+        """Remove and return the first sampler in `free` that has capacity for the request `work`, or return None.
 
-        A sampler that has rejected the group is eligible only if no other sampler is running or about to start.
+        A sampler that has already rejected this request is chosen only if no other sampler is running or starting.
         """
         passed = work.refused_by
         if passed and all(one in passed for one in self.supervisor.in_state(*_STAYING) if not one.is_unschedulable):
@@ -395,9 +412,11 @@ class SamplerPool:
         return not is_alone and sampler.num_completions + work.num_completions <= self._most
 
     def _parts_for_idle(self, work: Work) -> int:
-        """Return the number of parts to split a group into, which is the number of idle samplers per queued group.
+        """Return how many parts to split a group into, so that idle samplers can share its generation.
 
-        A result below 2 means no split. Parts, and groups that were on a failed sampler, are never split.
+        The result is the number of idle samplers per queued group: 8 idle samplers and 2 queued groups give 4 parts. A
+        result below 2 means no split. A part is never split again, and a group that was on a failed sampler is not
+        split.
         """
         if not self._splits_groups or work.request.indices is not None or work.losses:
             return 1
@@ -475,9 +494,9 @@ class SamplerPool:
             self.supervisor.retire(sampler)
 
     def _part_ended(self, whole: Work, part: tuple[RolloutMetadata, Any] | None = None) -> None:
-        """Record that one part of a split group has ended. After the last part, join the results.
+        """Record that one part of a group that was split across samplers has ended. After the last, join all parts.
 
-        If `part` is None, the part was dropped, which drops the whole group.
+        A `part` of None means that the part failed for good, in which case the whole group is dropped.
         """
         whole.num_parts_left -= 1
         if part is None:
@@ -511,7 +530,10 @@ class SamplerPool:
 
 
 def quarantine_reason(work: Work, num_lost: int) -> str:
-    """Return the reason for dropping a group, or "" to retry it. `num_lost` counts recent sampler failures."""
+    """Return the reason for dropping a group whose generation failed, or "" if the group should be retried.
+
+    `num_lost` is the number of sampler failures in the last hour, whether or not they involved this group.
+    """
     alone, others = work.losses_alone, num_lost - work.losses
     if alone >= QUARANTINING_LOSSES and (alone > others or alone >= MOST_LOSSES_ALONE):
         return f"{work.losses} samplers failed while generating it, and {alone} of them were running no other group"

@@ -41,11 +41,17 @@ from .engines import ENGINES
 
 _LOG = logging.getLogger(__name__)
 ANSWER_SECONDS = 10.0
-"""Timeout for a voting worker to say whether a vote is decided. After a timeout, the group is generated in full."""
+"""How long a sampler waits for a voting worker to say whether a group's majority answer is already certain.
+
+If it is, the sampler can stop the completions that are needed only for the vote. After a timeout, none are stopped.
+"""
 _QUIET_SECONDS = 3600.0
-"""Early stopping is disabled for a group if none of its completions finishes for this long."""
+"""If none of a group's completions finishes for this long, the sampler stops checking whether its vote is decided."""
 _UPDATE_STEPS = 10
-"""Upper bound on the phases of a weight update other than its buckets. Each has the same timeout as a bucket."""
+"""Upper bound on the number of phases in a weight update (pause, resume and so on), not counting the weight buckets.
+
+Each phase and each bucket has its own timeout, so this number is used to bound the duration of the whole update.
+"""
 _ABANDON_SECONDS = 15.0
 """Timeout for the `generate` calls of abandoned groups to return."""
 _GPUS_SECONDS = 120.0
@@ -137,7 +143,10 @@ class Sampler:
         return pickle.dumps(receipt, pickle.HIGHEST_PROTOCOL), group
 
     async def _generate(self, request: GroupRequest) -> tuple[RolloutGroup, int]:
-        """Run the request on the engine, stopping its vote-only completions early once the vote is decided."""
+        """Generate a group on the engine, stopping early the completions that are no longer needed.
+
+        Some completions only vote and are not trained on. They are stopped once the majority answer cannot change.
+        """
         engine = self._running_engine()
         if request.voter is None or not request.vote_only:
             return await engine.generate(request, self._version)
@@ -149,10 +158,11 @@ class Sampler:
             asking.cancel()
 
     async def _stop_decided(self, request: GroupRequest, finished: asyncio.Queue[Completion]) -> None:
-        """Stop the vote-only completions as soon as the voting worker reports that the winner can no longer change.
+        """Stop the completions that only vote and are not trained on, as soon as the majority answer cannot change.
 
-        Only one query is in flight at a time. Completions that finish during it are included in the next one. If the
-        voting worker fails or times out, the group is generated in full.
+        A voting worker is asked about the completions that arrive in `finished`, one query at a time. Completions that
+        finish during a query are included in the next query. If the voting worker fails or times out, no completion is
+        stopped.
         """
         texts: list[tuple[int, str, FinishReason]] = []
         num_completions, stoppable = request.sampling.num_completions, set(request.vote_only) & set(request.drawn)
@@ -182,7 +192,8 @@ class Sampler:
     async def abandon(self) -> None:
         """Abort all groups and wait until the engine is idle. Their `generate` calls raise `RolloutError`.
 
-        A weight update in progress finishes first. An update that is requested later waits for this call.
+        If a weight update is in progress, this method lets it finish first. A weight update that is requested during
+        this call waits until the call returns.
 
         Raises:
             EngineDied: the engine process has exited.
@@ -229,7 +240,7 @@ class Sampler:
         await self._running_engine().wake()
 
     async def join_transfer(self, init: TransferInit) -> None:
-        """Join the weight transfer group that `init` describes.
+        """Join the process group that `init` describes, over which the learner will send weights.
 
         Raises:
             WeightSyncError: not all members joined before the timeout.
@@ -240,9 +251,9 @@ class Sampler:
             raise _with_prefix(self._name, exc) from exc
 
     async def cancel_transfer(self, epoch: int) -> None:
-        """Stop waiting for weights in the transfer group `epoch`, which the learner has aborted.
+        """Stop waiting for weights, because the learner has aborted the transfer in the process group numbered `epoch`.
 
-        Engines without a `cancel_transfer` method wait until their own timeout.
+        If the engine has no `cancel_transfer` method, it keeps waiting until its own timeout expires.
         """
         if (cancel := getattr(self._running_engine(), "cancel_transfer", None)) is not None:
             cancel(epoch)
@@ -289,7 +300,7 @@ class Sampler:
             EngineTimeout: an update is still running after `seconds`.
         """
         if not await self._finish_update(seconds):
-            raise EngineTimeout(f"{self._name} is still waiting for weights.")
+            raise EngineTimeout(f"{self._name} did not finish its weight update in time.")
 
     async def stop(self) -> None:
         """Shut down the engine and all processes that it started. It is safe to call this repeatedly."""
@@ -324,8 +335,8 @@ class Sampler:
         if self._num_groups or self._is_updating:
             raise WeightSyncError(
                 f"{self._name}: {self._num_groups} groups are running"
-                f"{', and so is a weight update' if self._is_updating else ''}. "
-                f"Wait for them or abandon them before {what}."
+                f"{', and a weight update is in progress' if self._is_updating else ''}. "
+                f"The sampler must be idle before {what}. Wait until it is, or abandon its groups."
             )
 
     def _running_engine(self) -> Engine:
@@ -335,15 +346,19 @@ class Sampler:
 
 
 def _with_prefix(prefix: str, error: WeightSyncError) -> WeightSyncError:
-    """Return the error with `prefix` before its message. An abort keeps its type, so that the sampler is not blamed."""
+    """Return a copy of the error with `prefix` before its message.
+
+    A `TransferAborted` error keeps its type, which tells the learner that this sampler did not cause the failure.
+    """
     return (TransferAborted if isinstance(error, TransferAborted) else WeightSyncError)(f"{prefix}: {error}")
 
 
 async def gpus_of(bundles: Sequence[int]) -> list[str]:
-    """Return the CUDA device IDs of the given bundles in this actor's placement group.
+    """Return the CUDA device IDs of the GPUs that a colocated sampler shares with learner ranks.
 
-    Ray shows an actor only the GPU of its own bundle, which is the first one. For each other bundle, a short task
-    claims the unused half of its GPU and reports the device, which is also that of the learner rank in the bundle.
+    `bundles` lists the Ray placement group bundles that hold those GPUs. The sampler's actor runs in the first bundle,
+    and Ray shows it only that bundle's GPU. To find each other GPU, a short Ray task runs in its bundle and reports the
+    device that it sees. The task fits there because a learner rank reserves only half of the GPU.
     """
     import ray
     from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy

@@ -1,8 +1,10 @@
 """Supervises the samplers of a pool: it starts them, checks their health, replaces them and scales their number.
 
-A busy sampler is healthy while it produces tokens, and an idle one while its engine responds. A failed sampler is
-replaced immediately the first time and with backoff afterwards, within an hourly budget. A `Placements` object decides
-where samplers run and how they are configured.
+A busy sampler counts as healthy while it produces tokens. An idle sampler counts as healthy while its engine responds.
+Each sampler occupies a slot, which is a numbered reservation of resources that the sampler's replacement reuses. A
+failed sampler is replaced immediately the first time, and with growing delays if its replacements keep failing. The
+number of replacements per hour is limited. A `Placements` object decides where samplers run and how they are
+configured.
 """
 
 from __future__ import annotations
@@ -39,7 +41,10 @@ _LEAVING_ORDER = (SamplerState.STARTING, SamplerState.STALE, SamplerState.SUSPEC
 
 
 def end(actor: Any, info: SamplerInfo | None) -> None:
-    """Kill a sampler's actor without waiting. Also kill its process directly, because a frozen one ignores Ray."""
+    """Kill a sampler's Ray actor without waiting.
+
+    The actor's process is also killed directly, because a frozen process does not react to `ray.kill`.
+    """
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -62,7 +67,7 @@ def count_last_hour(times: deque[float], now: float) -> int:
 
 
 PROBES_PER_DEADLINE = 4
-"""Minimum number of health probes of a busy sampler within `deadlines.rollout_seconds`."""
+"""A busy sampler is asked for its progress at least this many times per `deadlines.rollout_seconds`."""
 MIN_GROUPS_FOR_SPEED = 3
 """Number of groups that a sampler must finish before its speed is compared with the others."""
 SLOW_RATIO = 3.0
@@ -70,7 +75,10 @@ SLOW_RATIO = 3.0
 
 
 def stragglers(samplers: Iterable[SamplerHandle]) -> list[tuple[SamplerHandle, float]]:
-    """Update each sampler's `is_slow`. Return the new stragglers with their time per token relative to the median."""
+    """Find the samplers that have newly become much slower than the others, and update each sampler's `is_slow`.
+
+    Return pairs of such a sampler and its time per token divided by the median time per token.
+    """
     known = [sampler for sampler in samplers if sampler.num_finished >= MIN_GROUPS_FOR_SPEED]
     if len(known) < 2:
         return []
@@ -85,21 +93,27 @@ def stragglers(samplers: Iterable[SamplerHandle]) -> list[tuple[SamplerHandle, f
 
 
 MAX_FAILED_STARTS = 3
-"""A slot is abandoned after this many consecutive failed starts."""
+"""A failed sampler is no longer replaced after this many of its replacements in a row have failed to start."""
 MAX_UNPRODUCTIVE_SAMPLERS = 20
-"""A slot is abandoned after this many consecutive samplers failed before finishing a group."""
+"""Limit on repeated replacement of a sampler that keeps failing.
+
+Replacement stops once this many successive samplers in one position of the pool fail without finishing a group.
+"""
 
 
 class Restarts:
-    """The restart budget and backoff of a pool. Callers pass in the monotonic time in seconds."""
+    """Decides whether and when a failed sampler is replaced, using an hourly limit and exponential backoff.
+
+    The class reads no clock. Callers pass in the monotonic time in seconds.
+    """
 
     def __init__(self, section: RestartSection) -> None:
         self._section = section
         self._times: deque[float] = deque()
         self._num_unproductive: Counter[int] = Counter()
-        """The number of consecutive samplers that failed before finishing a group, by slot."""
+        """For each slot (position in the pool), how many samplers in a row failed before finishing any group."""
         self.failed_starts: Counter[int] = Counter()
-        """The number of consecutive failed starts, by slot."""
+        """For each slot (position in the pool), how many samplers in a row failed to start."""
 
     def due(self, slot: int, now: float, *, did_work: bool) -> float | str:
         """Record a sampler's failure. Return the time to start its replacement, or the reason why there will be none.
@@ -125,15 +139,16 @@ class Restarts:
 def choose_to_remove(
     nodes: Mapping[SamplerHandle, str | None], count: int, in_other_use: Collection[str]
 ) -> list[SamplerHandle]:
-    """Choose the samplers to remove so that as many nodes as possible become empty.
+    """Choose which samplers to remove when the pool shrinks, so that as many nodes as possible become empty.
 
-    Samplers that are not working go first, and among them those without a node. The others leave node by node,
-    starting with the node that has the fewest samplers. Within a node, the least loaded sampler goes first.
+    Samplers that are starting, lack current weights or are unresponsive are chosen first. Among those, samplers that
+    have no node yet come first. Healthy samplers are chosen node by node, starting with the node that has the fewest
+    samplers. Within a node, the least loaded sampler is chosen first.
 
     Args:
-        nodes: the ID of each candidate's node, or None if it has no node yet.
+        nodes: the ID of each candidate's node, or None if the candidate has no node yet.
         count: how many samplers to choose.
-        in_other_use: IDs of nodes that stay busy without their samplers. Their samplers go last.
+        in_other_use: IDs of nodes that would stay busy even without their samplers. Those samplers are chosen last.
     """
     by_node: defaultdict[str | None, list[SamplerHandle]] = defaultdict(list)
     for sampler, node_id in nodes.items():
@@ -152,36 +167,44 @@ def choose_to_remove(
 
 
 class Placements(Protocol):
-    """Tells a pool where its samplers run. Each numbered slot has one reservation, which replacements reuse."""
+    """Tells a pool where its samplers run and with which settings.
+
+    Each sampler occupies a slot, which is a numbered reservation of resources. When a sampler fails, its replacement
+    reuses the slot.
+    """
 
     needs_preparation: bool
-    """Whether samplers that start during the run must wait for `prepare`."""
+    """Whether a sampler that is added during the run must wait until `prepare` has checked and set up its node."""
 
     def settings(self, slot: int, /) -> SamplerSettings:
-        """Return the settings of a slot's sampler. Each slot has a unique sampler ID."""
+        """Return the settings of the sampler at position `slot` in the pool. Each position has a unique sampler ID."""
 
     def options(self, slot: int) -> Mapping[str, Any]:
-        """Return the Ray actor options for a slot. The first call reserves resources without waiting for them.
+        """Return the Ray actor options for the sampler at position `slot` in the pool.
+
+        The first call for a slot requests its resources from Ray, without waiting for them to become available.
 
         Raises:
-            ResourceError: this slot cannot have a sampler.
+            ResourceError: no sampler can be placed in this slot.
         """
 
     def release(self, slot: int) -> None:
-        """Release the slot's reservation."""
+        """Release the Ray resources that are reserved for the sampler at position `slot` in the pool."""
 
     def why_unplaced(self, slot: int) -> str:
-        """Describe the resources that the slot needs and those that are free, for an error message."""
+        """Explain why the sampler at position `slot` has no node, by listing the needed and free resources."""
 
     def prepare(self, slot: int) -> bool:
-        """Advance the check of the slot's node and the model download to it. Return whether both are done.
+        """Make the node of the sampler at position `slot` ready, by checking the node and downloading the model to it.
+
+        Call this repeatedly. It returns True once the check and the download have both finished.
 
         Raises:
             ResourceError: the sampler cannot start on this node.
         """
 
     def node_of(self, slot: int) -> str | None:
-        """Return the ID of the slot's node, or None if it has none yet."""
+        """Return the ID of the node for the sampler at position `slot` in the pool, or None if it has no node yet."""
 
     def nodes_in_other_use(self) -> Collection[str]:
         """Return the IDs of nodes that would stay busy without this pool's samplers."""
@@ -190,15 +213,15 @@ class Placements(Protocol):
         """Return the IDs of nodes that are about to shut down, and whose samplers should be replaced now."""
 
     def inherit(self, slot: int, predecessor: int) -> None:
-        """Give a new slot the same kind of sampler as the slot that it replaces."""
+        """Give the new pool position `slot` the same kind of sampler as position `predecessor`, which it replaces."""
 
 
 class SamplerSupervisor:
     """Keeps a pool at its target number of healthy samplers.
 
-    It reacts to failures, hangs, draining nodes and scaling requests. Results of actor calls arrive through the inbox,
-    and only `await_started` blocks. A new sampler becomes STALE and waits for weights, or READY if its weights never
-    change.
+    It reacts to failures, hangs, nodes that are about to shut down, and scaling requests. Replies from the samplers
+    arrive asynchronously through an `Inbox`, so no method blocks except `await_started`. A newly started sampler
+    normally waits for a weight sync in the STALE state. A sampler whose weights never change is READY at once.
     """
 
     def __init__(
@@ -210,15 +233,15 @@ class SamplerSupervisor:
         inbox: Inbox,
         give_back: Callable[[SamplerHandle, bool], str],
     ) -> None:
-        """Create an empty roster.
+        """Create a supervisor that has no samplers yet.
 
-        `release_pages(sampler, has_failed)` requeues all work of a sampler that failed or is leaving. It returns a
-        description of that work for the log.
+        The supervisor calls `give_back(sampler, has_failed)` when a sampler fails or leaves. That callback must requeue
+        the sampler's unfinished groups and return a description of them for the log.
         """
         self._placements, self._section, self._deadlines, self._namespace = placements, section, deadlines, namespace
         self._inbox, self._give_back = inbox, give_back
         self.samplers: list[SamplerHandle] = []
-        """The samplers that are neither dead nor retired."""
+        """The samplers that have neither failed nor been removed from the pool."""
         self.history: deque[str] = deque(maxlen=KEPT_EVENTS)
         """The most recent log messages, which `quorum scale` and `quorum top` show."""
         self.failure: QuorumError | None = None
@@ -226,16 +249,16 @@ class SamplerSupervisor:
         self.num_lost = 0
         self._lost_at: deque[float] = deque()
         self._oom_killed_at: dict[int, float] = {}
-        """The time at which a sampler was last killed for lack of memory, by slot."""
+        """For each slot (position in the pool), the time at which its sampler was last killed for lack of memory."""
         self._restarts = Restarts(section.restart)
         self._due: dict[int, float] = {}
-        """The time at which each scheduled replacement starts, by slot."""
+        """For each slot (position in the pool) whose sampler has failed, the time at which to start the replacement."""
         self._ending: dict[SamplerHandle, float] = {}
-        """Retired samplers that are shutting down, with the time at which each is killed if it has not finished."""
+        """The removed samplers that are still shutting down, each with the time at which it will be killed."""
         self._num_starts: Counter[int] = Counter()
-        """The number of samplers started so far, by slot."""
+        """For each slot (position in the pool), the number of samplers that have been started in it."""
         self._replacement_slots: dict[int, int] = {}
-        """The slot of each evicted sampler's replacement, by the evicted sampler's slot."""
+        """Maps the slot (pool position) of each sampler on a node that is shutting down to its replacement's slot."""
         self._checked_at = 0.0
         self._is_up = False
         """Whether the initial samplers have all started. Until then, any failed start is fatal."""
@@ -261,14 +284,14 @@ class SamplerSupervisor:
 
     @property
     def num_unschedulable(self) -> int:
-        """Number of samplers that no node has had room for during `deadlines.start_seconds`."""
+        """Number of samplers that have waited longer than `deadlines.start_seconds` for a node with room for them."""
         return sum(sampler.is_unschedulable for sampler in self.in_state(SamplerState.STARTING))
 
     def in_state(self, *states: SamplerState) -> list[SamplerHandle]:
         return [sampler for sampler in self.samplers if sampler.state in states]
 
     def add(self) -> None:
-        """Start a sampler in a new slot. Raise ResourceError if the pool cannot grow."""
+        """Start one additional sampler. Raise ResourceError if the pool cannot grow."""
         self._start(len(self._num_starts))
 
     def await_started(self) -> None:
@@ -283,7 +306,11 @@ class SamplerSupervisor:
         self._is_up = True
 
     def check_health(self) -> None:
-        """Check health, pending starts, draining nodes and due replacements, at most once every `POLL_SECONDS`."""
+        """Do the periodic supervision, at most once every `POLL_SECONDS`.
+
+        This checks running and starting samplers, replaces samplers on nodes that are about to shut down, and starts
+        the replacements whose backoff delay has passed.
+        """
         now = time.monotonic()
         if now - self._checked_at < POLL_SECONDS:
             return
@@ -308,10 +335,10 @@ class SamplerSupervisor:
             )
 
     def _evict_from_draining_nodes(self) -> None:
-        """Start a replacement for each sampler on a draining node.
+        """Start a replacement for each sampler whose node is about to shut down.
 
-        An evicted sampler works until its own replacement is ready. If no node has room for the replacement, it works
-        until its node is gone.
+        The old sampler keeps generating until its replacement is ready. If no node has room for the replacement, the
+        old sampler keeps generating until its node is gone.
         """
         if draining := self._placements.draining_nodes():
             for sampler in self._staying():
@@ -332,9 +359,10 @@ class SamplerSupervisor:
                 sampler.enter(SamplerState.DRAINING)
 
     def _is_covered(self, evicted: SamplerHandle) -> bool:
-        """Return whether an evicted sampler's replacement is ready.
+        """Return whether a sampler whose node is about to shut down can be removed, because its replacement is ready.
 
-        If the pool has shrunk and no longer includes the replacement, any ready sampler that stays is enough.
+        If the pool has shrunk and the replacement was removed, any other ready sampler that stays in the pool counts as
+        the replacement.
         """
         slot = evicted.slot
         while slot in self._replacement_slots:  # The replacement's node may be draining too.
@@ -346,7 +374,10 @@ class SamplerSupervisor:
         return any(sampler.state is SamplerState.READY for sampler in successors)
 
     def _prepare(self, sampler: SamplerHandle, now: float) -> None:
-        """Start a placed sampler's engine once its node is prepared. The start timeout does not run until then."""
+        """Start a sampler's engine once its node has been checked and has downloaded the model.
+
+        The time spent waiting for the node does not count toward the sampler's startup timeout.
+        """
         sampler.since = now
         try:
             if self._placements.prepare(sampler.slot):
@@ -355,7 +386,10 @@ class SamplerSupervisor:
             self._start_failed(sampler, f"sampler {sampler.sampler_id} did not start, because {error}")
 
     def _check_starts(self, now: float) -> None:
-        """Advance the samplers that are starting. The start timeout restarts when a sampler is placed on a node."""
+        """Check each starting sampler, and handle those that have exceeded `deadlines.start_seconds`.
+
+        The timeout restarts when Ray places a sampler on a node, so that the engine has the full time to start.
+        """
         for sampler in self.in_state(SamplerState.STARTING):
             if sampler.placed_ref is not None and _is_resolved(sampler.placed_ref):  # The engine gets a full timeout.
                 sampler.placed_ref, sampler.is_unschedulable, sampler.since = None, False, now
@@ -371,11 +405,11 @@ class SamplerSupervisor:
                 sampler.is_unschedulable, sampler.since = True, now
 
     def _check_sampler(self, sampler: SamplerHandle, now: float) -> None:
-        """Send a health probe if one is due, and mark a silent sampler as suspect or failed.
+        """Send a health check if one is due, and mark a sampler that does not respond as suspect or failed.
 
-        A dead sampler is detected by the next failed call, which for an idle one comes within
-        `deadlines.probe_seconds`. A hang is detected after `deadlines.rollout_seconds` if the sampler is busy, and
-        after twice `deadlines.probe_seconds` if it is idle.
+        A dead sampler is detected when the next call to it fails. An idle sampler gets such a call within
+        `deadlines.probe_seconds`. A hung sampler is detected after `deadlines.rollout_seconds` if it is busy, and after
+        twice `deadlines.probe_seconds` if it is idle.
         """
         is_busy, patience, limit = not sampler.is_idle, self._deadlines.probe_seconds, self._deadlines.rollout_seconds
         every = min(patience, limit / PROBES_PER_DEADLINE) if is_busy else patience
@@ -446,9 +480,10 @@ class SamplerSupervisor:
         self._check_strength(sampler.slot, reason)
 
     def remove(self, count: int) -> list[SamplerHandle]:
-        """Shrink the pool by `count` samplers, and return those that are now DRAINING.
+        """Shrink the pool by `count` samplers. Return the samplers that will leave after finishing their groups.
 
-        Replacements that have not started yet are cancelled first. `choose_to_remove` selects the rest.
+        Scheduled replacements that have not started yet are cancelled first, and count toward `count`.
+        `choose_to_remove` selects the remaining samplers.
         """
         for slot in sorted(self._due, reverse=True)[: max(0, count)]:
             del self._due[slot]
@@ -475,9 +510,9 @@ class SamplerSupervisor:
             self._inbox.expect(sampler.actor.stop.remote(), lambda _, error: self._end(sampler))
 
     def _end(self, sampler: SamplerHandle) -> None:
-        """Kill a retired sampler that has stopped or timed out, and then release its reservation.
+        """Kill a removed sampler whose shutdown has finished or timed out, and then release its Ray resources.
 
-        An earlier release would kill the actor before its engine had cleaned up.
+        The resources are not released sooner, because Ray would then kill the actor before its engine had cleaned up.
         """
         if self._ending.pop(sampler, None) is not None:
             end(sampler.actor, sampler.info)
@@ -501,7 +536,10 @@ class SamplerSupervisor:
         self._lost_at.append(time.monotonic())
 
     def _start(self, slot: int) -> None:
-        """Create a slot's actor without waiting. Start its engine too, unless its node must be prepared first."""
+        """Create the actor of the sampler at position `slot` in the pool, without waiting for it.
+
+        Its engine is started too, unless the node must first be checked and download the model.
+        """
         import ray
 
         options, settings = self._placements.options(slot), self._placements.settings(slot)
@@ -574,7 +612,11 @@ class SamplerSupervisor:
         return "another takes its place" + (f" in {when - now:.0f} s" if when - now >= 1 else "")
 
     def _check_strength(self, slot: int, reason: str) -> None:
-        """Set `failure` if too few samplers remain, or if a slot ran out of memory twice within an hour."""
+        """After a sampler has failed, set `self.failure` if the run cannot continue.
+
+        That is the case if fewer than `rollout.min_samplers` remain, or if the sampler and an earlier one in the same
+        slot were both killed for lack of memory within an hour.
+        """
         if KILLED_FOR_MEMORY in reason:
             now = time.monotonic()
             before, self._oom_killed_at[slot] = self._oom_killed_at.get(slot), now

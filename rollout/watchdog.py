@@ -1,12 +1,15 @@
 """A watchdog process that kills leftover processes when its owner (the process that started it) or the driver exits.
 
-When a driver is killed, Ray ends its actors about ten seconds later and its own agents later still. An actor's children
-end with it, but its grandchildren, such as engine workers, keep running. The watchdog identifies all of them by a mark:
-an inherited environment variable, which survives re-parenting and new sessions. It also removes their shared memory and
+Ray's own cleanup is slow and incomplete. When a driver is killed, Ray ends the driver's actors about ten seconds later,
+and its own agent processes later still. An actor's children end with the actor, but its grandchildren, such as engine
+workers, keep running.
+
+The watchdog finds all these processes by a mark, which is an environment variable that they inherit. The mark remains
+even if a process gets a new parent or starts a new session. The watchdog also removes the processes' shared memory and
 temporary files.
 
 The watchdog is a standalone script that uses only the standard library and about 10 MB of memory. It detaches from its
-owner, because Ray kills an actor's direct children first.
+owner, because Ray would otherwise kill it first, as a direct child of the actor.
 """
 
 from __future__ import annotations
@@ -22,9 +25,10 @@ from contextlib import contextmanager, suppress
 from types import MappingProxyType
 
 KEEP_ENVIRONMENT = "SPT_NOENV"
-"""Setting this variable keeps the environment readable in /proc for processes that change their title.
+"""An environment variable that stops `setproctitle` from overwriting a process's environment in /proc.
 
-Ray's agents and vLLM's engine core do that.
+Ray's agents and vLLM's engine core change their process titles. Without this variable, the watchdog could not read
+their environment, which is how it recognizes the processes to kill.
 """
 SHARED_MEMORY = "/dev/shm"
 SHARED_PREFIXES = ("psm_", "sem.mp-")
@@ -36,15 +40,16 @@ _DISMISS_SECONDS = 10.0
 
 
 def new_mark(kind: str) -> str:
-    """Return a unique mark of the form "QUORUM_<KIND>=<random hex>"."""
+    """Return a unique environment entry, "QUORUM_<KIND>=<random hex>", that marks processes for a watchdog to kill."""
     return f"QUORUM_{kind.upper()}={os.urandom(16).hex()}"
 
 
 @contextmanager
 def marking(mark: str, folder: str = "", defaults: Mapping[str, str] = MappingProxyType({})) -> Iterator[None]:
-    """Set the mark in the environment, so that processes started in the block and their descendants inherit it.
+    """Put the environment entry `mark` on all processes that start inside the `with` block, and on their descendants.
 
-    If `folder` is given, they use it for temporary files. `defaults` are further variables, applied only if unset.
+    A watchdog uses the mark to find those processes. If `folder` is given, the processes use it for temporary files.
+    `defaults` holds further environment variables, each of which is set only if it has no value yet.
     """
     name, _, value = mark.partition("=")
     changed = {name: value, KEEP_ENVIRONMENT: "1"} | ({"TMPDIR": folder} if folder else {})
@@ -81,10 +86,10 @@ def start(mark: str, *watched: int, folder: str = "") -> int:
 
 
 def dismiss(pid: int) -> None:
-    """Tell a watchdog to clean up and exit without killing its owner, and wait for it to finish.
+    """Tell a watchdog to clean up and exit without killing the process that started it, and wait for it to finish.
 
-    Only the watchdog knows which shared memory belonged to processes that have exited. It is killed if it takes too
-    long. The call does nothing if it has already exited.
+    The cleanup is left to the watchdog, because only the watchdog knows which shared memory belonged to processes that
+    have exited. A watchdog that takes too long is killed. The call does nothing if the watchdog has already exited.
     """
     identity = started_at(pid)
     if identity is None:
@@ -107,7 +112,7 @@ def stop(pid: int, started: str | None = None) -> None:
 
 
 def marked(mark: str) -> list[int]:
-    """Return the IDs of this user's running processes that carry the mark, excluding the caller."""
+    """Return the IDs of this user's running processes whose environment contains `mark`, excluding the caller."""
     wanted = mark.encode()
     found = []
     for entry in os.listdir("/proc"):
@@ -123,7 +128,10 @@ def marked(mark: str) -> list[int]:
 
 
 def end_marked(mark: str, grace_seconds: float = 0.0) -> list[int]:
-    """Wait up to `grace_seconds` for the marked processes to exit, then kill the rest and return their IDs."""
+    """Kill the processes whose environment contains `mark`, and return the IDs of those that were killed.
+
+    The processes first get up to `grace_seconds` to exit by themselves.
+    """
     deadline = time.monotonic() + grace_seconds
     while (pids := marked(mark)) and time.monotonic() < deadline:
         time.sleep(0.05)
@@ -157,7 +165,10 @@ def _listing() -> dict[str, str]:
 
 
 def started_at(pid: int) -> str | None:
-    """Return a process's start time in kernel ticks, or None if it has exited. This detects reuse of a process ID."""
+    """Return a process's start time in kernel ticks, or None if the process has exited.
+
+    Comparing start times shows whether a process ID has been reused by another process.
+    """
     try:
         with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as file:
             fields = file.read().rpartition(")")[2].split()
@@ -167,13 +178,14 @@ def started_at(pid: int) -> str | None:
 
 
 _DISMISSED: list[bool] = []
-"""A flag that the SIGUSR1 handler sets by appending to it. It is non-empty after `dismiss`."""
+"""Non-empty once `dismiss` has told this watchdog to exit. The SIGUSR1 handler sets the flag by appending to it."""
 
 
 def watch(mark: str, folder: str, watched: Sequence[int]) -> None:
-    """Wait until a watched process exits, then kill the owner and all marked processes and remove their files.
+    """Wait until one of the `watched` processes exits, then kill the marked processes and remove their files.
 
-    The owner is `watched[0]`. After `dismiss`, the owner and its shared memory are left alone.
+    A process is marked if its environment contains `mark`. The owner, `watched[0]`, is the process that started this
+    watchdog, and it is killed too. If `dismiss` ends the wait instead, the owner and its shared memory are left alone.
     """
     owner, identities = watched[0], {pid: started_at(pid) for pid in watched}
     names: set[str] = set()

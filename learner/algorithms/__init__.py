@@ -1,4 +1,4 @@
-"""Advantage estimators and policy losses. They are pure functions that know nothing of ranks or micro-batches."""
+"""Advantage estimators and policy losses, written as pure functions that do not depend on ranks or micro-batches."""
 
 from .advantages import ALGORITHMS, Algorithm
 from .losses import LOSSES, LossInputs, TokenLosses

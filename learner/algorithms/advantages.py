@@ -28,7 +28,7 @@ class Algorithm:
     """
     level: Literal["completion", "token"] = "completion"
     is_relative: bool = True
-    """Whether a group's advantages are all 0 when its trained completions have equal rewards."""
+    """Whether the estimator compares completions within a group, so that equal rewards give advantages of 0."""
     is_standardized: bool = False
     """Whether the learner standardizes advantages to mean 0 and standard deviation 1 over all tokens of the step."""
     needs_critic: bool = False
@@ -39,9 +39,10 @@ def _estimate_if_rewards_differ(
     train_mask: NDArray[np.bool_],
     estimate: Callable[[NDArray[np.float64]], NDArray[np.float64]],
 ) -> NDArray[np.float64]:
-    """Apply `estimate` to the rewards of a group's trained completions and return advantages [k].
+    """Apply `estimate` to the rewards that `train_mask` selects, and return the advantages [k] of the group.
 
-    Untrained completions get 0. All completions get 0 if the trained rewards are equal or there is only one.
+    Completions outside `train_mask` get an advantage of 0. All advantages are 0 if the selected rewards are equal, or
+    if only one completion is selected.
     """
     advantages = np.zeros(len(rewards), dtype=np.float64)
     trained = np.asarray(rewards, dtype=np.float64)[train_mask]
@@ -56,8 +57,9 @@ def mean_centered_advantages(
 ) -> NDArray[np.float64]:
     """Compute Dr. GRPO advantages, A_i = r_i - mean (arXiv 2503.20783, section 3.2).
 
-    This is GRPO without division by the group's standard deviation, and equals RLOO times (n - 1) / n. Dr. GRPO also
-    drops the per-completion length normalization. Set `learner.aggregation: sequence_constant` for that part.
+    This is GRPO without division by the group's standard deviation. With n trained completions, the result equals the
+    RLOO advantage times (n - 1) / n. Dr. GRPO also stops dividing each completion's loss by its length. To get that
+    second change, set `learner.aggregation: sequence_constant`.
     """
     return _estimate_if_rewards_differ(rewards, train_mask, lambda trained: trained - trained.mean())
 
@@ -74,8 +76,9 @@ def grpo_advantages(
 ) -> NDArray[np.float64]:
     """Compute GRPO advantages, A_i = (r_i - mean) / (std + epsilon) (arXiv 2402.03300, equation 4 and section 4.1.2).
 
-    The mean and the sample standard deviation (divisor n - 1) are taken over the group's trained completions. The
-    division gives more weight to groups whose rewards vary less. `dr_grpo` omits it.
+    The mean and the sample standard deviation (divisor n - 1) are taken over the group's n trained completions.
+    Dividing by the standard deviation gives more weight to groups whose rewards vary less. The `dr_grpo` estimator
+    omits this division.
     """
 
     def standardized(trained: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -161,4 +164,4 @@ ALGORITHMS: Registry = {
     "reinforce_pp_baseline": Entry(Algorithm(mean_centered_advantages, **_GLOBAL)),
     "ppo": Entry(Algorithm(gae_advantages, level="token", needs_critic=True, **_GLOBAL), GAEOptions),
 }
-"""Advantage estimators by name. Each entry's target is an `Algorithm`."""
+"""The advantage estimators by name. Each `Entry` holds an `Algorithm` and, optionally, the class of its options."""

@@ -1,6 +1,6 @@
 """Policy losses. To add one, write a pure function and register it in `LOSSES`.
 
-The losses import torch only when called, because the driver needs only their options.
+The losses import torch only when called, because the driver imports this module only for their option classes.
 """
 
 from __future__ import annotations
@@ -28,8 +28,10 @@ class LossInputs:
     logprobs: Tensor
     """[N] float32 log-probabilities under the current policy, with gradient."""
     old_logprobs: Tensor
-    """[N] log-probabilities before the step's first update. They equal `logprobs` with one on-policy update per
-    step."""
+    """[N] log-probabilities under the policy as it was before the training step's first optimizer update.
+
+    If the step has a single on-policy update, these values equal `logprobs`.
+    """
     advantages: Tensor
     """[N] advantage of each token."""
     rows: Tensor
@@ -55,7 +57,7 @@ class TokenLosses:
     losses: Tensor
     """[N] loss of each token, with gradient. The learner minimizes it."""
     is_clipped: Tensor
-    """[N] bool mask of the tokens whose importance ratio was clipped. Under PPO and GSPO, they have no gradient."""
+    """[N] bool mask of the tokens whose importance ratio was clipped. In PPO and GSPO, such tokens get no gradient."""
 
 
 class WeightClipOptions(Options):
@@ -70,8 +72,9 @@ class WeightClipOptions(Options):
 def cispo(tokens: LossInputs, options: WeightClipOptions) -> TokenLosses:
     """Compute the clipped importance-sampling loss CISPO (MiniMax-M1, arXiv 2506.13585, equations 4 and 5).
 
-    The token loss is -stop_gradient(clip(ratio)) * A * log p. Clipping bounds the weight, but every token keeps its
-    gradient. `is_clipped` marks the tokens whose weight was bounded.
+    The token loss is -stop_gradient(clip(ratio)) * A * log p, where A is the advantage. The clipped ratio acts only as
+    a constant factor, so clipped tokens keep their gradient, unlike in PPO. The result's `is_clipped` marks the tokens
+    whose ratio was clipped.
     """
     ratio = tokens.ratio().detach()
     weight = ratio.clamp(options.min_ratio, options.max_ratio)
@@ -154,4 +157,4 @@ LOSSES: Registry = {
     "gspo": Entry(gspo, SequenceClipOptions),
     "cispo": Entry(cispo, WeightClipOptions),
 }
-"""Policy losses by name. Each entry's target is called as `target(LossInputs, options)` and returns `TokenLosses`."""
+"""The policy losses by name. Each `Entry` holds a function `loss(LossInputs, options)` that returns `TokenLosses`."""

@@ -12,4 +12,4 @@ ENGINES: Registry = {
     "vllm": Entry(target=VllmEngine, options=VllmOptions),
     "fake": Entry(target=FakeEngine, options=FakeOptions),
 }
-"""The engines by name. Each entry's `target(settings, options)` must return a `rollout.engine.Engine`."""
+"""The inference engines by name. Each `Entry` holds a callable `(settings, options)` that creates an `Engine`."""

@@ -1,10 +1,13 @@
 """Speculative decoding for vLLM's CPU worker, with drafts taken from earlier completions (`rollout.speculate`).
 
-A draft token is accepted only if the request's seeded sampler produces the same token. Tokens and log-probabilities are
-therefore identical with and without drafts. vLLM's own verification samples different tokens, and on a CPU in version
-0.32 it samples incorrectly: `_expand_kernel_impl` in cpu_triton_utils.py stores temperatures as integers.
+A draft token is accepted only if ordinary sampling with the request's seed produces the same token. Tokens and
+log-probabilities are therefore identical with and without drafts.
 
-This module patches vLLM's model runner and sampler, so it is enabled only for tested vLLM versions (see
+vLLM's own draft verification is replaced for two reasons. First, it samples other tokens than ordinary decoding does
+with the same seed. Second, it samples incorrectly on a CPU in version 0.32, because `_expand_kernel_impl` in
+cpu_triton_utils.py stores temperatures as integers.
+
+This module patches vLLM's model runner and token sampler, so it is enabled only for tested vLLM versions (see
 `vllm_options.can_draft`). No other feature depends on it.
 """
 
@@ -27,22 +30,27 @@ from quorum.types import Int32Array
 from .vllm_completions import GROUP, PAST
 
 CONTEXT = 4
-"""The number of preceding tokens that must match an earlier completion at the same position."""
+"""A token is drafted only if this many tokens before it match an earlier completion at the same positions."""
 LEAST_CHANCE = 0.6
-"""A draft ends before its estimated probability of being fully accepted falls below this value."""
+"""A draft is extended only while the estimated probability that all its tokens are accepted is at least this value."""
 _UNSEEN = 0.3
-"""The pseudo-count for all tokens that no earlier completion had at a position."""
+"""Smoothing constant in the estimated probability that a draft token is accepted.
+
+If n earlier completions match the context and c of them continue with the token, the estimate is c / (n + _UNSEEN).
+"""
 MOST_TOKENS = 1 << 18
 """The maximum number of tokens from earlier completions that an engine stores."""
 _PRIOR, _MEMORY = 64.0, 0.98
-"""The prior count of accepted draft tokens, and the per-step decay of the observed counts towards that prior.
+"""Parameters of the running acceptance rate of draft tokens. Drafting pauses while that rate is low.
 
-Drafting pauses while the acceptance rate is low, and resumes as the counts decay.
+The counts of drafted and accepted tokens both start at _PRIOR. After each decoding step, their distance from _PRIOR is
+multiplied by _MEMORY. The rate thus drifts back toward 1, so that drafting resumes after a pause.
 """
 _PIECE_BYTES = 16 << 20
-"""The maximum size of the logits that are sampled in one call.
+"""The maximum size of the logits from which tokens are sampled in one call.
 
-With a vocabulary of 150,000, one row takes about half a megabyte, and sampling makes several copies of it.
+The limit bounds memory use. With a vocabulary of 150,000, the logits of one position take about half a megabyte, and
+sampling makes several copies of them.
 """
 _PER_REQUEST = ("temperature", "top_p", "top_k")
 
@@ -88,9 +96,10 @@ class Drafter:
         self._num_drafted = self._num_accepted = 0
 
     def learn(self, group: str, answers: Sequence[Int32Array]) -> None:
-        """Index the earlier completions of a group's prompt, evicting the oldest groups to stay within MOST_TOKENS.
+        """Index the earlier completions of a group's prompt, so that drafts can be taken from them.
 
-        Completions that exceed the limit by themselves are not stored.
+        The oldest groups are evicted to keep at most MOST_TOKENS tokens in total. If `answers` alone has more tokens
+        than that, it is not indexed.
         """
         self._groups.pop(group, None)
         if sum(map(len, answers)) <= MOST_TOKENS:
@@ -113,7 +122,10 @@ class Drafter:
         self._accepted += num_accepted
 
     def end_step(self) -> None:
-        """Decay the acceptance statistics. Call this after every decoding step, even one without drafts."""
+        """Reduce the influence of past steps on the draft acceptance rate.
+
+        Call this after every decoding step, even one without drafts, so that paused drafting resumes.
+        """
         self._drafted = _PRIOR + (self._drafted - _PRIOR) * _MEMORY
         self._accepted = _PRIOR + (self._accepted - _PRIOR) * _MEMORY
 
@@ -185,11 +197,15 @@ class EarlierAnswersProposer:
 
 
 class Seeds:
-    """Samples tokens like vLLM's `TopKTopPSampler.forward_cpu`, but can rewind a request's random number stream."""
+    """Samples tokens like vLLM's `TopKTopPSampler.forward_cpu`, but can rewind a request's random number stream.
+
+    Rewinding returns the random numbers that were spent on positions after a rejected draft token. The request then
+    samples the same tokens as it would without drafts.
+    """
 
     def __init__(self) -> None:
         self._returned: WeakKeyDictionary[torch.Generator, list[int]] = WeakKeyDictionary()
-        """Maps each generator to a stack of rewound random numbers that are used before any new ones."""
+        """For each generator, a stack of random numbers that `take_back` returned. They are used before new ones."""
         self._used: list[int] = []
 
     def forward(
@@ -210,7 +226,10 @@ class Seeds:
         return tokens, logits.log_softmax(dim=-1, dtype=torch.float32)
 
     def take_back(self, generator: torch.Generator, rows: Sequence[int]) -> None:
-        """Rewind `generator` to reuse the random numbers of `rows` (in ascending order) from the last call."""
+        """Make `generator` reuse the random numbers that the last `forward` call spent on the given rows of logits.
+
+        `rows` must be in ascending order.
+        """
         self._returned.setdefault(generator, []).extend(self._used[row] for row in reversed(rows))
 
     def _next(self, generator: torch.Generator | None) -> int:
@@ -265,7 +284,10 @@ def accept(sampler: Any, seeds: Seeds, metadata: Any, logits: torch.Tensor, samp
 
 
 def _pieces(drafted: Sequence[int], most_rows: int) -> Iterator[range]:
-    """Yield ranges of requests with at most `most_rows` rows of logits each. A single request may exceed the limit."""
+    """Split the requests into consecutive ranges, each of which has at most `most_rows` rows of logits in total.
+
+    A request that exceeds the limit by itself forms its own range.
+    """
     first = num_rows = 0
     for request, count in enumerate(drafted):
         if num_rows and num_rows + count + 1 > most_rows:
@@ -276,7 +298,7 @@ def _pieces(drafted: Sequence[int], most_rows: int) -> Iterator[range]:
 
 
 def _drawn(sampler: Any, logits: torch.Tensor, sampling: Any, piece: range, drafted: Sequence[int]) -> SamplerOutput:
-    """Sample one token from every row of logits of the requests in `piece`."""
+    """Sample one token from each row of `logits`, for the requests whose indices are in the range `piece`."""
     repeats = torch.tensor(drafted[piece.start : piece.stop]) + 1
     owners = torch.tensor(piece).repeat_interleave(repeats).tolist()
     generators = {row: sampling.generators[owner] for row, owner in enumerate(owners) if owner in sampling.generators}

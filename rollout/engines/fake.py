@@ -49,7 +49,7 @@ class FakeOptions(Options):
     start_seconds: float = Field(default=0.0, ge=0)
     """The simulated startup time."""
     seconds_per_group: float = Field(default=0.0, ge=0)
-    """The fixed generation time of each completion, regardless of its length."""
+    """The fixed part of the generation time. Despite the name, it applies to each completion, whatever its length."""
     seconds_per_token: float = Field(default=0.0, ge=0)
     """The additional generation time for each token of a completion."""
     max_running: int | None = Field(default=None, ge=1)
@@ -71,7 +71,10 @@ class FakeOptions(Options):
     freeze_groups: tuple[int, ...] = ()
     """The IDs of groups that make the whole engine stop generating and responding."""
     faulty_attempts: int | None = Field(default=None, ge=1)
-    """The group faults above affect only this many initial attempts of a group. None means every attempt."""
+    """Limits the faults of the `*_groups` options to this many attempts at each group, so that later retries succeed.
+
+    With None, every attempt at a listed group is affected.
+    """
 
 
 _LONG_SECONDS = 86_400.0
@@ -86,7 +89,7 @@ class _Running:
     seconds: float
     """The time needed to generate all tokens."""
     spans: list[VersionSpan]
-    """One span for each policy version that the engine has held since the completion was requested."""
+    """The token index at which each policy version took effect, for all versions since the completion was requested."""
     begin: float = math.inf
     """The time at which generation starts, on the engine's clock."""
     is_stopped: bool = False
@@ -103,7 +106,10 @@ class _Running:
         return 0 if now <= self.begin else min(total - 1, int(total * (now - self.begin) / self.seconds))
 
     def ended(self, now: float) -> Completion:
-        """Return the completion at time `now`, truncated if unfinished. Versions without tokens get no span."""
+        """Return the completion as it is at time `now`, truncated to the tokens generated so far.
+
+        Its `spans` omit policy versions that generated none of those tokens.
+        """
         count = self.num_tokens(now)
         later = zip(self.spans, [*(span.start for span in self.spans[1:]), count], strict=True)
         spans = version_spans([span for span, end in later if span.start < end] or self.spans[-1:])
@@ -135,11 +141,12 @@ class _Group:
 
 
 class FakeEngine:
-    """Implements `rollout.engine.Engine` without a model.
+    """Implements `rollout.engine.Engine` without a model, by choosing among scripted answers.
 
-    Each token ID is one byte of the answer plus 3, and token 1 ends the text. Answers depend only on the seed, so
-    results are the same for any weights, load or number of samplers. The engine's clock pauses during weight updates.
-    Completions share `max_running` slots.
+    An answer is tokenized byte by byte: the token ID is the byte's value plus 3, and ID 1 marks the end of the text.
+    The choice of answer depends only on the seed, so results are the same for any weights, load or number of samplers.
+    Generation time is simulated with a clock that pauses during weight updates. At most `max_running` completions are
+    generated at a time, and the others wait.
     """
 
     def __init__(self, settings: SamplerSettings, options: FakeOptions) -> None:
@@ -161,7 +168,7 @@ class FakeEngine:
     async def generate(
         self, request: GroupRequest, version: int, on_completion: Callable[[Completion], None] | None = None
     ) -> tuple[RolloutGroup, int]:
-        """Simulate the generation of a group, and report its prompt as prefilled once."""
+        """Simulate generating a group. Return the group and the prefilled token count (the prompt's length)."""
         self._inject_fault(request)
         if self._is_asleep:
             raise RolloutError("The engine is asleep. Wake it and update its weights first.")
@@ -209,14 +216,14 @@ class FakeEngine:
             raise EngineTimeout(f"no answer from the fake engine within {seconds:g} s")
 
     async def join_transfer(self, init: TransferInit) -> None:
-        """Record the transfer group's epoch without opening a connection."""
+        """Pretend to join a weight transfer's process group. Only the group's number, `init.epoch`, is recorded."""
         self._epoch = init.epoch
 
     async def update_weights(self, update: WeightUpdate, sampler_id: str) -> WeightReceipt:
-        """Simulate a weight update without receiving data. Checksums are hashes of the tensors' metadata.
+        """Simulate a weight update without receiving data. The returned checksums are hashes of the tensors' metadata.
 
         Raises:
-            WeightSyncError: the update is for a transfer group that the engine has not joined, or a fault is injected.
+            WeightSyncError: `update.epoch` differs from the one given to `join_transfer`, or a fault is injected.
         """
         version = update.manifest.version
         self._stopped_at = self._now
@@ -252,17 +259,23 @@ class FakeEngine:
 
     async def _receive(self, update: WeightUpdate) -> None:
         if self._is_dead:
-            raise WeightSyncError("phase update: the fake engine died")
+            raise WeightSyncError("The weight sync failed in phase update: the fake engine died.")
         if self._is_frozen:
             await asyncio.sleep(update.timeout_seconds)
-            raise WeightSyncError(f"phase pause: no answer from the engine within {update.timeout_seconds:g} s")
+            raise WeightSyncError(
+                f"The weight sync failed in phase pause: the engine did not answer within {update.timeout_seconds:g} s."
+            )
         if update.epoch != self._epoch:
-            raise WeightSyncError(f"phase update: epoch {update.epoch} was not joined, this engine is in {self._epoch}")
+            raise WeightSyncError(
+                f"The weight sync failed in phase update: the weights were sent to the process group of epoch "
+                f"{update.epoch}, but this engine joined the group of epoch {self._epoch}."
+            )
         fails = update.manifest.version in self._options.fail_updates
         await asyncio.sleep(self._options.sync_seconds / (2 if fails else 1))
         if fails:
             raise WeightSyncError(
-                f"phase update: bucket 1 of {len(update.manifest.buckets)} failed as set in fail_updates"
+                f"The weight sync failed in phase update: bucket 1 of {len(update.manifest.buckets)} "
+                "failed as set in fail_updates, the fake engine's option for injecting this fault."
             )
 
     def _inject_fault(self, request: GroupRequest) -> None:
@@ -275,7 +288,9 @@ class FakeEngine:
         if group_id in options.die_groups:
             os.kill(os.getpid(), 9)
         if group_id in options.fail_groups:
-            raise RolloutError(f"group {group_id} was rejected as set in fail_groups")
+            raise RolloutError(
+                f"group {group_id} was rejected as set in fail_groups, the fake engine's option for injecting faults"
+            )
         if group_id in options.crash_groups:
             self._is_dead = True
             self._wake()
@@ -303,7 +318,7 @@ class FakeEngine:
         self._wake()
 
     def _reschedule(self) -> None:
-        """Reschedule the waiting completions after others have ended early and freed their slots."""
+        """Move up the start times of queued completions, because running ones have ended earlier than planned."""
         self._plan()
         self._wake()
 
@@ -312,7 +327,7 @@ class FakeEngine:
             group.wake()
 
     def _plan(self) -> None:
-        """Assign start times to the completions that wait for a slot, in order of arrival."""
+        """Assign start times to queued completions in order of arrival, so that at most `max_running` run at a time."""
         now, running = self._now, self._running
         ends = [one.end for one in running if one.begin <= now]
         heapq.heapify(ends)
@@ -323,7 +338,10 @@ class FakeEngine:
                 heapq.heappush(ends, one.end)
 
     async def _sleep_until_due(self, group: _Group, *, is_watched: bool) -> None:
-        """Sleep until the group is woken or its last completion is due. With `is_watched`, wake at the next one."""
+        """Sleep until all of the group's completions are due to finish, or until `group.wake` is called.
+
+        With `is_watched`, sleep only until the next completion is due, so that the caller can report each one.
+        """
         ends = [one.end for one in group.unfinished]
         seconds = _LONG_SECONDS if self._stopped_at is not None else (min if is_watched else max)(ends) - self._now
         loop = asyncio.get_running_loop()

@@ -60,9 +60,10 @@ _WRAPPERS = (
 
 @contextmanager
 def overheard(lines: deque[str]) -> Iterator[None]:
-    """Redirect stdout and stderr to stderr inside the block, and append a copy of each line to `lines`.
+    """Capture what is written to stdout and stderr inside the `with` block, so that errors can quote vLLM's output.
 
-    Processes that start inside the block stay redirected until they exit.
+    Each line is appended to `lines` and also printed to the real stderr. Processes that start inside the block are
+    captured until they exit.
     """
     sys.stdout.flush()
     sys.stderr.flush()
@@ -90,7 +91,9 @@ def _copy(read_end: int, copy_to: int, lines: deque[str]) -> None:
 
 
 def last_error_line(lines: Sequence[str]) -> str | None:
-    """Return the last exception message in a log, preferring causes to vLLM's reports of another process's failure.
+    """Return the last exception message in vLLM's log that names the cause of a failure.
+
+    A message that only says that another process failed is returned only if the log has no other exception.
 
     Example:
         >>> last_error_line(["(Worker) ERROR ValueError: no space", "RuntimeError: Engine core initialization failed."])
@@ -107,14 +110,14 @@ _LOG = logging.getLogger(__name__)
 _LOOK_SECONDS = 0.2
 """Interval between checks that the engine process is alive."""
 _REPLY_SECONDS = 15.0
-"""Extra time for an answer to arrive after the engine process's own timeout has expired."""
+"""Extra time to wait beyond the engine process's own timeout, so that the process's reply can still arrive."""
 _SETTLE_SECONDS = 0.2
 """Time to wait for the last output of an engine process that has died."""
 _END_SECONDS = 15.0
 """Timeout for aborted completions to end."""
 _WARM_UP_TOKENS = 4
 _WARM_UP_SECONDS = 300.0
-"""Timeout for the warm-up request. The driver has a separate timeout for the sampler's whole start."""
+"""Timeout for the request that warms up a new engine. The driver separately limits the sampler's total startup time."""
 _SLEEP_SECONDS = 120.0
 """Timeout for releasing GPU memory or for allocating it again."""
 T = TypeVar("T")
@@ -139,25 +142,33 @@ class VllmEngine:
         self._stops: set[asyncio.Task[None]] = set()
         self._has_cache = True
         self._waking: asyncio.Future[None] | None = None
-        """The running call that allocates the KV cache after a sleep, or None."""
+        """The pending call that allocates the KV cache again after `sleep`, or None if no such call is pending."""
         self._stamps = map(str, itertools.count())
         self.stamp = next(self._stamps)
-        """A unique label of the loaded weights, which vLLM attaches to the tokens that it generates. The policy version
-        is not unique, because a restarted learner may send the same version with different weights."""
+        """A unique label of the loaded weights, which vLLM attaches to the tokens that it generates.
+
+        The policy version cannot serve as this label, because a restarted learner may send different weights under the
+        same version number.
+        """
         self._versions = {self.stamp: settings.initial_version}
-        """The policy version of each stamp."""
+        """Maps each label that `stamp` has had to the policy version of those weights."""
         self._salt: str | None = None
-        """Prefix cache salt for new requests. It changes when an update leaves blocks of the old weights in the cache.
+        """A value that vLLM mixes into the prefix cache keys of new requests.
+
+        If a weight update leaves old entries in the cache, the value changes, so new requests cannot match them.
         """
         self._is_paused = False
         """Whether generation is paused because an update failed. Running completions then wait for the next update."""
         self._joined: TransferInit | None = None
         self._chunks: asyncio.Queue[tuple[dict[str, Any] | None, asyncio.Future[None]]] | None = None
-        """The current update's IPC chunks, each with a future that is set once it is loaded. None between updates."""
+        """The chunks of weights that have arrived through CUDA IPC and wait to be loaded. None between weight updates.
+
+        Each chunk comes with a future that resolves when the chunk has been loaded.
+        """
         self._progress: ProgressFile | None = None
-        """The progress file of the current weight update, or None between updates."""
+        """The file through which workers report that weights are arriving, or None between weight updates."""
         self._is_cancelled = False
-        """Whether the learner has given up the transfer group that this engine joined last."""
+        """Whether the learner has aborted the weight transfer in the process group that this engine joined last."""
         self._temporary_folder: str | None = None
 
     async def start(self) -> None:
@@ -194,7 +205,7 @@ class VllmEngine:
     async def _answer(self, call: Awaitable[T], seconds: float, progress: ProgressFile | None = None) -> T:
         """Await a call to the engine process for at most `seconds`. Each report in `progress` restarts the timeout.
 
-        This also watches the process, because vLLM never answers pending calls after it has died.
+        The method also checks that the process is alive, because calls to a dead vLLM process would never return.
 
         Raises:
             EngineDied: the engine process died.
@@ -222,7 +233,10 @@ class VllmEngine:
             task.cancel()
 
     async def check(self, seconds: float) -> None:
-        """Require an answer from every worker within `seconds`. vLLM's own health check only reads a flag."""
+        """Check that every vLLM worker replies to a call within `seconds`.
+
+        vLLM's own health check would miss a hung worker, because it only reads a flag.
+        """
         try:
             await self._answer(self._llm.collective_rpc("check_health", timeout=seconds), seconds)
         except RolloutError:
@@ -352,7 +366,10 @@ class VllmEngine:
             _LOG.warning("Could not stop completions that are no longer needed: %s", exc)
 
     async def _end(self, names: Collection[str]) -> None:
-        """Abort the requests with the IDs `names`. This retries, because vLLM may not know a request yet."""
+        """Abort the vLLM requests whose IDs are in `names`, and wait until they have ended.
+
+        The abort is repeated, because it has no effect on a request that has not reached vLLM yet.
+        """
         while left := [name for name in names if name in self._running]:
             await self._llm.abort(left)
             await asyncio.sleep(0.005)
@@ -378,7 +395,10 @@ class VllmEngine:
         self._joined = init
 
     def cancel_transfer(self, epoch: int) -> None:
-        """Abort the current or next update in the transfer group `epoch`. Do nothing if the engine is in another."""
+        """Abort the current or next weight update that uses the process group numbered `epoch`.
+
+        Do nothing if the engine has joined a different group.
+        """
         if self._joined is not None and self._joined.epoch == epoch:
             self._is_cancelled = True
             if self._progress is not None:
@@ -388,7 +408,8 @@ class VllmEngine:
         limit, version = update.timeout_seconds, update.manifest.version
         if (epoch := self._joined and self._joined.epoch) != update.epoch:
             raise WeightSyncError(
-                f"phase update: The weights are for transfer epoch {update.epoch}, but the engine joined epoch {epoch}."
+                f"The weight sync failed in phase update: the weights were sent to the process group of epoch "
+                f"{update.epoch}, but this engine joined the group of epoch {epoch}. It must join the sender's group."
             )
         if self._is_cancelled:
             raise TransferAborted("The transfer was cancelled because another member failed.")
@@ -419,7 +440,10 @@ class VllmEngine:
         )
 
     async def _load_weights(self, update: WeightUpdate, stamp: str, progress: ProgressFile) -> Any:
-        """Pause generation, receive and load the weights, and clear the caches. Return the first worker's receipt."""
+        """Pause generation, receive and load the weights, and clear the caches.
+
+        Return the first worker's report, which holds the weights' checksums and the speculative decoding counts.
+        """
         llm, limit = self._llm, update.timeout_seconds
         options = {
             "verify": update.verify,
@@ -435,7 +459,10 @@ class VllmEngine:
         await self._phase("reset", self._clear_caches(update, stamp), limit)
         receipts = await self._phase("receipt", llm.collective_rpc("quorum_receipt"), limit)
         if any(receipt["checksums"] != receipts[0]["checksums"] for receipt in receipts):
-            raise WeightSyncError("phase receipt: The engine's workers received different weights.")
+            raise WeightSyncError(
+                "The weight sync failed in phase receipt: the checksums show that the engine's tensor-parallel workers "
+                "received different weights."
+            )
         return receipts[0]
 
     async def _receive(self, update: WeightUpdate, progress: ProgressFile) -> None:
@@ -454,7 +481,10 @@ class VllmEngine:
         await self._call_workers("update_weights", info)
 
     async def _receive_chunks(self, seconds: float, progress: ProgressFile) -> None:
-        """Load the IPC chunks that `take_chunk` queues, until it queues None. `seconds` is the timeout per chunk."""
+        """Load chunks of weights as they arrive through CUDA IPC, until the update ends.
+
+        `take_chunk` puts each chunk in a queue, and marks the end with None. `seconds` is the timeout per chunk.
+        """
         assert self._chunks is not None
         while True:
             try:  # The margin lets this engine outlast the learner's wait for a frozen sampler.
@@ -467,7 +497,11 @@ class VllmEngine:
                     part = part | {"ipc_handles": pickle.dumps(part["ipc_handles"])}
                     await self._call_workers("update_weights", part)
             except BaseException:
-                is_loaded.set_exception(WeightSyncError("phase update: A chunk of the weights could not be loaded."))
+                is_loaded.set_exception(
+                    WeightSyncError(
+                        "The weight sync failed in phase update: a chunk of the weights could not be loaded."
+                    )
+                )
                 raise
             progress.report()
             is_loaded.set_result(None)
@@ -475,11 +509,11 @@ class VllmEngine:
                 return
 
     async def _call_workers(self, method: str, info: dict[str, Any]) -> None:
-        """Call a transfer method on every worker.
+        """Call the weight transfer method named `method` on every vLLM worker.
 
         Raises:
-            TransferAborted: the workers stopped because of another member of the transfer.
-            WeightSyncError: a worker failed.
+            TransferAborted: the workers stopped because another participant in the transfer failed.
+            WeightSyncError: one of this engine's workers failed.
         """
         answers = await self._llm.collective_rpc("quorum_try", kwargs={"method": method, "info": info})
         if errors := [answer for answer in answers if answer is not None]:
@@ -487,10 +521,10 @@ class VllmEngine:
             raise (TransferAborted if first["is_aborted"] else WeightSyncError)(first["message"])
 
     async def take_chunk(self, info: dict[str, Any] | None) -> None:
-        """Load one IPC chunk of the current update, or end the update if `info` is None.
+        """Load one chunk of weights through CUDA IPC, or end the current weight update if `info` is None.
 
-        Ray does not keep the order of calls to an asynchronous actor, so the first chunk may arrive before its update.
-        It then waits for the update for at most `sync.join_seconds`.
+        Ray does not keep the order of calls to an asynchronous actor, so the first chunk may arrive before
+        `update_weights` is called. This method then waits for that call for at most `sync.join_seconds`.
 
         Raises:
             WeightSyncError: no update began in time, or the update failed.
@@ -501,7 +535,9 @@ class VllmEngine:
             await asyncio.sleep(0.005)
         # After a new join, the chunk belongs to a transfer that the learner has given up.
         if self._chunks is None or self._joined is not joined:
-            raise WeightSyncError("phase update: A chunk of weights arrived, but no update is running.")
+            raise WeightSyncError(
+                "The weight sync failed in phase update: a chunk of weights arrived while no update was running."
+            )
         is_loaded = asyncio.get_running_loop().create_future()
         self._chunks.put_nowait((info, is_loaded))
         await is_loaded
@@ -509,21 +545,30 @@ class VllmEngine:
     def _refuse_chunks(self) -> None:
         chunks, self._chunks = self._chunks, None
         while chunks is not None and not chunks.empty():
-            chunks.get_nowait()[1].set_exception(WeightSyncError("phase update: The update has already failed."))
+            chunks.get_nowait()[1].set_exception(
+                WeightSyncError("This chunk of weights was not loaded, because the weight sync had already failed.")
+            )
 
     async def _clear_caches(self, update: WeightUpdate, stamp: str) -> None:
         """Keep new requests from reusing KV cache blocks that were computed with the old weights.
 
-        Running requests recompute their blocks too, unless `update.kv_cache` is "keep".
+        Requests that are already running recompute their KV cache with the new weights, unless `update.kv_cache` is
+        "keep".
         """
         if self._running and update.kv_cache == "keep":
             self._salt = stamp
             return
         if not await self._llm.reset_prefix_cache(reset_running_requests=bool(self._running)):
-            raise WeightSyncError("Cannot reset the prefix cache, because blocks of the old weights are in use.")
+            raise WeightSyncError(
+                "Cannot clear the prefix cache after loading new weights, because requests still use KV cache blocks "
+                "that the old weights computed."
+            )
 
     async def _recover_from_failure(self, limit: float) -> None:
-        """Prepare the workers for a retry after a failed update. Resume the engine only if no completion is running."""
+        """Prepare the workers for a retry after a failed weight update.
+
+        If completions are running, the engine stays paused, because they must not continue with partly loaded weights.
+        """
         try:
             await self._phase("leave", self._llm.collective_rpc("quorum_leave_transfer"), limit)
             if not self._running:
@@ -537,7 +582,9 @@ class VllmEngine:
         self._is_paused = False
 
     async def _phase(self, name: str, call: Awaitable[T], limit: float) -> T:
-        """Run one phase of a weight transfer, and name it in any error. Each received bucket restarts the timeout.
+        """Await `call`, which is one phase of a weight update, and add the phase's `name` to any error.
+
+        The timeout restarts whenever a bucket of weights arrives.
 
         Raises:
             EngineDied, EngineTimeout: the engine is unusable and must be replaced.
@@ -546,12 +593,12 @@ class VllmEngine:
         try:
             return await self._answer(call, limit + _REPLY_SECONDS, self._progress)
         except (EngineDied, EngineTimeout, TransferAborted) as exc:
-            raise type(exc)(f"phase {name}: {exc}") from exc
+            raise type(exc)(f"The weight sync failed in phase {name}: {exc}") from exc
         except Exception as exc:
             # After a worker raises, vLLM takes the other workers' unread answers for answers to the next call.
             is_out_of_step = self._settings.tensor_parallel_size > 1 and not isinstance(exc, WeightSyncError)
             kind = EngineDied if is_out_of_step or self._llm.errored else WeightSyncError
-            raise kind(f"phase {name}: {exc}") from exc
+            raise kind(f"The weight sync failed in phase {name}: {exc}") from exc
 
     # ---- Sleep and wake on a GPU that is shared with a learner rank
 
@@ -561,9 +608,10 @@ class VllmEngine:
             self._has_cache = False
 
     async def wake(self) -> None:
-        """Allocate GPU memory for the weights after a sleep.
+        """Allocate GPU memory for the weights again after `sleep`.
 
-        The KV cache is allocated only by the next request, which leaves room for the weight transfer's buffers.
+        The KV cache is not allocated until the next generation request. Its memory is thus free for the buffers of the
+        weight transfer that comes first.
         """
         if self._gives_memory_up:
             await self._answer(self._llm.wake_up(tags=["weights"]), _SLEEP_SECONDS)

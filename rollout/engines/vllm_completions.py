@@ -14,15 +14,24 @@ from quorum.types import GroupRequest
 # log-probability, which takes CPU time away from generation.
 
 CONTEXT_TOKENS = 8
-"""The number of final prompt tokens that are decoded with a completion, to get its leading whitespace right."""
+"""The number of tokens from the end of the prompt that are decoded together with a completion.
+
+Some tokenizers would drop the completion's leading space if it were decoded alone.
+"""
 INCOMPLETE = "\N{REPLACEMENT CHARACTER}"
 """The character that tokenizers output for an incomplete UTF-8 sequence."""
 BEGIN_AND_END = frozenset(("<s>", "</s>"))
-"""Common begin- and end-of-text tokens. They look like a pair of tags but are always removed from the text."""
+"""Common BOS and EOS tokens, which are always removed from decoded text.
+
+They are listed because they look like paired tags such as `<think>` and `</think>`, which are kept.
+"""
 CHANNELS = frozenset(("<|start|>", "<|channel|>", "<|message|>", "<|end|>"))
 """The special tokens that separate reasoning from the final answer in gpt-oss models."""
 MAX_BEGUN_TOKENS = 3
-"""The maximum number of tokens in an incomplete character: three of the four bytes of a UTF-8 sequence."""
+"""The maximum number of tokens that an unfinished character can span at the end of a completion.
+
+A UTF-8 character has at most four bytes, so an unfinished one has at most three, and each may be a separate token.
+"""
 
 
 def completion_text(tokenizer: Any, prompt_ids: Sequence[int], token_ids: Sequence[int]) -> str:
@@ -81,7 +90,10 @@ def _left_out(tokenizer: Any) -> frozenset[int] | None:
 # ---- Requests
 
 PAST, GROUP = "quorum_past", "quorum_group"
-"""The `extra_args` keys for speculative decoding: the prompt's earlier completions, and the group's identifier."""
+"""Keys in vLLM's `SamplingParams.extra_args` that carry the inputs of speculative decoding.
+
+PAST holds earlier completions of the prompt, from which drafts are taken. GROUP identifies the request's group.
+"""
 
 
 def sampling_params(request: GroupRequest) -> Any:
@@ -106,7 +118,10 @@ def sampling_params(request: GroupRequest) -> Any:
 
 
 def draft_arguments(request: GroupRequest, index: int) -> dict[str, Any]:
-    """Return the `extra_args` for speculative decoding. Only a group's first request carries earlier completions."""
+    """Return the vLLM `extra_args` that enable speculative decoding for completion number `index` of a group.
+
+    The prompt's earlier completions, from which drafts are taken, are sent only with the group's first completion.
+    """
     if not request.past:
         return {}
     group = {GROUP: "-".join(map(str, request.key))}

@@ -62,7 +62,10 @@ DEVICE_DEFAULTS: dict[Device, dict[str, Any]] = {
 UNPLANNED_COLOCATED_SHARE = 0.5
 """The fraction of a GPU that a colocated engine takes if the size of the GPU or of the model is unknown."""
 CPU_BATCHED_TOKENS = 4096
-"""The lowest default of `max_num_batched_tokens` on a CPU. A longer context raises it, as prefill is not chunked."""
+"""The default of vLLM's `max_num_batched_tokens` on a CPU, unless the context length is larger.
+
+A larger context length is used instead, because chunked prefill is off and a whole prompt must fit in one batch.
+"""
 REFUSED_ON_CPU = {
     "enable_chunked_prefill": "vLLM's CPU engine crashes on seeded requests with chunked prefill",
     "speculative_config": "vLLM's speculative decoding samples wrong tokens on a CPU (use rollout.speculate instead)",
@@ -76,9 +79,10 @@ SPECULATION = {
 """vLLM's `speculative_config` for drafting tokens from earlier completions of the same prompt."""
 RECEIPT_EXTENSION = "quorum.rollout.transfer.receiver.ReceiptExtension"
 READY_KERNELS = "flashinfer_jit_cache"
-"""The package that provides FlashInfer's precompiled all-reduce kernels.
+"""The name of the package that provides FlashInfer's precompiled all-reduce kernels.
 
-Without it, vLLM would silently compile them for minutes at startup, so Quorum selects other kernels instead.
+If the package is not installed, Quorum selects other kernels. vLLM would otherwise spend minutes at startup compiling
+FlashInfer's kernels, without any message.
 """
 
 OWNED = {
@@ -172,7 +176,7 @@ def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
 
 
 def _gpu_memory_arguments(settings: SamplerSettings) -> dict[str, Any]:
-    """Return the planned memory limits as vLLM's arguments. Limits that were not planned keep vLLM's defaults."""
+    """Convert the sampler's GPU memory limits to vLLM arguments. A limit that is not set keeps vLLM's default."""
     limits = {"gpu_memory_utilization": settings.gpu_share, "kv_cache_memory_bytes": settings.kv_cache_bytes}
     colocated = {"gpu_memory_utilization": UNPLANNED_COLOCATED_SHARE, "enable_sleep_mode": True}
     return (colocated if settings.shares_device else {}) | {name: value for name, value in limits.items() if value}

@@ -1,7 +1,8 @@
 """A file through which a sampler and its vLLM workers signal each other during a weight transfer.
 
-A worker receives all buckets inside one call, and answers no other call meanwhile. So the worker touches this file
-after each bucket to report progress, and the sampler or another worker deletes it to cancel the transfer.
+A file is needed because a worker receives all weights inside one call, and answers no other call meanwhile. To report
+progress, the worker touches the file after each bucket of weights. To cancel the transfer, the sampler or another
+worker deletes the file.
 """
 
 from __future__ import annotations
@@ -13,7 +14,10 @@ from typing import NamedTuple
 
 
 class ProgressFile(NamedTuple):
-    """The progress file of one weight update. All processes that use it are on one node."""
+    """A temporary file that workers touch to report the progress of one weight update, and delete to cancel the update.
+
+    All processes that use the file are on one node.
+    """
 
     path: str
 
@@ -25,7 +29,7 @@ class ProgressFile(NamedTuple):
         return cls(path)
 
     def report(self) -> None:
-        """Record that a bucket has arrived. A cancelled transfer stays cancelled."""
+        """Touch the file to signal that a bucket of weights has arrived. A deleted file is not created again."""
         with suppress(FileNotFoundError):
             os.utime(self.path)
 
@@ -37,7 +41,7 @@ class ProgressFile(NamedTuple):
             return None
 
     def cancel(self) -> None:
-        """Delete the file, which makes workers that wait for NCCL abort."""
+        """Cancel the weight transfer by deleting the file. Workers that are waiting for NCCL notice this and abort."""
         with suppress(FileNotFoundError):
             os.unlink(self.path)
 

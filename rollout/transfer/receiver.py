@@ -123,10 +123,13 @@ def merged_weights(
 
 
 class InPlace:
-    """Loads unquantized embeddings, output layers and experts in place, bypassing vLLM's layerwise reload.
+    """Writes new weights directly into a vLLM model's unquantized embeddings, output layers and experts.
 
-    Create it from a freshly loaded model. For each update, call `begin`, start vLLM's reload, and call `leave_out`. On
-    a CPU, call `finish` after the reload has ended.
+    These are the largest layers. vLLM's usual update, the layerwise reload, builds a second copy of each layer and
+    loads every tensor twice. This class avoids that cost for these layers.
+
+    Create the object from a freshly loaded model. For each update, call `begin`, start vLLM's reload, and call
+    `leave_out`. On a CPU, also call `finish` after the reload has ended.
     """
 
     def __init__(self, model: torch.nn.Module) -> None:
@@ -141,9 +144,10 @@ class InPlace:
         self._tie_packed()
 
     def begin(self, model: torch.nn.Module) -> None:
-        """Mark the in-place layers as already started, so that vLLM's layerwise reload skips them.
+        """Make vLLM's layerwise reload skip the layers that this class loads in place.
 
-        This also discards the tensors that an interrupted update left queued in other layers.
+        Call this before the reload starts. vLLM skips these layers because they are marked as already being reloaded.
+        The method also discards any tensors that an interrupted update left queued in other layers.
         """
         for layer in model.modules():
             info = get_layerwise_info(layer)
@@ -158,12 +162,19 @@ class InPlace:
                 getattr(layer, name).data = torch.empty(shapes[name].shape, dtype=shapes[name].dtype)
 
     def leave_out(self) -> None:
-        """Remove the marks of `begin`, so that incoming tensors are written directly into the in-place layers."""
+        """Make incoming tensors go directly into the layers that this class loads in place.
+
+        Call this after vLLM's layerwise reload has started. It removes the marks with which `begin` made the start of
+        the reload skip those layers.
+        """
         for layer in [*self._vocabulary, *self._experts]:
             get_layerwise_info(layer).reset()
 
     def finish(self) -> None:
-        """Repack the in-place layers for vLLM's CPU kernels. The old packed matrices are freed first."""
+        """Convert the newly loaded weights of the in-place layers to the packed layout that vLLM's CPU kernels need.
+
+        The old packed copies are freed first, to limit peak memory.
+        """
         for layer in self._vocabulary:
             layer.__dict__.pop("cpu_linear", None)
         for layer in self._vocabulary:
@@ -175,7 +186,10 @@ class InPlace:
         self._tie_packed()
 
     def _tie_packed(self) -> None:
-        """Make each tied output layer use its embedding's packed matrix, because only the embedding is loaded."""
+        """Make each tied output layer use the input embedding's copy of the weights in the CPU kernels' packed layout.
+
+        The output layer would otherwise keep old weights, because an update loads only the embedding.
+        """
         for head, embedding in self._tied_heads.items():
             if hasattr(embedding, "cpu_linear"):
                 head.cpu_linear = embedding.cpu_linear
@@ -306,7 +320,7 @@ class IpcReceiver(Receiver, IPCWeightTransferEngine):
 
 @dataclass(kw_only=True)
 class GlooInitInfo(NCCLWeightTransferInitInfo):
-    """NCCL's connection settings, plus the group's generation number and the timeout for joining."""
+    """The settings for joining a Gloo group: vLLM's NCCL settings, plus the group's number and a timeout."""
 
     epoch: int
     timeout_seconds: float
@@ -314,7 +328,10 @@ class GlooInitInfo(NCCLWeightTransferInitInfo):
 
 @dataclass
 class GlooUpdateInfo(NCCLWeightTransferUpdateInfo):
-    """NCCL's list of tensors, plus the number of tensors in each bucket and the timeout per bucket."""
+    """The description of a weight update over Gloo.
+
+    It extends vLLM's list of tensors for NCCL with the number of tensors in each bucket and the timeout per bucket.
+    """
 
     counts: list[int] = field(default_factory=list)
     timeout_seconds: float = 0.0
@@ -387,10 +404,10 @@ class ReceiptExtension:
     weight_transfer_engine: Any
 
     def quorum_empty_cache(self) -> None:
-        """Return the memory of an unused CPU KV cache to the operating system.
+        """Return the memory of a CPU KV cache that has not been used yet to the operating system.
 
-        vLLM fills the cache with zeros at startup, which commits all of its pages. After this call, only the pages that
-        completions use take memory.
+        vLLM fills the cache with zeros at startup, so the whole cache occupies physical memory. After this call, a page
+        of the cache occupies memory only once a completion uses it.
         """
         caches = [part for cache in self.model_runner.kv_caches for part in (cache if type(cache) is list else [cache])]
         storages = [cache.untyped_storage() for cache in caches if cache.device.type == "cpu"]
@@ -406,10 +423,10 @@ class ReceiptExtension:
         self.weight_transfer_engine.expect(**options)
 
     def quorum_try(self, method: str, info: dict[str, Any]) -> dict[str, Any] | None:
-        """Call one of the worker's transfer methods. Return None if it succeeds, and otherwise describe its error.
+        """Call one of the worker's weight transfer methods. Return None on success, or a description of the error.
 
-        The error is returned because raising it would break an engine with several workers: vLLM stops reading their
-        answers at the first error, and takes the remaining ones for answers to the next call.
+        Raising the error instead would break an engine with several workers. vLLM stops reading the workers' replies at
+        the first error, and then mistakes the unread replies for replies to the next call.
         """
         try:
             getattr(self, method)(info)
@@ -424,8 +441,11 @@ class ReceiptExtension:
         self.weight_transfer_engine.shutdown()
 
     def quorum_receipt(self) -> dict[str, Any]:
-        """Return the last update's checksums by name, and the numbers of drafted and accepted tokens since the last
-        call."""
+        """Return this worker's report after a weight update.
+
+        The report holds the checksum of each received tensor, by name. It also holds the numbers of tokens that
+        speculative decoding drafted and accepted since the previous report.
+        """
         proposer: Any = getattr(self.model_runner, "drafter", None)
         drafts = list(proposer.drafter.take_counts()) if hasattr(proposer, "drafter") else [0, 0]
         return {"checksums": self.weight_transfer_engine.checksums, "drafts": drafts}
