@@ -56,7 +56,7 @@ def _imported(tree: ast.AST) -> Iterator[tuple[str, Any]]:
                     module = importlib.import_module(alias.name)
                     whole = importlib.import_module(alias.name.split(".")[0])
                     yield (alias.asname, module) if alias.asname else (alias.name.split(".")[0], whole)
-        elif isinstance(node, ast.ImportFrom) and node.module and node.module.split(".")[0] in LIBRARIES:
+        elif isinstance(node, ast.ImportFrom) and not node.level and node.module.split(".")[0] in LIBRARIES:
             for alias in node.names:
                 yield alias.asname or alias.name, _resolve(f"{node.module}.{alias.name}")
 
