@@ -79,7 +79,7 @@ class VoteRule:
     least: float = 0.0
     """The lowest reward that the rule gives with its default options.
 
-    A completion without an answer gets this reward if it is negative, and 0 otherwise.
+    The rule itself must give a completion without an answer this reward if it is negative, and 0 otherwise.
     """
     needs_scores: Callable[[Any], bool] = lambda options: False
     """Given the options, returns whether the rule needs the learner's entropies or self-certainties."""
