@@ -222,7 +222,7 @@ def test_resuming_with_another_number_of_ranks_says_what_that_changes(tmp_path: 
     assert path is not None
     notes = resume_notes(path, changed, preflight(changed, new_run=False))
     assert notes[0] == "Changing learner.num_ranks ends bitwise reproducibility with the original run."
-    assert "saved by 2 ranks at ZeRO stage 2 and is converted to 3 ranks at stage" in notes[1]
+    assert "from 2 ranks at ZeRO stage 2 to 3 ranks at stage" in notes[1]
 
 
 def test_resuming_a_finished_run_explains_how_to_extend_it(

@@ -137,10 +137,13 @@ def test_temporary_memory_of_model_loading_is_released(tmp_path):
 class SharedRank(Rank):
     """A rank that offloads between steps, as if it were colocated with a sampler."""
 
-    _shares_gpu = True
+    def step(self, orders, groups):
+        sums = super().step(orders, groups)
+        self.release_gpu_memory(offload=True)
+        return sums
 
-    def parked_bytes(self):
-        return sum(host.numel() for host in self._parking._hosts.values())
+    def offloaded_bytes(self):
+        return sum(buffer.numel() for buffer in self._offloader._buffers.values())
 
 
 @pytest.mark.parametrize(
@@ -166,9 +169,9 @@ def test_offloading_between_steps_does_not_change_the_results(model, tmp_path, p
                     ranks.save(tmp_path / f"{kind.__name__}-{precision}-{zero_stage}", {})
             weights.append(ranks.weights(tmp_path / kind.__name__))
             if kind is SharedRank:
-                parked = ranks.all("parked_bytes")
+                offloaded = ranks.all("offloaded_bytes")
     assert torch.equal(*weights)
-    assert parked == pytest.approx([share * len(weights[0])] * 2, rel=0.1)
+    assert offloaded == pytest.approx([share * len(weights[0])] * 2, rel=0.1)
 
 
 class RoomyRank(Rank):
