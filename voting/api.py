@@ -54,7 +54,10 @@ T = TypeVar("T")
 # ---- Overriding voting settings with a rule name and flat options, as used by `vote(...)` and `quorum vote`
 
 SECTIONS = ("elect", "batch", "train")
-"""The voting subsections whose settings `vote` accepts by short name: `min_agreement` means `elect.min_agreement`."""
+"""The subsections of the voting settings whose fields can be passed to `vote` without the subsection's name.
+
+For example, `vote(groups, min_agreement=0.5)` sets `voting.elect.min_agreement`.
+"""
 PLUGINS = ("extractor", "equivalence", "labels")
 """The voting settings that select a plug-in by name, as in `equivalence=math_verify`.
 
@@ -63,16 +66,15 @@ An option of the selected plug-in is set with a dotted name, as in `equivalence.
 
 
 def variant(section: VotingSection, rule: str | None = None, options: Mapping[str, Any] | None = None) -> VotingSection:
-    """Return a copy of the voting settings with another rule or with some options changed.
+    """Return a copy of the voting settings with another vote rule or with some values changed.
 
-    An option name without a dot is looked up in this order:
+    A key in `options` can be a dotted path, such as `elect.denominator`, `gate.max_agreement` or
+    `equivalence.float_rounding`. It can also be a plain name, such as `min_agreement`. A plain name refers to the first
+    of the following that has this name:
 
-    - The options of the rule.
-    - The fields of `elect`, `batch` and `train`.
-    - The settings `extractor`, `equivalence`, `labels` and `truncated`.
-
-    A dotted name addresses a nested setting, such as `elect.denominator`, `train.seed`, `gate.max_agreement` or
-    `equivalence.float_rounding`.
+    - An option of the vote rule.
+    - One of the settings `extractor`, `equivalence`, `labels` and `truncated`.
+    - A field of `voting.elect`, `voting.batch` or `voting.train`.
 
     Args:
         section: The settings to start from.
@@ -116,7 +118,10 @@ def variant(section: VotingSection, rule: str | None = None, options: Mapping[st
 
 
 def _option_paths(own: Iterable[str]) -> dict[str, tuple[str, ...]]:
-    """Map each accepted option name to its path in the voting settings. `own` lists the rule's option names."""
+    """Map each keyword that `vote` accepts to its path in the voting settings.
+
+    For example, "min_agreement" maps to ("elect", "min_agreement"). `own` lists the names of the vote rule's options.
+    """
     annotations: dict[str, Any] = {name: VotingSection.model_fields[name].annotation for name in (*SECTIONS, "gate")}
     fields = [(section, name) for section, annotation in annotations.items() for name in annotation.model_fields]
     return {
@@ -323,7 +328,8 @@ class Voting:
         Args:
             section: The voting settings. None uses the training defaults, with one worker process per core.
             plugins: Plug-in modules to import in this process and in the workers.
-            is_kept: Whether to reuse the worker processes left running by an earlier call to `leave`.
+            is_kept: Whether to reuse the worker processes that an earlier `Voting` object left running with its `leave`
+                method.
 
         Raises:
             ConfigError: A plug-in is unknown, an option is invalid or settings conflict.
@@ -340,7 +346,8 @@ class Voting:
 
         Args:
             groups: The groups, each with the k completions of one prompt.
-            juries: For each group, the answers of outside voters such as a teacher model, if `voting.labels` uses them.
+            juries: Answers from outside voters, such as a teacher model. Give one `Jury` per group, or None for a group
+                without such answers. This argument is required unless `voting.labels` is "vote".
 
         Returns:
             One result per group, in input order.
@@ -354,8 +361,9 @@ class Voting:
         source = self.section.labels.name
         if source != "vote" and juries is None:
             raise ValueError(
-                f"labels={source!r} needs external votes, but none were passed. Pass juries=[Jury(...), ...] with "
-                "one entry per group (None for a group without any), or use labels='vote'."
+                f"The setting labels={source!r} needs answers from outside voters, such as a teacher model, but none "
+                "were passed. Pass them as juries=[Jury(...), ...], with one Jury or None for each group. To let each "
+                "group vote on its own label instead, use labels='vote'."
             )
         return self.decide(made, self.tally(made, juries))
 
@@ -371,7 +379,8 @@ class Voting:
 
         Args:
             groups: The groups, each with the k completions of one prompt.
-            juries: For each group, the answers of outside voters such as a teacher model, if `voting.labels` uses them.
+            juries: Answers from outside voters, such as a teacher model. Give one `Jury` per group, or None for a group
+                without such answers.
             extractors: For each group, the name of an extractor to use instead of the configured one, or None.
         """
         made = as_groups(groups)
@@ -395,8 +404,8 @@ class Voting:
             tallies: The result of `tally`.
             section: Settings with another rule or other thresholds. `extractor`, `equivalence` and `truncated` must be
                 unchanged.
-            context: The training step at which scheduled settings are evaluated, and the earlier votes on each group's
-                prompt.
+            context: The training step and the earlier votes on each group's prompt. The step determines the value of
+                any setting that follows a schedule.
 
         Raises:
             ConfigError: The settings need tokens or entropies that the groups or tallies do not have.
@@ -407,8 +416,9 @@ class Voting:
         changed = [name for name in READING if getattr(section, name) != getattr(self.section, name)]
         if changed:
             raise ValueError(
-                f"The tallies were computed with a different {' and '.join(changed)} setting. Create a new Voting "
-                "with the new settings and tally the groups again."
+                "Cannot reuse these tallies (clustered answers), because they were computed with a different "
+                f"{' and '.join(changed)} setting. Create a Voting object with the new settings and call its tally "
+                "method."
             )
         made = as_groups(groups)
         rule, options = make_rule(section.rule)
@@ -462,9 +472,9 @@ class Voting:
         self.pool.stop(timeout)
 
     def leave(self) -> None:
-        """Release the worker processes, leaving them running for the next `vote` call if they were slow to start.
+        """Finish using the worker processes. If they were slow to start, leave them running for later reuse.
 
-        Workers that start quickly are stopped, as by `close`.
+        The next call to the `vote` function can then skip the startup. Workers that start quickly are stopped.
         """
         self.pool.keep()
 
@@ -477,8 +487,8 @@ class Voting:
     def _each(self, items: Sequence[S], work: Callable[[S], Coroutine[Any, Any, T]]) -> list[T]:
         """Run `work` on all items concurrently and return the results in order.
 
-        The check for hangs counts every finished worker job as progress, not only every finished item. If many answers
-        time out, all groups finish late, and counting only items would wrongly report a hang.
+        The call fails if it makes no progress for a long time. Every job that a worker process finishes counts as
+        progress. Counting only finished items would report a false hang when many slow answers delay all items.
         """
         if not items:
             return []
@@ -517,10 +527,11 @@ def vote(
         extractor: The name of an extractor, or a `Plugin` with options. None keeps the one in `section`.
         equivalence: The name of an equivalence, or a `Plugin` with options. None keeps the one in `section`.
         plugins: Modules that register custom plug-ins.
-        juries: For each group, the answers of outside voters such as a teacher model, if `voting.labels` uses them.
-        options: Other voting settings by name, such as `min_agreement=0.5`. These can be options of the rule,
-            `truncated`, or fields of `voting.elect`, `voting.batch` and `voting.train`. Pass a dotted name as
-            `**{"equivalence.strict": False}`.
+        juries: Answers from outside voters, such as a teacher model. Give one `Jury` per group, or None for a group
+            without such answers. This argument is required unless `voting.labels` is "vote".
+        options: Other voting settings as keyword arguments, such as `min_agreement=0.5`. Use a plain name for an option
+            of the rule and for `truncated`. Plain names also work for the fields of `voting.elect`, `voting.batch` and
+            `voting.train`. Pass a dotted name in a dictionary: `**{"equivalence.strict": False}`.
 
     Returns:
         One result per group, in input order.
@@ -609,8 +620,8 @@ def check_tokens(groups: Sequence[RolloutGroup], rule: str, options: Any) -> Non
     if VOTE_RULES[rule].target.needs_scores(options) and any(group.scores is None for group in groups):
         instead = "weight=mean_logprob" if isinstance(options, WeightOptions) else "tau_low=0"
         raise ConfigError(
-            f"Rule {rule} needs full token distributions from the learner, which are available only during training. "
-            f"Use {instead} instead."
+            f"With these options, the vote rule {rule} needs full token distributions from the learner. They are "
+            f"available only during training. To vote without them, set the rule's option {instead}."
         )
     what = ""
     if isinstance(options, WeightOptions) and options.weight not in ("one", *SCORED):
@@ -619,6 +630,6 @@ def check_tokens(groups: Sequence[RolloutGroup], rule: str, options: Any) -> Non
         what, instead = "unit=tokens", "unit=characters"
     if groups and what and not any(len(completion.token_ids) for group in groups for completion in group.completions):
         raise ConfigError(
-            f"Rule {rule} with {what} needs token data, but these groups contain only text. Pass groups stored by a "
-            f"run, or use {instead}."
+            f"The vote rule {rule} needs token data for its option {what}, but these groups contain only text. "
+            f"Pass groups that a training run stored, or change the option to {instead}."
         )

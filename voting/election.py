@@ -17,7 +17,7 @@ from quorum.types import EndState, Outcome, Resolution, Tally
 
 NOBODY = -1
 MAJORITY = "majority"
-"""The name recorded as the source (provenance) of a pseudo-label that the group's own completions selected."""
+"""The value of `provenance`, which records where a pseudo-label came from, if the group's own vote chose the label."""
 Electorate = Literal["own", "jury", "pooled", "backed"]
 """The eligible voters of a group.
 
@@ -42,10 +42,10 @@ class Ballots:
     These completions support no answer, but they always count in the total by which agreement is divided.
     """
     order: tuple[int, ...] = field(default=(), repr=False, compare=False)
-    """The order for breaking ties if only outside voters, such as a teacher model, select the label.
+    """The indices of the answer clusters, in the order in which outside voters such as a teacher first gave them.
 
-    It lists the answer clusters by their first appearance among those voters' answers. It is empty if the group's own
-    completions vote, because the clusters are already numbered in the order of those completions.
+    This order breaks ties when only the outside voters select the label. The tuple is empty if the group's own
+    completions vote. Ties then follow the cluster indices, which are already in the order of those completions.
     """
 
     @property
@@ -54,16 +54,23 @@ class Ballots:
         return math.fsum(self.votes)
 
     def denominator(self, section: ElectionSection) -> float:
-        """Return the total by which votes are divided to get the winner's agreement and its lead over the runner-up."""
+        """Return the vote total that is used to turn vote counts into fractions, such as the winner's agreement.
+
+        Completions without an answer are included if `section.denominator` is "all". Completions whose generation was
+        stopped early are always included.
+        """
         return self.num_all if section.denominator == "all" else self.num_parsed + self.num_stopped
 
 
 def count(tally: Tally, electorate: Electorate, min_backing: int = 1) -> Ballots:
     """Count the votes for each cluster of equivalent answers in one group.
 
-    `electorate` says who votes. The group's completions vote with their weights. Each external vote, such as a
-    teacher's answer, has weight 1. With "backed", a completion's vote counts only if at least `min_backing` external
-    votes give the same answer. Otherwise the completion abstains.
+    `electorate` says who votes:
+
+    - "own": the group's completions, each with its vote weight.
+    - "jury": only outside voters such as a teacher model, each with weight 1.
+    - "pooled": both the completions and the outside voters.
+    - "backed": only the completions whose answer at least `min_backing` outside voters also gave. The others abstain.
 
     The sums are exact, so they do not depend on the order of votes.
     """
@@ -132,11 +139,11 @@ def elect_shared(tally: Tally, ballots: Ballots, section: ElectionSection, optio
 
 
 def majority_decided(counts: Sequence[int], remaining: int) -> bool:
-    """Return whether the winner of an unweighted majority vote is certain, whatever the remaining votes are.
+    """Return whether the result of an unweighted majority vote is already certain before all completions finish.
 
-    The remaining completions may all choose the runner-up or a new answer. The leader must therefore be ahead by more
-    than `remaining` votes. This test is exact if ties give no label. If ties are broken by order or by seed, it is
-    conservative, because a lead of exactly `remaining` votes might be enough.
+    In the worst case, all remaining completions vote for the runner-up. The leader must therefore be ahead by more than
+    `remaining` votes. A lead of exactly `remaining` votes gives False, even if the leader would win the tie-break. The
+    result is always True if no completion remains.
 
     Args:
         counts: The number of votes for each answer so far.

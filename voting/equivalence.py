@@ -359,15 +359,15 @@ def conflicting_pairs(
     explains: Callable[[int], bool] = lambda _: False,
     undecided: frozenset[tuple[int, int]] = frozenset(),
 ) -> frozenset[tuple[int, int]]:
-    """Return the pairs of unequal answers that must stay in separate clusters although both equal a third answer.
+    """Return the index pairs of answers that must stay in separate clusters although both equal a third answer.
 
     For example, "12 cm" and "12 m" both equal "12", but clustering must not merge them.
 
     Args:
         pairs: The index pairs of answers that are equal.
-        explains: Returns whether the answer at an index proves that two answers equal to it mean the same. For example,
-            "12.5%" proves this for "12.5" and "0.125", so those two may merge. The proof must come from a single
-            answer: "3" and "180" stay separate even if "3 hours" and "180 minutes" are both present.
+        explains: Takes the index of the third answer, and returns whether that answer justifies a merge. For example,
+            "12.5%" justifies merging "12.5" and "0.125", because both are ways to write it. One answer alone must
+            justify the merge. "3" and "180" stay separate even if "3 hours" and "180 minutes" are both present.
         undecided: The pairs whose comparison failed or timed out. They are never returned.
 
     Example:

@@ -48,11 +48,10 @@ class ExtractorEntry(Entry[ExtractorFunction]):
     """
 
     is_linear: bool | Callable[[Any], bool] = False
-    """Whether the extractor runs in linear time and never raises.
+    """Whether the extractor runs in linear time and never raises, and is therefore safe to run without a timeout.
 
-    If that depends on the extractor's options, give a function that takes the options and returns the answer. Linear
-    extractors run directly in the voting process. All others run in worker processes with a timeout, which is the
-    default for custom extractors.
+    Such an extractor runs directly in the voting process. Any other extractor runs in a worker process with a timeout.
+    If safety depends on the extractor's options, give a function that takes the options and returns a bool.
     """
 
 

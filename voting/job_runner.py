@@ -1,8 +1,10 @@
 """Runs slow voting jobs, such as comparing two formulas, in worker processes and caches their results.
 
-The workers form two sets, called lanes. A job that is not in the cache first runs in the fast lane, which allows very
-little CPU time. A job that needs more time is rerun in the slow lane. Each group of completions has its own wall-clock
-budget and timeout count, so a job that hangs in one group does not use up the time of other groups.
+Each job first runs with a very short CPU time limit, on a set of workers called the fast lane. A job that exceeds this
+limit is rerun with the full limit on a second set of workers, the slow lane.
+
+Each group of completions has its own time budget and its own limit on timeouts. A job that hangs therefore does not use
+up the time of other groups.
 """
 
 from __future__ import annotations
@@ -95,9 +97,10 @@ The generator yields an `Ask` to request worker jobs, is sent their results, and
 """
 
 MAX_TIMEOUTS = 8
-"""After this many jobs of one group have timed out, the group gets no more time for slow jobs.
+"""The number of timed-out worker jobs after which a group of completions may run only quick jobs.
 
-Its remaining jobs that exceed the short CPU limit of the first attempt count as timed out and are not rerun.
+Normally, a job that exceeds the short CPU limit of its first attempt is rerun with a longer limit. Once a group has had
+this many timeouts, such a job counts as timed out and is not rerun.
 """
 _CACHE_ENTRIES = 1 << 16
 _POLL_SECONDS = 1.0
@@ -120,11 +123,11 @@ def finish(steps: Steps[T]) -> T:
 
 
 class Asker:
-    """Runs voting generators to their end, executing the jobs that they request on a pool of worker processes.
+    """Runs voting computations, which are generators that yield requests for jobs, on a pool of worker processes.
 
-    Job results are cached and shared between groups. A group's vote never depends on what other groups have put in the
-    cache. For that reason, a group that has reached `MAX_TIMEOUTS` is refused the results of slow jobs even if they are
-    cached.
+    Job results are cached and shared between groups, but the cache never changes a group's vote. A group may run no
+    more slow jobs after `MAX_TIMEOUTS` timeouts. Such a group is also denied cached results of slow jobs, because its
+    vote would otherwise depend on which groups ran before it.
     """
 
     def __init__(self, pool: WorkerPool) -> None:
@@ -151,10 +154,10 @@ class Asker:
             return stop.value  # type: ignore[no-any-return]
 
     async def _answer(self, ask: Ask, budget: Budget) -> list[JobResult]:
-        """Run the jobs of one request and return their results in order.
+        """Run the worker jobs of one request and return their results in order.
 
-        Slow jobs run one at a time, in request order. The group therefore always reaches its limit of `MAX_TIMEOUTS`
-        timeouts at the same job, which keeps the vote reproducible.
+        Slow jobs run one at a time, in request order, to keep the vote reproducible. A group may run no more slow jobs
+        after `MAX_TIMEOUTS` timeouts, and the fixed order ensures that the same jobs are always skipped.
         """
         keys: list[Hashable] = [
             (ask.function, subject, ask.settings) if ask.is_remembered else object() for subject in ask.subjects

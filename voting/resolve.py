@@ -39,14 +39,14 @@ class PromptPast:
     label: str | None = None
     """The prompt's most recent pseudo-label, or None if it has never had one."""
     flips: tuple[bool, ...] = ()
-    """For each recent vote on the prompt, whether its pseudo-label differed from the previous one.
+    """For each recent vote on the prompt, whether the pseudo-label changed in that vote. The oldest entry is first.
 
-    The oldest entry comes first. Votes that gave no label have no entry, and neither has the prompt's first label.
+    There is no entry for a vote that gave no label, or for the vote that gave the prompt its first label.
     """
     agreements: tuple[float, ...] = ()
     """The winning answer's fraction of the votes in each recent vote that gave a pseudo-label, oldest first.
 
-    This can have one more entry than `flips`, because the prompt's first label has an agreement but cannot be a change.
+    Unlike `flips`, this tuple includes the vote that gave the prompt its first label, so it can be one entry longer.
     """
     base_agreement: float | None = None
     """The agreement measured for this prompt before training, read from the file `voting.prompts.table`.
@@ -98,10 +98,10 @@ NO_CONTEXT = StepContext()
 
 
 def has_flipped(label: str, before: str | None, answers_of_winning_cluster: Collection[str]) -> bool | None:
-    """Return whether the pseudo-label differs from the previous label `before`, or None if `before` is None.
+    """Return whether a prompt's pseudo-label has changed from `before` to `label`, or None if it had no label before.
 
-    A new spelling of the same answer, such as "0.5" after "1/2", is not a change. It is recognized because `before` is
-    then among `answers_of_winning_cluster`.
+    A new spelling of the same answer, such as "0.5" after "1/2", is not a change. The label therefore counts as
+    unchanged if `before` is among `answers_of_winning_cluster`, the answers that are equivalent to the new label.
     """
     return None if before is None else before != label and before not in answers_of_winning_cluster
 
@@ -146,11 +146,12 @@ def update_vote_counts(past: Mapping[str, int], tally: Tally) -> dict[str, int]:
 
 
 def add_past_votes(tally: Tally, past: PromptPast) -> Tally:
-    """Return a group's vote counts (`tally`) with the votes that its prompt received in earlier steps added.
+    """Return a copy of a group's clustered answers (`tally`) that includes earlier steps' votes on the same prompt.
 
-    The earlier votes are stored as external votes, like a teacher's. They are matched to the current answers by exact
-    text. The settings check therefore rejects past votes with an equivalence that can equate different texts, such as
-    `math_verify`.
+    The earlier votes are stored as votes from outside the group, like those of a teacher model.
+
+    An earlier answer joins a current cluster only if the text matches exactly. For this reason, a configuration cannot
+    combine past votes with an equivalence such as `math_verify`, which equates different texts.
     """
     own = sum(size > 0 for size in tally.sizes)  # Clusters with only external votes come after these.
     number_of = {answer: n for answer, n in zip(tally.answers, tally.cluster, strict=True) if answer is not None}
@@ -245,9 +246,9 @@ def uses_past_votes(section: VotingSection) -> bool:
 def _apply_gate(decided: Resolution, section: GateSection, step: int) -> Resolution:
     """Mark the group as dropped if its agreement is outside the range allowed by `voting.gate`.
 
-    Some rules keep a group without a pseudo-label in order to penalize its answers (`restrain` and `scrl`). Such a
-    group is not filtered. A group that has no label because of a tie, but still receives rewards, is filtered like any
-    other.
+    A group without a pseudo-label is normally left unchanged, because the `restrain` and `scrl` rules keep such groups
+    to penalize their answers. The exception is a tied group that still earns rewards. Its agreement is checked as
+    usual.
     """
     is_tie = decided.agreement > 0 and decided.margin == 0 and not decided.penalty
     if section.is_open or (decided.label_cluster == NOBODY and not is_tie):
@@ -281,11 +282,11 @@ def _apply_prompt_weights(
 
 
 def _minority_rewards(ballots: Ballots, winner: int, section: FlipSection) -> tuple[float, ...]:
-    """Return the reward that each answer cluster receives as a minority answer. The winner's entry is 0.
+    """Return the reward that each losing answer of a vote receives, with one entry per answer cluster.
 
-    A total reward of `section.minority_share` is split among the losing answers in proportion to their votes. An answer
-    takes part only if its fraction of all votes is at least `section.minority_votes`. The result is empty if no answer
-    qualifies.
+    The losing answers share a total reward of `section.minority_share`, in proportion to their votes. An answer gets 0
+    if it won, or if its fraction of all votes is below `section.minority_votes`. The result is an empty tuple if no
+    answer gets a reward.
     """
     enough = section.minority_votes * ballots.num_all
     votes = [
@@ -307,8 +308,8 @@ def _drop_relocked(
 ) -> list[Resolution]:
     """Randomly drop groups whose prompt changed its pseudo-label earlier in training but now has a stable one.
 
-    Each such group is dropped with probability `section.skip_share`. Groups are considered in order, and dropping stops
-    at the fraction `section.skip_at_most` of the batch. That limit always allows at least one group.
+    Each such group is dropped with probability `section.skip_share`. The groups are considered in order, until the
+    fraction `section.skip_at_most` of the batch has been dropped. Even in a small batch, one group may be dropped.
     """
     room = max(1, int(len(decided) * section.skip_at_most))
     made = []
@@ -343,9 +344,14 @@ def is_relocked(past: PromptPast, section: FlipSection) -> bool:
 def _keep_fraction(decided: list[Resolution], fraction: float) -> list[Resolution]:
     """Keep the given fraction of a step's groups, preferring high agreement, and mark the others as dropped.
 
-    The limit is `int(len(decided) * fraction)` groups, but at least one. Groups whose label comes from outside the
-    group, such as a ground-truth answer, are kept first, as in the official SRT code. Groups that receive no rewards
-    are kept last. Ties are broken by group order.
+    The number to keep is rounded down, but is at least one. Groups are kept in this order of priority:
+
+    - Groups whose label comes from outside the group, such as a ground-truth answer. The official SRT code also keeps
+      these first.
+    - Groups labelled by their own vote.
+    - Groups that receive no rewards.
+
+    Within each category, higher agreement comes first. Ties are broken by group order.
     """
     if fraction == 1.0:
         return decided

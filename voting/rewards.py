@@ -31,9 +31,9 @@ def reward(group: RolloutGroup, tally: Tally, resolution: Resolution, section: V
     k = len(group.completions)
     if len(set(ids)) != 1 or len(tally.answers) != k:
         raise ValueError(
-            f"The group, tally and resolution must all belong to one group. Their group IDs are {ids}. The group has "
-            f"{k} completions, and the tally has {len(tally.answers)} answers. Pass the tally and resolution that were "
-            "computed from this group."
+            "Cannot compute rewards because the arguments group, tally and resolution do not describe one group. "
+            f"Their group IDs must be equal, and are {ids}. The tally must have one answer for each of the {k} "
+            f"completions, and has {len(tally.answers)}. Pass the tally and resolution computed from this group."
         )
     rule, options = make_rule(section.rule)
     rewards, num_unjudged = np.zeros(k, dtype=np.float32), 0

@@ -71,24 +71,28 @@ class VoteRule:
     is_control: bool = False
     """Whether the rule is an experimental control that rewards something other than agreement."""
     refine: Callable[[RolloutGroup, Tally, Resolution, Float32Array, Any], Float32Array] | None = None
-    """Optionally adjusts the rewards from `pay` using the text of the completions, for example to favor novelty.
+    """An optional function that adjusts the rewards by looking at the completion texts, for example to favor novelty.
 
-    It takes (group, tally, resolution, rewards, options) and returns k rewards. The `voting.batch.no_signal` filter,
-    which can drop groups whose rewards are all equal, sees the rewards before this adjustment.
+    It takes the group, its clustered answers, the vote result, the k rewards from `pay` and the rule's options. It
+    returns k new rewards.
+
+    The `voting.batch.no_signal` filter can drop a group whose rewards are all equal. That filter sees the rewards
+    before this adjustment.
     """
     least: float = 0.0
     """The lowest reward that the rule gives with its default options.
 
-    The rule itself must give a completion without an answer this reward if it is negative, and 0 otherwise.
+    If this value is negative, the rule must give it to every completion without an answer. Otherwise such completions
+    must get 0.
     """
     needs_scores: Callable[[Any], bool] = lambda options: False
     """Given the options, returns whether the rule needs the learner's entropies or self-certainties."""
     decided: Callable[[Any], Decided | None] = lambda options: None
-    """Given the options, returns a test of whether the pseudo-label is certain before all completions finish.
+    """A function that takes the rule's options and returns a test for stopping a vote early, or None if unsupported.
 
-    When the test passes, completions that only vote and are not trained on are stopped. The test may therefore pass
-    only if no remaining answer could change the label or the reward of another completion. Return None if the rule does
-    not support early stopping.
+    The test says whether the pseudo-label is certain although some completions are unfinished. Once it passes, the
+    sampler stops the completions that only vote and are not trained on. The test must therefore fail as long as an
+    unfinished completion could change the label or another completion's reward.
     """
 
 
@@ -124,9 +128,9 @@ class NoveltyOptions(Options):
     n: Annotated[int, Field(ge=1, le=32)] = 4
     """The length of an n-gram, in characters or tokens."""
     mean_share: Share = 0.5
-    """The `novelty` rule gives a lower reward to a completion that resembles others. Resemblance is a weighted average
-    of two terms. This is the weight of the first term: the completion's mean similarity to the others on its side of
-    the vote (majority or minority). The second term is its highest similarity to any other completion.
+    """How the `novelty` rule measures a completion's resemblance to others, which lowers its reward. A value of 1 uses
+    the mean similarity to the completions on the same side of the vote (majority or minority). A value of 0 uses the
+    highest similarity to any other completion. Values in between give a weighted average of the two.
     """
 
 
@@ -140,16 +144,20 @@ def refine_by_novelty(
 ) -> Float32Array:
     """Return k rewards that favor completions whose text differs from that of the others in the group.
 
-    Completions that match the pseudo-label get rewards in [0.5, 1], and other answers get rewards in [-1, -0.5].
-    Completions without an answer get -1.
+    The vote determines the range of a completion's reward:
 
-    A completion's position within its range is its novelty, `1 - (m * mean + (1 - m) * highest)`:
+    - [0.5, 1] if its answer matches the pseudo-label (the majority side).
+    - [-1, -0.5] for any other answer (the minority side).
+    - Exactly -1 if it has no answer.
+
+    Within a range, the reward grows linearly with the completion's novelty, `1 - (m * mean + (1 - m) * highest)`:
 
     - m is `options.mean_share`.
-    - `mean` is its mean similarity to the other completions on its side of the vote (majority or minority).
+    - `mean` is the completion's mean similarity to the other completions on its side.
     - `highest` is its highest similarity to any other completion that has an answer.
 
-    The novelties on each side are rescaled to [0, 1]. If they are all equal, each becomes 0.5.
+    The least and most novel completions of a side get the two ends of its range. If all completions of a side are
+    equally novel, they get the middle of the range.
     """
     answered = [index for index, number in enumerate(tally.cluster) if number >= 0]
     alike = similarities([_units(group.completions[index], options.unit) for index in answered], options.n)
@@ -310,21 +318,25 @@ class RestrainOptions(Options):
     proportional to exp(-(p - center)^2 / (2 sigma^2)). With `center=1`, a small value approaches majority voting.
     """
     kappa: Annotated[float, Field(ge=0)] = 3.0
-    """The number of votes that the leading answer needs for the group to earn rewards. Below this number, all rewards
-    are 0 and every advantage is lowered by `delta`. A group with fewer than `kappa` votes in total, such as one with a
-    single ground-truth label, earns rewards if its votes are unanimous.
+    """The number of votes that the leading answer needs for the group to earn rewards. With fewer votes, all rewards
+    are 0 and every advantage is lowered by `delta`. A group may have fewer than `kappa` voters, for example if a
+    ground-truth label is its only vote. Such a group earns rewards if its vote is unanimous.
     """
 
     delta: Annotated[float, Field(ge=0)] = 1.0
     """The amount subtracted from every advantage in a group whose leading answer has fewer than `kappa` votes."""
     standardize: bool = False
-    """Whether to scale each answer's reward as GRPO would if that answer were the label. The reward is divided by the
-    standard deviation of the 0/1 rewards that the group would get under that label. With `learner.algorithm=dr_grpo`,
-    the advantages then equal a weighted sum of GRPO advantages, with one term for each answer.
+    """Whether to normalize rewards by a standard deviation, as GRPO does. Each answer has its own divisor: the standard
+    deviation of rewards that are 1 for this answer and 0 for the rest of the group. Use this with
+    `learner.algorithm=dr_grpo`. The advantages then equal a weighted sum of GRPO advantages, in which each answer
+    serves as the label once.
     """
 
     def is_backed(self, ballots: Ballots) -> bool:
-        """Return whether the leading answer has `kappa` votes or more, or is unanimous in a smaller group."""
+        """Return whether the leading answer has enough votes for the group to earn rewards.
+
+        It needs `kappa` votes. If the group has fewer than `kappa` voters, the vote must be unanimous.
+        """
         return max(ballots.votes, default=0.0) >= min(self.kappa, ballots.num_all)
 
 
@@ -363,13 +375,16 @@ def elect_restrained(tally: Tally, ballots: Ballots, section: ElectionSection, o
 
 
 def restrain_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: RestrainOptions) -> Float32Array:
-    """Return the k rewards of the `restrain` rule: each completion earns the weight of its answer.
+    """Return the k rewards of the `restrain` rule, in which a completion's reward depends on its answer's votes.
 
-    A completion without an answer gets 0. All completions get 0 if the leading answer has too few votes (see `kappa`).
+    The reward is a Gaussian function of the answer's fraction of the votes (see `answer_weights`). A completion without
+    an answer gets 0. All completions get 0 if the leading answer has too few votes (see `options.kappa`).
 
-    The RESTRAIN paper treats every answer as a pseudo-label in turn and takes a weighted sum of the losses. These
-    rewards give the same update in a single pass under two conditions: the advantage estimator is linear in the rewards
-    (rloo, dr_grpo or reinforce), and the importance ratio is 1.
+    The RESTRAIN paper instead computes one loss for each answer as the label, and takes a weighted sum of the losses.
+    These rewards give the same update in a single pass if both of the following hold:
+
+    - The advantage estimator is linear in the rewards (rloo, dr_grpo or reinforce).
+    - The importance ratio is 1.
     """
     if not options.is_backed(ballots):
         return np.zeros(len(tally.cluster), dtype=np.float32)
@@ -410,10 +425,10 @@ class SelectiveOptions(Options):
     labels, so the learner need not compute entropies for them.
     """
     mode: Literal["binary", "continuous"] = "binary"
-    """How rewards are computed. `binary` gives 1 to the pseudo-label, -1 to negative labels (rare, high-entropy
-    answers) and 0 to other answers. `continuous` uses the answer's fraction p of the votes: it gives p - tau_pos to the
-    pseudo-label, p - tau_low to negative labels and 0 to other answers. `continuous` also subtracts an entropy term
-    from every answer's reward (see `entropy_weight`).
+    """How rewards are computed. With `binary`, the pseudo-label earns 1, a rare, high-entropy answer earns -1, and
+    other answers earn 0. With `continuous`, the reward depends on the answer's fraction p of the votes. The
+    pseudo-label then earns p - tau_pos, a rare, high-entropy answer earns p - tau_low, and other answers earn 0.
+    `continuous` also subtracts an entropy term from every answer's reward (see `entropy_weight`).
     """
     entropy_weight: Annotated[float, Field(ge=0)] = 0.1
     """The strength of the entropy term in `continuous` mode. An answer's reward is lowered by this value times the
@@ -458,7 +473,7 @@ def negative_labels(tally: Tally, ballots: Ballots, winner: int, options: Select
 
 
 _ROUNDING = 1e-12
-"""The rounding tolerance, in nats, for testing whether an answer's entropy reaches the group's mean."""
+"""The tolerance for rounding errors, in nats, when an answer's mean token entropy is compared with its group's mean."""
 
 
 def elect_selective(tally: Tally, ballots: Ballots, section: ElectionSection, options: SelectiveOptions) -> Resolution:
@@ -552,11 +567,13 @@ def _weight(group: RolloutGroup, index: int, weight: Weight) -> float:
 
 
 def mix_minority_rewards(rewards: Float32Array, tally: Tally, decided: Resolution) -> Float32Array:
-    """Move part of a group's reward to its minority answers, and return the k new rewards.
+    """Move part of a group's reward to the answers that lost the vote, and return the k new rewards.
 
-    `decided.minority` holds an amount b_c for each answer cluster c. A completion in cluster c earns
-    `(1 - sum(b)) * reward + b_c`. If the advantage estimator is linear in the reward, this equals the mixture of
-    majority and minority losses in TTRL-Guard (arXiv 2605.19444).
+    `decided.minority` holds a bonus for each answer cluster. Every reward is first multiplied by 1 minus the sum of the
+    bonuses. Each completion then receives the bonus of its cluster.
+
+    This implements the mixture of majority and minority losses in TTRL-Guard (arXiv 2605.19444). The two are equal if
+    the advantage estimator is linear in the reward.
     """
     if not decided.minority:
         return rewards
@@ -610,10 +627,12 @@ def resampled_rewards(tally: Tally, decided: Resolution, ballots: Ballots, optio
 
 @lru_cache(maxsize=4096)
 def _subset_win_probabilities(votes: tuple[int, ...], num_all: int, size: int) -> dict[int, float]:
-    """Return the probability that an answer wins a vote among a random subset of voters, keyed by its vote count.
+    """Return, for each answer, the probability that it wins a vote among a random subset of the voters.
 
-    `votes` holds the vote count of each answer among all `num_all` voters. The subset has `size` voters: one who gave
-    the answer in question, and the rest chosen at random.
+    `votes` holds the vote count of each answer among all `num_all` voters. The subset has `size` voters. One of them
+    gave the answer in question, and the rest are chosen at random.
+
+    Answers with equal vote counts have equal probabilities, so the result maps each vote count to its probability.
 
     Example:
         >>> _subset_win_probabilities((1, 3), 4, 2)  # 2 of the 3 other voters support the larger answer.

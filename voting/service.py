@@ -1,4 +1,4 @@
-"""The voting service, through which the driver sends groups to the Ray actors (replicas) that vote on them.
+"""The voting service: a set of Ray actors, called replicas, that vote on the groups that the driver sends them.
 
 A group's answers are extracted and clustered as soon as the group is generated. Each replica handles a limited number
 of groups at a time, and further groups queue in the driver. If a replica dies, it is replaced and its requests are
@@ -30,10 +30,10 @@ from .tally import Jury
 
 
 class Voter(Phases):
-    """A Ray actor (replica) that votes on groups. It handles calls concurrently on one event loop.
+    """A Ray actor that votes on groups. It handles calls concurrently on one event loop.
 
-    Its methods take each group as a separate argument and not in a list, because Ray resolves only object references
-    that are top-level arguments.
+    Its methods take each group as a separate argument. The driver passes groups as Ray object references, and Ray would
+    not fetch references that are inside a list.
     """
 
     def __init__(self, section: VotingSection, plugins: tuple[str, ...] = ()) -> None:
@@ -53,11 +53,16 @@ class Voter(Phases):
         revealed: tuple[RevealedLabel, ...] = (),
         *jury_groups: RolloutGroup,
     ) -> Tally:
-        """Extract the answers of one group and cluster equivalent ones.
+        """Extract the answers of one group and cluster equivalent ones, together with any votes from outside the group.
 
-        Votes from outside the group are clustered with them. `jury_groups` holds other completions, such as a
-        teacher's, and `revealed` holds given labels, such as ground-truth answers. `provenance` names the source of
-        those votes.
+        Args:
+            group: The completions of one prompt.
+            extractor: The name of an extractor to use instead of the configured one.
+            scores: The entropy and self-certainty of each completion, if the vote needs them.
+            provenance: The name of the source of the outside votes, such as "teacher". If it is empty, no outside votes
+                are used.
+            revealed: Given labels, such as ground-truth answers. Each casts one outside vote.
+            jury_groups: Other groups, such as a teacher's. Each of their completions casts one outside vote.
         """
         jury = Jury(provenance, jury_groups, revealed) if provenance else None
         return await self.tally(group, extractor, jury, scores)
@@ -138,13 +143,22 @@ class Replica:
 _LOG = logging.getLogger(__name__)
 
 MAX_DEATHS = 3
-"""The run fails if this many voting actors die while handling the same request, or fail to start in a row."""
+"""The run fails if this many voting actors die while handling the same request.
+
+The run also fails if this many actors in a row fail to start.
+"""
 GROW_SECONDS = 2.0
-"""A voting actor is added, up to `max_replicas`, once requests have been backed up for this many seconds."""
+"""The service adds a voting actor after it has been overloaded with requests for this many seconds.
+
+The number of actors never exceeds `voting.service.max_replicas`.
+"""
 IDLE_SECONDS = 60.0
 """A voting actor is removed after this many idle seconds, if there are more than `num_replicas` actors."""
 BUSY_GROUPS = 4
-"""Requests count as backed up, which can add a voting actor, if more than this many are pending per actor."""
+"""The service counts as overloaded if it has more than this many pending requests per voting actor.
+
+A lasting overload makes the service add an actor.
+"""
 MAX_REWARDED_TOGETHER = 64
 _POLL_SECONDS = 0.2
 
@@ -208,10 +222,16 @@ class VotingService:
         jury_refs: Sequence[Any] = (),
         scores: GroupScores | None = None,
     ) -> VoteFuture:
-        """Queue a request to extract and cluster a group's answers. Pass the returned future to `fetch` for a `Tally`.
+        """Queue a request to extract and cluster a group's answers. Pass the returned future to `fetch` for the result.
 
-        `group_ref` is a Ray reference to the group. `jury_refs` are references to other groups that also vote, such as
-        a teacher's. `what` describes the request in error messages.
+        Args:
+            group_ref: A Ray reference to the group.
+            extractor: The name of an extractor to use instead of the configured one.
+            what: A description of the request, for error messages.
+            provenance: The name of the source of any votes from outside the group, such as "teacher".
+            revealed: Given labels, such as ground-truth answers. Each casts one outside vote.
+            jury_refs: Ray references to other groups whose completions also vote, such as a teacher's.
+            scores: The entropy and self-certainty of each completion, if the vote needs them.
         """
         arguments = (group_ref, extractor, scores, provenance, revealed, *jury_refs)
         return self._enqueue(VoteFuture(what, "tally_group", arguments))
@@ -219,9 +239,12 @@ class VotingService:
     def reward(self, decided: Sequence[tuple[Any, Tally, Resolution]]) -> list[VoteFuture]:
         """Queue requests to compute the rewards of a step's groups, split across the voting actors.
 
-        `decided` holds three items for each group: a Ray reference to the group, its clustered answers and its vote
-        result. Each returned future gives a tuple of reward summaries (`ScoreReceipt`), one per group. Concatenating
-        the tuples gives the summaries in input order.
+        Args:
+            decided: For each group, a Ray reference to the group, its clustered answers and its vote result.
+
+        Returns:
+            One future per request, in input order. A request covers several consecutive groups. Its result is a tuple
+                with one `ScoreReceipt` (rewards, masks and token counts) for each of those groups.
         """
         size = max(1, min(MAX_REWARDED_TOGETHER, -(-len(decided) // max(1, self.num_replicas))))
         tickets = []
@@ -232,11 +255,12 @@ class VotingService:
         return tickets
 
     def fetch(self, ticket: VoteFuture) -> Any:
-        """Wait for a request to finish and return its result.
+        """Wait for a voting request to finish and return its result.
 
         Raises:
-            VotingError: The request failed, made no progress within `deadlines.vote_seconds`, or killed several
-                replicas in a row. It is also raised if no replica starts within `deadlines.start_seconds`.
+            VotingError: The request failed, or several voting actors died while handling it. This error is also raised
+                on a timeout. The timeout is `deadlines.vote_seconds` without progress, or `deadlines.start_seconds`
+                while no actor is ready.
             ConfigError: The group's prompt names an unknown extractor.
         """
         import ray
@@ -257,12 +281,12 @@ class VotingService:
             if waited > limit / 4 and any([one.has_made_progress() for one in self._replicas if one.pids]):
                 self._last_answer = time.monotonic()  # Workers are still finishing jobs, so the replica is only slow.
             elif waited > limit:
-                who = "No voting replica became available for"
+                who = "No voting replica became available for it"
                 if ticket.ref is not None:
-                    who = f"Voting replica {ticket.replicas[-1]} did not return"
+                    who = f"Voting replica {ticket.replicas[-1]} did not return it"
                 raise VotingError(
-                    f"{who} {ticket.what} within {limit:g} s. If the machine is slow or busy, increase "
-                    f"deadlines.{name}."
+                    f"Voting timed out while waiting for {ticket.what}. {who} within {limit:g} s. If the machine is "
+                    f"slow or busy, increase the setting deadlines.{name}."
                 )
         return ticket.answer.result(timeout=0)
 

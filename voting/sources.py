@@ -36,7 +36,10 @@ class LabelSource:
     """Describes which votes select a group's label, and where any votes from outside the group come from."""
 
     electorate: Electorate
-    """Whose votes count if outside voters, such as a teacher, answered the prompt: the group's, theirs or both."""
+    """Whose votes select the label when outside voters, such as a teacher model, have answered the prompt.
+
+    The choices are the group's own completions, the outside voters, or a combination. See `Electorate`.
+    """
     supply: Supply
     needs_jury: bool = False
     """What happens if no outside voter, such as a teacher, answered the prompt.
@@ -50,9 +53,10 @@ class LabelSource:
     """
 
     def voters(self, tally: Tally) -> Electorate:
-        """Return whose votes count for this group.
+        """Return whose votes select this group's label: its own completions, outside voters or a combination.
 
-        This is `electorate`, except that a group without outside votes falls back to "own" if `needs_jury` is False.
+        Normally this is `self.electorate`. If no outside voter answered the prompt and `self.needs_jury` is False, the
+        group's own completions vote.
         """
         return self.electorate if tally.jury or self.needs_jury else "own"
 
@@ -123,9 +127,9 @@ class GroundTruthOptions(NoiseOptions):
 
     share: Ramp = Ramp.constant(1.0)
     """The fraction of prompts that use their ground-truth answer as the label. The other prompts use the vote. Give a
-    number or a schedule `{start, end, steps, begin, shape}`. The schedule advances by one step for every
-    `rollout.prompts_per_step` groups, including dropped ones, so it runs ahead of the training step if dropped groups
-    are replaced. Raising the fraction only adds prompts: those chosen at a lower fraction stay chosen.
+    number or a schedule `{start, end, steps, begin, shape}`. One step of the schedule is `rollout.prompts_per_step`
+    groups, including groups that are dropped. If dropped groups are replaced, the schedule therefore advances faster
+    than training. When the fraction rises, the prompts that were already chosen stay chosen.
     """
     data_sources: tuple[str, ...] = ()
     """Use ground-truth answers only for prompts from these data sources. An empty list means all sources."""

@@ -78,8 +78,9 @@ def vote_only_indices(group_id: int, k: int, section: TrainSubsetSection) -> tup
     """
     if section.choose == "stratified":
         raise ValueError(
-            "The vote-only completions are not known before generation with voting.train.choose=stratified, which "
-            "depends on the answers. To stop completions that only vote, set voting.train.choose to first or random."
+            "Cannot tell before generation which completions will only vote and can be stopped early. The setting "
+            "voting.train.choose=stratified picks the completions to train on by their answers. Set "
+            "voting.train.choose to 'first' or 'random'."
         )
     wanted = k if section.num_completions is None else section.num_completions
     return tuple(sorted(_selection_order(group_id, range(k), section)[wanted:]))
@@ -161,12 +162,12 @@ def is_decided(
 ) -> Steps[bool]:
     """Return whether the finished completions already determine the pseudo-label of their group.
 
-    `num_completions` is the size of the whole group. The settings must support early stopping (see `stop_problems`).
-    The order of `finished` does not matter, and a True result stays True as more completions finish. Completions that
-    were aborted count as unfinished.
+    `num_completions` is the size of the whole group. Aborted completions count as unfinished. The order of `finished`
+    does not matter, and a True result stays True as more completions finish. The settings must support early stopping
+    (see `stop_problems`).
 
-    If extracting an answer failed or timed out, the result is False until all completions have finished. A group's
-    extractions share one time budget, so the same extraction could end differently in the final vote.
+    If an answer's extraction failed or timed out, the result is False until all completions have finished. The final
+    vote repeats the extraction, which might then succeed and change the winner.
     """
     whole = [completion for completion in finished if completion.finish_reason != "abort"]
     remaining = num_completions - len(whole)

@@ -48,12 +48,16 @@ def tally(
 ) -> Steps[Tally]:
     """Extract the answer of each completion and cluster equivalent answers.
 
-    `jury` holds votes from outside the group, such as a teacher's answers, which are clustered with the group's own.
-    Set `jury_alone` if only those outside votes select the label. The group's own answers then cannot merge two outside
-    answers into one cluster, or change how the label is spelled.
+    Completions whose generation was stopped early never vote.
 
-    Completions that hit the length limit cast no vote unless `truncated` is "vote". Completions that were stopped early
-    never vote.
+    Args:
+        group: The completions of one prompt.
+        extract: Finds the answer in the text of a completion.
+        equivalence: Decides which answers are the same.
+        truncated: Whether completions that hit the length limit abstain or vote.
+        jury: Votes from outside the group, such as a teacher's answers. They are clustered with the group's own.
+        jury_alone: Whether only the outside votes select the label. If True, the group's own answers affect neither the
+            clustering of the outside answers nor the spelling of the label.
 
     Returns:
         The answers and their clusters. The order of the completions affects only how the clusters are numbered, not
@@ -204,11 +208,12 @@ def _compare_keys(equivalence: Equivalence, distinct: Sequence[str], counts: Map
 def _components(votes: Sequence[int], relation: Relation, ranked: set[int]) -> list[int]:
     """Merge equal answers into clusters, and return for each answer the smallest index in its cluster.
 
-    If only outside voters select the label, `ranked` holds the indices of their answers. The group's own answers must
-    then not change how the outside answers are clustered. Pairs of two outside answers are therefore merged first, and
-    only such a pair can merge two clusters that both contain outside answers.
-
-    Two answers that `relation.apart` lists as different never end up in the same cluster.
+    Args:
+        votes: The number of votes for each distinct answer. Pairs with more votes are merged first.
+        relation: The pairs of answers that are equal, and the pairs that must never share a cluster.
+        ranked: The indices of the answers of outside voters, such as a teacher, if only those voters select the label.
+            These answers are clustered first. The group's own answers can then join the resulting clusters, but cannot
+            merge two of them.
     """
     members = [{index} for index in range(len(votes))]
     apart = relation.apart
@@ -234,10 +239,14 @@ def _count_intransitive(roots: Sequence[int], pairs: frozenset[tuple[int, int]])
 def _representatives(
     number_of: Mapping[str, int], chosen: Counter[str], counts: Counter[str], num_clusters: int
 ) -> tuple[str, ...]:
-    """Return the normalized answer that represents each cluster, which is its most frequent one.
+    """Return one normalized answer to represent each cluster: the most frequent answer in that cluster.
 
-    Frequencies come from `chosen`, which counts only the outside votes if those alone select the label. A cluster with
-    no answer in `chosen` uses `counts`, which counts all votes.
+    Args:
+        number_of: The cluster index of each normalized answer.
+        chosen: The answer frequencies to use first. If only outside voters such as a teacher select the label, only
+            their votes are counted here.
+        counts: The answer frequencies among all votes. They are used for a cluster that has no answer in `chosen`.
+        num_clusters: The number of clusters.
     """
     members: list[list[str]] = [[] for _ in range(num_clusters)]
     for key, number in number_of.items():

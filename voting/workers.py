@@ -46,7 +46,10 @@ QUICK_WALL_SECONDS = 2.0
 It catches jobs that are blocked or get no CPU, and so never reach the CPU limit. They are rerun in the slow lane.
 """
 WALL_FACTOR = 10
-"""A worker that runs a slow job is killed as blocked if it uses no CPU for this many times the job's CPU limit."""
+"""Sets how long a worker may go without using any CPU before it is considered blocked and is killed.
+
+That time is this factor times the CPU limit of one job. It applies only to jobs that run with the full CPU limit.
+"""
 START_SECONDS = 120.0
 """The timeout for starting the server that forks workers. It allows for slow imports on a busy machine."""
 CONTROL_SECONDS = 30.0
@@ -91,15 +94,16 @@ class Server:
         except OSError as error:
             self.stop(timeout=1.0)
             raise VotingError(
-                f"The voting worker server (pid {self.pid}) did not start: {error} (exit code "
-                f"{self._process.poll()}, timeout {timeout:g} s). See its error output for the cause."
+                f"The voting worker server (pid {self.pid}) did not start: {error}. Its exit code is "
+                f"{self._process.poll()}, and the startup timeout was {timeout:g} s. See the server's error output "
+                "for the cause."
             ) from error
         self._control.settimeout(CONTROL_SECONDS)
 
     def _read_reply(self) -> int:
         data = self._control.recv(REPLY.size, socket.MSG_WAITALL)
         if len(data) < REPLY.size:
-            raise ConnectionResetError("the process has exited")
+            raise ConnectionResetError("the server process exited without replying")
         return int(REPLY.unpack(data)[0])
 
     def fork(self, lane: Lane) -> Worker:
@@ -201,13 +205,13 @@ class Call:
         return taken
 
     def charge(self, more_workers: int = 0) -> None:
-        """Deduct the time since the last deduction from the call's budget, if any of its jobs was running.
+        """Deduct elapsed time from this call's time budget, and update the count of workers that run its jobs.
 
-        `more_workers` is then added to the number of workers that run this call's jobs: 1 when a batch starts, and -1
-        when it ends.
+        The time since the previous deduction is deducted only if a job was running. `more_workers` is 1 when a worker
+        starts a batch of jobs, and -1 when it finishes one.
 
-        This method runs several times per second while a job is running. A longer gap means that the whole process was
-        suspended, which is not the job's fault, so each deduction is capped.
+        Each deduction is capped. This method runs several times per second during a job, so a longer gap means that the
+        whole process was suspended. The job should not be charged for that time.
         """
         now = time.monotonic()
         if self._num_workers:
@@ -248,9 +252,12 @@ class WorkerPool:
         self._server: Server | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._turns: dict[Lane, asyncio.Semaphore] = {}
-        """Limits the batches of jobs that run at once to the number of workers, separately for fast and slow jobs."""
+        """One semaphore for the fast workers and one for the slow workers. Each allows one batch of jobs per worker."""
         self._suspects: dict[Lane, asyncio.Semaphore] = {}
-        """Makes calls whose jobs have killed a worker take turns, so that they cannot kill all workers at once."""
+        """Semaphores that make `run` calls take turns if their jobs have crashed a worker.
+
+        Such calls could otherwise crash all workers at once. The fast and the slow workers each have one semaphore.
+        """
         self._num_restarts = self._num_stops = 0
         self.num_settled = 0
         """The number of finished jobs, including failed ones. Callers use it to detect progress."""
@@ -261,7 +268,9 @@ class WorkerPool:
         return [self._server.pid, *(worker.pid for worker in self._server.workers)] if self._server else []
 
     def start(self, timeout: float = START_SECONDS) -> Server:
-        """Start the server that forks workers, and the workers for quick jobs, unless running. Return the server.
+        """Start the pool if it is not running, and return the server process that forks its workers.
+
+        The workers for quick jobs start immediately. The workers for slow jobs start on demand.
 
         Raises:
             VotingError: The server did not start within `timeout` seconds.
@@ -366,10 +375,10 @@ class WorkerPool:
         return call.results
 
     def _check_timeouts(self, worker: Worker, call: Call) -> None:
-        """Cancel the call if its time budget has run out, or disconnect the worker if it is blocked.
+        """Enforce the wall-clock limits of a `run` call while a worker runs its jobs.
 
-        Neither condition triggers an event, so this method reschedules itself while the worker is busy. Calls that are
-        only queued are not polled.
+        If the call's time budget has run out, the call is cancelled. If the worker is blocked, it is disconnected. No
+        event signals either condition, so this method schedules itself again for as long as the worker is busy.
         """
         call.charge()
         if call.budget.seconds <= 0:
@@ -389,7 +398,7 @@ class WorkerPool:
         while call.queue:
             async with self._suspects[lane] if call.is_suspect else nullcontext(), self._turns[lane]:
                 if self._num_stops != num_stops:
-                    raise VotingError("The voting worker pool was stopped while jobs were still pending.")
+                    raise VotingError("Cannot finish voting because the worker pool was stopped with jobs pending.")
                 if not call.queue:
                     return
                 worker = self._worker(lane)

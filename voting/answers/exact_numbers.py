@@ -74,15 +74,14 @@ def read_number(text: str) -> Number | None:
 def numbers_equal(first: Number, second: Number, float_rounding: int) -> bool:
     """Return whether two numbers count as the same answer.
 
-    Integers and fractions must be exactly equal. If either number is a decimal, both must round to the same value at
-    `float_rounding` decimal places. They must then also agree in their leading significant digits: in 3 digits if
-    `float_rounding` is 6, and in general in half as many digits as `float_rounding`.
+    - Integers and fractions must be exactly equal.
+    - If either number is a decimal, both must round to the same value at `float_rounding` decimal places. Their first
+      `float_rounding / 2` significant digits must also agree, so that tiny values do not all equal zero.
+    - 50% equals 0.5. It also equals 50, because a question may ask "how many percent".
+    - The percent sign is never ignored below 1%, so 0.5% does not equal 0.5.
+    - The percent sign is not ignored if only the other number has a decimal point, so 1% does not equal 1.00.
 
-    50% equals 0.5. It also equals 50, because a question may ask "how many percent". Since 0.5 does not equal 50, this
-    equality is not transitive.
-
-    The percent sign is ignored in this way only for percentages of at least 1%. It is not ignored if only the plain
-    number has a decimal point, so 1% does not equal 1.00.
+    The equality is not transitive: 50% equals both 0.5 and 50, which differ.
 
     Example:
         >>> third, half = Number(Fraction(1, 3), False), Number(Fraction(50), False, is_percent=True)

@@ -18,7 +18,10 @@ from .reading import Kind, Reading, Rules, read, same
 
 FingerprintKind = Literal["value", "interval", "tuple", "set"]
 _NUM_SAMPLE_POINTS = 2
-"""An expression with variables is evaluated at this many points, to tell it apart from others cheaply."""
+"""An expression with variables is evaluated at this many points.
+
+Two expressions whose values differ at a point are unequal, so the slow symbolic comparison can be skipped.
+"""
 _RELATIVE = 1e-6
 
 
@@ -198,7 +201,10 @@ r"""Answers with more LaTeX commands than this, counted by their backslashes, ar
 MAX_CELLS = 400
 """Answers with more separators between matrix cells or list items than this are too expensive to parse."""
 MAX_REPEATED = 12
-"""An answer is too expensive to parse if it has this many signs ("---") or bare LaTeX commands in a row."""
+"""An answer is too expensive to parse if it has this many plus or minus signs in a row.
+
+The same limit applies to a run of LaTeX commands with only whitespace between them.
+"""
 MAX_EXPONENT = 10_000
 """Answers with a larger exponent than this are too expensive to evaluate.
 
@@ -321,7 +327,7 @@ def _is_large_power(base: str, exponent: str) -> bool:
 # ---- Parsing and comparing
 
 _PROBE = "123457"
-"""An arbitrary number that `check` compares with an expression, to find expressions that make comparisons hang."""
+"""An arbitrary number that is compared with each new expression as a trial, to see whether the comparison hangs."""
 
 _COMMAND = re.compile(r"\\[A-Za-z]+")
 _POLYNOMIAL = re.compile(r"[-+0-9A-Za-z ^{}]*\^[-+0-9A-Za-z ^{}]*")
@@ -348,10 +354,11 @@ def is_comparable(answer: str) -> bool:
 
 
 def check(answer: str, strict: bool, float_rounding: int, numeric_precision: int) -> bool:
-    """Return whether an answer can be parsed.
+    """Return whether an answer can be parsed, and run a trial comparison to find out whether the answer causes a hang.
 
-    As a trial, each expression in the answer is also evaluated or compared with a plain number. An answer that makes
-    the worker hang therefore times out once, here, and not in every comparison with another answer.
+    The trial evaluates each expression in the answer, or compares the expression with a plain number. An answer that
+    hangs the worker process then times out only once, in this call. Without the trial, it would time out in every
+    comparison with another answer.
     """
     if not is_comparable(answer):
         return False

@@ -1,12 +1,13 @@
-r"""Parses an answer into its structure, called a `Reading`, and compares two such structures.
+r"""Parses an answer into its structure, such as a list or an equation, and compares two parsed answers.
 
-An answer can be words, a number with a unit, a list, tuple, set, interval, matrix or equation. Anything else remains a
-LaTeX expression. This module does not evaluate expressions: the caller supplies a function (`Rules.ask`) that compares
-them. Words are detected first, because a LaTeX parser reads a word as a product of letters and would find "listen"
-equal to "silent".
+A parsed answer is called a `Reading`. The recognized structures are words, numbers with units, lists, tuples, sets,
+intervals, matrices and equations. Any other answer is kept as a LaTeX expression. The caller supplies the function that
+compares such expressions, as `Rules.ask`.
 
-Equality is symmetric if the supplied function is. It is not transitive: "x = 3" and "y = 3" both equal "3", but not
-each other. Units, percentages and approximations such as `10/3 \approx 3.33` break transitivity in the same way.
+Words are detected first. A LaTeX parser would read a word as a product of letters, so "listen" would equal "silent".
+
+Equality is symmetric if the caller's function is symmetric. Equality is not transitive: "x = 3" and "y = 3" both equal
+"3", but not each other. Units, percentages and approximations such as `10/3 \approx 3.33` also break transitivity.
 """
 
 from __future__ import annotations
@@ -170,7 +171,7 @@ class Kind(StrEnum):
     """An interval with at least one closed end."""
     MATRIX = "matrix"
     EQUATION = "equation"
-    """A name and its value, such as "x = 3". A sum with a numeric value, such as "m + n = 33", also counts."""
+    """An equation that assigns a value to a variable or to a sum, such as "x = 3" or "m + n = 33"."""
     RESIDUE = "residue"
     r"""A value and its modulus, such as `3 \pmod 7`."""
     RATIO = "ratio"
@@ -186,8 +187,10 @@ class Reading:
     items: tuple[Reading, ...] = ()
     """The parsed parts of a compound answer.
 
-    These are the elements of a collection, the rows of a matrix or the right-hand side of an equation. For "3 mod 7",
-    they are the value and the modulus.
+    - For a list, tuple or set, the parts are its elements.
+    - For a matrix, the parts are its rows.
+    - For an equation such as "x = 3", the only part is the right-hand side.
+    - For "3 mod 7", the parts are the value 3 and the modulus 7.
     """
     name: str = ""
     """For an equation, its left-hand side. For an interval, its two brackets, such as "[)"."""

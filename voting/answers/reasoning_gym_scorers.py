@@ -42,12 +42,14 @@ FAIR_TASKS: frozenset[str] = frozenset(
 )
 """The reasoning-gym tasks whose scoring function can tell whether two answers are equal.
 
-Such a function gives full marks to an answer that matches the label, but not to another prompt's answer or to a
-slightly wrong one. The list was measured with reasoning-gym 0.1.25 in each task's default configuration. The dataset
-object that scored the answers was not the one that generated the prompts.
+A task is listed if its function gives full marks to an answer that matches the label. The function must also reject a
+slightly wrong answer and the answer to another prompt.
 
-Each task keeps its own tolerance: power_function compares 3 significant digits, pool_matrix allows a difference of 1
-percent, and most tasks compare only the text.
+The tasks were tested with reasoning-gym 0.1.25 in their default configurations. Separate dataset objects generated the
+prompts and scored the answers.
+
+Most tasks compare only the text, but some have a tolerance. For example, `power_function` compares 3 significant
+digits, and `pool_matrix` allows a difference of 1 percent.
 """
 UNFAIR_TASKS: dict[str, str] = {
     "game_of_life_halting": "ignores_answer",
@@ -67,14 +69,20 @@ UNFAIR_TASKS: dict[str, str] = {
         "needs_metadata",
     ),
 }
-"""The reasoning-gym tasks whose scorer cannot compare two answers. Each maps to an explanation's key in `REASONS`."""
+"""The reasoning-gym tasks whose scoring function cannot tell whether two answers are equal.
+
+Each task name maps to a short reason code, such as "too_tolerant". `REASONS` explains each code.
+"""
 REASONS = {
     "needs_metadata": "it needs the prompt's metadata, which can reveal the ground truth",
     "ignores_answer": "it gives full marks regardless of the label",
     "too_tolerant": "it gives full marks to answers that differ from the label",
     "not_generated": "it has not been tested because no prompts could be generated",
 }
-"""The explanation for each reason in `UNFAIR_TASKS`, worded to follow "because" in an error message."""
+"""Explains why a reasoning-gym task cannot be used to compare answers, for each reason code in `UNFAIR_TASKS`.
+
+Each explanation follows the word "because" in an error message.
+"""
 _ALTERNATIVE = "use equivalence exact with extractor reasoning_gym."
 
 
@@ -149,7 +157,10 @@ def warm_up() -> None:
 
 @cache
 def _scorer(task: str) -> Callable[[str, dict[str, Any]], Any]:
-    """Return the `score_answer` method of a task in its default configuration, changed to never run answers as code."""
+    """Return the scoring function of a reasoning-gym task, made safe so that it never runs an answer as Python code.
+
+    The function is the `score_answer` method of the task in its default configuration.
+    """
     data_set, configuration = load_tasks()[task]
     score: MethodType = data_set(configuration(seed=0, size=1)).score_answer
     names = score.__func__.__code__.co_names

@@ -1,8 +1,13 @@
-"""Recognizes the unit after an answer, or the currency before it, and decides whether two units conflict.
+"""Recognizes the unit or currency of an answer, and decides whether the units of two answers conflict.
 
-Two different known units conflict, such as "cm" and "m". Words that are not known units conflict if the two answers
-share none of them: "12 apples" and "12 oranges" conflict, but "6 ways" and "6 different ways" do not. A missing unit
-conflicts with nothing. Conversion between units is in `wording.convert_to_base_unit`.
+Answers with conflicting units are unequal even if their numbers match:
+
+- Two different known units conflict, such as "cm" and "m".
+- Other words after a number conflict if the two answers share no word. "12 apples" and "12 oranges" conflict, but
+  "6 ways" and "6 different ways" do not.
+- A missing unit conflicts with nothing.
+
+To convert between units, use `wording.convert_to_base_unit`.
 """
 
 from __future__ import annotations

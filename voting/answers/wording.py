@@ -1,12 +1,14 @@
 """Rewrites answers into one standard notation before they are parsed and compared.
 
-The rewriting covers number formats and units of other languages, and side conditions such as "for any integer k". Add
-support for a new notation here and not to the parser in the `reading` module, whose results must stay the same for
-stored runs. Ambiguous text is left alone: "34,15" may be a list or a decimal, and `alternative_reading` returns the
-second interpretation.
+The rewriting translates the number formats and units of other languages. It also removes side conditions such as
+"for any integer k". Ambiguous text is left unchanged. For example, "34,15" may be a list or a decimal, and
+`alternative_reading` returns the decimal.
 
-Amounts can be converted between units, but a bare number is never converted: "3 hours" equals "180 minutes" and "3",
-but not "180".
+An amount with a unit can be converted to another unit, but a bare number cannot. "3 hours" therefore equals
+"180 minutes" and "3", but not "180".
+
+Add support for a new notation to this module. Do not add it to the parser in the `reading` module, because stored runs
+rely on that parser's results staying the same.
 """
 
 from __future__ import annotations

@@ -50,9 +50,10 @@ _NEXT_QUESTION = re.compile(
 )
 """Matches the start of a new question, which base models often invent after they have answered."""
 _FAST_PATH_BLOCKERS = ("</s>", "<eo", "<|", 'nswer"', "nswer>", *_QUESTION_MARKERS)
-"""Substrings that stop `extract_auto` from taking the shortcut of returning a completion's only box.
+"""If a completion contains one of these substrings, `extract_auto` must check every answer format.
 
-They indicate an end-of-text marker, a new question, or an answer format that has priority over a box.
+Otherwise it can save time by directly returning the content of the completion's only box. Each substring indicates an
+end-of-text marker, a new question, or an answer format that has priority over a box.
 """
 
 _FIELD = re.compile(r'"(?:final[ _]?)?answer"\s*:\s*(?:"((?:[^"\\]|\\.)*)"|([^",}\n]+))', re.IGNORECASE)
@@ -143,8 +144,8 @@ _VERDICT = re.compile(
 )
 """Matches a yes, no, true or false that opens a reply.
 
-A "yes" is not matched if a number follows, because the answer in "Yes, 16 + 71 equals 87" is the number. Some numbers,
-such as years, do not prevent the match.
+A "yes" is not matched if its sentence goes on to give a number. In "Yes, 16 + 71 equals 87", the answer is 87. A number
+that is clearly not the answer, such as a year, does not prevent the match.
 """
 _HENCE_VERDICT = re.compile(
     r"\b(?:so|thus|therefore|hence),? \W{0,2}(yes|no)\b(?=,)"
@@ -311,9 +312,9 @@ def _read_stated(text: str) -> str | None:
 
 
 def _read_answer_heading(text: str) -> str | None:
-    """Return the value of the last line that starts with "Answer:", or None.
+    """Return the value on the last line of a thinking block that starts with "Answer:", or None.
 
-    This function reads thinking blocks. It ignores "the answer is", because there the phrase introduces only a draft.
+    The phrase "the answer is" does not count, because in a thinking block it introduces only a draft.
     """
     heading = last_match(_HEADED, text)
     return _read_stated(text[heading.start() :]) if heading else None

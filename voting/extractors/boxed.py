@@ -37,13 +37,14 @@ def after_thinking(text: str) -> str:
 
 
 def last_match(pattern: re.Pattern[str], text: str) -> re.Match[str] | None:
-    """Return the last match of `pattern.finditer(text)`, or None, searching the end of the text first for speed.
+    """Return the last match of a pattern in the text, or None.
 
-    The worst case takes twice as long as a single search.
+    For speed, the end of the text is searched first. The whole text is searched only if the end has no match.
 
     Args:
-        pattern: The pattern to find. The search of the end starts at a space, so the pattern must be safe to start
-            there: either no match contains a space, or no match can start inside another match.
+        pattern: The pattern to find. The first search starts after a space near the end of the text, which could be
+            inside a match. The pattern must therefore never match a space, or never match starting inside another
+            match.
         text: The text to search. The positions of the match refer to the whole text.
 
     Example:
@@ -69,9 +70,9 @@ _COMMAND = (
 )
 _BOX = re.compile(rf"\\(?:boxed|fbox|framebox)(?:\s*+\{{|[ \t]*+({NUMBER}|{_COMMAND}))")
 _PREFIXES = {"\\": 1, "f": 2, "e": 6}
-r"""The number of characters from the backslash to "box" in `\boxed`, `\fbox` and `\framebox`.
+r"""Maps the character before "box" to the distance from "box" back to the backslash of the LaTeX command.
 
-The key is the character just before "box".
+The three entries are for `\boxed`, `\fbox` and `\framebox`.
 """
 _BRACE = re.compile(r"[{}]")
 BRACE_OR_ESCAPE = re.compile(r"\\.|[{}]", re.DOTALL)
@@ -97,7 +98,10 @@ _CODE = re.compile(
 )
 _FENCE = "```"
 _MAX_BOXES = 20
-r"""The limit on boxes joined into one list, and also on skipped placeholders such as `\boxed{answer}`."""
+r"""The maximum number of boxes that are joined into one answer, as in `\boxed{3}, \boxed{5}`.
+
+The search for the last real box also gives up after skipping this many placeholders such as `\boxed{answer}`.
+"""
 
 
 def extract_boxed(text: str, options: Options | None = None) -> str | None:

@@ -38,12 +38,12 @@ The range that collects the whitespace ends at U+3000, the last whitespace chara
 """
 _STOPS = frozenset("*`|\"'$<>\n\u3002\uff0c\uff1a")
 _LIST = re.compile(rf"(?:[-+\u2212]?(?:{NUMBER.pattern}),?\s+)+(?:and|or)\s+[-\u2212]?\Z")
-"""Matches the part of a list before its last number, such as "2, 3 and " in "2, 3 and 7"."""
+"""Matches the part of a list before its last number. In "2, 3 and 7", it matches everything before the 7."""
 _OPERATOR = re.compile(r"[\w)}\]]\s*(?:[+*\u00d7\u00b7\u22c5\u00f7]|\\(?:cdot|times|div|pm))\s*\Z")
 """Matches an operator before the last number, as in "3 + 4". Such a text ends in a calculation without a result."""
 _WORD = re.compile(r"(?<![\\A-Za-z])[A-Za-z]{2}")
 _GROUPS = re.compile(r"(?<![0-9.,/])[1-9][0-9]{0,2}(?:[ \u00a0\u202f'\u2019][0-9]{3})*[ \u00a0\u202f'\u2019]\Z")
-"""Matches the part of a number before its last three digits if spaces or apostrophes group it: "12 " in "12 500"."""
+"""Matches the leading digits of a number with spaces or apostrophes as thousands separators: "12 " in "12 500"."""
 _DECIMALS = re.compile(r"(?<![0-9.,])(?:[0-9]{1,3}(?:[. \u00a0\u202f][0-9]{3})+|[0-9]+),\Z")
 """Matches the integer part and the decimal comma of a number, such as "34," in "34,15"."""
 _WHOLES = re.compile(r"(?<![\w.,/^)])[-\u2212]?[0-9]{1,3} \Z")

@@ -118,7 +118,7 @@ _PLAIN_MATH = re.compile(
 _OF_LETTERS = re.compile(r"(?:[0-9)]|\b)[a-z]\)? ?[-+*/] ?[0-9a-z(]|[0-9a-z)] ?[-+*/] ?[0-9(]*[a-z]\b|[<>≤≥]")
 """Matches algebra with variables, such as "2x + 1", or an inequality sign.
 
-A formula with such a match after its last equals sign is kept as a formula and not reduced to a number.
+If the right-hand side of a final equation matches, as in "y = 2x + 1", the answer is a formula and not a number.
 """
 _UNREDUCED = re.compile(r"(= ?[0-9]+) / ([0-9]+)(?=[^0-9=]*\Z)")
 """Matches a fraction with spaces at the end of a calculation, such as "= 3 / 4"."""
@@ -150,7 +150,7 @@ _WHY = re.compile(
     rf"^[^{MARK}]+(?:,?\s(?:because|since|if|as (?:the|it|this|they|you|we))|,\s(?:with|by|who))\s[^{MARK}]*{MARK}"
     rf"|\bthe (?:most|least)\W*$|^(?i:since|because)\b[^{MARK},]+{MARK}[^{MARK}]*$"
 )
-"""Matches a clause whose numbers only justify an answer that is not a number, as in "Maria has most, with 45"."""
+"""Matches a clause whose numbers are only a justification, such as the 45 in "Maria has most, with 45"."""
 _WHICH = re.compile(rf",\s*which (?:is|was|equals|makes|means|rounds to)\b(?! {MARK} (?:\w+ )?(?:more|less|fewer))")
 
 _CALCULATED = re.compile(
@@ -233,10 +233,10 @@ class Clause:
 
     @property
     def results(self) -> list[str]:
-        """The quantities that follow an equals sign and are not operands of a further calculation.
+        """The quantities that the text gives as results of calculations, such as the 7 in "3 + 4 = 7".
 
-        For example, "3 + 4 = 7" gives 7. If the text calls some values the solution, as in "x = 2 is the solution",
-        only those are returned.
+        A result follows an equals sign and is not an operand of a further calculation. If the text explicitly names a
+        solution, as in "x = 2 is the solution", only such solutions are returned.
         """
         equals = list(_SOLVED.finditer(self.pattern)) or list(_EQUALS.finditer(self.pattern))
         places = [self.index(match.start(match.lastindex or 0)) for match in equals]
@@ -608,8 +608,8 @@ def extract_conclusion(text: str) -> str | None:
 def _remove_asides(text: str) -> str:
     """Remove a trailing explanation, verification or sign-off, so that its numbers are not taken for the answer.
 
-    The text is cut at the first such passage after its first number. Nothing is cut if the text admits a mistake after
-    that number, because the corrected answer may come later.
+    Only a passage that starts after the text's first number is removed. The text is left whole if it goes on to admit a
+    mistake, because a corrected answer may follow.
     """
     number = re.search("[0-9]", text) or _NUMBER_WORD.search(text)
     if number is None or _WRONG.search(text, number.end()):
@@ -738,13 +738,15 @@ def _result_from_sentences(lines: list[str], text: str) -> str | None:
 
 
 def _result_before_explanation(first: Clause, last: Clause) -> str | None:
-    """Return the answer of a two-sentence reply whose first sentence gives the result and whose second explains it.
+    """Return the answer of a two-sentence reply that states a result and then explains it with two numbers.
 
-    The first sentence must have one quantity, and the second must have two whose sum, difference, product or quotient
-    equals it. For example, 20 is explained by 8 and 12, as 8 + 12 gives 20. Otherwise the result is None.
+    For example, "The total is 20. He has 8 red and 12 blue ones" gives "20", because 8 + 12 is 20. A difference,
+    product or quotient of the two numbers also counts.
 
-    If no wording in the first sentence marks its quantity as a result, the reply is ambiguous and "" is returned. In
-    "Tom has 20 apples. He eats 8 and keeps 12", the answer could be 20 or 12.
+    Returns:
+        The number in the first sentence, or None if the reply does not have this form. The result is "" (ambiguous) if
+            the first sentence does not present its number as a result. In "Tom has 20 apples. He eats 8 and keeps 12",
+            the answer could be 20 or 12.
     """
     if len(first.values) != 1 or len(last.values) != 2 or _RESULT.search(last.pattern):
         return None

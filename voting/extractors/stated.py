@@ -253,10 +253,12 @@ _STATING = tuple((word[0], word[1:]) for lower in ("answer", "option", "choice")
 The split lets the pattern start with a literal letter, which is much faster than a case-insensitive search.
 """
 _EACH = ("each", "every", "each answer")
-"""Words after which "answer", "option" or "choice" does not introduce the chosen letter.
+"""Words that show that a following "answer", "option" or "choice" does not introduce the chosen letter.
 
-For example, "each option: A) ..." starts a discussion of all options. The pattern that checks for these words looks
-back a fixed distance, which works because "answer", "option" and "choice" all have six letters.
+For example, "each option: A) ..." starts a discussion of all options and does not choose A.
+
+The regular expression that uses these words has a fixed-width lookbehind. It relies on "answer", "option" and "choice"
+all having six letters.
 """
 _AFTER_ARTICLE = r"(?:because|since|as|which|due|for|from)\b"
 _CHOICE_ELSEWHERE = ("\u7b54", "\u9009", "\u9078", "\ub2f5")
@@ -332,7 +334,11 @@ def extract_choice(text: str, options: ChoiceOptions = _ABCD) -> str | None:
 
 @lru_cache(maxsize=16)
 def choice_patterns(letters: str, states: str) -> _Patterns:
-    """Compile the patterns that find one of `letters`. `states` matches the text between "answer" and the letter."""
+    """Compile the regular expressions that find a multiple-choice answer in each supported format.
+
+    `letters` holds the valid option letters, such as "ABCD". `states` is a pattern for the text between the word
+    "answer" and the letter, such as " is ".
+    """
     any_case = letters + letters.lower()
     articles = "".join(letter for letter in letters if letter in _ARTICLES)
     plain = "".join(letter for letter in letters if letter not in _ARTICLES)
