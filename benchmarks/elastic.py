@@ -1,11 +1,14 @@
 """`quorum bench elastic`: measure the cost of adding and removing a sampler in a live run.
 
 A real run is scaled from one sampler to two and back, as by `quorum scale`. The run is asynchronous, so that work is
-already waiting when the new sampler starts. The benchmark reports the throughput at each size, the new sampler's start
-time, its delay until the first token, and the number of lost groups.
+already waiting when the new sampler starts. The benchmark reports:
 
-A separate simulated run measures the tokens that `rollout.stop_decided` saves. That setting stops completions that are
-not trained on, once they can no longer change the vote.
+- The throughput with each number of samplers.
+- The new sampler's start time, and its delay until the first token.
+- The number of groups (the completions of one prompt) that the run skipped or recorded twice.
+
+A separate simulated run measures the tokens that `rollout.stop_decided` saves. A run can generate extra completions
+that vote but are not trained on. The setting cuts them short once they can no longer change which answer wins.
 """
 
 from __future__ import annotations
@@ -121,10 +124,10 @@ def _step_until(loop: TrainingLoop, condition: Callable[[], bool]) -> None:
 
 
 def _saved_by_stopping(root: Path, model: list[str], steps: int) -> float:
-    """Measure the savings of `rollout.stop_decided`, which stops completions that can no longer change the vote.
+    """Measure the fraction of tokens that `rollout.stop_decided` saves in a simulated run.
 
-    The setting stops only completions that vote but are not trained on. The result is the fraction of their tokens that
-    it saves in a simulated run.
+    The setting cuts completions short once they can no longer change which answer wins the vote. It affects only the
+    completions that vote but are not trained on, so the fraction is relative to their tokens.
     """
     words = (
         *model,

@@ -161,8 +161,8 @@ def _run(name: str, place: Mapping[str, Any], limit: float, logs: Path) -> dict[
 def line(name: str, entry: Mapping[str, Any]) -> str:
     """Format a stage's result as one line of the summary table.
 
-    The line shows the outcome, the duration and the pass conditions. For a stage without pass conditions, it shows the
-    first three measurements instead.
+    The line shows the stage's outcome, duration and pass conditions. If the stage has no pass conditions, its first
+    three measurements take their place.
     """
     figures = {
         name: f"{value:.3f}" if isinstance(value, float) else value for name, value in entry.get("figures", {}).items()

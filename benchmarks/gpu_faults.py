@@ -36,8 +36,9 @@ MEMORY_POLL_SECONDS = 1.0
 def settings(device: str, *, is_tiny: bool, is_wide: bool) -> list[str]:
     """Return the overrides that turn the preset `srt` into a short test run.
 
-    The sampler and the learner share one GPU or, with `is_wide`, get two GPUs each. Completions are short, so that a
-    step takes seconds. The KV cache is still sized for 1,024 sequences of 4,096 tokens, so that it fills the GPU.
+    By default, the sampler and the learner share one GPU. With `is_wide`, each of them gets two separate GPUs.
+    Completions are short, so that a step takes seconds. To fill the GPU's memory anyway, the KV cache is sized for
+    1,024 sequences of 4,096 tokens.
 
     The model has random weights and rarely repeats an answer, so votes end in ties. The first answer wins a tie, so
     that there is a label to train on.
@@ -68,12 +69,18 @@ def largest_shape(overrides: Sequence[str], gpu: Gpu, num_gpus: int) -> str:
     for name in CANDIDATES:
         if not (problems := memory_shortfalls(config, make_shape(name, SHAPES[name]), hardware)):
             return name
-    raise ResourceError(f"Even {CANDIDATES[-1]} does not fit on {gpu.name}. {' '.join(problems)}")
+    raise ResourceError(
+        f"The smallest test model, {CANDIDATES[-1]}, does not fit on the GPU ({gpu.name}). {' '.join(problems)}"
+    )
 
 
 @dataclass
 class Saboteur:
-    """Injects one fault into a run. A thread calls `cause` on the first sampler for which `is_due` returns true."""
+    """Injects one fault into a run, to test its recovery.
+
+    A background thread polls the samplers. As soon as `is_due(sampler)` is true for one of them, the thread triggers
+    the fault by calling `cause(sampler)`.
+    """
 
     is_due: Callable[[SamplerHandle], bool]
     cause: Callable[[SamplerHandle], None]
@@ -82,7 +89,7 @@ class Saboteur:
 
     @contextmanager
     def open_stack(self, request: ActorsRequest, signals: StopSignals) -> Iterator[RunActors]:
-        """Start the run's actors, and watch them until the run ends."""
+        """Start and provide the run's Ray actors, along with the thread that injects the fault."""
         with open_run_actors(request, signals) as actors:
             assert actors.pool is not None
             threading.Thread(target=self._watch, args=(actors.pool.samplers,), daemon=True).start()
@@ -130,11 +137,13 @@ def _gpu_fill() -> Iterator[list[float]]:
 
 
 def train_through_faults(root: Path, device: str, *, is_tiny: bool, is_wide: bool) -> Figures:
-    """Train a run in `root / "run"` through a SIGTERM during generation, a resume and a killed vLLM engine.
+    """Train in `root / "run"` while injecting faults, and return measurements of how the run recovered.
 
-    With `is_wide`, the engine is killed during a weight transfer. Otherwise, it is killed during generation. The result
-    counts all process restarts, because an out-of-memory error would otherwise go unnoticed: the run recovers from it
-    by restarting the process.
+    The run is stopped by SIGTERM during generation and then resumed. Next, its vLLM engine is killed. With `is_wide`,
+    the kill happens during a weight transfer, and otherwise during generation.
+
+    The result includes the number of process restarts. A run recovers from an out-of-memory error by restarting the
+    process, so an extra restart may be the only sign of such an error.
     """
     overrides, run = settings(device, is_tiny=is_tiny, is_wide=is_wide), root / "run"
     name = "tiny" if is_tiny else largest_shape(overrides, cuda_devices()[0], 4 if is_wide else 1)

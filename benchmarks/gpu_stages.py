@@ -91,7 +91,7 @@ def run_of_demo(root: Path, device: str, is_tiny: bool) -> Figures:
 
 
 def run_of_srt(root: Path, device: str, is_tiny: bool, *, is_wide: bool = False) -> Figures:
-    """Train the preset `srt` on the largest model that fits, through a save, a resume and a killed engine."""
+    """Train the preset `srt` on the largest model that fits, and test recovery from a stop and a vLLM engine crash."""
     faults = train_through_faults(root, device, is_tiny=is_tiny, is_wide=is_wide)
     return {**faults, **step_figures(read_metrics(root / "run").to_pylist())}
 
@@ -155,12 +155,15 @@ def training_operations(
 ) -> float:
     """Return the FLOPs of one update's forward and backward passes, counting multiplications and additions.
 
-    Each matrix parameter costs 6 FLOPs per token: 2 forward, 2 for the input's gradient and 2 for its own gradient. The
-    output layer counts only for the `scored_tokens` tokens whose log-probabilities the learner computes. Causal
-    attention over T tokens costs 2 * layers * hidden * T^2 FLOPs forward and twice that backward. Recomputed
-    activations and the optimizer's FLOPs are not counted.
+    The count follows these rules:
 
-    `adapters` is the number of LoRA parameters. If it is given, frozen weights cost 4 FLOPs per token and adapters 6.
+    - Each parameter of a weight matrix costs 6 FLOPs per token: 2 in the forward pass, 2 for the gradient of the
+      layer's input and 2 for the parameter's gradient.
+    - With LoRA, `adapters` is the number of adapter parameters, which cost 6 FLOPs per token. The frozen weights need
+      no gradient, so they cost 4.
+    - The output layer runs only on the tokens that need a log-probability. `scored_tokens` is their number.
+    - Causal attention over T tokens costs 2 * layers * hidden * T^2 FLOPs forward, and twice as many backward.
+    - Recomputed activations and the optimizer step are not counted.
     """
     per_weight, tokens = 6 if adapters is None else 4, sum(lengths)
     head = shape.vocabulary * shape.hidden

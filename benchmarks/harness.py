@@ -54,7 +54,10 @@ def report_progress(text: str) -> None:
 
 @contextmanager
 def showing_activity() -> Iterator[None]:
-    """Repeat the last progress message with its age whenever there has been no new one for `QUIET_SECONDS`."""
+    """Repeat the last progress message after `QUIET_SECONDS` of silence, to show that the benchmark is running.
+
+    The repeated message also says how long ago it was first printed.
+    """
     is_over = threading.Event()
 
     def repeat() -> None:
@@ -189,7 +192,7 @@ def serve() -> None:
 def run_alternating(repeats: int, *sides: Callable[[], Any], warm_up: int = 1) -> list[tuple[Any, ...]]:
     """Call each function once per repeat, and return one tuple of results for each repeat after the warm-up.
 
-    The call order is reversed on every other repeat, so that no function benefits from its position.
+    The call order is reversed on every other repeat, so that running first or last does not favor any function.
     """
     found = []
     for repeat in range(warm_up + repeats):

@@ -4,9 +4,9 @@ Each trainer runs in a separate process, in float32 and with all cores. Prompts 
 TRL uses the fastest of several micro-batch sizes, chosen on the 3M-parameter model. The gradient norms must agree,
 which shows that both trainers do the same work.
 
-The reported `share_of_bound` is an ideal step time divided by Quorum's step time. The ideal is 6 x parameters x tokens
-FLOPs at the machine's measured speed of matrix multiplication. The token count includes a prompt once per completion,
-although Quorum may process the prompt only once.
+The reported `share_of_bound` is the ideal step time divided by Quorum's step time, so higher is better. The ideal step
+performs 6 x parameters x tokens FLOPs, at the speed that this machine reaches in a plain matrix multiplication. In that
+formula, a prompt's tokens count once for each completion, even if Quorum processes the prompt only once.
 
 Peak memory is the growth of resident memory since just before the model was loaded.
 """
@@ -44,10 +44,11 @@ CASES = {
     "10m": (small(384, 6), SyntheticBatch(4, 16)),
     "50m": (small(640, 10), SyntheticBatch(1, 16)),
 }
-"""The model and batch of each case. Completions average 77 tokens, except in `3m_short`, where they have 4 to 30.
+"""The model size and the synthetic batch of each benchmark case, by name.
 
-The last three cases use fewer prompts to save time. This makes the larger models look less efficient, because the fixed
-cost of the optimizer is spread over fewer tokens.
+Completions average 77 tokens, except in `3m_short`, where they have 4 to 30 tokens. The last three cases use fewer
+prompts to save time. Their efficiency therefore looks lower, because the optimizer's fixed cost is spread over fewer
+tokens.
 """
 
 
@@ -77,8 +78,9 @@ def _measure(root: Path, sizes: Sizes, work: SyntheticBatch, repeats: int, rows:
         norms = ours.ask()["grad_norm"], trl.ask()["grad_norm"]
         if abs(norms[0] - norms[1]) > SAME_NORM * norms[1]:
             raise StageError(
-                f"In case {root.name}, the gradient norm is {norms[0]:.6g} with Quorum and {norms[1]:.6g} with TRL, so "
-                "their times cannot be compared. Check the installed versions with `quorum doctor`."
+                f"Quorum and TRL computed different gradients in the benchmark case '{root.name}', so their times "
+                f"cannot be compared. The gradient norm is {norms[0]:.6g} with Quorum and {norms[1]:.6g} with TRL. "
+                "Check the installed versions with `quorum doctor`."
             )
         steps = run_alternating(repeats, lambda: matmul_rate(sizes["hidden_size"]), ours.ask, trl.ask, warm_up=0)
     tokens = work.num_tokens()

@@ -1,8 +1,11 @@
 """`quorum plan --check`: compare the planner's memory estimates with real learner ranks on this machine.
 
-The memory between steps is the total size of a rank's distinct tensor storages. The additional memory during a step is
-the largest running sum of the allocations and releases that torch's profiler records. Both count tensor bytes rather
-than pages, so imports and fragmentation do not affect them.
+Two amounts are measured on each rank:
+
+- The memory held between steps is the total size of the rank's tensors. Tensors that share storage count once.
+- The peak additional memory during a step is computed from the allocations and releases that torch's profiler records.
+
+Both amounts cover only tensors, so imported libraries and memory fragmentation do not affect them.
 """
 
 from __future__ import annotations

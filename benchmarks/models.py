@@ -35,7 +35,9 @@ VOCABULARY = FIRST_CHARACTER + len(CHARACTERS)
 END_TOKEN = 1
 """The usual end-of-text token. A random model rarely samples it, so most completions reach the length limit."""
 FREQUENT_END_TOKEN = 26
-"""A token that the random model samples often. As the end-of-text token, it gives completions of varying length.
+"""The ID of a token that the benchmarks' random-weight model samples often.
+
+Benchmarks use it as the end-of-text token when they need completions of varying length.
 
 With seed 0, the shape `small(256, 4)` and a limit of 192 tokens, completions average 77 tokens.
 """

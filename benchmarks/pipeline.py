@@ -1,8 +1,8 @@
 """`quorum bench pipeline`: a whole training step, compared with plain vLLM and a plain training loop.
 
 The baseline is a single process with vLLM and a torch loop, without Ray. Quorum and the baseline use the same model,
-prompts and seeds, and take their steps in turn. The learning rate is 0, so that both keep generating the same tokens
-while still computing every update in full.
+prompts and seeds, and take their steps in turn. Both compute every update in full, but with a learning rate of 0. Their
+weights therefore stay equal, and they keep generating the same tokens.
 """
 
 from __future__ import annotations

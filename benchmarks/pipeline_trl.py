@@ -1,12 +1,14 @@
 """`quorum bench pipeline --against trl`: whole training steps of Quorum and of TRL's GRPOTrainer.
 
-Both use the same model, prompt order, group size, length limit, temperature, majority-vote reward, float32 AdamW and
-cores. Each trainer generates its own completions, so the times are compared only if the mean completion lengths agree.
-The benchmark first tries several TRL settings and then uses the fastest.
+Both trainers use the same model, prompt order, group size, length limit, temperature, majority-vote reward, optimizer
+(AdamW in float32) and CPU cores. Each trainer generates its own completions, so the times are compared only if the mean
+completion lengths agree. The benchmark first tries several TRL settings and then uses the fastest.
 
-On CPUs, TRL generates with transformers, because its colocated vLLM needs a weight update that vLLM's CPU build lacks.
-On a GPU, both use a colocated vLLM; this path has not been run. The trainers normally take their steps in turn. With a
-large model, TRL takes all its steps first, because both trainers would not fit in memory together.
+On a GPU, both trainers generate with a colocated vLLM engine. That case has not been run. On CPUs, TRL generates with
+transformers instead, because vLLM's CPU build does not support TRL's way of updating the weights.
+
+Quorum and TRL normally alternate, one step each. With a large model, they do not fit in memory together, so TRL takes
+all its steps before Quorum starts.
 """
 
 from __future__ import annotations
@@ -138,7 +140,10 @@ def figures(work: Workload, steps: Sequence[tuple[Any, ...]]) -> Figures:
 
 
 def quorum_overrides(work: Workload, device: str) -> list[str]:
-    """Return the overrides of the `bench` preset. Rollout and learning each get all the cores that TRL uses."""
+    """Return the overrides that make the `bench` preset run this workload in Quorum.
+
+    For a fair comparison, Quorum's generation and its update may each use as many CPU cores as TRL does.
+    """
     cores = usable_cores() if work.is_large else max(1, usable_cores() // 2)
     return [
         f"cluster.cpus_per_sampler={cores}",

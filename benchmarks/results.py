@@ -45,7 +45,7 @@ class BenchResult:
 
     bench: str
     figures: Figures
-    """The figures by name. A figure that was measured repeatedly is a `Median`."""
+    """The measured values by name. A value that was measured repeatedly is a `Median`."""
     seed: int
     repeats: int
     workload: Mapping[str, object] = field(default_factory=dict)
@@ -129,10 +129,11 @@ _DIRECTIONS = (
     (r"per_second|linear_share|share_of|wire_share|saved", "higher"),
     (r"seconds|(^|_)ms(_|$)|mib", "lower"),
 )
-"""Patterns for the names of measurements, each with the better direction, "higher" or "lower". The first match wins.
+"""Rules that decide whether a "higher" or a "lower" value of a measurement is better.
 
-A measurement with an empty direction or no matching pattern never counts as a regression. Such measurements describe
-the workload, or the implementation that Quorum is compared with.
+Each rule pairs a regular expression for the measurement's name with the better direction. The first matching rule
+applies. A measurement never counts as a regression if no rule matches or if its rule's direction is empty. This exempts
+measurements of the workload's size and of the baseline implementation, such as TRL.
 """
 _RATIOS = re.compile(r"^(?!.*(seconds|linear_share)).*(over_|share)")
 """Matches the names of ratios between two measurements of one run. Such ratios are comparable across machines.
@@ -143,7 +144,7 @@ samplers than cores.
 
 
 def better_direction(name: str) -> str:
-    """Return whether a "higher" or a "lower" value of the named measurement is better, or "" if neither is."""
+    """Return the direction in which the named measurement improves: "higher", "lower", or "" if it has none."""
     return next((side for pattern, side in _DIRECTIONS if re.search(pattern, name)), "")
 
 
@@ -162,7 +163,10 @@ def read_baseline(path: Path, bench: str, workload: Mapping[str, object]) -> dic
     if not isinstance(document, dict) or not {"bench", "workload", "machine", "figures"} <= document.keys():
         raise DataError(f"{path} is not a benchmark result. {hint}")
     if document.get("schema") != SCHEMA:
-        raise DataError(f"{path} has schema {document.get('schema')}, but this version reads {SCHEMA}. {hint}")
+        raise DataError(
+            f"The baseline {path} is in a format that Quorum cannot read. "
+            f"The file has schema {document.get('schema')}, but this version reads {SCHEMA}. {hint}"
+        )
     if document["bench"] != bench:
         raise ConfigError(f"{path} is from the benchmark {document['bench']}, not {bench}. {hint}")
     then = document["workload"]
@@ -172,7 +176,10 @@ def read_baseline(path: Path, bench: str, workload: Mapping[str, object]) -> dic
         if then.get(name) != workload.get(name)
     ]
     if others:
-        raise ConfigError(f"{path} measured another workload: {'; '.join(others)}. Use the same options.")
+        raise ConfigError(
+            f"The baseline {path} was measured with different benchmark options: {'; '.join(others)}. "
+            "Run the benchmark with the baseline's options, or store a new baseline with --json."
+        )
     return document
 
 

@@ -107,7 +107,10 @@ def generate_groups(pool: SamplerPool, requests: Sequence[GroupRequest]) -> list
             )
         groups += pool.poll(0.2)
         if lost := [group.request.key.group_id for group in groups if group.receipt is None]:
-            raise StageError(f"Group {lost[0]} was dropped after repeated sampler failures, so the timing is invalid.")
+            raise StageError(
+                f"Group {lost[0]} was dropped after repeated sampler failures, so the timing is invalid. "
+                "Fix the cause of the failures and run the benchmark again."
+            )
     return groups
 
 

@@ -1,9 +1,11 @@
 """`quorum bench rollout --speculate`: rollout on repeated prompts, with and without speculative decoding.
 
-Two pools of two samplers share one Ray cluster and alternate on the same prompts and seeds. Only one pool uses
-speculative decoding, with each prompt's previous completions as drafts. The trained demo model is the best case,
-because its answers barely change. A model with random weights is the worst case, and shows the cost of drafts that are
-always rejected.
+The benchmark starts two pools of two samplers on one Ray cluster. The pools run alternately, on the same prompts and
+seeds. One pool decodes normally. The other uses speculative decoding, with each prompt's previous completions as
+drafts.
+
+Two models are measured. The trained demo model is the best case, because it nearly repeats its previous completions. A
+model with random weights is the worst case, because its drafts are always rejected.
 """
 
 from __future__ import annotations
@@ -55,7 +57,10 @@ def _measure(root: Path, words: Sequence[str], seed: int, repeats: int) -> Media
     sides = []
 
     def visits(pool: SamplerPool, drafts: bool) -> Callable[[], float]:
-        """Return a function that times one step of the same prompts, using a new seed on each call."""
+        """Return a function that generates completions for a fixed set of prompts and returns the seconds taken.
+
+        Each call of that function uses a new seed.
+        """
         seeds, past = count(seed), dict[int, object]()
 
         def visit() -> float:

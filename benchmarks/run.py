@@ -1,8 +1,9 @@
 """`quorum bench run`: time real training steps of a user's configuration with several numbers of samplers.
 
-The benchmark drives the same training loop as `quorum train`, without evaluations, checkpoints or trackers. Where the
-layout allows it, one run starts with the most samplers and is then scaled down as by `quorum scale`. This order avoids
-waiting for new engines between measurements. It also reveals a cluster that is too small before anything is measured.
+The benchmark drives the same training loop as `quorum train`, without evaluations, checkpoints or trackers. If
+possible, a single run measures every number of samplers. It starts with the most samplers and removes some after each
+measurement, as `quorum scale` does. Scaling down is faster than scaling up, which would wait for new engines. Starting
+with the most samplers also shows immediately whether the cluster is too small.
 """
 
 from __future__ import annotations
@@ -138,10 +139,11 @@ def plan_layouts(source: str, overrides: Sequence[str], samplers: Sequence[int])
 
 
 def group_by_run(layouts: Sequence[Layout]) -> list[list[Layout]]:
-    """Group consecutive layouts that differ only in their number of samplers, so that one live run can measure them.
+    """Split the configurations to measure into lists, each of which a single run can measure by scaling down.
 
-    Layouts that differ in anything else need separate runs. For example, colocated layouts also differ in the number of
-    learner ranks, and layouts on the local CPU can differ in the cores per sampler.
+    Consecutive configurations share a list if they differ only in the number of samplers. Any other difference needs a
+    new run. For example, when samplers and learner ranks share GPUs, the number of ranks changes too. On the local CPU,
+    the number of cores per sampler can change.
     """
     groups: list[list[Layout]] = []
     for layout in layouts:
@@ -205,10 +207,10 @@ def _scale_down(loop: TrainingLoop, count: int) -> None:
 
 
 def make_point(layout: Layout, plan: ResourcePlan, first_step: int, rows: Sequence[StepMetrics]) -> Point:
-    """Average the metrics of the measured steps of one layout.
+    """Average the metrics of the steps that were measured with one number of samplers.
 
-    Means are used instead of medians so that the phases add up to the step. Asynchronous steps can also alternate
-    between short and long, which would bias a median.
+    Means are used instead of medians, so that the times of the phases add up to the step time. Asynchronous steps can
+    also alternate between short and long, which would bias a median.
 
     Raises:
         StageError: A step did not run with the layout's number of samplers.

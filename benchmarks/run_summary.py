@@ -26,9 +26,10 @@ PHASES = ("rollout", "vote", "learn", "sync", "wait")
 STARVED_SHARE = 0.1
 """An asynchronous learner is limited by the samplers if it waits for them for more than this fraction of a step."""
 FLAT_SHARE = 0.5
-"""The fraction of the ideal gain in rollout speed below which the advice stops suggesting more samplers.
+"""The threshold for advising the user to add samplers, as a fraction of the ideal gain in generation speed.
 
-For example, doubling the samplers ideally gains 100%. With 0.5, a gain below 50% counts as too small.
+For example, doubling the samplers would ideally raise the speed by 100%. With a threshold of 0.5, the benchmark does
+not suggest more samplers if the measured gain was below 50%.
 """
 OVERLAP_SHARE = 0.2
 """Asynchronous training is suggested if rollout and learning each take at least this fraction of a step."""
@@ -113,9 +114,9 @@ def _describe_point(point: Point, smallest: Point) -> dict[str, object]:
 def find_bottleneck(point: Point, *, is_async: bool) -> str:
     """Return the phase that limits the step.
 
-    In asynchronous training, the rollout phase covers only the learner's wait for completions, although the samplers
-    also generate during the update. If that wait exceeds `STARVED_SHARE` of the step, the update's time is therefore
-    added to the rollout phase before the phases are compared.
+    This is normally the longest phase. In asynchronous training, however, the rollout phase covers only the learner's
+    wait for completions. If that wait exceeds the fraction `STARVED_SHARE` of the step, the samplers are assumed to
+    have been busy throughout the update. The update's time is then counted as rollout time too.
     """
     seconds = dict(point.phase_seconds)
     if is_async and seconds["rollout"] > STARVED_SHARE * fmean(point.step_seconds):

@@ -1,8 +1,9 @@
 """`quorum bench scale`: how many samplers one driver can serve, with 1 to 1,024 simulated samplers on one machine.
 
-Each sampler produces one group of 64 KB per second and holds a second request, so that it never waits for work. The
-samplers share two Ray actors. The benchmark counts the groups that leave the sampler pool. It also measures the CPU
-time of the driver process, including Ray's threads, over the same interval.
+Each simulated sampler produces one group of completions (64 KB) per second. It always has a second request queued, so
+it never waits for work. Two Ray actors host all the samplers. The benchmark measures how many finished groups the
+driver receives per second, and how much CPU time the driver uses for them. That time includes Ray's threads in the
+driver process.
 """
 
 from __future__ import annotations
@@ -45,8 +46,9 @@ Few samplers finish few groups, so in a short measurement a single group would n
 class SamplerHost:
     """A Ray actor that hosts many independent simulated samplers.
 
-    Each method takes one pickled value that holds both the sampler's index and the call's arguments. Passing the index
-    separately would distort the measurement, because Ray has a cost per argument and real samplers need no index.
+    Each method takes a single argument, a pickle of the target sampler's index together with the call's arguments. Ray
+    spends time on every argument of a call. A separate argument for the index would therefore add a cost that calls to
+    real samplers do not have.
     """
 
     def __init__(self, settings: Sequence[SamplerSettings]) -> None:

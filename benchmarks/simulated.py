@@ -28,7 +28,7 @@ WAIT_SECONDS = 0.02
 class SimulatedLearner:
     """A stand-in for `LearnerRanks` whose updates wait for a fixed time and train nothing.
 
-    Its weight sync sends the samplers the tensor descriptions in `metas`, but no weights.
+    A weight sync sends the samplers no weights. It sends only the tensor names, dtypes and shapes given in `metas`.
     """
 
     def __init__(
@@ -75,7 +75,7 @@ class SimulatedLearner:
 
 
 def deliver(sending: TransferRequest) -> TransferResult:
-    """Make the calls to the samplers that vLLM's weight transfer makes, without sending any weights."""
+    """Simulate a weight transfer. The samplers receive the same calls as in a real transfer, but no weights."""
     client = SamplerClient(sending, 1)
     client.init_weight_transfer_engine({})
     client.start_weight_update()
@@ -88,8 +88,8 @@ def deliver(sending: TransferRequest) -> TransferResult:
 def simulated_run(learner: SimulatedLearner, *words: str) -> Iterator[TrainingLoop]:
     """Start a local simulated run and provide its training loop, with weight version 0 already synced.
 
-    `words` are overrides of the `bench` preset. They must set the run directory, the prompts and a model, whose weights
-    are not loaded.
+    `words` are overrides of the `bench` preset, in the form `section.field=value`. They must set the run directory, the
+    training prompts and the model path. The model's weights are never loaded.
     """
     simulated = ("rollout.engine.name=fake", "voting.extractor=boxed", "sync.verify_every=0")
     with training_loop(load_run_config("bench", [*simulated, *words]), partial(_open_stack, learner)) as loop:

@@ -3,10 +3,13 @@
 Each repeat is a new process that starts Ray, two vLLM samplers, two learner ranks with a reference model, and the
 voting service. Files may already be in the page cache.
 
-The reported `startup_over_slowest` is the actual startup time divided by an ideal one. The actual time ends when every
-sampler has the initial weights. The ideal time is Ray's start plus that of the slowest component, since the components
-start in parallel. Both times are taken from the same run, because components that share cores start more slowly than
-they would alone.
+The reported `startup_over_slowest` is the actual startup time divided by the ideal startup time:
+
+- The actual time runs until every sampler has the initial weights.
+- The ideal time is the time to start Ray plus the time to start the slowest component (samplers, learner or voting
+  service). Only the slowest component counts, because the components start in parallel.
+
+The components are timed within the same run, not alone, because competing for CPU cores slows their start.
 """
 
 from __future__ import annotations

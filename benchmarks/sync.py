@@ -1,9 +1,11 @@
 """`quorum bench sync`: the duration of a weight sync, compared with the cost of only moving the bytes.
 
-In the first part, two ZeRO-3 ranks send 200 MB to two samplers that have no engine. The baseline gathers and broadcasts
-the same number of bytes with torch.distributed over the same connections. In the second part, a rank sends 2 GB to a
-vLLM engine on the same machine, which verifies the checksums and runs one forward pass. The baseline copies the same
-bytes into newly allocated memory.
+The benchmark has two parts:
+
+- Two ZeRO-3 ranks send 200 MB to two samplers that have no vLLM engine. The baseline gathers and broadcasts the same
+  number of bytes with torch.distributed, over the same connections.
+- One rank sends 2 GB to a vLLM engine on the same machine. The engine verifies the checksums and runs one forward pass.
+  The baseline copies the same bytes into newly allocated memory.
 """
 
 from __future__ import annotations
@@ -129,7 +131,10 @@ class TimedRank(Rank):
     """A learner rank that can also run the baselines: plain collectives and a plain copy."""
 
     def plain(self, sizes: Sequence[int]) -> None:
-        """Gather buckets of the given sizes and broadcast each from rank 0. All ranks must call this together."""
+        """Run the baseline of a weight sync, using only torch.distributed. All ranks must call this method together.
+
+        For each size in `sizes`, the ranks gather a buffer of that size, and rank 0 broadcasts it to the samplers.
+        """
         import torch
         import torch.distributed as dist
 
@@ -198,7 +203,10 @@ class Learner:
             pass
         seconds = time.monotonic() - began
         if len(delivery.receipts) < len(self.members):
-            raise StageError(f"The weight sync failed for these samplers: {delivery.failed | delivery.lost}")
+            raise StageError(
+                f"The weight sync failed for these samplers: {delivery.failed | delivery.lost}. "
+                "Run `quorum doctor` to check the installation, and retry on an idle machine."
+            )
         if verify and any(dict(one.checksums) != delivery.checksums for one in delivery.receipts.values()):
             raise StageError("The checksums of the received weights differ from those that the learner sent.")
         return seconds
@@ -227,7 +235,10 @@ class BareSampler(VllmEngine):
         return await super().update_weights(update, self._settings.sampler_id)
 
     async def drop(self, sizes: Sequence[int]) -> None:
-        """Receive and discard plain broadcasts of the given sizes over the existing connection."""
+        """Receive and discard the baseline's torch.distributed broadcasts, one for each size in `sizes`.
+
+        The broadcasts arrive over the connection that weight syncs use.
+        """
         await asyncio.to_thread(self._llm.drop, sizes)
 
 

@@ -22,9 +22,10 @@ from .harness import PeakMemory, next_request
 from .models import SyntheticBatch
 
 ABANDON_RATIO = 3.0
-"""Limits the search for TRL's fastest settings.
+"""The slowdown at which the search for TRL's fastest settings gives up on a candidate.
 
-A candidate is abandoned if its first step takes this many times as long as the first step of the fastest candidate.
+With a value of 3, a candidate is dropped if its first step takes three times as long as the fastest candidate's first
+step.
 """
 TRIED_STEPS = 3
 

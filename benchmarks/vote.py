@@ -1,4 +1,4 @@
-"""`quorum bench vote`: the throughput of voting, and the slowdown caused by answers whose comparison hangs.
+"""`quorum bench vote`: measure the throughput of voting, normally and when math-verify hangs on some answers.
 
 The workload is 512 prompts with 32 completions of about 300 characters. The "cold" pass starts with empty caches, and
 the "warm" pass repeats the same groups. The baseline is a sequential loop that checks every completion against the
@@ -138,9 +138,10 @@ def _loop_rate(texts: Sequence[Sequence[str]]) -> float:
 
 
 def _rate_share_with_hangs(texts: Sequence[Sequence[str]], seed: int) -> float:
-    """Measure how much answers whose comparison hangs slow down the voting on other groups.
+    """Measure how well voting keeps its throughput when math-verify hangs on a few answers.
 
-    The result is the throughput of those other groups as a fraction of their throughput without hangs.
+    Only the groups that contain no such answer are timed. The result is their throughput divided by their throughput in
+    a pass without any hangs, so 1 means no slowdown.
     """
     generator = random.Random(seed)
     chosen = set(generator.sample(range(PROMPTS * K), round(HANGING_SHARE * PROMPTS * K)))
@@ -178,7 +179,10 @@ def _time_tallies(texts: Sequence[Sequence[str]], wanted: set[int]) -> float:
 
 
 def _share_of_step(run: Path, seed: int) -> float:
-    """Return the median fraction of a demo step that the driver waits for votes, excluding the first step."""
+    """Run the demo, and return the median fraction of a step's time that is spent waiting for votes.
+
+    The first step is not counted.
+    """
     words = [f"run.dir={run}", f"run.seed={seed}", f"run.num_steps={DEMO_STEPS}", "evaluation.data=[]"]
     report_progress(f"training the demo for {DEMO_STEPS} steps to measure the time spent waiting for votes")
     train("demo", words, live=False)

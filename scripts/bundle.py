@@ -144,7 +144,10 @@ def mib(count: int) -> str:
 
 
 def lock_problems() -> list[str]:
-    """Return the problems of the lock file: pins that conflict, or have no hashed build for the target machine."""
+    """Check the lock file for the target machine, and return a message for each problem.
+
+    The pinned versions must be compatible with each other, and the package index must give a hash for each.
+    """
     done = uv("compile", str(LOCK), "--no-annotate", "--no-header", "--generate-hashes", "--no-emit-index-url")
     if done.returncode:
         return [f"{LOCK.name} does not resolve for Python 3.12: {done.stderr.strip()[-1500:]}"]
@@ -152,7 +155,10 @@ def lock_problems() -> list[str]:
 
 
 def resolved_problems(pins: Iterable[str], resolved: str) -> list[str]:
-    """Compare the pins with `resolved`, the output of `uv pip compile --generate-hashes`."""
+    """Return a message for each problem in `resolved`, the output of `uv pip compile --generate-hashes`.
+
+    The output must list exactly the package versions in `pins`, each with a hash.
+    """
     blocks = [block for block in re.split(r"\n(?=\S)", resolved) if "==" in block]
     found, wanted = {block.split()[0] for block in blocks}, set(pins)
     problems = (

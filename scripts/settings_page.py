@@ -138,7 +138,10 @@ def _sentence(text: str | None) -> str:
 
 
 def _model_of(field: FieldInfo) -> type[BaseModel] | None:
-    """Return the section class that a field holds, alone or in a list, or None for a plain value."""
+    """Return the class of the configuration section in a field, or None if the field holds a plain value.
+
+    For a field that holds a list of sections, return the class of its items.
+    """
     for kind in (field.annotation, *get_args(field.annotation)):
         if isinstance(kind, type) and issubclass(kind, BaseModel):
             return kind

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """List the source files that the driver executes during a training step with simulated samplers.
 
-For each such file in orchestration/ and quorum/, the script prints two line counts: that of the functions that ran, and
-that of the whole file.
+The list covers the files in orchestration/ and quorum/. For each file, the script prints how many lines belong to
+functions that ran, and how many lines the file has in total.
 """
 
 from __future__ import annotations

@@ -41,7 +41,8 @@ class Part:
 def parts() -> list[Part]:
     """Return the pytest invocations that make up `make test-all`.
 
-    They run the property tests with more examples, the extra cases of regular tests, and each slow test file.
+    The first runs the property-based tests with more examples than usual. The second runs the individual test cases
+    that `make test` skips. Each remaining invocation runs one file of slow tests.
     """
     found = [Part("properties", ("-m", "hypothesis and not stack and not all", "-n", "logical", "--maxprocesses", "8"))]
     cases, files = [], []

@@ -20,7 +20,10 @@ from ..harness import BenchProcess
 MODELS = {"qwen2.5-7b": 4, "qwen3-14b": 8}
 """Maps each model to the number of ranks on which the preset srt trains it."""
 TOKENS, COMPLETIONS = 1600, 10
-"""Tokens per completion and completions per prompt. Each rank gets one prompt, whose completions fill a micro-batch."""
+"""The number of tokens per completion, and the number of completions per prompt.
+
+Each rank trains on one prompt. These sizes make that prompt's completions fill one micro-batch.
+"""
 GIB = 2**30
 ENGINES = "engines"
 PART_SECONDS = 1800

@@ -140,7 +140,10 @@ def _forward(
 
 
 def _backward(gradient: Tensor, query: Tensor, *rest: Any, **options: Any) -> int:
-    """Return the backward FLOPs of attention, which has five matrix products where the forward pass has two."""
+    """Return the FLOPs of attention's backward pass.
+
+    The backward pass has five matrix products and the forward pass has two, so it costs 2.5 times as much.
+    """
     sizes = [one for one in rest if isinstance(one, int)]
     return 5 * query.numel() * sizes[1]
 
@@ -236,7 +239,10 @@ def rehearse_step(config: RunConfig, shape: str, work: SyntheticBatch) -> Counte
 
 
 def _fuse_norms(models: Iterable[nn.Module], device: str) -> None:
-    """Substitute torch's RMSNorm for Liger's, which cannot run on fake tensors. Both save the same activations."""
+    """Use torch's RMSNorm in place of the Liger kernel, which cannot run on fake tensors.
+
+    Both implementations save the same activations for the backward pass, so the memory count stays valid.
+    """
 
     def forward(norm: Any, states: Tensor) -> Tensor:
         return torch.nn.functional.rms_norm(states, norm.weight.shape, norm.weight, norm.variance_epsilon)

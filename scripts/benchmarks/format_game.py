@@ -1,8 +1,8 @@
 """Show what self-training learns when an answer format can win the vote: `python -m scripts.benchmarks.format_game`.
 
-A model with 0.5M parameters adds two digits. A third of its answers are wrong, and half are inside a Markdown code
-fence. The legacy extractor `final_answer_1` mistakes the fence's backticks for the answer, so all fenced answers count
-as equal in the vote, whether they are right or wrong.
+The script trains a model with 0.5M parameters to add two digits. Initially, a third of its answers are wrong, and it
+wraps half of its answers in a Markdown code fence. The legacy extractor `final_answer_1` mistakes the fence's backticks
+for the answer. All fenced completions therefore vote for the same "answer", whether their sums are right or wrong.
 """
 
 from __future__ import annotations

@@ -27,7 +27,10 @@ STEPS, GROUPS = 50, 64
 """The number of steps, and of groups per step, in the small run."""
 PROMPTS, TEST_PROMPTS = 10_000, 500
 LONG_STEPS, LONG_GROUPS = 1000, 4
-"""The number of steps, and of groups per step, for commands that read only a run's metrics and group outcomes."""
+"""The number of steps, and of groups per step, in a run with many steps but few groups.
+
+This run is the input of the commands that read only metrics and the log of group outcomes, but no completions.
+"""
 PAGE = (
     "import sys; from pathlib import Path; from quorum.analysis.inspect.index import RunIndex, Selection; "
     "from quorum.analysis.inspect.pages import list_page; "
@@ -68,7 +71,10 @@ def main() -> None:
 
 
 def _measure_command(words: Sequence[str]) -> tuple[float, float]:
-    """Run `python WORDS`, and return its CPU seconds, including child processes, and the peak MB of any one process."""
+    """Run Python with the arguments `words`, and return its CPU time in seconds and its peak memory in MB.
+
+    The CPU time includes child processes. The peak memory is that of the largest single process.
+    """
     command = [sys.executable, "-S", "-c", _MEASURE, sys.executable, *words]
     done = subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=LIMIT_SECONDS)
     seconds, megabytes = map(float, done.stdout.split())
@@ -120,7 +126,10 @@ def _subset(root: Path, times: int) -> list[str]:
 
 
 def _long_run_command(words: Sequence[str], root: Path, times: int) -> list[str]:
-    """Create a run that repeats the short run `times` times, and return the arguments of a command that reads it."""
+    """Prepare to measure a command on a long run, and return `words` followed by that run's path.
+
+    The long run is built by repeating the steps of a short simulated run `times` times.
+    """
     run = _short_run(root)
     if times > 1:
         run = _repeated(run, times, GROUPS)

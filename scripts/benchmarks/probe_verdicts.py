@@ -41,7 +41,8 @@ def long_gain(arm: Path) -> float:
 def probe(arm: Path, out: Path, num_steps: int) -> TrialResult:
     """Run `quorum probe` on the configuration of the runs in the folder `arm`, and return its verdict.
 
-    If `out` already holds a finished trial run, that run is reused. The result leaves out the true accuracy.
+    If `out` already holds a finished trial run, that run is reused. The result includes no accuracy measured against
+    ground-truth answers.
     """
     if not out.exists():
         like = min(arm.glob("seed-*"))
