@@ -20,23 +20,22 @@ from ..records.group_state import Group, Groups, GroupState
 class Buffer:
     """Decides when each training group may start generating and which step trains on it.
 
-    A group occupies one slot of the buffer from the time that it is admitted to generate. The slot is freed when the
-    group is dropped, or when the samplers have the weights that were trained on the group. There are
-    (max_off_policy_steps + 1) * prompts_per_step slots.
+    The buffer has (max_off_policy_steps + 1) * prompts_per_step slots. A group needs a free slot to start generating.
+    It holds the slot until it is dropped, or until the samplers have the weights that were trained on it.
 
-    In synchronous training, the slots hold exactly one step. In asynchronous training (`max_off_policy_steps` > 0),
-    later groups are generated while the learner works on earlier ones. Steps take groups in the order of admission, so
-    every group is used within `max_off_policy_steps` steps. No other class enforces this staleness bound.
-
-    With `num_carried` > 0, a step takes the groups that finished first and defers slow groups to later steps. A step
-    still waits for a slow group if deferring it would exceed the bound. In a completely full buffer, the later steps
-    would have no room for a deferred group, so the buffer leaves `num_carried` slots unused.
+    - In synchronous training, the slots hold exactly one step's groups.
+    - In asynchronous training (`max_off_policy_steps` > 0), later groups are generated while the learner trains on
+      earlier ones. Steps take groups in the order in which they started, so every group is used within
+      `max_off_policy_steps` steps. No other class enforces this staleness bound.
+    - With `num_carried` > 0, a step takes the groups that finished first and defers slow groups to later steps. The
+      buffer leaves `num_carried` slots unused, so that those later steps have room for the deferred groups. A step
+      still waits for a slow group if deferring it would exceed the staleness bound.
     """
 
     prompts_per_step: int
     max_off_policy_steps: int = 0
     num_carried: int = 0
-    """Number of slow groups that later groups may overtake. With 0, groups are taken in the order of admission."""
+    """How many slow groups may be deferred to a later step. With 0, steps take groups in starting order."""
     next_group_id: int = 0
     """The ID of the next group to start. A resumed run begins at the lowest ID not yet trained on or dropped."""
     ended_ahead: frozenset[int] = frozenset()
@@ -103,7 +102,8 @@ class Buffer:
     def take(self, count: int, step: int) -> list[Group]:
         """Assign up to `count` groups to the step and return them in ID order.
 
-        Each group is finished or was dropped after repeated failures. Call this only when `pending_groups` is empty.
+        Call this only when `pending_groups` returns an empty list. The result can include groups without completions,
+        which were dropped after repeated sampler failures.
         """
         assert not (late := self.pending_groups(count, step)), f"Groups {late} have not finished yet."
         taken = self._choose(count, step)[0] if self.num_carried else self.in_flight[:count]
@@ -134,7 +134,10 @@ class Buffer:
         return chosen, []
 
     def release(self, keys: Sequence[GroupKey]) -> None:
-        """Free the slots of groups that were dropped, or that were trained on and whose weights have been synced."""
+        """Free the buffer slots of these groups, so that new groups can start.
+
+        Call this for a dropped group at once. For a trained group, call it after the new weights have been synced.
+        """
         self.groups.forget(keys)
         self._ended |= {key.group_id for key in keys}
         first = self.first_unended

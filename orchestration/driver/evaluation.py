@@ -24,7 +24,7 @@ from .sampling import evaluation_sampling
 class Evaluator:
     """Runs the evaluations of one training run.
 
-    Every evaluation samples with the same seeds, because a group's seed depends on its ID, which is the prompt's index.
+    All evaluations use the same random seed for a given prompt. The seed is derived from the prompt's index.
     """
 
     def __init__(
@@ -49,7 +49,10 @@ class Evaluator:
         section, limit, stop = config.evaluation, config.rollout.max_completion_tokens, config.rollout.stop
         how = partial(evaluation_sampling, max_completion_tokens=limit, stop=stop)
         self._draws = {Role.EVAL: how(section)}
-        """The sampling settings of the main pass over the prompts (EVAL) and of any second-temperature pass (PROBE)."""
+        """The sampling settings of each pass over the evaluation prompts.
+
+        `Role.EVAL` is the main pass. `Role.PROBE` is an optional second pass at another temperature.
+        """
         self._book = None
         if is_compared and prompts:
             second = section.second_temperature
@@ -60,7 +63,10 @@ class Evaluator:
 
     @property
     def roles(self) -> tuple[Role, ...]:
-        """The passes over the prompts: EVAL for the main pass, and PROBE for a pass at a second temperature, if set."""
+        """The passes that an evaluation makes over its prompts.
+
+        `Role.EVAL` is the main pass. `Role.PROBE` is an optional second pass at another temperature.
+        """
         return tuple(self._draws)
 
     def is_due(self, step: int, *, is_suspect: bool = False) -> bool:

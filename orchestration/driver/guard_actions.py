@@ -64,9 +64,10 @@ class GuardActions:
         self._record = GuardRecord(run_path)
         self._guard = Guard(section.detectors, section.alarm_at)
         self._active_alerts: dict[str, tuple[int, int]] = {}
-        """Maps an active "warning" or "alarm" to (step, `Verdict.newest`) when the guard last acted on it.
+        """Records when the guard last acted on each active alert ("warning" or "alarm").
 
-        The guard acts on the same alert again only after both values have advanced.
+        Each value holds the step of that action and the position of the newest metrics row behind the alert. The guard
+        repeats the action only after `patience_steps` more steps, and only if newer metrics support the alert.
         """
         self._verdict: Verdict | None = None
         self._kl, self._has_jumped = Drift(KL_JUMP), False
@@ -75,7 +76,7 @@ class GuardActions:
         rows = rows_of_run(run_path, branch)
         self._replay([(at, row) for at, row in rows if at < step])
         self._evaluation_here = next((row for at, row in rows if at == step and is_evaluation(row)), None)
-        """The metrics of an evaluation that ran at this starting step before the run was restarted, or None."""
+        """The stored metrics of the evaluation at the step from which the run resumes, or None if there are none."""
 
     def _replay(self, rows: Rows) -> None:
         """Feed stored metrics to the detectors to restore their state after a restart. No action is taken."""
@@ -88,9 +89,9 @@ class GuardActions:
             self.see(at, row)
 
     def see(self, step: int, values: Mapping[str, float | None]) -> float:
-        """Feed one row of metrics to the detectors and return the collapse score, which is logged as `guard/score`.
+        """Feed one row of metrics to the detectors and return the collapse score, from 0 (healthy) to 1.
 
-        Call this before writing the row.
+        Call this before writing the row, so that the row can include the score as `guard/score`.
         """
         self._verdict = self._guard.update(values, step)
         if is_evaluation(values):
@@ -102,10 +103,10 @@ class GuardActions:
         return self._verdict.score
 
     def replay_evaluation(self, step: int) -> None:
-        """Feed the detectors the stored evaluation of `step` from before the restart, if there is one.
+        """Show the detectors an evaluation that ran at `step` just before a restart, if there was one.
 
-        Call this at the first step after a restart if the evaluation will not run again, for example when a finished
-        run is extended. Otherwise the detectors would miss that evaluation.
+        The detectors normally see such an evaluation when the restarted run repeats it. Call this method if the run
+        will not repeat it, for example when a finished run is extended.
         """
         if self._evaluation_here is not None:
             self.see(step, self._evaluation_here)
@@ -113,8 +114,11 @@ class GuardActions:
     def needs_evaluation(self, step: int) -> bool:
         """Return whether the guard wants an extra evaluation once `step` steps are complete.
 
-        The guard wants one if a warning is active or the KL divergence has just jumped, provided that the last
-        evaluation is at least `patience_steps` old. During an alarm, it wants none if `guard.on_alarm` is empty.
+        All of these conditions must hold:
+
+        - A collapse warning is active, or the KL divergence has just jumped.
+        - At least `guard.patience_steps` steps have passed since the last evaluation.
+        - If an alarm is active, `guard.on_alarm` lists at least one action.
         """
         verdict = self._verdict
         if verdict is None or (verdict.is_alarmed and not self._section.on_alarm):
@@ -128,10 +132,11 @@ class GuardActions:
 
     @property
     def first_reusable_attempt(self) -> int:
-        """The earliest attempt whose stored groups may be reused. Each restart of a run begins a new attempt.
+        """The number of the earliest attempt whose stored groups may be reused. Each restart begins a new attempt.
 
-        This is the last attempt in which the guard changed the learning rate or the KL coefficient, or 0 if it never
-        did. Groups from before that change may come from a differently trained policy.
+        When the guard changes the learning rate or the KL coefficient, later steps produce a different policy. Groups
+        that earlier attempts stored for those steps are then invalid. The result is therefore the last attempt with
+        such a change, or 0 if there was none.
         """
         return self._record.first_reusable_attempt(self._branch)
 
@@ -146,8 +151,8 @@ class GuardActions:
         due = self._take_due_alerts(step)
         if self._record.withdraw(self._branch, step, due[-1] if due else None, self._incarnation):
             _LOG.info(
-                f"guard: the actions taken after {step} steps are undone, because their warning or alarm did not "
-                "recur when those steps were repeated after the restart."
+                f"guard: the actions taken after {step} steps are undone. The run repeated those steps after a "
+                "restart, and this time the guard did not raise the same warning or alarm."
             )
         if not due or self._verdict is None:
             return
@@ -170,7 +175,8 @@ class GuardActions:
         actions = [action for action in done_here if action != "stop" or may_stop]
         done = ", ".join(actions) or f"none (see guard.on_{kind})"
         _LOG.info(
-            f"guard: {kind} after {step} steps (score {row.score:.2f}): {row.reason.rstrip('.')}. Actions: {done}."
+            f"guard: {kind} after {step} steps (collapse score {row.score:.2f} out of 1): "
+            f"{row.reason.rstrip('.')}. Actions: {done}."
         )
         if row.rollback_to is not None:
             raise RollbackOrdered(row.rollback_to)
@@ -179,9 +185,11 @@ class GuardActions:
             raise StoppedByGuard(self._stop_message(step, due, row, best), best)
 
     def _configured_actions(self, due: Sequence[str]) -> list[str]:
-        """Return the actions from `guard.on_warning` and `guard.on_alarm` for the alerts named in `due`.
+        """Return the configured actions for the alerts in `due`, which can contain "warning" and "alarm".
 
-        If the alarm's actions stop or roll back the run, the warning's stop, rollback and switch_vote are left out.
+        The actions come from `guard.on_warning` and `guard.on_alarm`. Three actions leave the training loop: `stop`,
+        `rollback` and `switch_vote`. If the alarm asks for any of the three, the warning's requests for them are
+        ignored.
         """
         alarm = self._section.on_alarm if ALARM in due else ()
         warning = self._section.on_warning if WARNING in due else ()
@@ -246,9 +254,10 @@ class GuardActions:
             return max(one for one in kept if one <= max(verdict.healthy_until, 0))
 
         def rank(one: int) -> tuple[float, bool, int]:
-            """Return a checkpoint's sort key: the estimated accuracy from the last evaluation at or before its step.
+            """Return a sort key that ranks the checkpoint of step `one` by its estimated accuracy.
 
-            A tie goes to a checkpoint that was evaluated itself, and then to the later checkpoint.
+            The estimate comes from the last evaluation at or before that step. In a tie, a checkpoint that was
+            evaluated at its own step ranks higher. After that, the later checkpoint ranks higher.
             """
             measured = max((at for at in health if at <= one), default=None)
             return (0.0 if measured is None else health[measured], measured == one, one)
@@ -269,10 +278,10 @@ class GuardActions:
 
 
 def complete_rollback(run_path: Path) -> None:
-    """Delete the checkpoints that the guard's last rollback discarded, and point `latest` at the restored one.
+    """Apply the guard's most recent rollback to the checkpoint directory.
 
-    The call does nothing if the run never rolled back, or if it has saved a checkpoint since the rollback. It may raise
-    `StorageError`.
+    The restored checkpoint becomes the latest one, and the checkpoints of later steps are deleted. Nothing happens if
+    the run never rolled back, or if it has saved a checkpoint since the rollback. The call may raise `StorageError`.
     """
     record = GuardRecord(run_path)
     last = record.last_rollback

@@ -17,17 +17,21 @@ from quorum.voting.sources import GroundTruthOptions, TableOptions, make_source
 
 
 def needs_pairs(config: RunConfig) -> bool:
-    """Return whether each prompt is labeled by the answers to its paraphrase, so that both must be in one step."""
+    """Return whether each prompt gets its label from the answers to a paraphrase of that prompt.
+
+    In that case, a prompt and its paraphrase must be in the same step.
+    """
     return make_source(config.voting.labels)[0].supply == "views"
 
 
 def check_pairs(config: RunConfig) -> None:
     """Reject settings that could put a prompt and its paraphrase into different steps.
 
-    The check applies only if each of the two is labeled by the other's answers. Both would then get no label.
+    Some label sources label a prompt with the answers to its paraphrase, and the reverse. If such a pair were split
+    across steps, neither prompt would get a label. The check is skipped for other label sources.
 
     Raises:
-        ConfigError: a step or an extra sampling round could take an odd number of groups.
+        ConfigError: `rollout.prompts_per_step` is odd, or `voting.batch.max_rounds` is above 1.
     """
     if not needs_pairs(config):
         return

@@ -147,7 +147,8 @@ class TrainingLoop:
     def _generate_and_score(self) -> StepVote:
         """Collect one step's groups with their pseudo-labels and rewards.
 
-        Dropped groups are replaced with further prompts, for up to `voting.batch.max_rounds` rounds.
+        If groups are dropped from the batch, another round of generation replaces them with groups for new prompts. A
+        step has at most `voting.batch.max_rounds` rounds.
         """
         step, pool, vote = self.state.step, self.actors.pool, StepVote()
         if pool is not None:
@@ -200,10 +201,10 @@ class TrainingLoop:
         self.log.flush()  # Tallies must be on disk before the policy is trained on them.
 
     def _abort_if_answers_unparsed(self, vote: StepVote) -> None:
-        """Save the first step's groups and raise `NothingToLearn` if almost none of their answers could be extracted.
+        """Raise `NothingToLearn` if almost no completion of the run's first step has an extractable answer.
 
-        Stopping early avoids wasted generation, and the saved groups can be voted on again with other settings. A
-        resumed run skips this check.
+        Stopping early avoids wasted generation. The step's groups are saved first, so that the user can vote on them
+        again with other settings. A resumed run skips this check.
         """
         is_first = self.state.step == self.run_dir.info.incarnation == 0
         may_end = self.config.run.max_empty_steps <= self.config.run.num_steps
@@ -230,7 +231,8 @@ class TrainingLoop:
             if has_too_few_answers(self.config, vote):
                 raise unread(self.config, vote, self.log)
             raise StageError(
-                f"{empty} steps in a row {explain_empty_step(vote, stats)} To tolerate more, raise run.max_empty_steps."
+                f"Training stopped because {empty} steps in a row {explain_empty_step(vote, stats)} To allow more "
+                "consecutive steps without an update, raise run.max_empty_steps."
             )
         return stats
 
@@ -322,7 +324,10 @@ class TrainingLoop:
         self._eval_metrics = self.reporter.report_evaluation(step, values)
 
     def _recover_evaluation_groups(self) -> Mapping[GroupKey, RecoveredGroup | None]:
-        """Return the evaluation groups that the same policy finished before a restart, so that they can be reused."""
+        """Return the groups of this step's evaluation that were generated before a restart and can be reused.
+
+        Groups can be reused only if neither the policy nor the evaluation settings have changed.
+        """
         since = max(first_comparable_attempt(self.run_dir.path), self.guard.first_reusable_attempt)
         # With deferred groups, a repeated step may train on other groups and so produce a different policy.
         is_other_policy = self.config.rollout.carried_groups > 0 and self.state.step != self._first_step
@@ -353,7 +358,11 @@ class TrainingLoop:
 
     @property
     def _saving_needs_gpus(self) -> bool:
-        """Whether saving moves offloaded learner state back onto shared GPUs, so that the samplers must sleep."""
+        """Whether the samplers must free their GPU memory before a checkpoint can be saved.
+
+        This is the case if the learner shares their GPUs and offloads its state to the host, because saving moves that
+        state back to the GPUs.
+        """
         return self.actors.plan.colocate and self.actors.plan.offloads_learner
 
     def _begin_save(self) -> None:

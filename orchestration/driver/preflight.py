@@ -112,15 +112,18 @@ def check_fit(config: RunConfig, model: ModelFacts) -> None:
     fix = f"Set rollout.max_completion_tokens to at most {room:,}"
     if room <= 0:
         fix = f"For example, set data.max_prompt_tokens={half} rollout.max_completion_tokens={half}"
-    raise ConfigError(f"{what} the model's {model.max_positions:,} positions ({config.model.path}). {fix}.")
+    raise ConfigError(
+        f"The model's context length is too short for these settings: {what} its limit of {model.max_positions:,} "
+        f"tokens (model.path={config.model.path}). {fix}."
+    )
 
 
 # ---- Checks that the extractor can read the answer format that the prompts request
 
 _REASONING = "3 + 4"
-"""The reasoning part of the example completions that test the answer extractor.
+"""The working shown in the example completions with which the answer extractor is tested before a run.
 
-If the extracted answer contains this text, the extractor has failed to isolate the final answer.
+An extractor that returns this text as part of the answer has failed to isolate the final answer.
 """
 _FREE_FORM_EXAMPLE = RequestedFormat("", f"{_REASONING} = 7.", "7")
 """An example completion for a prompt that requests no answer format."""
@@ -131,13 +134,15 @@ def asked_answers(
 ) -> tuple[tuple[str, ...], bool, list[str]]:
     """Check that the answer extractor can read the format that the prompts ask for, such as a boxed answer.
 
-    Only the first prompt of each data source is examined. `section` is the setting that lists `sources`, such as
-    `data.train`. The warnings mention it.
+    Only the first prompt of each data source is examined. `section` names the setting that lists `sources`, such as
+    `data.train`, for use in the warnings.
 
     Returns:
-        A tuple (formats, is_readable, warnings). `formats` names the formats that the first source asks for, if any.
-            `is_readable` says whether that source's extractor can read at least one of them. `warnings` has one entry
-            for each source whose formats cannot be read.
+        A tuple of three values:
+
+        - The names of the answer formats that the first data source asks for. There may be none.
+        - Whether the extractor can read at least one format of the first data source.
+        - A warning for each data source whose formats the extractor cannot read.
     """
     parts = prompts.facts.parts if prompts.facts is not None else ()
     firsts = [(index, part.start) for index, part in enumerate(parts) if part.stop > part.start] or [(0, 0)]
@@ -167,7 +172,7 @@ def _is_read(form: RequestedFormat, tally: Tally) -> bool:
 # ---- All checks
 
 MAX_DISTINCT_FRACTION = 0.8
-"""The user is warned about duplicate prompts if distinct texts make up at most this fraction of all prompts."""
+"""A warning about duplicates is shown if (distinct prompt texts) / (all prompts) is at most this value."""
 _REMARK_NOTES = {
     Remark.CARRIES_TEMPLATE: "training prompts already contain the chat template. They are used unchanged, except "
     "for data.prompt_suffix.",
@@ -202,7 +207,10 @@ class Preflight:
     source: GroupSource | None = None
     """The stored groups to train on in `train_only` mode."""
     base_agreements: Mapping[str, float] = field(default_factory=dict)
-    """Maps each prompt ID to its vote agreement as stored in `voting.prompts.table`. Used to weight the prompts."""
+    """Maps each prompt ID to the fraction of the base model's answers that agreed with their majority.
+
+    The values come from the file `voting.prompts.table`. Prompts with lower agreement get a lower weight in the loss.
+    """
     notes: tuple[str, ...] = ()
     """Warnings for the user that do not prevent the run."""
     memory: tuple[str, ...] = ()
@@ -226,7 +234,8 @@ class _Problems:
     def attempt(self, check: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T | None:
         """Run a check and return its result. If it raises a `QuorumError`, record the error and return None.
 
-        An `ImportError` is ignored if a problem with this machine, such as a missing package, is already recorded.
+        If an earlier check found a problem with this machine, an `ImportError` is ignored too. The missing package has
+        then most likely been reported already.
         """
         try:
             return check(*args, **kwargs)
@@ -319,7 +328,10 @@ def _sample(
 
 
 def _combine_errors(problems: list[QuorumError]) -> QuorumError:
-    """Merge errors into one. Its type is the first of `ConfigError`, `DataError` and `ResourceError` that occurs."""
+    """Merge errors into one error that lists all their messages.
+
+    The result is a `ConfigError` if any of the errors is one. The next choices are `DataError`, then `ResourceError`.
+    """
     for kind in (ConfigError, DataError, ResourceError):
         if any(isinstance(problem, kind) for problem in problems):
             break
@@ -393,8 +405,9 @@ def _teacher(config: RunConfig) -> Teacher | None:
         )
     if mode == "rollout_only" and needs_scores(config):
         raise ConfigError(
-            f"voting.rule={config.voting.rule.name} or voting.train.entropy_iqr needs scores from the learner, but "
-            "run.mode=rollout_only has no learner. Remove these settings, or use them in a run that trains."
+            "The vote needs scores from the learner (entropy or self-certainty), but run.mode=rollout_only has no "
+            f"learner. The cause is voting.rule={config.voting.rule.name} or voting.train.entropy_iqr. Remove that "
+            "setting, or use run.mode=train."
         )
     may_switch = "switch_vote" in config.guard.actions or GuardRecord(config.run_path).is_vote_switched
     return _safe_teacher(config, teacher) if may_switch else teacher
@@ -408,13 +421,16 @@ def _safe_teacher(config: RunConfig, teacher: Teacher | None) -> Teacher:
     labels, safe = config.voting.labels.name, config.guard.safe_labels.name
     if teacher is not None or needs_pairs(config):
         raise ConfigError(
-            f"voting.labels={labels} already uses external votes. Remove switch_vote from the guard's actions, "
-            "because it cannot replace labels that come from a teacher or a paraphrase."
+            f"voting.labels={labels} already uses external votes. Remove switch_vote from guard.on_warning and "
+            "guard.on_alarm. That action cannot replace labels that come from a teacher or from a paraphrased prompt."
         )
     after, rollout = switched(config), config.rollout
     found = teacher_of(after)
     if found is None:
-        raise ConfigError(f"guard.safe_labels={safe} has no teacher. Use anchored, teacher, ema_teacher or momentum.")
+        raise ConfigError(
+            f"guard.safe_labels={safe} has no teacher. Use anchored, teacher, ema_teacher or momentum, because the "
+            "guard's switch_vote action needs a label source with a teacher model."
+        )
     k, seconds = rollout.completions_per_prompt, config.deadlines.vote_seconds
     problems = [*after.voting.problems(k, vote_seconds=seconds, stop_decided=rollout.stop_decided)]
     if problems := problems + check_voting(after.voting):
@@ -446,7 +462,10 @@ def _load(config: RunConfig, sources: Sequence[DataSource], tokenizer: Any) -> P
 
 
 def _with_teacher_prompts(config: RunConfig, teacher: Teacher | None) -> Teacher | None:
-    """Give a teacher that is a separate model the training prompts, tokenized with the teacher's tokenizer."""
+    """Return the teacher with the training prompts attached, tokenized with the teacher's own tokenizer.
+
+    A teacher that uses the same model as the policy is returned unchanged.
+    """
     if teacher is None or teacher.model == config.model.path:
         return teacher
     section = ModelSection(path=teacher.model, trust_remote_code=config.model.trust_remote_code)
@@ -588,10 +607,10 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
 
 
 def answer_notes(trained: Iterable[DataSource], evaluated: Iterable[DataSource] = ()) -> list[str]:
-    """Return a warning for each data source that lacks a ground-truth column, so that accuracy cannot be measured.
+    """Return a warning for each data source that lacks the ground-truth column needed to measure accuracy.
 
-    Only the first row is checked. Training data needs no ground truth, so a training source is checked only if its
-    `columns.answer` names a column.
+    Only the first row of each source is checked. Ground truth is optional for training, so a training source is checked
+    only if the user has set its `columns.answer`.
     """
     notes = []
     for given, is_evaluated in [*((one, False) for one in trained), *((one, True) for one in evaluated)]:

@@ -62,9 +62,10 @@ class PromptScheduler:
                 group.admitted_at -= self._staleness(group.receipt)
 
     def next_groups(self, count: int, step: int, show_progress: Callable[[int], None]) -> list[Group]:
-        """Start new groups, wait for the step's next `count` groups and make sure that vote counting has begun.
+        """Wait for the next `count` groups of the step and return them.
 
-        `show_progress` is called with the number of groups that are still pending.
+        The call first starts a new group for each free buffer slot. Before it returns, it starts counting the votes of
+        the finished groups. `show_progress` is called with the number of groups that are still pending.
 
         Returns:
             The groups in ID order. Each is finished, or was dropped after repeated failures.
@@ -104,10 +105,11 @@ class PromptScheduler:
             self._failure = error
 
     def _oldest_versions(self, requests: list[GroupRequest], ahead: int) -> dict[GroupKey, int]:
-        """Return, for each request, the oldest policy version whose stored completions are still fresh enough.
+        """Return, for each request, the oldest policy version from which a stored group may be reused.
 
-        The limit follows from `rollout.max_off_policy_steps` and the step that will train on the group. `ahead` is the
-        number of groups queued before the first request. In `train_only` mode there is no limit.
+        A group from an older version would exceed `rollout.max_off_policy_steps` by the time that it is trained on.
+        `ahead` is the number of groups that will be trained on before the first request. In `train_only` mode there is
+        no limit, and the result is empty.
         """
         if self.config.run.mode == "train_only":
             return {}
@@ -116,7 +118,10 @@ class PromptScheduler:
         return {key: self.weights.version + (ahead + i) // per_step - bound for i, key in enumerate(keys)}
 
     def _admit_next_group(self, step: int) -> list[GroupRequest]:
-        """Reserve a buffer slot for the next prompt. Return its request, followed by the teacher's request if any."""
+        """Reserve a buffer slot for the next prompt and return the generation requests for that prompt.
+
+        The first request is for the policy. A second request is for the teacher model, if one labels the prompt.
+        """
         key = self.buffer.admit(self.branch, step).key
         prompt = self.order.prompt_at(key.group_id)
         own = self.rollout.request(key, prompt, train_sampling(self.config), self.weights.version)

@@ -111,7 +111,10 @@ def resume_notes(path: Path, new: RunConfig, checked: Preflight) -> list[str]:
 
 
 def _refuse_to_train_nothing(path: Path, step: int, num_steps: int) -> list[str]:
-    """Raise `ConfigError` if the run is finished. Return a note if only the model export and the report remain."""
+    """Raise `ConfigError` if the run to be resumed has already finished.
+
+    A run that completed its steps but ended before exporting its model may be resumed. A note then tells the user so.
+    """
     if step < num_steps:
         return []
     if step > num_steps or read_info(path).state == "done":
@@ -155,7 +158,10 @@ def restore(
 
 
 def dtype_notes(config: RunConfig, device: str, *, has_units: bool) -> list[str]:
-    """Return a note if the samplers use bfloat16 on a CPU without hardware support for it (`has_units` is false)."""
+    """Return a note if the samplers use bfloat16 on a CPU that has to emulate it, which is slow.
+
+    `has_units` says whether the CPU has native bfloat16 instructions.
+    """
     if device != "cpu" or config.rollout.dtype != "bfloat16" or has_units:
         return []
     return ["This CPU has to emulate bfloat16. Set rollout.dtype=float32 for faster generation."]
@@ -213,18 +219,18 @@ def budget_note(config: RunConfig, run_path: Path) -> list[str]:
 
 
 def learn_from_out_of_memory(run_path: Path, config: RunConfig, device: str, error: LearnerOutOfMemory) -> str:
-    """Halve the tokens per micro-batch (the budget) and save the new value in the run directory.
+    """Halve the tokens per micro-batch after the learner ran out of memory. Return a message for the user.
 
-    Return a message that tells the user about the change.
+    The new value is saved in the run directory, so that it also applies after a resume. It is halved only once.
 
     Args:
         config: the configuration that ran out of memory.
-        device: "cpu" or "cuda". On a CPU, the effective budget can be lower than the configured one.
-        error: the error to raise again, with advice, if the budget has already been halved once.
+        device: "cpu" or "cuda". On a CPU, the value that gets halved can be lower than the configured one.
+        error: the out-of-memory error.
 
     Raises:
-        LearnerOutOfMemory: the budget cannot be halved again.
-        StorageError: the new budget cannot be saved.
+        LearnerOutOfMemory: the value cannot be halved again. This is `error`, with advice added.
+        StorageError: the new value cannot be saved.
     """
     budget = config.learner.max_tokens_per_micro_batch
     if budget in _learned(run_path).values() or budget < 2:
@@ -245,7 +251,10 @@ def learn_from_out_of_memory(run_path: Path, config: RunConfig, device: str, err
 
 
 def _learned(run_path: Path) -> dict[int, int]:
-    """Return {configured: reduced} tokens per micro-batch, or an empty dictionary if the run never reduced them."""
+    """Read how the run reduced its tokens per micro-batch after running out of memory.
+
+    The result maps the configured value to the reduced one. It is empty if the run never reduced the value.
+    """
     path = run_path / LEARNED_BUDGETS
     if not path.exists():
         return {}

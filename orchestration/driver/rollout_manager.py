@@ -233,10 +233,11 @@ class RolloutManager:
         return len(self._log_queue) + sum(pool.num_unfinished for pool in self._actors.pools)
 
     def prepare_votes(self, groups: Sequence[Group]) -> None:
-        """Start counting the votes of each given group for which counting has not begun.
+        """Start counting the votes of the given groups, unless counting has already begun.
 
-        A group that still lacks the answers of a teacher or a paraphrase is counted without them. If the vote rule
-        needs entropy or self-certainty scores, the learner computes those first.
+        If the vote rule needs each completion's entropy or self-certainty, the learner computes those values first. The
+        call does not wait for answers from a teacher or a paraphrase. If they are missing, the vote goes ahead without
+        them.
 
         Raises:
             LearnerError: the learner could not score the groups.
@@ -294,9 +295,9 @@ class RolloutManager:
     def _submit_to_pool(self, role: Role, requests: Iterable[GroupRequest]) -> None:
         if not self._actors.pools:
             raise StageError(
-                f"All stored groups in data.groups={self._config.data.groups} have been used, because "
-                "voting.batch.max_rounds replaces filtered groups with further ones. Lower run.num_steps or set "
-                "voting.batch.max_rounds=1."
+                f"All stored groups in data.groups={self._config.data.groups} have been used before the last step. "
+                "Steps used extra groups, because voting.batch.max_rounds replaces filtered groups with new ones. "
+                "Lower run.num_steps or set voting.batch.max_rounds=1."
             )
         self._actors.pool_of(role).submit(*requests)
 
@@ -313,7 +314,11 @@ class RolloutManager:
         self._log_queue.add(group)
 
     def _on_log_write(self, group: Group, error: BaseException | None) -> None:
-        """Handle the log writer's reply: start the group's vote, or regenerate the group if its node was lost."""
+        """Handle the result of writing a group to the write-ahead log.
+
+        After a successful write, the group's vote starts. If the group was lost because the node that held it failed,
+        the group is generated again. Any other error is raised as a `StorageError`.
+        """
         if error is None:
             self._finish_and_start_vote(group)
         elif is_lost(error):
@@ -325,13 +330,19 @@ class RolloutManager:
             raise storage_error(error, "append to the durable log") from error
 
     def _finish_and_start_vote(self, group: Group) -> None:
-        """Mark a group that is on disk as finished, cache it for speculative decoding and schedule its vote count."""
+        """Mark a group as finished once it is on disk, and schedule the counting of its votes.
+
+        The completions are also cached as drafts for speculative decoding of the same prompt.
+        """
         self.groups.finish(group.key)
         self._drafts.add(group)
         self._votes.add(group)
 
     def _restore_recovered(self, recovered: Mapping[GroupKey, RecoveredGroup], oldest: Mapping[GroupKey, int]) -> None:
-        """Load groups and vote counts that were stored before a restart. Generate any that are too stale again."""
+        """Load the groups and vote counts that were stored before a restart.
+
+        A group is generated again instead if it contains a policy version older than its entry in `oldest`.
+        """
         what = "load recovered groups from the log"
         receipts = self._log.values([group.receipt for group in recovered.values()], what)
         tallies = self._log.values([group.tally for group in recovered.values()], what)
@@ -345,7 +356,10 @@ class RolloutManager:
 
 
 MAX_DRAFT_TOKENS = 1 << 24
-"""The most prompt and completion tokens cached for speculative decoding: about 0.2 GB of Ray's object store."""
+"""The token limit of the cache of earlier completions that serve as drafts for speculative decoding.
+
+Prompt tokens count too. A full cache takes about 0.2 GB of Ray's object store.
+"""
 
 
 class DraftCache:
@@ -358,7 +372,7 @@ class DraftCache:
         """Create an empty cache. It stores nothing unless `is_enabled` is true."""
         self._is_enabled = is_enabled
         self._drafts: OrderedDict[str, tuple[Any, int]] = OrderedDict()
-        """The group's reference and its token count, by prompt ID."""
+        """Maps each prompt ID to a Ray reference to the prompt's latest group, and that group's token count."""
         self._num_tokens = 0
 
     def add(self, group: Group) -> None:

@@ -109,7 +109,7 @@ class StepReporter:
         self.gaps = GapLimit(state.first_gaps, has_usual=not run.config.rollout.max_off_policy_steps)
 
     def close(self, kind: object, error: BaseException | None, trace: object) -> None:
-        """Close the metric writers, and mark the run as failed in them if `error` is set."""
+        """Close the metrics file and the experiment trackers. If `error` is set, trackers mark the run as failed."""
         self._metrics.close(is_failed=error is not None)
 
     def write(self, step: int, values: Mapping[str, float]) -> None:
@@ -238,7 +238,10 @@ class StepReporter:
         }
 
     def _warn_of_many_answers(self, step: int, vote: StepVote) -> None:
-        """Warn once if a group has so many distinct answers that only the most frequent are checked for equivalence."""
+        """Warn, only once, if a group has more than `MAX_COMPARED` distinct answers.
+
+        In such a group, the rarer answers are not checked for equivalence with the others.
+        """
         num_answers = max((len(set(tally.answers)) for tally in vote.tallies), default=0)
         if num_answers > MAX_COMPARED and not self._has_warned:
             self._has_warned = True
@@ -275,7 +278,10 @@ def _num_completions(drawn: Iterable[RolloutMetadata]) -> int:
 
 
 def rollout_metrics(drawn: Sequence[RolloutMetadata], seconds: float) -> dict[str, float]:
-    """Compute the `rollout/` metrics of a step's groups, including dropped ones, generated in `seconds`."""
+    """Compute the `rollout/` metrics of a step.
+
+    `drawn` describes all groups of the step, including those that filters dropped. `seconds` is the generation time.
+    """
     if not drawn:
         return {"rollout/num_groups": 0.0}
     num_completions, num_tokens = _num_completions(drawn), sum(receipt.num_tokens for receipt in drawn)
@@ -333,7 +339,7 @@ def format_evaluation(step: int, values: Mapping[str, float], scores: Mapping[st
 # ---- Hardware utilization: idle time, device counts and MFU
 
 PEAK_FLOPS = {"B200": 2250e12, "L40S": 362e12, "L4": 121e12, "A10G": 70e12}
-"""Dense bfloat16 FLOP/s of GPUs that the planner does not list, keyed by Ray's accelerator type."""
+"""Peak dense bfloat16 FLOP/s of the GPUs that `planning.shape.DEVICES` lacks, keyed by Ray's name for the GPU type."""
 FORWARD_FLOPS = 2
 """FLOP per parameter and token of a forward pass."""
 NODE_QUERY_SECONDS = 60.0
@@ -341,10 +347,10 @@ NODE_QUERY_SECONDS = 60.0
 
 
 def training_flops(config: RunConfig) -> int:
-    """Return the FLOP per parameter and trained token of a forward and backward pass.
+    """Return the FLOP that a forward and backward pass cost together, per parameter and token.
 
-    The gradients of the activations and of the weights each cost as much as the forward pass. LoRA freezes the base
-    weights and so skips their gradients. The adapters are small and are not counted.
+    The forward pass, the activation gradients and the weight gradients cost 2 FLOP each, for a total of 6. LoRA
+    computes no gradients for the frozen base weights, so its total is 4. The adapters are small and are not counted.
     """
     return FORWARD_FLOPS * (2 if config.learner.lora.rank else 3)
 
@@ -398,8 +404,9 @@ def count_devices(plan: ResourcePlan, num_samplers: int) -> int:
 def device_throughput(plan: ResourcePlan, values: Mapping[str, float], generating_seconds: float) -> dict[str, float]:
     """Compute the completion tokens per second per device, averaged over the whole step.
 
-    `values` holds the step's metrics. Their rollout throughput covers only the `generating_seconds` of the step. The
-    result is empty if no tokens were generated.
+    `values` holds the step's metrics, in which `rollout/tokens_per_second` is an average over `generating_seconds`
+    only. This function spreads the same tokens over the full step time. The result is empty if no tokens were
+    generated.
     """
     if not plan.samplers or "rollout/tokens_per_second" not in values:
         return {}
@@ -431,8 +438,8 @@ def utilization_metrics(plan: ResourcePlan, values: Mapping[str, float], needed:
 def trained_tokens(config: RunConfig, receipts: Sequence[ScoreReceipt]) -> float:
     """Count the tokens of an update, for computing the model FLOPs utilization (MFU).
 
-    Each completion counts together with its prompt. A group without a gradient needs only a forward pass, so its tokens
-    count as a fraction: the cost of a forward pass divided by the cost of both passes.
+    The prompt's tokens are counted once per completion. A group that produces no gradient needs no backward pass, so
+    its tokens count only in part: one third each, or one half with LoRA.
     """
     table = StepTable.of(receipts, config.learner.overlong, config.rollout.max_completion_tokens)
     shares = np.where(table.groups_with_gradient(config.learner), 1.0, FORWARD_FLOPS / training_flops(config))

@@ -42,9 +42,10 @@ class GroupSource:
     prompts: PromptSet
     """The prompt of every group, in the same order. A prompt that was used twice appears twice."""
     content_hash: str
-    """A hash that identifies the source run's data on resume.
+    """A hash of the stored prompts, with which a resume checks that it still reads the same groups.
 
-    It covers only the first step's prompts, so that it stays the same if the source run adds more steps.
+    It covers only the prompts of the first stored step. The run that generates the groups can therefore add more steps
+    without changing the hash.
     """
 
 
@@ -124,9 +125,10 @@ class StoredGroupReader:
         self._last: tuple[str, pa.Table] | None = None
 
     def fetch(self, key: GroupKey) -> tuple[RolloutMetadata, RolloutGroup, None]:
-        """Return the metadata and the completions of the stored group for `key`, with this run's group ID.
+        """Load the stored group that this run uses for `key`. Return (its metadata, the group, None).
 
-        The third value would hold stored vote counts. It is always None, because the group is voted on again.
+        The group's ID is replaced with the ID in `key`. The None stands for the vote counts, which are not loaded
+        because the group is voted on again.
 
         Raises:
             DataError: the file cannot be read.

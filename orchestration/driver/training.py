@@ -133,7 +133,10 @@ def _drive(attempts: Attempts) -> int:
 
 
 def _attempt(attempts: Attempts) -> int:
-    """Train the remaining steps and export model/, or checkpoint if the run stops early. Return the number of steps."""
+    """Train the remaining steps, export the model to `model/` and return the number of completed steps.
+
+    If the run stops early, a checkpoint is saved where possible, and the exception propagates.
+    """
     signals = attempts.signals
     with attempts.open() as loop:
         try:
@@ -205,11 +208,13 @@ class Attempts(Run):
                 raise
 
     def roll_back(self, order: RollbackOrdered) -> None:
-        """Carry out the guard's recorded rollback: restart the ranks from an earlier checkpoint, with new seeds.
+        """Carry out a rollback that the collapse guard has ordered.
+
+        The learner ranks restart from an earlier checkpoint. The repeated steps sample with new random seeds.
 
         Raises:
             LearnerError: the ranks could not be restarted. See `restart`.
-            ResourceError: the voting workers for the fallback label source did not start.
+            ResourceError: the guard switched to `guard.safe_labels`, and the new voting workers did not start.
             Interrupted: a stop signal arrived.
         """
         self.signals.check()
@@ -226,10 +231,12 @@ class Attempts(Run):
             self.restart(error)
 
     def restart(self, error: LearnerError) -> None:
-        """Restart the learner ranks for a new attempt, with half the micro-batch budget if they ran out of memory.
+        """Restart the learner ranks from the latest checkpoint after they have failed with `error`.
+
+        If the ranks ran out of memory, they restart with half as many tokens per micro-batch.
 
         Raises:
-            LearnerError: `error` with an added note, if no restarts are left or a restart would not help.
+            LearnerError: no restarts are left, or a restart would not help. This is `error`, with a note added.
             Interrupted: a stop signal arrived.
         """
         while True:
@@ -297,4 +304,4 @@ def open_attempts(
 def _end_audit(audit: AuditProcess, seconds: float) -> None:
     if not audit.stop(seconds):
         why = (audit.failure or "The audit ended before it had scored all groups").rstrip(".")
-        _LOG.info(f"{why}. Run {audit.command} to score the remaining groups.")
+        _LOG.info(f"{why}. Run {audit.command} to compare the remaining groups with the ground truth.")

@@ -39,10 +39,10 @@ class VoteScheduler:
         return is_voted_on and not group.has_tally_started and group.scores is None
 
     def add(self, group: Group) -> None:
-        """Start every vote count that was waiting for `group` to finish or to get its confidence scores.
+        """Start counting the votes of every group that was waiting only for `group`.
 
-        This covers the group itself, and any group that takes its label from this group's answers. No group is counted
-        twice.
+        Call this when `group` finishes, and again when the learner has computed its confidence scores. The waiting
+        groups are `group` itself and any group that is labeled by the answers in `group`. No group is counted twice.
         """
         supply = self._source.supply if group.key.role in (Role.TRAIN, Role.TEACHER) else "none"
         if supply == "views":
@@ -57,10 +57,10 @@ class VoteScheduler:
             self._start(group, label.provenance if label else "", revealed=(label,) if label else ())
 
     def _reveal_label(self, group: Group) -> RevealedLabel | None:
-        """Return the ground-truth or table label that the prompt may use in training, or None.
+        """Return the prompt's label from the ground truth or a label table, or None if training may not use one.
 
-        Whether a label may be used can depend on the step. The step is computed from the group ID, which does not
-        depend on timing, so a resumed run uses the same labels.
+        The settings can make labels available in certain steps only. The step is derived from the group ID, not from
+        the run's progress, so that timing and restarts do not change which labels are used.
         """
         step = group.key.group_id // self._config.rollout.prompts_per_step
         return None if self._dispenser is None else self._dispenser.reveal(group.prompt.prompt_id, step)

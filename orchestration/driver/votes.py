@@ -1,4 +1,8 @@
-"""Holds a step's vote results, supplies prompt histories to the vote and explains steps that cannot be trained on."""
+"""Helpers for the voting stage of a training step.
+
+The module holds the step's vote results and looks up each prompt's earlier votes. It also writes the error messages for
+steps that have nothing to train on.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,8 @@ from ..records.log_client import WriteAheadLog
 class StepVote:
     """The groups of one step with their vote results.
 
-    Groups are in ID order within each sampling round. A step has further rounds if it replaces filtered groups.
+    A step generates groups in one or more rounds. Later rounds replace the groups that filters dropped. Groups are
+    listed round by round, and in ID order within a round.
     """
 
     groups: list[Group] = field(default_factory=list)
@@ -64,9 +69,13 @@ def kept_states(
 ) -> list[EndState]:
     """Return the outcome to record for each group in the training batch.
 
-    The outcome is `too_long` if all completions were masked for their length. It is `not_finite` for the indices in
-    `left_out`, which were skipped for a non-finite loss or gradient. Otherwise it is `trained`. In a run without a
-    learner, every outcome is `vote_only`.
+    The first outcome that applies is used:
+
+    - `vote_only`: the run has no learner.
+    - `not_finite`: the group's index is in `left_out`, because the learner skipped it for a NaN or infinite loss or
+      gradient.
+    - `too_long`: all of the group's completions were excluded from the loss for being too long.
+    - `trained`: any other group.
     """
     if not has_learner:
         return [EndState.VOTE_ONLY] * len(receipts)
@@ -86,10 +95,13 @@ def label_history(section: VotingSection, state: Mapping[str, Any] | None = None
 
 
 def load_base_agreements(config: RunConfig, prompts: PromptSet | Sequence[Prompt] | None = None) -> Mapping[str, float]:
-    """Load the agreement of each prompt ID from `voting.prompts.table`. Return an empty mapping if that is unset.
+    """Load how strongly the base model's answers agreed on each prompt, by prompt ID.
+
+    The values come from the file `voting.prompts.table` and determine each prompt's weight in the loss. The result is
+    empty if that setting is unset.
 
     Raises:
-        DataError: the table cannot be read, or `prompts` is given and the table contains none of them.
+        DataError: the file cannot be read, or it contains none of the given `prompts`.
     """
     path = config.voting.prompts.table
     if path is None:
@@ -119,7 +131,7 @@ def prompt_histories(
 # ---- Errors for steps that provide nothing to train on
 
 MIN_GROUPS, MIN_COMPLETIONS = 8, 64
-"""The fewest groups and completions from which to conclude that answer extraction is failing.
+"""A step must have at least this many groups and completions before answer extraction can be judged as failing.
 
 In a smaller step, missing answers could just be due to hard prompts.
 """
@@ -154,7 +166,10 @@ def unread(config: RunConfig, vote: StepVote, log: WriteAheadLog) -> NothingToLe
 
 
 def _count_usable_answers(config: RunConfig, vote: StepVote) -> tuple[int, int]:
-    """Return (completions with a usable answer, all completions). The total omits those that were stopped early."""
+    """Return the number of completions with a usable answer, and the total number of completions.
+
+    The total omits completions that were stopped early because their group's vote was already decided.
+    """
     num_read = num_drawn = 0
     for group in vote.groups:
         outcomes = group.collected_tally.outcomes
@@ -196,7 +211,8 @@ def _short(text: str) -> str:
 def explain_empty_step(vote: StepVote, stats: UpdateStats) -> str:
     """Explain why a step made no update and how to fix that.
 
-    The caller puts "N steps in a row" before the text, so the text starts with "had no ...".
+    The text continues a sentence that the caller begins with "N steps in a row". For example, it can start with "had no
+    completion to train on".
     """
     if stats.extra.get("learn/num_skipped_updates"):
         return (

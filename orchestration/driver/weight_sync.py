@@ -41,7 +41,7 @@ def check_receipt(receipt: WeightReceipt, manifest: WeightManifest, sent: Mappin
     if receipt.version != manifest.version:
         raise WeightSyncError(
             f"sampler {receipt.sampler_id} reports policy version {receipt.version} after the transfer of "
-            f"version {manifest.version}"
+            f"version {manifest.version}, so it did not load the new weights. Resume the run to send them again."
         )
     names = [meta.name for meta in manifest.tensors] if sent else []
     different = [name for name in names if receipt.checksums.get(name) != sent[name]]
@@ -163,9 +163,10 @@ class WeightSync:
         return bool(every) and (self._num_published - 1) % every == 0
 
     def _begin(self, samplers: Sequence[SamplerHandle]) -> None:
-        """Start sending the current version to the samplers that use the same weight backend as the first one.
+        """Start one transfer of the current weights to `samplers`.
 
-        Samplers with another backend receive the weights in a later transfer.
+        A transfer uses a single backend, such as NCCL or Gloo, and this one uses the backend of `samplers[0]`. Samplers
+        with another backend receive the weights in a later transfer.
         """
         config, manifest = self._config, self._manifest
         assert manifest is not None
@@ -242,10 +243,11 @@ class WeightSync:
 
 
 class Weights:
-    """Syncs weights to all sampler pools of a run, and updates new samplers while the driver waits for other work.
+    """Sends the learner's weights to all sampler pools of a run.
 
-    `publish` blocks until every sampler has acknowledged the version or has been declared failed, for example after
-    `deadlines.sync_seconds`.
+    `publish` sends a new version. It blocks until every sampler has acknowledged the version or has failed, for example
+    by exceeding `deadlines.sync_seconds`. Samplers that join between two versions receive the weights in the
+    background.
     """
 
     def __init__(self, run: Run) -> None:
@@ -256,8 +258,9 @@ class Weights:
         actors, incarnation, teacher = run.actors, run.run_dir.info.incarnation, run.teacher
         self.version, self._scaling, self._is_overwritten = -1, run.scaling, False
         self.syncs: list[WeightSync] = []
-        """One `WeightSync` for the policy's samplers, then one for the samplers of a moving-average teacher, if the run
-        has one. The learner sends to one pool at a time.
+        """One `WeightSync` per sampler pool. The learner sends to one pool at a time.
+
+        The policy's pool comes first. A second pool exists if the teacher is a moving average of the policy.
         """
         if actors.learner is not None and actors.pool is not None:
             self.syncs.append(WeightSync(run.config, actors.learner, actors.pool, incarnation))

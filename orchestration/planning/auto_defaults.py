@@ -63,9 +63,9 @@ def with_auto_defaults(config: RunConfig, *, with_learner: bool = True) -> RunCo
 
 
 def with_defaults_of_run(config: RunConfig, run: RunConfig) -> RunConfig:
-    """Fill the unset, hardware-dependent settings of `config` with the values that another configuration, `run`, has.
+    """Fill the unset, hardware-dependent settings of `config` with the values from an existing run.
 
-    Inside a Ray job, an unset `cluster.address` becomes the job's cluster.
+    `run` is the configuration of that run. Inside a Ray job, an unset `cluster.address` becomes the job's cluster.
 
     Raises:
         ConfigError: The numbers of samplers and ranks contradict other settings.

@@ -83,7 +83,10 @@ def disk_lines(config: RunConfig, model: ModelFacts) -> list[str]:
 # ---- Memory
 
 SMALL_MODEL = 50e6
-"""A model with at most this many parameters is assumed to need no memory, which saves reading its dimensions."""
+"""The memory estimate ignores the model if it has at most this many parameters.
+
+Such a model needs little memory, and ignoring it saves the time to read its dimensions.
+"""
 
 
 def check_memory(
@@ -147,7 +150,10 @@ def _with_mode_of(config: RunConfig, plan: ResourcePlan) -> RunConfig:
 
 
 def _largest(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> tuple[ModelShape, Hardware] | None:
-    """Return the model's shape and the largest GPUs that could hold the run, or None if either is unknown."""
+    """Return the model's dimensions and the hardware that the run would have on the largest available GPUs.
+
+    Return None if there are too few GPUs, or if the size of the GPUs or of the model is unknown.
+    """
     by_size = sorted(gpus, key=_size, reverse=True)
     if not 0 < plan.total_gpus <= len(gpus) or (smallest := _size(by_size[plan.total_gpus - 1])) == math.inf:
         return None
@@ -172,10 +178,11 @@ def _size(gpu: Gpu) -> float:
 
 
 def with_gpu_budget(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> ResourcePlan:
-    """Add to the plan each engine's GPU memory limits, and whether the learner offloads its state to the host.
+    """Return the plan with a GPU memory limit for each inference engine.
 
-    The plan is returned unchanged if the GPU or model size is unknown. If Ray could place an engine on a smaller GPU
-    than planned, a fixed KV cache size might not fit. The engine's limit is then given only as a fraction of its GPU.
+    The result also says whether the learner must offload its state to the host. A limit consists of a fraction of the
+    GPU and a KV cache size in bytes. The cache size is left out if Ray could place the engine on a smaller GPU than
+    expected, where that cache might not fit. The plan is returned unchanged if the GPU or model size is unknown.
     """
     known = _largest(config, plan, gpus) if plan.device == "cuda" and plan.samplers else None
     if known is None:
@@ -274,7 +281,10 @@ def total_bytes(found: list[ProcessMemory]) -> float:
 
 
 def largest_step_micro_batch(config: RunConfig, longest_prompt: int) -> MicroBatchSize:
-    """Return the largest CPU micro-batch for prompts of this length, limited to one rank's part of a step."""
+    """Return the largest micro-batch of a CPU run in which no prompt has more than `longest_prompt` tokens.
+
+    A micro-batch never holds more tokens than one learner rank trains on in a whole step.
+    """
     prompt, rollout = max(1, min(longest_prompt, config.data.max_prompt_tokens)), config.rollout
     load = largest_micro_batch(changed(config, {"data.max_prompt_tokens": prompt}), "cpu")
     rows = -(-rollout.prompts_per_step * rollout.completions_per_prompt // config.learner.num_ranks)
@@ -285,7 +295,10 @@ def largest_step_micro_batch(config: RunConfig, longest_prompt: int) -> MicroBat
 
 
 def _engine_weights(config: RunConfig, shape: ModelShape | None) -> float:
-    """Return the weight bytes of one CPU engine worker, which keeps the embedding and output matrices twice."""
+    """Return the bytes of model weights in one vLLM worker on a CPU.
+
+    The embedding and output matrices count twice, because the CPU engine keeps two copies of them.
+    """
     if shape is None:
         return 0.0
     width = FLOAT if config.rollout.dtype == "float32" else HALF

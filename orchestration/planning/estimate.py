@@ -53,7 +53,7 @@ NETWORK = 50e9
 TENSOR_SECONDS = 0.7e-3
 """The fixed time that vLLM needs to load one tensor of any size. It was measured on a CPU with an MoE model."""
 PUBLISH_SECONDS = 0.1
-"""The assumed time of the remote calls to ranks and engines in each weight sync."""
+"""The assumed fixed overhead of one weight sync, for the Ray calls to the learner ranks and the samplers."""
 
 
 class Rates(Section):
@@ -105,11 +105,14 @@ def _is_fp8(config: RunConfig) -> bool:
 
 
 def learner_flops_per_token(config: RunConfig, shape: ModelShape, mean: float) -> float:
-    """Return the FLOPs per trained completion token, including that token's part of the prompt.
+    """Return the learner's FLOPs per completion token, with the cost of the prompt spread over those tokens.
 
-    The cost is counted in forward passes of 2 FLOPs per parameter. An update costs three (the backward pass counts as
-    two), or four with gradient checkpointing. The reference model, the old policy and the critic each add one. The
-    critic's update costs as much as the policy's.
+    The cost is counted in forward passes, each of about 2 FLOPs per parameter:
+
+    - An update costs three passes, because the backward pass counts as two. Gradient checkpointing adds one pass, and
+      LoRA saves one.
+    - The KL reference model adds one pass. So does recomputing the policy's old log-probabilities.
+    - PPO's critic adds one pass, and a second update that costs as much as the policy's.
     """
     section = config.learner
     passes = 3.0 + section.gradient_checkpointing - bool(section.lora.rank)  # frozen weights have no gradients
@@ -124,8 +127,9 @@ def learner_flops_per_token(config: RunConfig, shape: ModelShape, mean: float) -
 def sync_seconds(config: RunConfig, shape: ModelShape, hardware: Hardware) -> float:
     """Estimate the time of one weight sync from the bytes sent and a fixed cost per tensor.
 
-    The ranks gather one bucket while the previous one is broadcast, so the slower of the two determines the time.
-    Colocated runs broadcast nothing, but the learner's offloaded state moves to the host and back.
+    The learner ranks gather their shards of the weights and broadcast the result to the samplers. Gathering and
+    broadcasting overlap, so only the slower of the two counts. If the samplers share the learner's GPUs, nothing is
+    broadcast. The estimate then includes any time to offload the learner's state to the host and load it back.
     """
     device, colocate, num_ranks = hardware.device, config.cluster.colocate, config.learner.num_ranks
     assert device is not None, "Time estimates need the GPU's data sheet."
@@ -187,7 +191,7 @@ def rates_of_run(path: Path) -> Rates:
 
 
 def busy_rate(row: dict[str, Any], *, overlaps: bool) -> float:
-    """Return one sampler's tokens per second of busy time, from the metrics of one step."""
+    """Return the tokens per second of one sampler, not counting its idle time. `row` holds one step's metrics."""
     counted = row["time/step_seconds" if overlaps else "time/rollout_seconds"]
     tokens, idle = row["rollout/tokens_per_second"] * counted, row.get("rollout/idle_share")
     busy = counted if idle is None else row["time/step_seconds"] * max(1e-3, 1.0 - idle)
@@ -263,9 +267,10 @@ Layout = tuple[dict[str, Any], Step]
 
 
 def splits(config: RunConfig, most_gpus: int, gpus_per_node: int) -> Iterator[tuple[int, int]]:
-    """Yield each (samplers, ranks) split of the GPUs that a teacher model does not use.
+    """Yield the ways to divide the GPUs, as pairs (number of samplers, number of learner ranks).
 
-    A sampler's workers must fit on one node. The number of ranks is a multiple of the sequence parallel size.
+    GPUs reserved for a teacher model are set aside first. All GPUs of one sampler must be on the same node. The number
+    of ranks is a multiple of the sequence parallel size.
     """
     most_gpus -= teacher_gpus(config)
     workers, part = config.rollout.tensor_parallel_size, config.learner.sequence_parallel_size
@@ -317,9 +322,10 @@ class Planner:
         return min(map(self.step, candidates[fits:]), key=lambda one: (one.seconds, one.num_ranks), default=None)
 
     def fastest_layout(self, config: RunConfig) -> Layout | None:
-        """Return the fastest GPU layout that fits in memory, or None. A synchronous run stays synchronous.
+        """Return the fastest GPU layout that fits in memory, or None if no layout fits.
 
-        Measured rates apply only to the configured tensor parallel size, so other sizes are tried only without them.
+        The search never makes a synchronous run asynchronous. If the planner was given measured rates, the search also
+        keeps the configured tensor parallel size, because the rates hold only for that size.
         """
         found, width = [], config.rollout.tensor_parallel_size
         for values in layouts(config, self.shape, self.hardware.gpus):
@@ -341,7 +347,7 @@ class Planner:
 
 
 def faster_layout(config: RunConfig, shape: ModelShape, hardware: Hardware) -> str | None:
-    """Return a note if another layout of the same GPUs is much faster with the same training schedule."""
+    """Return a note for the user if another division of the GPUs between samplers and learner is much faster."""
     planner = Planner(shape, hardware)
     best, now = None if config.rollout.fleet else planner.fastest_layout(config), planner.step(config).seconds
     if best is None or now < MIN_SUGGESTED_SPEEDUP * best[1].seconds:
@@ -353,9 +359,10 @@ def faster_layout(config: RunConfig, shape: ModelShape, hardware: Hardware) -> s
 
 
 def fp8_note(config: RunConfig, planner: Planner) -> str | None:
-    """Return a warning if FP8 generation costs the learner an extra forward pass, with the step times of both choices.
+    """Return a warning if generating in FP8 forces the learner to run an extra forward pass.
 
-    With a KL penalty in the reward, the learner must recompute the log-probabilities of an FP8 sampler.
+    A KL penalty in the reward normally uses the samplers' log-probabilities. Those of an FP8 sampler differ from the
+    policy's, so the learner must recompute them. The warning gives the estimated step time with and without FP8.
     """
     options = {name: value for name, value in config.rollout.engine.options.items() if name != "quantization"}
     unquantized = changed(config, {ENGINE_OPTIONS: options})

@@ -123,10 +123,10 @@ def explain_memory_shortfall(config: RunConfig, shape: ModelShape, room: Hardwar
 
 
 def _find_overrides(config: RunConfig, shape: ModelShape, room: Hardware) -> dict[str, Any] | None:
-    """Return a minimal set of overrides that makes the run fit, or None if there is none.
+    """Return a minimal set of setting overrides that makes the run fit in memory, or None if there is none.
 
-    The result uses no more GPUs than are available or already configured. The run's own layout is tried first. CPU
-    offload is the last resort.
+    The search starts with the configured division of the GPUs and tries CPU offload last. It may use all available
+    GPUs. If the configuration already asks for more GPUs than are available, it may use that larger number.
     """
     most = max(room.gpus, num_gpus(config))
     others = [] if config.rollout.fleet else layouts(config, shape, room.gpus)

@@ -70,11 +70,11 @@ def kv_bytes_per_token(shape: ModelShape, tensor_parallel_size: int, width: int)
 def sampler_memory(
     config: RunConfig, shape: ModelShape, *, device_bytes: float, mean_completion_tokens: float = 1.0
 ) -> SamplerMemory:
-    """Estimate the memory and choose the KV cache size of one engine worker, on a GPU with `device_bytes` of memory.
+    """Estimate the memory of one engine worker and choose its KV cache size. The GPU has `device_bytes` of memory.
 
-    The cache is sized for the most sequences that the run generates at once, or to the free memory if that is less. A
-    learner on the same GPU is offloaded to the host only if the cache would otherwise be too small for one training
-    step. Limits in `rollout.engine.options` take precedence.
+    The cache is made large enough for all sequences that the engine generates at once, as far as free memory allows. If
+    a learner rank shares the GPU and leaves too little cache for one training step, the rank is offloaded to the host.
+    Memory limits that the user sets in `rollout.engine.options` override these choices.
     """
     rollout, options = config.rollout, {**DEVICE_DEFAULTS["cuda"], **config.rollout.engine.options}
     width, max_sequences = FLOAT if rollout.dtype == "float32" else HALF, int(options["max_num_seqs"])
@@ -121,10 +121,13 @@ def _fixed_parts(config: RunConfig, shape: ModelShape, width: int, batch_tokens:
 
 
 def _concurrent_sequences(config: RunConfig, max_sequences: int) -> tuple[int, int]:
-    """Return how many sequences one engine generates at once: (in a training step, at the peak of the whole run).
+    """Return how many sequences one engine generates at once in a normal training step, and how many at most.
 
-    A step is divided evenly among the samplers. The peak is the engine's limit if the run has evaluations, which can be
-    larger than a step. It is also that limit for dedicated samplers, which take over the work of any that leave.
+    The first number assumes that a step is divided evenly among the samplers. The second number equals the first,
+    except in two cases where an engine can fill up to its concurrency limit:
+
+    - The run has evaluations, which can be larger than a step.
+    - The samplers have dedicated GPUs, so one sampler may take over the work of others that leave.
     """
     rollout = config.rollout
     most = min(max_sequences, max(rollout.dispatch.max_completions_per_sampler, rollout.completions_per_prompt))
@@ -143,9 +146,10 @@ def share_left(config: RunConfig, shape: ModelShape, gpu_bytes: float, *, offloa
 
 
 def bytes_beside_engine(config: RunConfig, shape: ModelShape, *, offloads: bool) -> float:
-    """Return the peak GPU memory that the learner and weight transfers use on the GPU of a running engine.
+    """Return the peak memory that is needed on a running engine's GPU in addition to the engine's own.
 
-    Transfer buffers are included because a replacement sampler receives its weights while all KV caches are allocated.
+    It covers a learner rank that shares the GPU, and the buffers for weight transfers. The buffers count because a
+    transfer to a replacement sampler takes place while all KV caches are allocated.
     """
     receiving = transfer_bytes(config, shape).receiver if config.run.mode == "train" else 0.0
     if not is_colocated(config):

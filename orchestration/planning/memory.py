@@ -40,9 +40,9 @@ PHASES = {
     "sync": ("always", "sync"),
     "score": ("always", "score"),
 }
-"""Maps each possible memory peak to the phases whose allocations add up to it.
+"""Maps each part of a training step to the `Phase` tags of all allocations that exist during that part.
 
-For example, the backward pass holds the allocations marked "always", "passes" and "backward".
+For example, the allocations tagged "always", "passes" and "backward" all exist during the backward pass.
 """
 
 
@@ -87,7 +87,10 @@ class Memory:
         return Memory(tuple(part for part in self.parts if part.name not in names))
 
     def during(self, phase: Phase) -> float:
-        """Return the bytes on the device that are allocated for this phase only."""
+        """Return the device bytes of the allocations tagged with exactly this phase.
+
+        For example, `during("sync")` does not include the allocations tagged "always".
+        """
         return _total(part for part in self.parts if part.place == "device" and part.phase == phase)
 
     def bytes_of_part(self, name: str) -> float:
@@ -143,13 +146,15 @@ def _precision_mode(section: LearnerSection) -> str:
 def _layer_bytes(shape: ModelShape, kind: str, on_gpu: bool) -> float:
     """Return the bytes per token that one decoder layer saves for the backward pass.
 
-    In float32, each of the two norms saves its input and output, and on a CPU also the normalized value. Attention
-    saves the rotated queries and keys, the values, its output and the log-sum-exp. On a CPU it saves the output twice,
-    because the packed sequences are concatenated. The MLP saves the gate, its SiLU, the up projection and their
-    product.
+    `kind` is the precision mode. The layer saves these tensors:
 
-    In bfloat16, the model's own norm saves a float32 copy of its input, and the normalized value. With autocast, a norm
-    saves its float32 input, and each matrix product saves a bfloat16 copy of the norm's output.
+    - Attention: the queries and keys after rotary embedding, the values, the output and the log-sum-exp. On a CPU, the
+      output is saved twice, because concatenating the packed sequences copies it.
+    - MLP: the gate projection, its SiLU, the up projection and the product of the last two.
+    - Each of the two norms, in "float32" mode: its input and output, and on a CPU also the normalized value.
+    - Each norm in "bfloat16" mode: a float32 copy of its input, and the normalized value.
+    - Each norm in "autocast" mode: its float32 input, and a bfloat16 copy of its output for each matrix product that
+      uses the output.
     """
     size = FLOAT if kind == "float32" else HALF
     outputs = 1 if on_gpu else 2
@@ -182,7 +187,7 @@ def activations(section: LearnerSection, shape: ModelShape, load: MicroBatchSize
 
 
 def _logits(shape: ModelShape, num_tokens: int, inner: int, on_gpu: bool) -> tuple[float, float]:
-    """Return the bytes of the logits while log-probabilities are computed, and during the backward pass."""
+    """Return two sizes of the logits in bytes: while log-probabilities are computed, and during the backward pass."""
     device = DEVICES["cuda" if on_gpu else "cpu"]
     chunk = max(1, device.max_logits // shape.vocabulary)
     num_chunks = -(-num_tokens // chunk)
@@ -219,7 +224,7 @@ class _Sharded:
 
     @property
     def weight_share(self) -> float:
-        """The fraction of the parameters that a rank holds when none are gathered."""
+        """The fraction of the parameters that one rank stores permanently. It is below 1 only with ZeRO-3."""
         return 1 / self.section.num_ranks if self.section.stage == 3 else 1.0
 
     @property
@@ -324,7 +329,10 @@ def transfer_bytes(config: RunConfig, shape: ModelShape) -> TransferBytes:
 
 
 def _buckets(policy: _Sharded, shape: ModelShape, on_gpu: bool) -> Iterator[Part]:
-    """Yield the buffers for gradient reduction. On a GPU, ZeRO stages 1 and 2 use two, to fill one while reducing."""
+    """Yield the memory of DeepSpeed's buffers for reducing gradients across ranks.
+
+    On a GPU, ZeRO stages 1 and 2 allocate two buffers, so that one can be filled while the other is being reduced.
+    """
     section = policy.section
     if section.stage == 0:
         return

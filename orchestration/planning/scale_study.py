@@ -34,7 +34,7 @@ LOG_BYTES_PER_SECOND = 4e8
 FSYNC_SECONDS = 5e-3
 """The assumed time of one fsync on an SSD. Up to `MAX_GROUPS_PER_RECORD` waiting groups share one fsync."""
 RECORD_SECONDS = 0.7e-3
-"""The log writer's measured CPU time per group of COMPLETIONS x MEAN_COMPLETION tokens."""
+"""The measured CPU time that the log writer needs to store one group of 32 completions of 1,000 tokens each."""
 CALL_SECONDS = 0.2e-3
 """The assumed driver time per actor call. Each weight sync makes two calls per sampler."""
 MODELS = {"1.5B": 1, "7B": 1, "32B": 4, "72B": 8}
@@ -134,7 +134,11 @@ def _resources(
 
 
 def study_config(workers: int, gpus: int) -> RunConfig:
-    """Return a weak-scaling configuration: fixed groups per GPU, asynchronous, ZeRO-3 with gradient checkpointing."""
+    """Return the configuration that the study assumes for `gpus` GPUs, with `workers` GPUs per sampler.
+
+    The batch grows in proportion to the number of GPUs (weak scaling). Training is asynchronous and uses ZeRO-3 with
+    gradient checkpointing.
+    """
     return RunConfig.model_validate(
         {
             "run": {"dir": "unused"},

@@ -47,13 +47,20 @@ class ModelShape:
 
     @property
     def num_active(self) -> float:
-        """The number of parameters that process each token, including the output layer and only the routed experts."""
+        """The number of parameters that take part in computing one token.
+
+        The output layer is included. In a mixture-of-experts model, only the experts chosen for the token are included.
+        """
         experts = sum(math.prod(shape) for name, shape in self.parameters if _EXPERTS in name)
         return self.num_parameters - self.num_input_embedding - (1 - self.used_experts) * experts
 
     @property
     def num_published(self) -> int:
-        """The number of tensors in a weight sync. MoE experts count separately, even if they are stored fused."""
+        """The number of tensors that one weight sync sends.
+
+        In a mixture-of-experts model, each expert counts separately, even if the model stores all experts in one
+        tensor.
+        """
         return sum(_num_saved_tensors(name, shape) for name, shape in self.parameters)
 
     @property
@@ -190,7 +197,10 @@ def shape_of(config: Any, name: str, *, trust_remote_code: bool = False) -> Mode
     text = config.get_text_config()
     heads, hidden = getattr(text, "num_attention_heads", None), getattr(text, "hidden_size", None)
     if not heads or not hidden:
-        raise DataError(f"Cannot plan {name}: its configuration has no hidden_size or num_attention_heads.")
+        raise DataError(
+            f"Cannot plan {name}: its configuration has no hidden_size or num_attention_heads. Estimating memory and "
+            "speed needs both fields. Check the model's config.json."
+        )
     kinds = getattr(text, "layer_types", None) or ()
     head = model.get_output_embeddings()
     linears = [

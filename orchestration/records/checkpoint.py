@@ -51,11 +51,11 @@ class LoopState:
     identity_hash: str
     """Hash of the settings that determine the run's results. It detects incompatible changes on resume."""
     alarms: tuple[str, ...] = ()
-    """Names of the metrics whose alarm has fired and has not been reset since."""
+    """Names of the metrics whose alarm is active. They are saved so that a resume does not raise the alarms again."""
     first_gaps: tuple[float, ...] = ()
-    """The run's first measurements of how far the learner's log-probabilities differ from the samplers'.
+    """The earliest measurements of the mismatch between the learner's and the samplers' log-probabilities.
 
-    The alarm for this mismatch compares later measurements with them.
+    They are the baseline for the alarm that fires when the mismatch grows.
     """
     ended_ahead: tuple[int, ...] = ()
     """The IDs above `next_group_id` whose groups have already been trained on or dropped.
@@ -114,8 +114,9 @@ class Checkpoints:
     def save(self, state: LoopState, labels: Mapping[str, Any], values: Mapping[str, float]) -> None:
         """Start saving a checkpoint of the learner, the loop state and the label history.
 
-        The checkpoint becomes valid at the next `finish_pending`, or at a `poll` that finds the ranks finished. Until
-        then, a resume uses the previous checkpoint.
+        The checkpoint is not yet valid when this call returns, because the learner ranks still hash its files in the
+        background. A later call of `poll` or `finish_pending` completes it. Until then, a resume uses the previous
+        checkpoint.
 
         Args:
             state: the loop state after `state.step` steps.
@@ -156,9 +157,10 @@ class Checkpoints:
             self.finish_pending()
 
     def finish_pending_after_failure(self, *, wait: bool) -> None:
-        """Try to complete the pending checkpoint after the run has failed, ignoring further errors.
+        """Try to complete a partly saved checkpoint after the run has failed. Further errors are ignored.
 
-        Set `wait` if the ranks are still alive, to wait for them to finish hashing.
+        With `wait`, the call waits for the learner ranks to finish hashing the files. Set it only if the ranks are
+        alive.
         """
         with contextlib.suppress(QuorumError):  # The caller reports the original failure instead.
             self.finish_pending() if wait else self.poll()
@@ -189,9 +191,10 @@ class Checkpoints:
         self._prune()
 
     def _prune(self) -> None:
-        """Delete all checkpoints except the most recent, the best and the protected ones.
+        """Delete all checkpoints except the most recent ones, the best ones and those protected from pruning.
 
-        A checkpoint with a later step than the one named by `latest` is not part of the run and is always deleted.
+        The file `checkpoints/latest` names the checkpoint from which the run would resume. Checkpoints of later steps
+        are leftovers and are always deleted.
         """
         latest = _latest_name(self._folder) or ""
         with storage_errors(self._folder):
@@ -256,7 +259,10 @@ def read_checkpoint(run_path: Path, name: str) -> tuple[Path, LoopState]:
 
 
 def checkpoint_steps(run_path: Path) -> list[int]:
-    """Return the step counts of the run's checkpoints in ascending order, up to the one named by `latest`."""
+    """Return the step of each of the run's checkpoints, in ascending order.
+
+    Leftover checkpoints that are newer than the one named in the file `checkpoints/latest` are omitted.
+    """
     folder = run_path / "checkpoints"
     latest = _latest_name(folder) or ""
     return [step for step, path in _by_step(folder).items() if path.name <= latest]
@@ -268,10 +274,11 @@ def _by_step(folder: Path) -> dict[int, Path]:
 
 
 def roll_back_checkpoints(run_path: Path, step: int, branch: int) -> None:
-    """Make the checkpoint of `step` the latest one. Step 0 stands for the base model.
+    """Roll the checkpoint directory back, so that the run resumes from `step`. Step 0 stands for the base model.
 
-    `branch` is the number of rollbacks, including this one. Checkpoints of later steps are deleted if they were saved
-    before this rollback. Calling the function again is safe, and completes a rollback that a crash interrupted.
+    `branch` is the number of rollbacks, including this one. Checkpoints of later steps are deleted, except those that
+    the run has saved since this rollback. It is therefore safe to call the function again, for example after a crash
+    interrupted it.
 
     Raises:
         DataError: the newest checkpoint is unreadable or the target is missing. Nothing is deleted in that case.

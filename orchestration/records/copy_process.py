@@ -42,7 +42,7 @@ PROGRESS = "progress "
 PROGRESS_SECONDS = 0.1
 """Minimum time between two progress reports from the copying process to the driver."""
 REPORT_SECONDS, REPORT_BYTES = 60.0, 100_000_000
-"""During the final upload, the driver logs a line when this much time has passed and this many more bytes were sent."""
+"""The minimum time and the minimum uploaded bytes between two progress messages during the final upload."""
 MAX_FINAL_RESTARTS = 3
 """Number of times that the process is restarted if it dies during the final upload."""
 _LOCK_SECONDS = 60.0
@@ -84,7 +84,10 @@ class CopyProcess:
     @contextmanager
     def _locked(self) -> Iterator[None]:
         if not self._lock.acquire(timeout=_LOCK_SECONDS):
-            raise StorageError(f"Restarting the copying process took over {_LOCK_SECONDS:g} s. Check {self._run}.")
+            raise StorageError(
+                f"Restarting the process that uploads the run took over {_LOCK_SECONDS:g} s. Check that the file "
+                f"system of {self._run} responds."
+            )
         try:
             yield
         finally:
@@ -108,7 +111,10 @@ class CopyProcess:
                 try:
                     self._process = self._start()
                 except (OSError, StorageError) as error:
-                    _LOG.warning(f"The run is no longer copied to {self._words[1]}: {first_line(error)}")
+                    _LOG.warning(
+                        f"The run is no longer copied to {self._words[1]}, because the process that uploads it could "
+                        f"not be restarted: {first_line(error)}"
+                    )
                     return
                 if self._is_finishing.is_set():
                     self._request_finish()
@@ -168,14 +174,14 @@ class CopyProcess:
 
 @contextmanager
 def background_copy(config: RunConfig, run: Path, phase: Callable[[str, str], None]) -> Iterator[None]:
-    """Copy a run to `run.copy_to` in the background while the body runs, and upload the rest afterwards.
+    """Copy a run to `run.copy_to` in the background during the `with` block, and upload the rest when it exits.
 
-    The final upload is abandoned after `deadlines.save_seconds` without progress. `phase` is called with a name and a
-    description when it starts.
+    That final upload is abandoned after `deadlines.save_seconds` without progress. To announce the final upload to the
+    user, `phase` is called with a short name and a description.
 
     Raises:
-        StorageError: The body succeeded, but the final upload is incomplete. If the body failed, its own error is
-            raised and the incomplete upload is logged.
+        StorageError: The final upload is incomplete. If the block itself raised an error, that error propagates
+            instead, and the incomplete upload is only logged.
     """
     url, seconds = config.run.copy_to, config.deadlines.save_seconds
     if not url:
@@ -193,22 +199,22 @@ def background_copy(config: RunConfig, run: Path, phase: Callable[[str, str], No
 
     problem = (
         f"The copy at {url} is incomplete: the upload kept failing or made no progress for {seconds:g} s "
-        f"(deadlines.save_seconds). Keep {run}, check the store, and upload the rest with"
+        f"(deadlines.save_seconds). Keep {run} and check the store."
     )
     try:
         yield
     except BaseException:
         if not finish():
-            _LOG.warning(f"{problem} `{COMMAND} {shell_quote(run)} {url}`.")
+            _LOG.warning(f"{problem} Then upload the rest with `{COMMAND} {shell_quote(run)} {url}`.")
         raise
     if not finish():
-        raise StorageError(f"{problem} `quorum train --resume {shell_quote(run)}`.")
+        raise StorageError(f"{problem} Then upload the rest with `quorum train --resume {shell_quote(run)}`.")
 
 
 def follow(mirror: RemoteCopy, url: str, finish: threading.Event) -> None:
     """Copy new files repeatedly, and tell the driver when the store becomes unreachable or recovers.
 
-    Return after the first successful pass that began after `finish` was set, so that the copy has the final files.
+    Once `finish` is set, the function makes one more successful pass over all files and then returns.
     """
     wait, is_failing = RETRY_SECONDS, False
     while True:

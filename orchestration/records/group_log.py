@@ -142,9 +142,9 @@ class GroupLogWriter:
             for file in list_group_files(run_dir)
             if not file.is_closed
         }
-        """For each log stream, the groups that are not yet in a step's Parquet file.
+        """Maps each write-ahead log file to those of its groups that have not been written to a Parquet file yet.
 
-        Streams from before a restart are included. A stream is deleted when no such group remains.
+        A log file is deleted when no such group remains. Log files from before a restart are tracked too.
         """
 
     def append_all(self, step: int, *groups: RolloutGroup) -> None:
@@ -160,10 +160,11 @@ class GroupLogWriter:
             self._append(step, [group.key for group in groups[part]], to_batch(step, self._incarnation, groups[part]))
 
     def keep_all(self, step: int, *groups: RolloutGroup) -> tuple[RolloutGroup | None, ...]:
-        """Append groups to the log, and return them so that Ray stores a copy of each on this node.
+        """Append groups to the log, and keep a copy of each in Ray's object store on this node.
 
-        The copies survive the loss of the sampler's node. The result is `(None, *groups)`. The caller can wait for the
-        leading None to learn that the write has finished, without fetching any tokens.
+        The copies survive a failure of the sampler's node. Ray creates them because the method returns the groups, as
+        `(None, *groups)`. Each element is a separate Ray result. The caller can thus wait for the None to learn that
+        the write has finished, without fetching any tokens.
         """
         self.append_all(step, *groups)
         return None, *groups
@@ -242,14 +243,17 @@ class GroupLogWriter:
         return str(path)
 
     def recover(self, branch: int, role: Role, from_step: int, since: int = 0) -> list[GroupKey]:
-        """Find the stored groups from step `from_step` onward, so that a restarted run can reuse them.
+        """Find the stored groups that a restarted run can reuse.
 
-        Only groups with this rollback number (`branch`) and role are considered. Each restart begins a new attempt, and
-        attempts numbered below `since` are ignored. For evaluation groups, only the step `from_step` is searched,
-        because every evaluation uses the same group IDs.
+        A group can have been stored several times. The copy from the latest attempt is then used, where each restart of
+        the run begins a new attempt. Within one attempt, a Parquet file is preferred to the write-ahead log.
 
-        If a group was stored several times, the copy from the latest attempt is used. Within one attempt, a Parquet
-        file is preferred to a log stream.
+        Args:
+            branch: the number of rollbacks so far. Groups from before the last rollback are ignored.
+            role: the kind of group to find, such as training or evaluation.
+            from_step: the first step to search. For evaluation groups, later steps are not searched, because every
+                evaluation uses the same group IDs.
+            since: the number of the first attempt to search.
 
         Returns:
             The group keys in ID order. Pass each key to `fetch` to load its group.

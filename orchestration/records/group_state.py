@@ -62,7 +62,7 @@ class Group:
     scores: GroupScores | None = None
     """The learner's entropy and self-certainty scores, if the vote rule needs them."""
     tally_future: Any = None
-    """The future for the group's vote counts. It is set only while the driver has yet to collect them."""
+    """The future for the group's vote counts. It is None before counting starts and after the result is collected."""
     tally: Tally | None = None
     """The group's clustered and counted answers.
 
@@ -75,9 +75,15 @@ class Group:
     end_state: EndState | None = None
     """The group's final outcome once its step is complete, or None if no step has voted on it."""
     admitted_at: int = 0
-    """Number of completed steps when the group was scheduled. None of its tokens comes from an older policy."""
+    """Number of completed steps when the group was scheduled.
+
+    The group's tokens come from the policy of that step or from a later one, which bounds their staleness.
+    """
     place: int | None = None
-    """The group's rank by finishing time. It is None until the group and any teacher group for it have finished."""
+    """The group's position in the order of finishing, from 0. It is None while the group is unfinished.
+
+    If a teacher answers the same prompt, the group counts as finished only when the teacher's answers are ready too.
+    """
     age: int = 0
     """Staleness: the number of policy versions between its oldest token and the policy that trains on it."""
 
@@ -165,13 +171,16 @@ class Visit(NamedTuple):
 
 
 class LabelHistory:
-    """Tracks how each prompt was voted on, across the times that it occurs in training.
+    """Remembers the earlier votes on each prompt, for prompts that occur several times in training.
 
-    For each prompt, the history stores the latest pseudo-label and the answers from the first occurrence. For the last
-    `memory` occurrences, it also stores the agreement and whether the label changed (a "flip"). With `keeps_votes`, it
-    accumulates the vote counts per answer.
+    For each prompt, the history stores:
 
-    A vote that selects no label is not a flip. The following label is compared with the last label that was selected.
+    - The latest pseudo-label.
+    - The answers that were sampled when the prompt first occurred.
+    - For each of the last `memory` votes, the agreement and whether the label changed (a "flip").
+    - With `keeps_votes`, the total number of votes that each answer has received.
+
+    A vote that selects no label does not count as a flip, and the prompt keeps its previous label.
     """
 
     def __init__(self, memory: int = 0, *, keeps_votes: bool = False) -> None:
@@ -181,16 +190,16 @@ class LabelHistory:
     def visit(
         self, prompt_id: str, answers_of_winning_cluster: Collection[str], label: str | None, agreement: float = 0.0
     ) -> bool | None:
-        """Record a prompt's new label and return whether the label flipped.
+        """Record a prompt's new label and return whether the label has changed.
 
         Args:
-            answers_of_winning_cluster: all answers that were counted as equivalent to the label. It is empty for a
-                ground-truth label.
+            answers_of_winning_cluster: all answers that the vote treated as equivalent to the new label. It is empty if
+                the new label is the ground truth.
             label: the new label, or None if the vote selected none.
 
         Returns:
-            False if the previous label equals the new one or is among the winning answers, and True otherwise. None if
-                the previous or the new label is missing.
+            True if the label has changed, and False if it has not. An equivalent answer is not a change. The result is
+                None if the previous or the new label is missing.
         """
         if label is None:
             return None
@@ -250,9 +259,10 @@ class LabelHistory:
 
     @classmethod
     def from_state(cls, state: Mapping[str, Any], memory: int = 0, *, keeps_votes: bool = False) -> LabelHistory:
-        """Restore a history from the output of `state`, even if `memory` or `keeps_votes` has changed.
+        """Restore a history that the `state` method has serialized.
 
-        Older releases stored only the label, or only the first three or four fields. These forms are accepted too.
+        `memory` and `keeps_votes` may differ from those of the saved history. The shorter entries that older releases
+        saved are accepted too.
         """
         history = cls(memory, keeps_votes=keeps_votes)
         for prompt_id, held in state.items():

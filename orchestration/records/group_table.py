@@ -38,7 +38,7 @@ from .jsonl import as_fields
 ARROW_BYTES = (1 << 31) - 1
 """Maximum size in bytes of one column of an Arrow record batch, which uses 32-bit offsets."""
 RECORD_BYTES = 1 << 30
-"""A new record batch is started when adding a group would exceed this many bytes."""
+"""The target size limit of one Arrow record batch. A group that would exceed it starts a new batch."""
 FINISH_REASONS: tuple[str, ...] = get_args(FinishReason)
 _GROUP_FIELDS = ("group_id", "prompt_id", "branch", "role", "data_source", "prompt_text", "attempts")
 
@@ -207,10 +207,10 @@ def closed_files(run_dir: str | Path, role: Role = Role.TRAIN) -> dict[int, Grou
 
 
 def row_groups(path: Path, columns: Sequence[str] = (), row: int | None = None) -> Iterator[pa.Table]:
-    """Yield the contents of a step's Parquet file, one row group at a time.
+    """Yield the contents of a step's Parquet file, one Parquet row group at a time.
 
-    A file may exceed Arrow's limit of 2 GiB per nested column, so it cannot always be read in one piece. Only the
-    requested fields of the completions are decoded, whereas `pyarrow.dataset` would decode all of them.
+    Reading in pieces is necessary because a file can exceed Arrow's limit of 2 GiB per nested column. This function
+    avoids `pyarrow.dataset`, which decodes all fields of the completions even if only one is requested.
 
     Args:
         columns: the GROUP_SCHEMA columns to read, by default all. A name such as `completions.text` selects one field
@@ -319,9 +319,9 @@ def _row(step: int, incarnation: int, record: StepRecord) -> dict[str, Any]:
 
 
 def record_slices(groups: Sequence[RolloutGroup], most: int) -> Iterator[slice]:
-    """Yield consecutive slices of `groups` that each fit in one record batch.
+    """Split `groups` into consecutive slices that each fit in one Arrow record batch.
 
-    A slice has at most `most` groups and, unless it is a single group, at most RECORD_BYTES of text or tokens.
+    A slice has at most `most` groups and at most `RECORD_BYTES` of text or tokens. A larger group gets its own slice.
 
     Raises:
         StorageError: a single group exceeds Arrow's size limit.
@@ -363,7 +363,10 @@ def to_batch(
     rows = []
     for group, record in zip(groups, records, strict=True):
         if group.key != record.key:
-            raise ValueError(f"The record of group {tuple(record.key)} was paired with group {tuple(group.key)}.")
+            raise ValueError(
+                f"The record of group {tuple(record.key)} was paired with group {tuple(group.key)}. "
+                "Pass the records in the same order as the groups."
+            )
         rows.append(_row(step, incarnation, record) | {name: getattr(group, name) for name in _GROUP_FIELDS})
     large = {
         "prompt_token_ids": _lists([group.prompt_token_ids for group in groups], np.int32),
@@ -373,7 +376,10 @@ def to_batch(
 
 
 def _batch(rows: Sequence[Mapping[str, Any]], large: Mapping[str, pa.Array]) -> pa.RecordBatch:
-    """Build a record batch with GROUP_SCHEMA from the prebuilt columns in `large`, taking the others from `rows`."""
+    """Build a record batch with GROUP_SCHEMA.
+
+    `large` holds the columns that are already Arrow arrays. All other columns are built from the values in `rows`.
+    """
     arrays = [
         large[field.name] if field.name in large else _array([row.get(field.name) for row in rows], field.type)
         for field in GROUP_SCHEMA
@@ -399,8 +405,8 @@ def tally_at(rows: pa.Table | pa.RecordBatch, index: int) -> Tally | None:
 def groups_of(rows: pa.Table | pa.RecordBatch) -> list[RolloutGroup]:
     """Convert stored rows back to rollout groups, with bit-identical tokens and log-probabilities.
 
-    The completions must include at least the fields `index`, `text` and `finish_reason`. Token IDs, log-probabilities
-    and version spans are left empty if they were not read.
+    `rows` may have been read with only some fields of each completion. The fields `index`, `text` and `finish_reason`
+    are required. Token IDs, log-probabilities and policy versions are left empty if `rows` lacks them.
 
     Raises:
         DataError: a completion has a finish reason that this release does not know.
@@ -410,7 +416,10 @@ def groups_of(rows: pa.Table | pa.RecordBatch) -> list[RolloutGroup]:
     fields = {field.name: flat.field(field.name) for field in flat.type}
     reasons = fields["finish_reason"].to_pylist()
     if unknown := sorted(set(reasons) - set(FINISH_REASONS)):
-        raise DataError(f"A group file has the unknown finish reason {unknown[0]!r}. Expected one of {FINISH_REASONS}.")
+        raise DataError(
+            f"A group file has the unknown finish reason {unknown[0]!r}. Expected one of {FINISH_REASONS}. "
+            "Read the run with the release of Quorum that wrote it."
+        )
     spans = fields["spans"].to_pylist() if "spans" in fields else [()] * len(flat)
     tokens = _arrays(fields.get("token_ids"), len(flat), np.int32)
     logprobs = _arrays(fields.get("rollout_logprobs"), len(flat), np.float32)

@@ -68,23 +68,25 @@ class GuardRecord:
         return next((row for row in reversed(self.rows) if row.rollback_to is not None), None)
 
     def at(self, branch: int, step: int, kind: str) -> list[Intervention]:
-        """Return the interventions of this kind that are in force at `step`. `branch` is the number of rollbacks.
+        """Return the interventions of this `kind` that were made at `step` and have not been undone.
 
-        There can be several if the run was resumed with additional guard actions.
+        `branch` is the number of rollbacks before that step. There can be several interventions if the run was resumed
+        with additional guard actions and repeated the step.
         """
         return [row for row in self.standing if (row.branch, row.step, row.kind) == (branch, step, kind)]
 
     def withdraw(self, branch: int, step: int, kind: str | None, incarnation: int) -> bool:
-        """Undo the guard's hyperparameter changes at this step if the step was repeated and their cause did not recur.
+        """Undo the guard's earlier change to the learning rate or KL coefficient at `step` if it is no longer due.
 
-        Steps are repeated after a restart. `kind` is what the guard raises at this step now: "warning", "alarm" or
-        None.
+        A restart repeats the steps since the last checkpoint. A warning or alarm from the first pass may not recur in
+        the repeat, and its changes must then be undone. `kind` is the guard's result for `step` in the repeat:
+        "warning", "alarm" or None.
 
         Returns:
-            Whether a withdrawal was recorded.
+            Whether a change was undone.
 
         Raises:
-            StorageError: the withdrawal could not be written.
+            StorageError: the log could not be written.
         """
         here = [row for row in self.standing if (row.branch, row.step) == (branch, step) and row.kind != kind]
         if not any(_TUNING_ACTIONS & {*row.actions} for row in here):
@@ -109,8 +111,9 @@ class GuardRecord:
     def first_reusable_attempt(self, branch: int) -> int:
         """Return the earliest attempt whose stored groups may be reused. Each restart begins a new attempt.
 
-        This is the last attempt since rollback number `branch` in which the guard changed the learning rate or KL
-        coefficient, or 0 if there is none. Groups from before that change may come from a differently trained policy.
+        When the guard changes the learning rate or the KL coefficient, later steps produce a different policy. Groups
+        that earlier attempts stored for those steps are then invalid. The result is therefore the last attempt with
+        such a change, or 0 if there was none. Only changes made since rollback number `branch` are considered.
         """
         turned = [row for row in self.rows if row.kind == WITHDRAWN or _TUNING_ACTIONS & {*row.actions}]
         own = [row for row in turned if row.branch == branch]
@@ -124,9 +127,9 @@ class GuardRecord:
     def factors(self, section: GuardSection, branch: int, step: int) -> StepFactors:
         """Return the guard's cumulative multipliers for the learning rate and the KL coefficient at `step`.
 
-        `branch` is the number of rollbacks so far. A rollback does not undo the changes made before it. Among the
-        changes since the last rollback, only those up to `step` count, because the run may have reached later steps
-        before it crashed and restarted.
+        `branch` is the number of rollbacks so far. Changes made before a rollback stay in force after it. A restarted
+        run can be repeating earlier steps, so the log may already contain changes for later steps. Those changes apply
+        only once the run reaches their step again.
         """
         ends = {row.branch: row.step for row in self.rows if row.rollback_to is not None} | {branch: step}
         counted = [row for row in self.standing if row.branch <= branch and row.step <= ends.get(row.branch, row.step)]

@@ -93,15 +93,18 @@ def read_last_rows(path: Path, num_bytes: int) -> list[dict[str, Any]]:
 
 
 def supersession(row: Row) -> tuple[int, int]:
-    """Return a row's (rollback number, attempt number), by which the rows of a repeated step are ordered.
+    """Return a row's (number of rollbacks, number of restarts), which shows how recently the row was written.
 
-    If a restart or rollback wrote a step again, only the rows with the highest pair are valid.
+    A restart or rollback can write the same step again. Only the step's rows with the highest pair are then valid.
     """
     return int(row.get("branch", 0)), int(row.get("incarnation", 0))
 
 
 def is_evaluation(row: Row) -> bool:
-    """Return whether a metrics row comes from an evaluation. Its `step` is then the number of completed steps."""
+    """Return whether a metrics row comes from an evaluation, as opposed to a training step.
+
+    In an evaluation row, `step` is the number of training steps completed before the evaluation.
+    """
     return _EVALUATION_MARKER in row
 
 
@@ -111,7 +114,7 @@ def supersession_fields(row: Row) -> dict[str, Any]:
 
 
 def needs_reference(name: str) -> bool:
-    """Return whether a metric is computed from ground truth, so that label-free components must not read it."""
+    """Return whether the named metric is computed from ground truth, which label-free components must not see."""
     stage, _, what = name.partition("/")
     return stage == "audit" or (stage == "eval" and what in _GROUND_TRUTH_METRICS)
 
@@ -119,12 +122,14 @@ def needs_reference(name: str) -> bool:
 def current_rows(rows: Iterable[Row]) -> dict[int, list[Row]]:
     """Drop the rows that a restart or rollback has made obsolete, and group the rest by step in ascending order.
 
-    For each step, only the rows with the highest rollback number (`branch`) and then the highest attempt number
-    (`incarnation`) are kept, in the order written. A rollback makes all older rows obsolete from the step at which
-    training resumed, including steps that have not been repeated yet.
+    These rules apply:
 
-    Evaluation rows and training rows never replace each other. This matters when a run that finished with N steps is
-    extended: it writes a training row numbered N, but may not repeat the evaluation numbered N.
+    - If a step was written several times, only the rows from the last time are kept, in their original order. The last
+      time has the highest rollback number (`branch`), and then the highest attempt number (`incarnation`).
+    - A rollback to step N makes all earlier-written rows for step N and later obsolete, even before the run has
+      repeated those steps.
+    - Evaluation rows and training rows never replace each other. For example, a finished run of N steps has an
+      evaluation row numbered N. Extending the run adds a training row numbered N, and both rows are kept.
     """
     rows = list(rows)
     begins: dict[int, int] = {}
@@ -199,10 +204,10 @@ class Ledger:
 
 
 def quarantined_groups(run_path: Path, branch: int, prompts_per_step: int) -> list[GroupKey]:
-    """Return the training groups that were dropped after repeated sampler failures, since rollback number `branch`.
+    """Return the training groups that a resumed run must skip because they repeatedly made samplers fail.
 
-    A resumed run skips these groups, because they would crash samplers again. The exception is a step in which every
-    group was dropped. That points to faulty samplers rather than faulty prompts, so those groups are not returned.
+    Only groups since rollback number `branch` are considered. If all groups of a step failed, the cause is more likely
+    the samplers than the prompts. The groups of such a step are not returned, so they are tried again.
     """
     rows = [row for row in stream_rows(run_path / FILE_NAME, EndState.QUARANTINED) if row["branch"] == branch]
     counts = Counter((row["incarnation"], row["step"]) for row in rows)

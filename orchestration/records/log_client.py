@@ -63,11 +63,15 @@ class WriteAheadLog:
     def recover(
         self, branch: int, roles: Sequence[Role], step: int, since: int = 0, quarantined: Iterable[GroupKey] = ()
     ) -> RecoveredGroups:
-        """Return the logged groups from step `step` onward, so that a restarted run can reuse them.
+        """Return the logged groups that a restarted run can reuse.
 
-        Each restart begins a new attempt, and attempts numbered below `since` are ignored. For evaluation groups, only
-        the evaluation at `step` is returned. `quarantined` lists groups that were dropped after repeated sampler
-        failures. They map to None, so that they are not generated again.
+        Args:
+            branch: the number of rollbacks so far. Groups from before the last rollback are ignored.
+            roles: the kinds of group to find, such as training or evaluation.
+            step: the first step to search. For evaluation groups, only this step is searched.
+            since: the number of the first attempt to search. Each restart of the run begins a new attempt.
+            quarantined: groups that were dropped after repeated sampler failures. The result maps them to None, so that
+                they are not generated again.
 
         Raises:
             StorageError: the log cannot be read.
@@ -79,7 +83,7 @@ class WriteAheadLog:
     def values(self, refs: list[Any], what: str) -> list[Any]:
         """Wait for the Ray calls `refs` and return their results. Raises StorageError on a failure or timeout.
 
-        `what` is a verb phrase that describes the calls in the error message.
+        `what` tells the error message what the calls do, for example "write to the group log".
         """
         import ray
 
@@ -88,8 +92,8 @@ class WriteAheadLog:
         except ray.exceptions.GetTimeoutError as exc:
             _, late = ray.wait(refs, num_returns=len(refs), timeout=0)
             raise StorageError(
-                f"{len(late)} of {len(refs)} calls did not {what} within {self._seconds:.0f} s. Check that the file "
-                "system responds, or raise deadlines.save_seconds."
+                f"Access to the stored groups timed out: {len(late)} of {len(refs)} calls did not {what} within "
+                f"{self._seconds:.0f} s. Check that the file system responds, or raise deadlines.save_seconds."
             ) from exc
         except ray.exceptions.RayError as exc:
             raise storage_error(exc, what) from exc
@@ -134,7 +138,10 @@ class GroupWriteQueue:
         self._folder, self._limit_seconds, self._keeps = folder, limit_seconds, keeps
         self._waiting: deque[Group] = deque()
         self._retries: deque[Group] = deque()
-        """Groups to write again, one at a time. Their batch failed because one of its groups was lost with a node."""
+        """Groups whose write failed because another group in the same batch may have been lost with its node.
+
+        They are written again one at a time, so that a lost group cannot make the others fail.
+        """
         self._in_flight: list[Group] = []
         self._sent_at = 0.0
 
@@ -148,10 +155,9 @@ class GroupWriteQueue:
         self._send()
 
     def check(self) -> None:
-        """Check that the write in flight has not timed out. Call this after processing all replies in the inbox.
+        """Raise `StorageError` if the current write has taken longer than `limit_seconds`.
 
-        Raises:
-            StorageError: the write has taken longer than `limit_seconds`.
+        Process the writer's pending replies first. Otherwise a finished write could be mistaken for a timeout.
         """
         if self._in_flight and time.monotonic() - self._sent_at > self._limit_seconds:
             raise StorageError(

@@ -144,10 +144,10 @@ LOOK_SECONDS = 5.0
 Scanning the directory of a long run is slow, so it is not done after every uploaded file.
 """
 MAX_FAILED_UPLOADS = 3
-"""The number of failed uploads of one file after which its retries no longer count as progress.
+"""After this many failed uploads of one file, the bytes sent in further retries no longer count as progress.
 
-The final upload times out only when it makes no progress. Without this limit, a file that always fails near its end
-would prevent the timeout forever.
+At the end of a run, the driver waits for the remaining uploads for as long as they make progress. Without this limit, a
+file that always fails near its end would keep the driver waiting forever.
 """
 _MARKER_FILES = {"checkpoints": MANIFEST, "model": "config.json"}
 """Maps checkpoint and model folders to the file that is uploaded last, whose presence shows that they are complete."""
@@ -167,7 +167,10 @@ def read_table(store: Store) -> dict[str, Signature]:
 
 
 def files_of_run(store: Store, table: Mapping[str, Signature]) -> dict[str, int]:
-    """Return the sizes of this run's files in the store, by name. Another run nested under the URL is ignored."""
+    """Return the size in bytes of each of this run's files in the store, by name.
+
+    If another run was copied to a subfolder of the same URL, that run's files are left out.
+    """
     found = store.sizes()
     return {name: found[name] for name in found if name in table or "/" not in name or name.startswith(_FOLDERS)}
 
@@ -178,10 +181,14 @@ def whole_checkpoints(names: Iterable[str]) -> set[str]:
 
 
 class RemoteCopy:
-    """Copies a run directory to a store in repeated rounds, while other processes write to it.
+    """Copies a run directory to a remote store while other processes write to the directory.
 
-    Each round first uploads the exported model and the run's records. It then uploads the newest checkpoint, the
-    `latest` pointer to it and any older checkpoints. Finally it deletes the files that the run has deleted.
+    Each call of `copy` does the following, in order:
+
+    - It uploads the exported model and the run's records.
+    - It uploads the newest checkpoint, and then the file `latest`, which names that checkpoint.
+    - It uploads any older checkpoints.
+    - It deletes from the store the files that the run has deleted locally.
     """
 
     def __init__(self, run: Path, store: Store, on_progress: OnProgress = lambda num_bytes: None) -> None:
@@ -189,7 +196,10 @@ class RemoteCopy:
         self._failures = Counter[str]()
         """Number of uploads of each file that sent some bytes and then failed."""
         self._remote: dict[str, Signature | None] = {}
-        """The local size and modification time that each stored file had at its upload, or None if unknown."""
+        """Maps each file in the store to the size and modification time of the local file when it was uploaded.
+
+        The value is None if they are unknown.
+        """
         self._remote_latest = ""
         """The checkpoint that the store's `latest` pointer names."""
         self._table: dict[str, Signature] | None = None
@@ -228,7 +238,10 @@ class RemoteCopy:
             self._table = table
 
     def forget_failures(self) -> None:
-        """Reset the count of failed uploads per file, so that retrying any file counts as progress again."""
+        """Reset each file's count of failed uploads.
+
+        The retries of a file that has failed too often are not reported as progress. After this call, they are again.
+        """
         self._failures.clear()
 
     def _list_store(self) -> None:
@@ -242,11 +255,11 @@ class RemoteCopy:
         self._table = table
 
     def _copy_files(self) -> None:
-        """Upload everything except checkpoints, starting with the exported model.
+        """Upload everything except checkpoints.
 
-        If the store has no run.json yet, that file goes first, because it marks the URL as belonging to this run.
-        Updates of run.json go after the model, so that a copy never reports a finished run without containing the
-        model.
+        The first upload of run.json precedes all other files, because it marks the URL as belonging to this run. The
+        exported model is next. Later versions of run.json follow the model, so that the copy never describes the run as
+        finished before it contains the model.
         """
         files = _files(self._run)
         if "run.json" in files and "run.json" not in self._remote:
@@ -405,14 +418,16 @@ def fetch_run(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
 
     Args:
         url: The URL of the copy.
-        overrides: The command line's overrides. `run.dir` chooses the directory. The default is runs/NAME, where NAME
-            is the URL's last component.
+        overrides: The command line's overrides. A `run.dir` override chooses the local directory. Without one, the run
+            at s3://bucket/my-run is restored to runs/my-run.
 
     Returns:
-        The run directory, and the overrides preceded by `run.copy_to=URL`, so that copying continues by default.
+        The run directory and the overrides to resume with. `run.copy_to=URL` is inserted as the first override, so that
+            the resumed run keeps copying to the same URL by default.
 
     Raises:
-        ConfigError: The URL is invalid, a package is missing, or the directory is taken or in a Ray job's upload.
+        ConfigError: The URL is invalid, or its fsspec package is missing. It is also raised if the local directory
+            exists without this run in it, or lies inside a Ray job's temporary working directory.
         ResourceError: The store is unreachable or denies access.
         DataError: The store has no usable run at this URL.
         StorageError: The local directory cannot be written.

@@ -44,7 +44,10 @@ END = 10**9
 """The stop value that represents an open-ended step range. No run reaches this many steps."""
 _STEPS = re.compile(r"(\d{1,9})(\.\.(\d{1,9})?)?")
 COMMIT = "QUORUM_COMMIT"
-"""Environment variable that passes the source commit to a submitted job, whose upload excludes the Git repository."""
+"""The environment variable that tells a submitted Ray job the Git commit of its source code.
+
+The job cannot ask Git, because the code is sent to the cluster without the repository.
+"""
 _GIT_SECONDS = 10.0
 SAMPLE_FILE = "first_prompt.json"
 """File in the run directory that holds the first rendered prompt, as a `data.prompts.PromptSample`."""
@@ -61,7 +64,10 @@ class RunInfo:
     """Attempt number, starting at 0. It increases on every resume, learner restart and rollback."""
     branch: int
     address: str
-    """Address of the run's Ray cluster: the value of `cluster.address`, then HOST:PORT once the actors are up."""
+    """Address of the run's Ray cluster.
+
+    It starts as the value of `cluster.address`, and is replaced with the actual HOST:PORT once the actors have started.
+    """
     driver_pid: int
     started_at: str
     quorum_version: str
@@ -76,9 +82,15 @@ class RunInfo:
     commit: str = ""
     """Git commit of the latest driver's source, with "-dirty" for local changes, or "unknown" outside a repository."""
     readers: int = 1
-    """Version of answer extraction and prompt rendering that the run started with. See `configs.legacy`."""
+    """The version of Quorum's answer extraction and prompt rendering when the run started.
+
+    A resumed run keeps using that version, so that upgrading Quorum does not change its results.
+    """
     overrides: tuple[str, ...] = ()
-    """All command-line overrides given so far. They are applied again on resume with the original configuration."""
+    """The command-line overrides of the first start and of every resume.
+
+    If a resume names the original preset or YAML file, these overrides are applied to it again.
+    """
 
     def resume_command(self, path: Path) -> str:
         """Return the shell command that resumes the run stored in `path`."""
@@ -88,7 +100,7 @@ class RunInfo:
 
     @property
     def rank_namespace(self) -> str:
-        """The Ray namespace of this attempt's learner ranks. The driver's other actors use `namespace`."""
+        """The Ray namespace of the learner ranks, which changes at every restart. Other actors stay in `namespace`."""
         return _namespace(self.run_id, self.incarnation)
 
 
@@ -272,15 +284,17 @@ def with_legacy_components(path: Path, config: RunConfig, overrides: Sequence[st
 def as_stored(path: Path, config: RunConfig) -> RunConfig:
     """Return the configuration as it should be written to the run's `config.yaml`.
 
-    A run from an older release uses legacy components in memory. They are stored under their original names.
+    When a run from an older release is loaded, its components are renamed to their legacy versions, such as the
+    extractor `boxed` to `boxed_1`. This function restores the original names.
     """
     return legacy.without_legacy_names(config, readers_of(path))
 
 
 def suffix_reader(config: RunConfig) -> str | None:
-    """Return the name of the answer extractor that must be able to read the format `data.prompt_suffix` asks for.
+    """Return the name of the answer extractor against which `data.prompt_suffix` is checked.
 
-    Return None for a run from an older release, which did not have this requirement.
+    The suffix asks the model for an answer format, and the extractor must be able to read that format. The result is
+    None for a run that was started by an older release without this check.
     """
     return config.voting.extractor.name if readers_of(config.run_path) >= SINGLE_FORMAT_VERSION else None
 

@@ -23,7 +23,7 @@ FILE = "start.json"
 IMPORTS, CHECKS, RAY, NODES, MODELS, ACTORS = "imports", "checks", "ray", "nodes", "models", "actors"
 FILES, WEIGHTS, EVALUATION, GROUPS, UPDATE = "run files", "first weights", "evaluation", "first groups", "first update"
 MIN_PHASE_SECONDS = 1e-3
-"""A phase shorter than this is treated as skipped, and its time is added to the next phase."""
+"""A startup phase shorter than this is not listed separately. Its time is added to the next phase."""
 READY_WITH = WEIGHTS
 """The phase after which the run is ready: all actors are running and every sampler has the weights."""
 
