@@ -38,11 +38,15 @@ from .running_cluster import nodes_at, total_resources
 _LOG = logging.getLogger(__name__)
 
 ABANDON_SECONDS = 20.0
-"""Seconds to wait for the startup of the other actors to abort after one kind of actor has failed to start."""
-OWN_DEADLINE_MARGIN = 30.0
-"""Seconds added to the timeout for starting all actors.
+"""Timeout for aborting a failed startup.
 
-The margin lets the timeout of the samplers, ranks or voting workers expire first. That error names the cause.
+If one kind of actor fails to start, the other kinds get this many seconds to abort their own startup.
+"""
+OWN_DEADLINE_MARGIN = 30.0
+"""Extra seconds for the overall timeout on starting the run's actors.
+
+Samplers, ranks and voting workers each have their own start timeout, whose error names the cause. The margin lets such
+a timeout expire before the overall one.
 """
 
 
@@ -57,7 +61,7 @@ class ActorsRequest:
     initial_version: int | None = None
     """The version number of the weights that the samplers start with. Version 0 is the base model.
 
-    With None, the samplers wait for the learner's weights, or use version 0 if the run has no learner.
+    None means that the samplers wait until the learner sends weights. In a run without a learner, None means version 0.
     """
     teacher: Teacher | None = None
     """The teacher model, if the plan has teacher samplers."""
@@ -148,7 +152,9 @@ class RunActors:
         )
 
     def restart_voting(self, config: RunConfig, namespace: str) -> None:
-        """Replace all voting workers, using `config.voting` and a namespace that has had no voting workers before.
+        """Stop all voting workers and start new ones with the settings in `config.voting`.
+
+        `namespace` is the Ray namespace for the new workers. It must not have held voting workers before.
 
         Raises:
             ResourceError: the new workers did not start.
@@ -175,9 +181,10 @@ class RunActors:
         self.learner = self.start_learner(with_absolute_model(config), namespace, checkpoint)
 
     def give_gpus_to_learner(self, check: Callable[[], None] = lambda: None) -> None:
-        """Put samplers that share GPUs with the learner to sleep, which frees GPU memory for the learner ranks.
+        """Free GPU memory for the learner by putting the samplers that share its GPUs to sleep.
 
-        The ranks need that memory to start, load, train or save. `check` is passed on to `SamplerPool.sleep`.
+        The learner ranks need that memory to start, load, train or save. `check` is called while waiting for the
+        samplers, and may raise an exception to end the wait.
         """
         if self.plan.colocate and self.pool is not None and self.learner is not None:
             self.pool.sleep(check)
@@ -223,11 +230,11 @@ class RunActors:
 def reserve_learner_only(
     config: RunConfig, purpose: str
 ) -> Iterator[Callable[[], AbstractContextManager[LearnerRanks]]]:
-    """Start Ray with resources for a run's learner ranks only.
+    """Start Ray and reserve resources for learner ranks, without samplers or voting workers.
 
     Args:
         config: the run's configuration.
-        purpose: a word for the name of the Ray namespace.
+        purpose: a word that becomes part of the Ray namespace's name, "quorum-PURPOSE-ID".
 
     Yields:
         A function whose context manager starts a new learner and stops it on exit. Use one learner at a time.
@@ -323,9 +330,10 @@ def with_absolute_model(config: RunConfig) -> RunConfig:
 
 
 def _abort_startup(parts: list[Future[Any]]) -> None:
-    """Abort a failed startup by killing the run's actors repeatedly, until every future in `parts` has finished.
+    """Abort a failed startup by killing the run's actors.
 
-    Ray cannot be shut down while actors are still being started. The wait ends after `ABANDON_SECONDS`.
+    Each future in `parts` starts one kind of actor. Ray cannot be shut down until all these futures have finished, so
+    new actors are killed as they appear. The function gives up after `ABANDON_SECONDS`.
     """
     import ray
 
@@ -343,7 +351,10 @@ def _record_seconds(seconds: dict[str, float], name: str, began: float, _: Futur
 
 
 def _steps(started: dict[str, Any], parts: Mapping[str, float]) -> dict[str, dict[str, float]]:
-    """Return the duration of each startup phase, for the slowest actor of each kind."""
+    """Return the seconds that each startup phase took, by kind of actor and then by phase.
+
+    Each kind of actor is represented by its slowest member.
+    """
     steps = {}
     for name, part in started.items():
         if isinstance(part, SamplerPool):

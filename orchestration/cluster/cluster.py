@@ -49,7 +49,8 @@ ENVIRONMENT = {
 LOCAL_RAY_ENVIRONMENT = KEPT_MEMORY | {"RAY_worker_niceness": "0"}
 """Default environment variables that apply only to the processes of a local Ray instance.
 
-Worker niceness is set to 0. At Ray's default of 15, workers get about 5% of the CPU time on a busy machine.
+They give Ray's workers normal CPU priority (a nice value of 0). With Ray's default nice value of 15, workers get only
+about 5% of the CPU time on a busy machine.
 """
 START_ATTEMPTS = 3
 """Number of attempts to start a local Ray instance."""
@@ -139,7 +140,9 @@ class Cluster:
                 raise
             # Ray raises a bare Exception when a node fails to start.
             where = "start Ray on this machine" if is_local else f"reach the Ray cluster at {config.cluster.address}"
-            raise ResourceError(f"Could not {where}: {first_line(exc)}. Run `quorum doctor` for details.") from exc
+            raise ResourceError(
+                f"The run has no Ray connection. Could not {where}: {first_line(exc)}. Run `quorum doctor` for details."
+            ) from exc
         return cluster
 
     @property
@@ -163,10 +166,11 @@ class Cluster:
     def reserve(self, name: str, bundle: Mapping[str, float]) -> Any:
         """Request a placement group of one bundle, choose a preferred node for it, and return without waiting.
 
-        The group stays pending until a node has room. If its node dies, Ray places it again.
+        The group stays pending until a node has room. If its node dies, Ray places the group on another node.
 
         Args:
-            name: the kind of actor and a number, such as "sampler-3". The kind selects the node labels.
+            name: the kind of actor and a number, such as "sampler-3". If the configuration restricts that kind of
+                actor to nodes with certain Ray labels, only those nodes are used.
             bundle: the resources to reserve.
         """
         if self.is_local:
@@ -179,7 +183,7 @@ class Cluster:
     def reserve_on(self, name: str, node_id: str | None, bundle: Mapping[str, float], count: int = 1) -> Any:
         """Request a placement group of `count` equal bundles on a single node, and return without waiting.
 
-        Ray prefers `node_id` if that node has room. `name` has the same form as in `reserve`.
+        Ray prefers the node `node_id` if it has room. `name` is the kind of actor and a number, such as "sampler-3".
         """
         import ray
 
@@ -200,9 +204,9 @@ class Cluster:
         return group
 
     def _selector(self, kind: str) -> dict[str, str]:
-        """Return the node label selector for a new placement group of this kind, such as "sampler".
+        """Return the Ray label selector that limits which nodes a kind of actor, such as "sampler", may use.
 
-        The selector requires the labels configured for that kind, and excludes the nodes in `rejected_nodes`.
+        A node must have the Ray labels that are configured for that kind. Nodes in `rejected_nodes` are excluded.
         """
         avoided = {_NODE_ID_LABEL: f"!in({','.join(sorted(self.rejected_nodes))})"} if self.rejected_nodes else {}
         return avoided | dict(self.plan.labels_for(kind))
@@ -256,10 +260,10 @@ class Cluster:
         return bool(affected)
 
     def nodes_in_other_use(self, kind: str) -> set[str]:
-        """Return the IDs of the nodes that would stay in use if this run released its placement groups of `kind`.
+        """Return the IDs of the nodes that are needed for something other than this run's actors of `kind`.
 
-        An autoscaler could not remove these nodes. Each holds the driver, a voting worker, or another placement group
-        of this run or another run.
+        Removing those actors would not let an autoscaler shut such a node down. The node also holds the driver, a
+        voting worker or some other placement group.
         """
         if self.is_local:
             return set()
@@ -326,10 +330,10 @@ class Cluster:
             ray.util.remove_placement_group(group)
 
     def request_nodes(self, demands: Sequence[Demand]) -> str:
-        """Ask Ray's autoscaler to keep enough nodes for `demands`, which must include the resources already in use.
+        """Ask Ray's autoscaler to keep enough nodes for `demands`.
 
-        The request has no effect without an autoscaler. It lasts until `stop` withdraws it, or until a request from any
-        run on the cluster replaces it.
+        `demands` is the run's total need, including the resources that it already uses. The request lasts until `stop`
+        withdraws it, or until any run on the cluster makes a new request. Without an autoscaler, it has no effect.
 
         Returns:
             A message for the log if the request failed, otherwise an empty string.
@@ -363,7 +367,10 @@ class Cluster:
         return {"num_cpus": cpus, "num_gpus": gpus, "scheduling_strategy": strategy}
 
     def inherit_request(self) -> None:
-        """Take over the autoscaler request of an earlier, killed driver of this run, so that `stop` withdraws it."""
+        """Make `stop` withdraw the request for nodes that an earlier driver of this run sent to Ray's autoscaler.
+
+        A driver that was killed could not withdraw its own request.
+        """
         self._has_requested = True
 
     def stop(self) -> None:
@@ -398,8 +405,8 @@ def start_ray(mark: str, **options: Any) -> None:
 
     Retries are needed because Ray gives its processes a fixed 30 seconds to start, which a busy machine can exceed.
 
-    Ray listens on every network interface, even when it is given the loopback address. It admits clients that have the
-    user's authentication token.
+    Although Ray is given the loopback address, it listens on every network interface. Other machines can therefore
+    connect, but only with the user's authentication token.
 
     Args:
         mark: a unique environment variable, with its value, by which the instance's processes can be found.
@@ -468,11 +475,11 @@ def silence_death_messages() -> None:
 
 @contextmanager
 def _preserve_signal_handlers() -> Iterator[None]:
-    """Protect Quorum's signal handlers while Ray starts, because Ray replaces the SIGTERM handler.
+    """Keep Ray's startup from replacing Quorum's SIGTERM handler or losing a stop signal.
 
-    The handlers are restored when the block ends. Signals are deferred until then, because Ray's startup code could
-    swallow an exception that a handler raises. If Ray's own handler still exits the process on a signal, that exit is
-    converted to `Interrupted`.
+    Signals that arrive inside the block are handled after it, because Ray's startup code could swallow an exception
+    from a handler. Quorum's handlers are restored first. If Ray's handler catches a signal anyway and raises
+    `SystemExit`, `Interrupted` is raised instead.
     """
     try:
         with signals_postponed():

@@ -98,7 +98,7 @@ def check_packages() -> Iterator[Check]:
 
 
 def check_host(device: Device, torch: str | None = None) -> Iterator[Check]:
-    """Check the requirements that Python packages cannot meet: driver, compiler, shared memory, files and ports.
+    """Check this machine's NVIDIA driver, C compiler, shared memory, temporary directory and loopback network.
 
     Args:
         device: the device that the run would use.
@@ -235,10 +235,10 @@ def cuda_devices() -> tuple[Gpu, ...]:
 
 
 def cluster_gpus(address: str, nodes: Sequence[Mapping[str, float]]) -> list[Gpu]:
-    """Return the GPUs of a running cluster, given the Ray resources of its nodes.
+    """Return the GPUs of the running cluster at `address`. `nodes` holds the Ray resources of each node.
 
-    Each GPU node is queried directly, because Ray reports only a type name without the memory size: an "A100" has 40 or
-    80 GB. If a node does not answer, the result has only the type names. That failure is not reported here, because the
+    Ray reports only a GPU's type, which does not give its memory: an "A100" has 40 or 80 GB. Each GPU node is therefore
+    queried directly. If a query fails, all GPUs are returned without their memory size. No error is raised, because the
     nodes are checked again when the run starts.
     """
     named = []
@@ -330,8 +330,8 @@ def check_driver(torch: str | None) -> Iterator[Check]:
 def _cuda_of_driver() -> int:
     """Return the major CUDA version that libcuda supports, or 0 if libcuda cannot be loaded.
 
-    This can be newer than the installed NVIDIA driver supports, if NVIDIA's forward-compatibility package (cuda-compat)
-    comes first in LD_LIBRARY_PATH.
+    The result can be higher than the NVIDIA driver's version suggests. That happens if libcuda is loaded from NVIDIA's
+    forward-compatibility package (cuda-compat) through LD_LIBRARY_PATH.
     """
     version = ctypes.c_int()
     try:

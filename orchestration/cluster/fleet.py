@@ -42,7 +42,8 @@ MIN_RESOURCE_AMOUNT = 1e-3
 class Place:
     """The reserved location of one actor: a Ray placement group and the index of a bundle in it.
 
-    A tensor-parallel sampler that shares GPUs with the learner uses several consecutive bundles, starting at this one.
+    If a tensor-parallel sampler shares GPUs with the learner, it uses several consecutive bundles. The index is then
+    that of its first bundle.
     """
 
     group: Any
@@ -120,12 +121,13 @@ def _dedicated_bundles(plan: ResourcePlan) -> dict[str, dict[str, float]]:
 
 
 def _wait_for_resource_updates(cluster: Cluster, plan: ResourcePlan) -> list[NodeResources]:
-    """Wait until Ray reports the resources released by earlier runs as free, then return the live nodes.
+    """Wait until Ray's report of free resources is up to date, then return the live nodes.
 
-    Ray's report can lag by a few seconds. With stale figures, the ranks would be spread over more nodes than necessary.
+    Resources that an earlier run released can appear as used for a few seconds. The learner ranks would then be spread
+    over more nodes than necessary.
 
-    The report counts as current when placement groups account for all resources in use. That never happens if other
-    work runs outside placement groups, so the wait ends after `RESOURCE_UPDATE_SECONDS`.
+    The report is considered up to date when every used resource belongs to a placement group. Other programs may use
+    resources without a placement group, so the wait ends after `RESOURCE_UPDATE_SECONDS` in any case.
     """
     kind, began = "GPU" if plan.total_gpus else "CPU", time.monotonic()
     while True:
@@ -157,16 +159,16 @@ class Fleet:
         *,
         is_shared: bool = False,
     ) -> None:
-        """Create the fleet without reserving anything.
+        """Create the object that places one pool's samplers on the cluster. Nothing is reserved yet.
 
         Args:
             kind: "sampler" or "teacher".
             cluster: the connected cluster.
             places: the placement groups that were reserved at startup.
-            settings: returns a sampler's settings, given its slot and resources.
-            sizes: returns the resources of a slot's sampler.
-            preparer: prepares nodes for samplers that start later.
-            is_shared: whether samplers are colocated with learner ranks. Then they can use only `places`.
+            settings: returns a sampler's settings, given its index in the pool and its resources.
+            sizes: returns a sampler's resources, given its index in the pool.
+            preparer: checks new nodes and downloads the model to them, for samplers that start later.
+            is_shared: whether samplers share GPUs with learner ranks. If so, nothing beyond `places` can be reserved.
         """
         self._kind, self._cluster, self._places, self._is_shared = kind, cluster, places.samplers, is_shared
         self._settings, self._sizes, self._preparer = settings, sizes, preparer
@@ -319,9 +321,9 @@ def _sampler_settings(config: RunConfig, size: SamplerPlan, slot: int, initial_v
 
 
 def _cpu_binding(config: RunConfig, slot: int, workers: int) -> str:
-    """Return the CPU cores of each worker of a sampler, such as "0,1|2,3" for two workers.
+    """Return the CPU cores to bind a sampler's tensor-parallel workers to, such as "0,1|2,3" for two workers.
 
-    Only cores that this process may use are assigned. If there are too few, the assignment wraps around.
+    Only cores that this process may use are assigned. If there are too few, several workers share a core.
     """
     cores = sorted(os.sched_getaffinity(0))
     threads = min(config.cluster.cpus_per_sampler, len(cores))
@@ -333,11 +335,11 @@ def _cpu_binding(config: RunConfig, slot: int, workers: int) -> str:
 def resolve_backend(config: RunConfig, device: Device, of: WeightsOf = "policy") -> WeightBackend:
     """Choose the backend that transfers weights from the learner to samplers on `device`.
 
-    CPU samplers always use gloo. GPU samplers use `sync.backend`. Its value auto means ipc if the samplers share GPUs
-    with the learner, and nccl otherwise.
+    CPU samplers always use gloo. GPU samplers use the setting `sync.backend`. If that setting is "auto", they use CUDA
+    IPC when they share GPUs with the learner, and NCCL otherwise.
 
-    `of="average"` selects the backend for a teacher that receives a moving average of the policy's weights. A teacher
-    never shares GPUs with the learner, so it never uses ipc.
+    Pass `of="average"` if the samplers belong to a teacher that receives a moving average of the policy's weights. A
+    teacher never shares GPUs with the learner, so it uses NCCL in place of CUDA IPC.
     """
     if device == "cpu":
         return "gloo"

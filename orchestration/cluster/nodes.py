@@ -39,9 +39,15 @@ class NodeRequirements:
     model: str | None
     """The model directory, which must contain config.json. None if the model is given by its Hub name."""
     run: str | None
-    """The run directory. None if the node cannot host a rank, since only ranks write checkpoints."""
+    """The run directory that the node must be able to reach, or None to skip that check.
+
+    Only nodes that can host a learner rank need the directory, because the ranks write checkpoints to it.
+    """
     run_id: str = ""
-    """The run ID that run.json must contain. Another ID means that the node mounts another directory at that path."""
+    """The ID of the run, which the node must find in the run directory's run.json.
+
+    A different ID means that the path leads to a different directory on the node than on the driver's machine.
+    """
     device: Device = "cpu"
     """The device that actors use on this node."""
     without: frozenset[str] = frozenset()
@@ -82,7 +88,10 @@ def unneeded_packages(config: RunConfig, *, draws: bool, learns: bool) -> frozen
 
 
 def needs_by_node(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeResources]) -> dict[str, NodeRequirements]:
-    """Return the requirements of each node whose size and labels allow it to host an actor of the run, by node ID."""
+    """Return the requirements that each node must meet, by node ID.
+
+    A node is omitted if it can host no actor of the run, because it is too small or lacks the required Ray labels.
+    """
     model, info = Path(config.model.path), config.run_path.absolute() / "run.json"
     run_id = json.loads(info.read_text(encoding="utf-8"))["run_id"] if info.is_file() else ""
     without = unneeded_packages(config, draws=bool(plan.samplers), learns=bool(plan.num_ranks))
@@ -108,10 +117,11 @@ def needs_by_node(config: RunConfig, plan: ResourcePlan, nodes: Sequence[NodeRes
 
 
 def check_cluster(config: RunConfig, cluster: Cluster) -> None:
-    """Check an existing cluster before anything is reserved on it.
+    """Check that the nodes of an existing cluster can run this run's actors, before anything is reserved.
 
     Raises:
-        ResourceError: too few nodes match the label settings, or a node lacks something that its actors need.
+        ResourceError: too few nodes have the Ray labels that the configuration requires, or a node lacks something
+            that its actors need.
     """
     nodes = nodes_of_cluster()
     if not cluster.plan.can_grow:
@@ -122,7 +132,9 @@ def check_cluster(config: RunConfig, cluster: Cluster) -> None:
 
 
 def check_new_nodes(config: RunConfig, cluster: Cluster, kinds: Sequence[str]) -> None:
-    """Check the nodes that joined the cluster after the initial check and are reserved for the given kinds of actor.
+    """Check the new nodes on which actors of the given kinds, such as "sampler", are about to start.
+
+    A node is new if it joined the cluster after the run's first check of all nodes.
 
     Raises:
         ResourceError: a node lacks something that its actors need.
@@ -160,7 +172,10 @@ def prepare_learner_nodes(config: RunConfig, cluster: Cluster) -> None:
 
 
 def _are_reachable_or_dead(node_ids: Collection[str]) -> bool:
-    """Return whether Ray's view of these nodes is current: each node that Ray lists as alive accepts a connection."""
+    """Return False if one of these nodes is unreachable although Ray still lists it as alive.
+
+    Ray takes a while to notice that a node has died.
+    """
     import ray
 
     try:
@@ -205,7 +220,7 @@ def _ask(wanted: Mapping[str, NodeRequirements]) -> dict[str, list[str]]:
     late = ray.wait(list(checks.values()), num_returns=len(checks), timeout=CHECK_SECONDS)[1] if checks else []
     for check in late:
         ray.cancel(check, force=True)
-    silent = [f"it did not answer within {CHECK_SECONDS:g} s"]
+    silent = [f"the node's requirements check did not finish within {CHECK_SECONDS:g} s"]
     return {node_id: silent if check in late else _read_check(check) for node_id, check in checks.items()}
 
 
@@ -252,11 +267,12 @@ class NodePreparer:
         self._downloads: dict[str, Downloads] = {}
 
     def poll(self, node_id: str) -> bool:
-        """Start or continue the preparation of a node, and return whether a sampler can start there.
+        """Advance a node's check and model download, and return True once a sampler can start on that node.
 
         Raises:
-            ResourceError: the preparation failed. If the node itself is at fault, it is added to
-                `Cluster.rejected_nodes`. After a timeout or a Hub error, the next call tries again.
+            ResourceError: the check or the download failed. A node that is unsuitable, for example because it lacks
+                a package, is added to `Cluster.rejected_nodes`. After a timeout or a download error, the next call
+                tries again.
         """
         try:
             if node_id in self._cluster.rejected_nodes:
@@ -293,7 +309,7 @@ class NodePreparer:
         check, began = self._checks[node_id]
         if not ray.wait([check], timeout=0)[0]:
             if time.monotonic() - began > CHECK_SECONDS:
-                raise TimeoutError(f"it did not answer within {CHECK_SECONDS:g} s")
+                raise TimeoutError(f"the node's requirements check did not finish within {CHECK_SECONDS:g} s")
             return False
         del self._checks[node_id]
         if problems := _read_check(check):

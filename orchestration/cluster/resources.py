@@ -22,7 +22,7 @@ _FEWER_ACTORS_ADVICE = (
     "learner.num_ranks"
 )
 _COLOCATE_ADVICE = ", or set cluster.colocate=true to share each GPU between a sampler and a rank"
-_CAN_GROW = "If the cluster has an autoscaler, set cluster.can_grow=true and cluster.device to wait for more nodes."
+_CAN_GROW = 'To wait for an autoscaler to add nodes, set cluster.can_grow=true and cluster.device="cuda" (or "cpu").'
 _LABEL_SETTINGS = {
     "sampler": "cluster.sampler_labels",
     "teacher": "cluster.sampler_labels",
@@ -42,7 +42,7 @@ def bundle_of(cpus: float, gpus: float) -> dict[str, float]:
 
 
 class Demand(NamedTuple):
-    """Resources that must fit on one node, and the labels that this node needs."""
+    """A request for resources on a single node, with the Ray labels that the node must have."""
 
     bundle: dict[str, float]
     labels: Mapping[str, str]
@@ -88,25 +88,31 @@ class ResourcePlan:
     colocate: bool
     """Whether samplers and ranks share the same GPUs and use them alternately."""
     local_gpus: int
-    """Number of GPUs to give a local Ray instance."""
+    """Number of GPUs to declare to Ray if the run starts its own local Ray instance."""
     offloads_learner: bool = True
     """Whether colocated ranks move their optimizer state to host memory while the samplers generate."""
     sequence_parallel_size: int = 1
     """Number of consecutive ranks in a sequence-parallel group, which must stay on one node."""
     selectors: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
-    """Node label selectors by the name of their setting. Empty for a local Ray instance."""
+    """Maps a setting, such as `cluster.sampler_labels`, to the Ray node labels that it requires.
+
+    The mapping is empty for a local Ray instance.
+    """
     can_grow: bool = False
     """Whether the cluster has an autoscaler that adds and removes nodes."""
     available_gpus: int = 0
     """Number of GPUs in the machine or cluster when the plan was made."""
 
     def labels_for(self, kind: str) -> Mapping[str, str]:
-        """Return the node label selector for a "sampler", "teacher", "rank", "pair" (colocated) or "voter"."""
+        """Return the Ray labels that a node must have to host this kind of actor.
+
+        `kind` is "sampler", "teacher", "rank", "voter" (a voting worker) or "pair" (a rank and a sampler on one GPU).
+        """
         return self.selectors.get(_LABEL_SETTINGS[kind], {})
 
     @property
     def rank_kind(self) -> str:
-        """The kind of placement group that holds the learner ranks: "pair" when colocated, otherwise "rank"."""
+        """The kind of the learner's placement groups: "pair" if ranks share GPUs with samplers, otherwise "rank"."""
         return "pair" if self.colocate else "rank"
 
     @property
@@ -125,14 +131,14 @@ class ResourcePlan:
     def ranks_per_block(self) -> int:
         """The number of consecutive learner ranks that must be placed together on one node.
 
-        The number is chosen so that no sequence-parallel group is split across nodes. If samplers share the ranks'
-        GPUs, no tensor-parallel sampler is split either.
+        The ranks of a sequence-parallel group must share a node. So must the ranks whose GPUs are also used by one
+        tensor-parallel sampler. The result is the least common multiple of the two group sizes.
         """
         return math.lcm(self.sequence_parallel_size, self.samplers[0].tensor_parallel_size if self.colocate else 1)
 
     @property
     def cpus_per_shared_gpu(self) -> int:
-        """Logical CPUs to reserve with each GPU that a sampler worker and a learner rank share: the sum for both."""
+        """Logical CPUs to reserve for each shared GPU: those of one sampler worker plus those of one learner rank."""
         return self.samplers[0].cpus // self.samplers[0].tensor_parallel_size + self.cpus_per_rank
 
     def num_shared_gpus(self, num_samplers: int) -> int:
@@ -160,7 +166,10 @@ class ResourcePlan:
         return [Demand(bundle, self.labels_for(kind)) for kind, bundle in needs]
 
     def bundles(self, num_samplers: int | None = None) -> list[dict[str, float]]:
-        """List the resources of `demands` without their labels."""
+        """List the run's Ray resource bundles. Each bundle must fit on a single node.
+
+        `num_samplers` is the number of samplers to plan for. None means the initial number.
+        """
         return [demand.bundle for demand in self.demands(num_samplers)]
 
     @property
@@ -216,13 +225,17 @@ class ResourcePlan:
                 for amounts in (pieces, sizes)
             )
             raise ResourceError(
-                f"The run's actors do not fit on the nodes. The run needs blocks of {wanted} {kind}s (count x size), "
-                f"and each block must fit on one node. The nodes have {have}. "
+                f"The run's actors do not fit on the nodes, because an actor cannot be split across nodes. "
+                f"The run needs {wanted} {kind}s (number of actors x size of each). Learner ranks that must "
+                f"share a node count as one actor. The cluster has {have} (number of nodes x size of each). "
                 f"Lower rollout.tensor_parallel_size, rollout.num_samplers or learner.num_ranks. {_CAN_GROW}"
             )
 
     def check_labels(self, nodes: Sequence[NodeResources]) -> None:
-        """Raise ResourceError if a setting restricts actors to labeled nodes that cannot hold them all."""
+        """Raise ResourceError if the actors do not fit on the nodes that have the required Ray labels.
+
+        Settings such as `cluster.sampler_labels` define which labels are required.
+        """
         for setting, selector in self.selectors.items():
             matching = [node for node in nodes if matches(selector, node.labels)]
             bundles = [demand.bundle for demand in self.demands() if demand.labels == selector]
@@ -230,10 +243,11 @@ class ResourcePlan:
                 pieces, sizes = [one.get(kind, 0) for one in bundles], [node.total.get(kind, 0) for node in matching]
                 if never_fits([piece for piece in pieces if piece], sizes):
                     raise ResourceError(
-                        f"The actors pinned by {setting} ({describe_selector(selector)}) need {sum(pieces):g} {kind}s, "
-                        f"up to {max(pieces):g} on one node. {len(matching)} of {len(nodes)} nodes match, with "
-                        f"{sum(sizes):g} {kind}s. Label more nodes (ray start --labels), change the setting, or set "
-                        f"rollout.num_samplers and learner.num_ranks to fit. {_CAN_GROW}"
+                        f"The nodes that {setting} allows ({describe_selector(selector)}) cannot hold their actors. "
+                        f"These actors need {sum(pieces):g} {kind}s in total, and the largest needs {max(pieces):g} on "
+                        f"a single node. {len(matching)} of {len(nodes)} nodes have the required Ray labels. "
+                        f"Together they have {sum(sizes):g} {kind}s. Label more nodes (ray start --labels), change "
+                        f"the setting, or lower rollout.num_samplers or learner.num_ranks. {_CAN_GROW}"
                     )
 
     def describe(self) -> list[str]:
@@ -279,7 +293,7 @@ class ResourcePlan:
 
 
 def resolve_device(config: RunConfig, cluster: Mapping[str, float] | None = None) -> tuple[Device, int]:
-    """Choose the run's device, and return it with the number of GPUs to give a local Ray instance.
+    """Choose between "cpu" and "cuda" for the run. Return (device, number of GPUs for a local Ray instance).
 
     `cluster` holds the total resources of an existing cluster. None means that the run uses this machine.
     """
@@ -375,13 +389,16 @@ def _selectors(config: RunConfig) -> dict[str, Mapping[str, str]]:
 def _plan_sampler(
     config: RunConfig, kind: FleetSection, device: Device, index: int = 0, colocate: bool = False
 ) -> SamplerPlan:
-    """Plan one sampler from `kind`, an entry of `rollout.fleet`. Raise ResourceError if it needs a GPU in a CPU run."""
+    """Return the device and resources of one sampler, given its entry (`kind`) in `rollout.fleet`.
+
+    Raise ResourceError if the entry asks for a GPU but the run uses only CPUs.
+    """
     wanted, workers = device if kind.device == "auto" else kind.device, kind.tensor_parallel_size
     if wanted == "cuda" and device == "cpu":
         where = "there is no GPU" if config.cluster.device == "auto" else "cluster.device is cpu"
         raise ResourceError(
-            f"rollout.fleet.{index} ({kind.num_samplers} samplers) needs device cuda, but {where}. Set its device "
-            "to auto or cpu, or give the run GPUs with cluster.device and cluster.address."
+            f"The entry rollout.fleet.{index} asks for {kind.num_samplers} GPU samplers, but {where}. Set the entry's "
+            'device to "auto" or "cpu". To use GPUs instead, set cluster.device=cuda on a machine or cluster with GPUs.'
         )
     gpus = (workers / 2 if colocate else workers) if wanted == "cuda" else 0
     return SamplerPlan(wanted, workers, config.cluster.cpus_per_sampler * workers, gpus)
@@ -476,10 +493,10 @@ def least_used(
 def most_used(
     bundle: Mapping[str, float], nodes: Sequence[NodeResources], used: Mapping[str, int]
 ) -> NodeResources | None:
-    """Return the node with room for `bundle` that already holds the most such bundles, or None if no node has room.
+    """Choose the fullest node that still has room for `bundle`. Return None if no node has room.
 
-    `used` counts bundles by node ID. A node that is full according to `used` is skipped even if Ray reports free
-    resources on it, because Ray's report can be out of date.
+    `used` gives the number of such bundles on each node, by node ID, and the node with the highest number wins. A node
+    needs room according to both `used` and Ray's report of free resources, because that report can be out of date.
     """
     roomy = [
         node
@@ -492,11 +509,13 @@ def most_used(
 def assign_best_fit(
     wide: Mapping[str, Mapping[str, float]], nodes: Sequence[NodeResources]
 ) -> tuple[dict[str, str], list[NodeResources]]:
-    """Assign multi-GPU bundles to nodes by best fit, starting with the largest bundle.
+    """Assign each multi-GPU bundle in `wide` to the node with the fewest free resources that can hold it.
+
+    Larger bundles are assigned first.
 
     Returns:
-        The node ID for each bundle name, and the nodes with their remaining resources. Bundles that do not fit are left
-            out.
+        A pair. The first item maps each bundle's name to a node ID, and omits bundles that do not fit. The second item
+        lists the nodes with their remaining resources.
     """
     found, rooms = {}, {node.node_id: node for node in nodes}
     for name, bundle in sorted(wide.items(), key=lambda one: _size(one[1]), reverse=True):
@@ -521,10 +540,10 @@ def assign_to_fewest_nodes(bundle: Mapping[str, float], count: int, nodes: Seque
 
 
 def never_fits(pieces: Sequence[float], nodes: Sequence[float]) -> bool:
-    """Return whether it is certain that items of the sizes `pieces` cannot be packed into bins of the sizes `nodes`.
+    """Return True if items of the sizes `pieces` certainly do not fit into bins of the sizes `nodes`.
 
-    If each item size divides the next larger one, as with 1, 2, 4 and 8, greedy packing decides this exactly. For other
-    sizes, the result is True only if one item is larger than every bin, or the items exceed the total capacity.
+    The answer is exact if each item size divides the next larger one, as with 1, 2, 4 and 8. For other sizes, False
+    does not prove that the items fit, because only the largest item and the total size are checked.
     """
     sizes, gaps = sorted(set(pieces)), sorted(nodes)
     if sum(pieces) > sum(gaps) or (pieces and max(pieces) > max(gaps, default=0)):
@@ -610,7 +629,8 @@ def teacher_of(config: RunConfig, labels: Plugin | None = None) -> Teacher | Non
 def started_teacher(config: RunConfig) -> Teacher | None:
     """Return the teacher model whose samplers must start with the run, or None if the run needs no teacher.
 
-    Normally this is the teacher of `voting.labels`. If `guard.actions` includes `switch_vote`, it is the teacher of
-    `guard.safe_labels`, the label source to which the collapse guard switches after an alarm.
+    Normally this is the teacher that `voting.labels` names. However, the collapse guard's `switch_vote` action changes
+    the label source to `guard.safe_labels` during the run. If that action is enabled, the teacher that
+    `guard.safe_labels` names is returned instead.
     """
     return teacher_of(config, config.guard.safe_labels if "switch_vote" in config.guard.actions else None)

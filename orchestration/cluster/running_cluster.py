@@ -25,7 +25,8 @@ def ask_cluster(address: str, expression: str, seconds: float = 60) -> Any:
             raise ResourceError(
                 f"{where} is {named}, which is the address of Ray's job server. Only job commands such as "
                 "`quorum submit` use that address. This command needs the cluster's own HOST:PORT (port 6379 by "
-                "default). Set cluster.address to that HOST:PORT or to local, or unset RAY_ADDRESS."
+                'default). Set cluster.address to that HOST:PORT, or to "local" to run on this machine. If the address '
+                "came from RAY_ADDRESS, you can also unset that variable."
             )
     code = (
         "import sys, json, ray, ray.util.scheduling_strategies;"
@@ -68,7 +69,7 @@ def processors_of(address: str, *, beside_gpus: bool) -> list[str]:
 
     Args:
         address: the cluster's address.
-        beside_gpus: whether to query a cluster that has GPUs. If False, the result for such a cluster is empty.
+        beside_gpus: if False, return an empty list whenever the cluster has a GPU. If True, always query the nodes.
     """
     read = "ray.remote(num_cpus=0)(lambda: open('/proc/cpuinfo').read())"
     place = "ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(node['NodeID'], soft=False)"
@@ -80,9 +81,10 @@ def processors_of(address: str, *, beside_gpus: bool) -> list[str]:
 
 
 def _error_line(stderr: str) -> str:
-    """Return the last line of a traceback that starts with an exception name, or its final line if none does.
+    """Return the line of a traceback that names the exception, such as "ConnectionError: ...".
 
-    The final line alone is not enough, because an exception's message can span several lines.
+    That line need not be the final one, because an exception's message can span several lines. If no line names an
+    exception, the final line is returned.
     """
     lines = stderr.strip().splitlines() or ["no message"]
     return next((line for line in reversed(lines) if re.match(r"[A-Za-z_][\w.]*(Error|Exception)\b", line)), lines[-1])

@@ -1,7 +1,7 @@
 """Changes the number of samplers during a run, either when `quorum scale` asks or through `rollout.autoscale`.
 
-Commands reach the run through a small Ray actor on the driver's node, called the control actor. It passes their
-requests to the driver, and returns the run's status to them.
+Commands such as `quorum scale` talk to the run through the control actor, a small Ray actor on the driver's node. The
+control actor passes scaling requests to the driver, and reports the run's status to the commands.
 """
 
 from __future__ import annotations
@@ -101,7 +101,10 @@ class Control:
         return self._status | {"age_seconds": time.monotonic() - self._posted_at}
 
     def exchange(self, status: dict[str, Any]) -> int | None:
-        """Store the driver's status. Return the number of samplers last requested since the previous call, or None."""
+        """Store the driver's status, and hand the driver the pending scaling request.
+
+        Return the requested number of samplers, or None if no request has arrived since the previous call.
+        """
         self._status, self._posted_at = status, time.monotonic()
         order, self._request = self._request, None
         return order
@@ -169,7 +172,10 @@ def connected(run: Path) -> Iterator[RunControl]:
         try:
             run_within(CONNECT_SECONDS, lambda: _join(info), "connecting")
         except TimeoutError as exc:
-            raise ResourceError(f"The Ray cluster of run {run} at {info.address} did not answer: {exc}") from exc
+            raise ResourceError(
+                f"The Ray cluster of run {run} at {info.address} did not answer ({exc}). Check that the run is still "
+                "running, and try again."
+            ) from exc
         try:
             actor = ray.get_actor(ACTOR_NAME, namespace=info.namespace)
         except ValueError as exc:
@@ -239,12 +245,9 @@ def _join(info: RunInfo) -> None:
 _LOG = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.5
-"""Minimum interval between two exchanges of status and requests with the control actor."""
+"""Minimum interval between two calls in which the driver posts its status and fetches scaling requests."""
 CLUSTER_FULL_SECONDS = 3600.0
-"""Seconds for which autoscaling stops growing after it finds the cluster full.
-
-During this time, it does not ask for more samplers than the cluster had room for.
-"""
+"""Seconds to wait before autoscaling tries again to add samplers to a cluster that was full."""
 
 
 class Scaling:
@@ -261,10 +264,14 @@ class Scaling:
         phase: Callable[[], str] = lambda: "",
         policy: Autoscaler | None = None,
     ) -> None:
-        """Create the object that scales `pool`, the samplers of the model in training.
+        """Prepare to scale `pool`, the samplers of the model in training.
 
-        `control` is the actor that receives `quorum scale` requests. `phase` returns a description of what the driver
-        is doing. `policy` is the autoscaler, or None if the run scales only on request.
+        Args:
+            actors: the run's actors.
+            pool: the samplers to scale.
+            control: the Ray actor that receives `quorum scale` requests.
+            phase: returns a description of what the driver is doing, for the run's status.
+            policy: the autoscaler, or None if the run scales only on request.
         """
         self._actors, self._pool, self.control, self._phase, self._policy = actors, pool, control, phase, policy
         self.step = 0
@@ -333,7 +340,10 @@ class Scaling:
         }
 
     def after_step(self, step: int, wait: StepWait) -> None:
-        """Record that `step` steps are done. If autoscaling is on, adjust the number of samplers based on `wait`."""
+        """Record a finished step, and adjust the number of samplers if autoscaling is on.
+
+        `step` is the number of completed steps. `wait` says how long the learner and the samplers waited in the step.
+        """
         self.step = step
         if self._policy is None:
             return
@@ -391,7 +401,7 @@ class Autoscaler:
         self._section = section
         self._waits: list[StepWait] = []
         self._measured = 0
-        """The number of samplers during the steps in `_waits`."""
+        """The number of samplers that were running while the waiting times in `_waits` were measured."""
 
     def observe(self, wait: StepWait, *, num_wanted: int, num_ready: int) -> int:
         """Record a finished step, and return the number of samplers to use from now on.

@@ -60,7 +60,10 @@ class DetectorOptions(Options):
     """Options that all detectors share."""
 
     weight: Annotated[float, Field(gt=0, le=1)] = 0.5
-    """Amount added to the guard's score while the detector is tripped. By default, a total of 1 raises the alarm."""
+    """Amount that this detector adds to the guard's collapse score (0 to 1) while it is tripped.
+
+    By default, the guard raises its alarm when the score reaches 1.
+    """
     persist: Annotated[int, Field(ge=1)] = 1
     """Number of consecutive measurements that must exceed the threshold before the detector trips."""
 
@@ -98,9 +101,9 @@ class PeakLossOptions(LossOptions):
 class PeakLoss:
     """Trips when a metric has fallen by a given fraction from its peak, which catches slow declines.
 
-    A peak counts only if it lasted for `persist` consecutive measurements, so one lucky value cannot set it. This
-    matters for metrics that compare each evaluation with the run's first evaluation. Their first value is inflated,
-    because that evaluation is compared with itself.
+    A peak counts only if it lasted for `persist` consecutive measurements, so shorter spikes are ignored. Such a spike
+    is normal in a metric that measures agreement with the run's first evaluation: the first value is inflated, because
+    that evaluation is compared with itself.
     """
 
     options: PeakLossOptions
@@ -144,10 +147,10 @@ class DeclineOptions(LossOptions):
     If a row of metrics lacks it, the noise is taken to be 0.
     """
     sigmas: Annotated[float, Field(ge=0)] = 5.0
-    """Required drop from the best mean to the recent mean, in standard deviations of their difference.
+    """Smallest drop that trips the detector, in standard deviations of the drop's sampling noise.
 
-    The default is high because the best mean is partly luck: the best of 100 noisy values already lies about 2.5
-    standard deviations above their average.
+    The drop is the metric's best earlier mean minus its recent mean. The default is high because the best mean is
+    partly luck: the best of 100 noisy values already lies about 2.5 standard deviations above their average.
     """
     window: Annotated[int, Field(ge=1)] = 5
     """Largest number of recent values that are averaged before they are compared with earlier values."""
@@ -209,10 +212,10 @@ class DriftOptions(DetectorOptions):
     `factor`, `change` and `sigmas` are all reached.
     """
     baseline: Literal["first", "past"] = "past"
-    """Which earlier values the metric is compared with. Their median is the baseline.
+    """Which earlier values form the baseline. The metric is compared with their median.
 
-    `first` uses the run's first `window` values. `past` uses the latest `window` values, so it ignores slow trends and
-    adapts to a lasting change.
+    `first` uses the run's first `window` values. `past` uses the latest `window` values. With `past`, the baseline
+    follows the metric, so a slow trend does not trip the detector.
     """
     window: Annotated[int, Field(ge=2)] = 50
     """Number of earlier values whose median is the baseline for comparison."""
@@ -258,7 +261,7 @@ class Drift:
         )
 
     def _departure(self, value: float, middle: float) -> float:
-        """Return the distance from the baseline median `middle`, divided by the distance that trips the detector."""
+        """Return how far `value` has moved from the baseline `middle`, scaled so that 1 trips the detector."""
         options = self.options
         # Consecutive differences estimate the noise without being inflated by a trend.
         steps = [abs(after - before) for before, after in pairwise(self._past)]
@@ -341,7 +344,10 @@ def _level(amount: float, threshold: float) -> float:
 
 
 def _sustained_minimum(last: deque[float]) -> float:
-    """Return the lowest value in `last`, which is the level that held throughout. Return 0 until the deque is full."""
+    """Return the level that a metric held throughout its recent values (`last`), which is their minimum.
+
+    Return 0 while `last` holds fewer than `last.maxlen` values.
+    """
     return min(last) if len(last) == last.maxlen else 0.0
 
 
@@ -435,14 +441,16 @@ DETECTORS: Registry = {
     "consistency": _detector_entry(PeakLoss, PeakLossOptions, "eval/consistency_share", loss=0.15),
     "view_agreement": _detector_entry(PeakLoss, PeakLossOptions, "vote/view_agreement", loss=0.15, smooth=10),
 }
-"""The collapse detectors by the name used in `guard.detectors`.
+"""The built-in collapse detectors, keyed by the names that `guard.detectors` accepts.
 
-Each entry holds the detector's options class, and a `target` callable that builds the detector from those options.
+Each entry holds the class of a detector's options, and a callable that creates the detector from those options.
 """
 
 
 def make_detectors(plugins: Sequence[Plugin]) -> Mapping[str, tuple[Detector, float]]:
     """Create the configured detectors and return a mapping from name to (detector, weight).
+
+    A detector's weight is the amount that it adds to the collapse score while it is tripped.
 
     Args:
         plugins: the entries of `guard.detectors`. If empty, all registered detectors are created with their defaults.
@@ -490,11 +498,13 @@ class Verdict:
 
     step: int
     score: float
-    """The collapse score in [0, 1]. It is the larger of two values, capped at 1.
+    """The collapse score, from 0 (no sign of collapse) to 1.
 
-    The first value is the sum of the weights of the tripped detectors. If several watch the same metric, only the
-    largest weight counts. The second value is the largest product of a detector's weight and its closeness to tripping
-    (0 to 1).
+    Each detector has a configured weight. The score is the larger of these two values, capped at 1:
+
+    - The sum of the weights of the tripped detectors. Detectors that watch the same metric count once, with the
+      largest of their weights.
+    - The highest partial score of a single detector, which is its weight times its closeness to tripping (0 to 1).
     """
     tripped: Mapping[str, Reading] = field(default_factory=dict)
     """The latest reading of each tripped detector, by name, with the highest weight first."""
@@ -502,10 +512,10 @@ class Verdict:
     is_new: bool = False
     """Whether the alarm started with the latest row of metrics, rather than earlier."""
     newest: int = 0
-    """Identifies the latest evidence behind the score, as a position in the sequence of metric rows (from 1).
+    """The number (from 1) of the last metric row that gave new evidence for the collapse score.
 
-    It is the last row that updated any tripped detector. If none is tripped, it is the last row that updated the
-    detector with the largest contribution to the score.
+    Callers use it to avoid reacting twice to the same evidence. A row gives evidence if it updates a tripped detector.
+    If no detector is tripped, the row must update the detector that contributes most to the score.
     """
 
     @property
@@ -593,7 +603,8 @@ def rows_of_run(path: Path, branch: int | None = None, names: Sequence[str] | No
 
     Args:
         path: the run directory. If it has no metrics.jsonl, the result is empty.
-        branch: ignore rows that were written after more than this many rollbacks. None sets no limit.
+        branch: a rollback number. Rows from later rollbacks are ignored, so 0 reads the run as it was before its first
+            rollback. None sets no limit.
         names: the metrics to read. None reads all metrics.
     """
     rows = [
@@ -621,7 +632,8 @@ def _finite_metrics(row: Mapping[str, Any]) -> dict[str, float]:
 def health_of_run(path: Path, branch: int | None = None) -> dict[int, float]:
     """Return a run's eval/health (accuracy estimated without labels) by step.
 
-    If `branch` is given, values that were written after more than that many rollbacks are ignored.
+    `branch` is an optional rollback number. Values from later rollbacks are ignored, so 0 reads the run as it was
+    before its first rollback.
     """
     return {step: row[HEALTH] for step, row in rows_of_run(path, branch, (HEALTH,)) if HEALTH in row}
 

@@ -27,15 +27,15 @@ from ..records.run_dir import attempts_with_other_prompts
 
 FILE_NAME = "probe.jsonl"
 MIN_ANSWER_VOTES, SMALL_GROUP_SIZE = 2, 4
-"""Thresholds that decide which answers of the baseline (first) evaluation later answers are compared with.
+"""Thresholds for counting an answer as one that the baseline (first) evaluation gave.
 
-An answer needs MIN_ANSWER_VOTES completions, because a single completion may give it by accident. If at most
-SMALL_GROUP_SIZE completions of the prompt contain any answer, one completion is enough.
+An answer counts if at least MIN_ANSWER_VOTES completions gave it, because a single completion may give it by accident.
+There is one exception: if a prompt has at most SMALL_GROUP_SIZE completions with an answer, every answer counts.
 """
 MIN_ANSWERED_FRACTION = 0.5
-"""The fraction of an evaluation's completions that must contain an answer for it to become the lasting baseline.
+"""The smallest fraction of completions with an answer that an evaluation needs to serve as the baseline.
 
-The baseline is the evaluation that all later evaluations are compared with.
+Later evaluations are compared with the first evaluation that reaches this fraction.
 """
 NUM_BOOTSTRAP_SAMPLES = 100
 """The number of bootstrap samples from which eval/health_noise is estimated. 100 gives a relative error of about 7%."""
@@ -50,8 +50,9 @@ class Answered:
     majorities: Answers = field(default_factory=dict)
     """All spellings of each prompt's majority answer. Prompts without a majority are omitted."""
     given: Answers = field(default_factory=dict)
-    """Maps each prompt ID to the answers that enough completions gave (see MIN_ANSWER_VOTES), in all their spellings.
+    """Maps each prompt ID to all spellings of the answers that its completions gave.
 
+    An answer from only one completion is left out, unless very few completions gave an answer (see SMALL_GROUP_SIZE).
     Prompts without an answer are omitted.
     """
     share: float = 1.0
@@ -88,10 +89,11 @@ def _texts(tally: Tally, clusters: Sequence[int]) -> frozenset[str]:
 
 
 def matching_fraction(answers: Answers, others: Answers) -> float | None:
-    """Return the fraction of the prompts in `others` whose majority answer is the same in `answers` and `others`.
+    """Return the fraction of prompts that have the same majority answer in two evaluations.
 
-    A prompt that is missing from `answers` counts as different, so a policy that stops answering scores 0. The result
-    is None if `others` is empty.
+    Both arguments map a prompt ID to the spellings of its majority answer. Only the prompts in `others` are counted. A
+    prompt that is missing from `answers` is a mismatch, so a policy that stops answering gets 0. The result is None if
+    `others` is empty.
 
     Example:
         >>> matching_fraction({"a": frozenset({"7"})}, {"a": frozenset({"7", "7.0"}), "b": frozenset({"8"})})

@@ -53,9 +53,9 @@ class Replay:
 
     @property
     def is_false_alarm(self) -> bool | None:
-        """Whether an alarm was raised although accuracy had no lasting drop to 90% of its best value.
+        """Whether the guard raised an alarm although accuracy never collapsed. None if accuracy is unknown.
 
-        None if accuracy is unknown.
+        Accuracy has collapsed if it fell to 90% of its best value so far and was still that low when next measured.
         """
         if self.peak_step is None:
             return None
@@ -158,11 +158,12 @@ def accuracy_loss_step(accuracy: Sequence[tuple[int, float]]) -> float | None:
 
 
 def read_source(source: Path, columns: Mapping[str, str]) -> Rows:
-    """Read metric rows from a run directory, a metrics.jsonl file, or a CSV, TSV, JSON or JSONL file of curves.
+    """Read metric rows from a run directory, a metrics.jsonl file, or a table exported from another trainer.
 
-    A file of curves needs a `step` column, in any letter case. Values between logged steps are interpolated linearly,
-    except for eval/* metrics. An interpolated row is assigned to the next logged step, because a live guard could not
-    have known it earlier.
+    A table can be a CSV, TSV, JSON or JSONL file. It needs a column named `step`, in upper or lower case.
+
+    If a table skips steps, the missing values are interpolated linearly, except for eval/* metrics. An interpolated row
+    gets the number of the next logged step, because a live guard could not have known its values earlier.
 
     Args:
         source: the directory or file to read.
@@ -206,7 +207,10 @@ def _parse_curves(
     """Convert table rows to a mapping from metric to step to value, skipping empty cells."""
     column_names = list(dict.fromkeys(name for row in points for name in row if name))
     if unknown := [name for name in columns if name not in column_names]:
-        raise ConfigError(f"--column: {source} has no column {unknown[0]!r} (columns: {', '.join(column_names)}).")
+        raise ConfigError(
+            f"--column: {source} has no column {unknown[0]!r} (columns: {', '.join(column_names)}). "
+            "Name one of these columns."
+        )
     steps = next((name for name in column_names if name.lower() == "step"), None)
     if steps is None:
         raise DataError(
@@ -222,7 +226,8 @@ def _parse_curves(
                 step, found = int(float(row[steps])), float(value)
             except (TypeError, ValueError) as error:
                 raise DataError(
-                    f"{source}, row {number}, {name}: {error}. Use a number, or leave the cell empty."
+                    f"Cannot read a number in {source}, row {number}, {name}: {error}. Use a number, or leave the "
+                    "cell empty."
                 ) from error
             if math.isfinite(found):
                 curves.setdefault(metric, {})[step] = found

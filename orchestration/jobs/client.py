@@ -61,11 +61,12 @@ CALL_SECONDS, SUBMIT_SECONDS = 30.0, 600.0
 ADDRESS_VARIABLES = ("RAY_API_SERVER_ADDRESS", "RAY_ADDRESS")
 NAME, RUN, WORDS, NUMBER = "quorum_name", "quorum_run", "quorum_words", "quorum_number"
 DEADLINES, CHANGES = "quorum_deadlines", "quorum_changes"
-"""Keys in a job's metadata.
+"""Keys under which Quorum stores a run's details in the metadata of its Ray job.
 
-NAME holds the run name, RUN the run directory, and NUMBER the submission number. WORDS holds the arguments of `quorum
-train`, DEADLINES the timeouts for stopping, and CHANGES the overrides for a resumed run. The last three are stored as
-JSON.
+- NAME, RUN and NUMBER: the run's name, its directory and the submission number.
+- WORDS: the arguments of `quorum train`, as JSON.
+- DEADLINES: the timeouts for stopping the job, as JSON.
+- CHANGES: the setting overrides for a resumed run, as JSON.
 """
 RUNTIME_ENV = "quorum_runtime_env"
 """Metadata key for `Submission.runtime_env`, stored as JSON so that `quorum resume` can send it again."""
@@ -89,15 +90,15 @@ class Submission:
     words: tuple[str, ...]
     """The CONFIG argument and the overrides for `quorum train`."""
     retries: int
-    """How many times the job restarts a failed driver from the same checkpoint."""
+    """How many times the job restarts a failed driver. The count starts again after each new checkpoint."""
     working_dir: str | None
     """The directory to upload for the driver and the actors. None means that the nodes already have everything."""
     resume: bool = False
     """Whether to continue the run if it exists. The overrides in `words` then apply to the resumed run."""
     again: bool = False
-    """Whether this repeats an earlier submission with the same arguments (`words`).
+    """Whether this submission repeats an earlier one, as after `quorum resume` or the loss of a node.
 
-    If the run has already started, it resumes with its stored configuration and the arguments are ignored.
+    If the run already exists, it resumes with its stored configuration and `words` is ignored.
     """
     overrides: tuple[str, ...] = ()
     """Additional setting overrides that apply every time the job starts the driver, including after a failure."""
@@ -114,7 +115,7 @@ class Submission:
 
     @property
     def changes(self) -> tuple[str, ...]:
-        """The overrides that this submission adds to an existing run's stored configuration."""
+        """The setting overrides that this submission applies to the stored configuration of an existing run."""
         return (*(resume_overrides(self.words) if self.resume else ()), *self.overrides)
 
     @property
@@ -180,9 +181,9 @@ class Job:
 
     @property
     def exit_code(self) -> int:
-        """The exit code that `quorum train` would have returned for this job.
+        """The job's outcome as a shell exit code, which is normally the exit code of its `quorum train` process.
 
-        It is 143 (SIGTERM) for a stopped job, and 5 for a failed job that has no exit code.
+        A stopped job gives 143 (SIGTERM). A job that failed without an exit code gives 5 (training failed).
         """
         if self.state == "stopped":
             return 143
@@ -232,16 +233,16 @@ class Jobs:
         """Raise ConfigError if the job is still pending or running."""
         if job.is_live:
             raise ConfigError(
-                f"Run {job.name!r} is {job.state} at {self.address}, in the directory {job.run}. Follow it with "
-                f"`quorum logs {job.name} --follow`, stop it with `quorum stop {job.name}`, or choose another --name "
-                "and run.dir."
+                f"Run {job.name!r} is {job.state} at {self.address}, so it cannot be submitted again yet. It uses the "
+                f"directory {job.run}. Follow it with `quorum logs {job.name} --follow`, or stop it with "
+                f"`quorum stop {job.name}`. To start a separate run, choose another --name and run.dir."
             )
 
     def run_command(self, job: Job, entrypoint: str, label: str) -> Job:
-        """Start a shell command as a separate job, with the same code and runtime environment as the live `job`.
+        """Start the shell command `entrypoint` as a new Ray job, with the code and runtime environment of `job`.
 
-        Return the new job, which has the run name and directory of `job`. Its ID contains `label`. `Jobs.all` does not
-        list it, because it is not a training run.
+        Return the new job. Its ID contains `label`, and it has the same run name and run directory as `job`. `Jobs.all`
+        does not list it, because it is not a training run.
         """
         new_id = f"{job.id}-{label}-{os.urandom(4).hex()}"
         sent = self._send(new_id, entrypoint, {}, working_dir=job.working_dir, runtime_env=job.sent_env, cpus=0)
@@ -429,11 +430,11 @@ def _parse_job(details: Any) -> Job:
 # ---- Building and validating submissions
 
 STOP_DEADLINES = ("learn_seconds", "save_seconds", "stop_seconds")
-"""The `deadlines` settings whose sum is the time that a stopping driver gets before Ray kills it.
+"""The timeouts that are added up to get the grace period, the time between asking a job to stop and killing it.
 
-The sum only estimates how long the driver needs to finish its update and save a checkpoint. `learn_seconds` limits one
-micro-batch, not the whole update, and `save_seconds` limits only the time without progress. If the driver is killed
-early, a resume repeats the unsaved work.
+The grace period should let the driver finish its update and save a checkpoint. It can be too short, because
+`learn_seconds` covers only one micro-batch and a slow save can outlast `save_seconds`. A resumed run then repeats the
+steps that were not saved.
 """
 STOP_SPARE_SECONDS = 60
 """Seconds added to the sum of the `STOP_DEADLINES` timeouts before Ray kills a stopping driver."""
@@ -493,11 +494,11 @@ def submission_from_job(
     driver_cpus: float,
     runtime_env: Mapping[str, Any] | None = None,
 ) -> Submission:
-    """Build the submission that resumes the run of an earlier job. The arguments are those of `submission_from_config`.
+    """Build the submission that resumes the run of an earlier job.
 
-    `runtime_env` is merged into the earlier job's runtime environment. The overrides are checked here only for valid
-    names and values, because this machine may not see the run directory. The driver later checks them against the run's
-    stored configuration.
+    `runtime_env` is merged into the earlier job's runtime environment. `overrides` cannot be checked against the run's
+    stored configuration here, because this machine may not see the run directory. The driver does that check later. See
+    `submission_from_config` for the other arguments.
     """
     if not job.node or job.code in (DataError.exit_code, ResourceError.exit_code):
         overrides = [*job.changes, *overrides]  # The earlier driver ended before storing its overrides.
@@ -561,7 +562,7 @@ def _stop_deadlines(deadlines: DeadlineSection) -> dict[str, float]:
 
 
 def _deadlines_of_job(job: Job, overrides: Sequence[str]) -> dict[str, float]:
-    """Return the timeouts that determine how long an earlier job may take to stop, with `overrides` applied."""
+    """Return the timeouts that make up the grace period for stopping `job`, after applying `overrides` to them."""
     tree: dict[str, Any] = {"deadlines": dict(job.deadlines)}
     for word in overrides:
         apply_override(tree, word)
@@ -569,7 +570,7 @@ def _deadlines_of_job(job: Job, overrides: Sequence[str]) -> dict[str, float]:
 
 
 def _job_variables(deadlines: Mapping[str, float], working_dir: Path | None) -> dict[str, str]:
-    """Return the job's environment variables for its stop timeout and for the Git commit of the uploaded code."""
+    """Return the environment variables that give a job its grace period for stopping and its code's Git commit."""
     wait = {"RAY_JOB_STOP_WAIT_TIME_S": str(int(sum(deadlines.values()) + STOP_SPARE_SECONDS))}
     return wait if working_dir is None else wait | {COMMIT: commit()}
 
@@ -656,8 +657,8 @@ class OutageTolerantCaller:
 def follow(jobs: Jobs, job: Job, write: Write, *, resubmit: Submission | None = None) -> Job:
     """Pass a job's log to `write` as it grows, until the job ends.
 
-    If the job dies with its node, `resubmit`, if given, is submitted in its place and the new job is followed. This
-    happens at most `resubmit.retries` times.
+    If the job's node dies and `resubmit` is given, that submission is sent as a replacement, and its log is followed
+    next. The job is replaced at most `resubmit.retries` times.
 
     Returns:
         The final state of the last job.
@@ -756,8 +757,8 @@ def submitted_run(run: str, address: str | None) -> tuple[Jobs, Job] | None:
 
     Args:
         run: A path, a name under runs/, or the name of a submitted run.
-        address: The job server's address. If it is given, `run` is looked up only there. Otherwise a local run takes
-            precedence over the cluster named in the environment.
+        address: The address of Ray's job server. If it is None, a local run is looked for first. If there is no such
+            run, the address is taken from RAY_API_SERVER_ADDRESS or RAY_ADDRESS.
 
     Raises:
         ConfigError, DataError: The run does not exist, or no cluster address is known.

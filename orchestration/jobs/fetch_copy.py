@@ -41,10 +41,13 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _mark_if_finished(run: Path) -> None:
-    """Mark a restored run that had already finished, so that the driver repeats only the report and the final upload.
+    """If the restored run had already finished training, record that in a marker file for the driver.
 
-    Without the mark, the driver would refuse the run because no steps remain. If the restored copy lacks the final
-    results, such as the trained model, it is not marked and the driver resumes from its last checkpoint.
+    With the marker, the driver only writes the report and updates the remote copy again. Without it, the driver would
+    refuse to resume, because no steps remain.
+
+    No marker is created if the restored files lack the final results, such as the trained model. The driver then
+    resumes from the last checkpoint.
     """
     if read_info(run).state != "done":
         return

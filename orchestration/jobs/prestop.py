@@ -2,8 +2,10 @@
 
     python -m quorum.orchestration.jobs.prestop
 
-This is the `preStop` hook of the Kubernetes head pod. It does not wait, because Ray keeps a terminating node alive
-until its work ends or RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S expires. It uses only the standard library.
+Kubernetes runs this script as the `preStop` hook of Ray's head pod. The script uses only the standard library.
+
+It does not wait for the runs to stop, because Ray already does. Ray keeps the node alive until its work ends, for at
+most RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S seconds.
 """
 
 from __future__ import annotations

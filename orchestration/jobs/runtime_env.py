@@ -87,7 +87,7 @@ def _read(source: str) -> dict[str, Any]:
     except YamlError as error:
         raise ConfigError([f"{option}: {problem}" for problem in error.problems]) from error
     except ValueError as error:
-        raise ConfigError(f"{option} cannot be read: {error}") from error
+        raise ConfigError(f"{option} cannot be read: {error}. Give a YAML file or a JSON object.") from error
     if not isinstance(fields, dict):
         raise ConfigError(f"{option} must be a mapping with fields such as env_vars and pip.")
     return fields

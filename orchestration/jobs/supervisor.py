@@ -1,16 +1,15 @@
-"""Entry point of a submitted run: start the driver as a child process, and resume it after a failure.
+"""The supervisor, a process that starts a submitted run's driver and restarts it after a failure.
 
     python -m quorum.orchestration.jobs.supervisor --run DIR --retries K [--resume | --again] -- CONFIG [overrides]
 
 The supervisor imports no third-party package, so it is small enough to survive when the driver runs out of memory. If
 the supervisor dies, the kernel kills the driver too.
 
-The supervisor exits with the driver's exit code. If the last driver was killed by SIGKILL, the code is 5 instead of the
-usual 137, because clients take 137 to mean that the supervisor itself was killed.
+The supervisor exits with the driver's exit code, with one exception. If SIGKILL ended the driver, it exits with 5
+instead of 137. Clients would take 137 to mean that the supervisor itself was killed.
 
-The driver must receive exactly one stop signal, because a second one makes it exit without a checkpoint. When Ray stops
-a job, it signals the driver directly, so the supervisor does not forward Ray's signal. If the first signal comes from
-any other process, the supervisor forwards it.
+A driver that receives a second stop signal exits without saving a checkpoint. The supervisor therefore forwards at most
+one signal. It never forwards a signal from Ray, because Ray also signals the driver directly.
 """
 
 from __future__ import annotations
@@ -33,18 +32,22 @@ RETRIED = (1, 5)
 NO_RESOURCES = 4
 """The driver's exit code for missing resources, such as GPUs.
 
-It leads to a retry only if the run obtained its resources before, because a lost node may be replaced.
+If the run had enough resources earlier, the driver is restarted, because the cluster may replace a lost node. If the
+run never had enough, the job fails at once.
 """
 KEPT_FAILING = 5
-"""The supervisor's exit code when no retry is left and the last driver was killed."""
+"""The supervisor's exit code if SIGKILL ended the driver and no retries are left."""
 FIRST_WAIT_SECONDS, LONGEST_WAIT_SECONDS = 2.0, 60.0
-"""The delay before restarting the driver starts at the first value and doubles up to the second.
+"""The first and the longest delay, in seconds, before a failed driver is restarted. Each retry doubles the delay.
 
-If the driver lacked resources, the longest delay is used at once. Recovery from a lost node is slow: a file server
-keeps that node's lock on the run directory for about 90 s, and a replacement node takes minutes to start.
+A driver that lacked resources always gets the longest delay, because recovery from a lost node is slow. A file server
+keeps the lost node's lock on the run directory for about 90 s, and a replacement node takes minutes to start.
 """
 RESOURCE_WAIT_SECONDS = 3600.0
-"""Seconds to wait for lost nodes to return. Until then, a driver that fails for lack of resources costs no retry."""
+"""Seconds for which the supervisor waits for the cluster to replace lost nodes.
+
+During this time, restarts caused by missing resources do not count toward the retry limit.
+"""
 LOOK_SECONDS = 0.2
 _STOPPING = (signal.SIGTERM, signal.SIGINT)
 _PR_SET_PDEATHSIG = 1
@@ -68,7 +71,10 @@ def exit_code(code: int) -> int:
 
 
 def resume_overrides(arguments: Sequence[str]) -> list[str]:
-    """Return the overrides among the arguments of `quorum train` that apply to a resumed run: all except run.dir."""
+    """Return the setting overrides to apply to a resumed run, given the arguments of `quorum train`.
+
+    The CONFIG argument and any override of run.dir are left out.
+    """
     return [word for word in arguments[1:] if word.partition("=")[0].strip() != "run.dir"]
 
 
@@ -107,9 +113,9 @@ class Supervisor:
 
         Args:
             arguments: The CONFIG argument and the overrides for a new run.
-            resume: Continue the run if it exists, and apply the overrides in `arguments` to it.
-            again: Continue the run if it exists, but ignore `arguments` then. An earlier submission already stored them
-                in the run's configuration, which may have been changed since.
+            resume: If the run exists, continue it and apply the overrides in `arguments`.
+            again: If the run exists, continue it and ignore `arguments`. Use this when a job is submitted again, so
+                that its original arguments do not undo later changes to the run's configuration.
         """
         if (resume or again) and (code := self._fetch_copy(arguments)):
             return code

@@ -1,4 +1,7 @@
-"""Check a job's working directory before Ray uploads it: its size, and whether it has every file that the run reads."""
+"""Checks a job's working directory before Ray uploads it to the cluster.
+
+The upload must fit Ray's size limit, and it must contain every local file that the run reads.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,10 @@ _SHIPPED_DATA = "data/demo/"
 _READ_SUFFIXES = frozenset(
     ".safetensors .bin .json .jsonl .parquet .arrow .csv .tsv .gz .model .tiktoken .txt .jinja .py .yaml".split()
 )
-"""File types that a run may read from a model or data directory. The upload check requires only these files."""
+"""Extensions of the files that a run may read from a model or data directory.
+
+Files with other extensions may be left out of the upload to the cluster without causing an error.
+"""
 
 
 def uploaded_files(working_dir: Path, excludes: Sequence[str] = ()) -> set[Path]:
@@ -79,10 +85,10 @@ def _format_mib(size: float) -> str:
 
 
 def check_needed_files(config: RunConfig, source: str, working_dir: Path, excludes: Sequence[str] = ()) -> None:
-    """Raise ConfigError if the run needs a local file, given by a relative path, that would not be uploaded.
+    """Raise ConfigError if a file that the run needs would be missing from the directory sent to the cluster.
 
-    Absolute paths are not checked, because they may exist only on the cluster's nodes. Names that match no local file
-    are not checked either, because they may refer to the Hugging Face Hub.
+    Only relative paths to existing local files are checked. An absolute path may exist only on the cluster's nodes, and
+    a name that matches no local file may refer to the Hugging Face Hub.
 
     Args:
         config: The loaded configuration.
@@ -123,7 +129,7 @@ def _config_files(source: str, working_dir: Path) -> Iterator[tuple[str, str]]:
 
 
 def _input_paths(config: RunConfig, working_dir: Path) -> Iterator[tuple[str, str]]:
-    """Yield the setting's name and the path of every model, data file, template and plug-in that may be local."""
+    """Yield (setting name, path) for each model, data file, chat template and plug-in that may be a local file."""
     for setting, value in flattened(config.model_dump(mode="json")):
         if isinstance(value, str) and value and is_path_setting(setting) and not _is_keyword(setting, value):
             yield setting, value

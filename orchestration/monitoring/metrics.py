@@ -203,7 +203,10 @@ def read_metrics(run_dir: str | Path) -> pa.Table:
 # ---- Voting metrics of a step. docs/reference/metrics.md defines each value.
 
 REVEALED = ("ground_truth", "table")
-"""The label sources that give a known answer instead of a vote. `vote/num_revealed_labels` counts their labels."""
+"""The label sources that look up a prompt's answer instead of voting on it.
+
+The metric `vote/num_revealed_labels` counts the prompts that got their label from one of these sources.
+"""
 OUTCOME_METRICS = {outcome: f"vote/{outcome.value}_share" for outcome in Outcome}
 """Maps each outcome of answer extraction, such as answered or truncated, to its metric.
 
@@ -213,9 +216,10 @@ EXTERNAL_VOTE_METRICS = {
     "vote/teacher_agreement": ("teacher", "pooled_teacher", "ema_teacher", "momentum", "anchored"),
     "vote/view_agreement": ("cross_view",),
 }
-"""Maps each metric of agreement with outside answers to the label sources that supply those answers.
+"""The metrics that compare the policy's majority answer with answers from outside its group of completions.
 
-The outside answers come from a teacher model, or from a paraphrase of the prompt. See `voting.sources`.
+The outside answers come from a teacher model, or from the policy on a paraphrase of the prompt. Each metric name maps
+to the label sources (values of `voting.labels`) for which the metric is computed.
 """
 
 
@@ -226,9 +230,10 @@ def majority_of(sizes: Sequence[int], representatives: Sequence[str]) -> str | N
 
 
 def by_cluster(cluster: Iterable[int]) -> dict[int, list[int]]:
-    """Group completion indices by answer, given the number of each completion's cluster of equivalent answers.
+    """Return the indices of the completions that gave each answer.
 
-    The largest cluster comes first. Cluster -1, for completions without an answer, comes last.
+    `cluster` holds one answer ID per completion. Equivalent answers share an ID, and -1 means no answer. The result
+    lists the most common answer first and -1 last.
 
     Example:
         >>> by_cluster([1, -1, 0, 0])
@@ -279,12 +284,13 @@ def vote_metrics(
 
     Args:
         tallies: [P] the vote counts of each of the step's P groups, including groups that a filter dropped.
-        resolutions: [P] the pseudo-label decision for each group.
-        receipts: the reward summaries of the groups that remain in the batch.
-        prompt_ids: [P] the prompt of each group. A prompt that is repeated within the step counts once in the metrics
-            that compare answers across prompts. None treats every group as a different prompt.
-        label_flips: whether each prompt's label changed since its previous occurrence, or None if unknown.
-        supported: whether each prompt's majority answer was also generated at its first occurrence, or None if unknown.
+        resolutions: [P] the chosen pseudo-label and the agreement of each group.
+        receipts: a summary of the rewards of each group that was not dropped.
+        prompt_ids: [P] the prompt of each group. Metrics that compare answers across prompts count a repeated prompt
+            only once. None treats every group as a different prompt.
+        label_flips: for each prompt, whether its pseudo-label changed since it was last used. None means unknown.
+        supported: for each prompt, whether the policy already gave the current majority answer when it first saw
+            that prompt. None means unknown.
     """
     if not tallies:
         return {}
@@ -432,11 +438,11 @@ class Alarms:
     """
 
     def __init__(self, limits: Mapping[str, float], raised: Sequence[str] = ()) -> None:
-        """Create the checker, optionally restoring its state from before a resume.
+        """Create an alarm checker with the given limits.
 
         Args:
             limits: the upper limit of each metric, by registered name.
-            raised: the `raised` property of the checker whose state is restored.
+            raised: the metrics whose alarm was already active before a resume. They are not reported a second time.
 
         Raises:
             ValueError: a metric is not registered, or a limit is NaN.
@@ -493,20 +499,21 @@ def alarm_limits(section: AlarmSection) -> dict[str, float]:
 
 
 class GapLimit:
-    """Derives the alarm limit for the mismatch between sampler and learner log-probabilities from a run's first steps.
+    """Sets the alarm limit for the mismatch between the sampler's and the learner's log-probabilities.
 
-    A fixed limit would not work, because precision and kernel differences cause a normal mismatch that varies between
-    setups. Once NUM_CALIBRATION_STEPS steps have been measured, the limit is GAP_FACTOR times their median mismatch,
+    Some mismatch is normal, and its size depends on the precision and the kernels in use. The limit is therefore
+    calibrated on the run's first NUM_CALIBRATION_STEPS measured steps. It is GAP_FACTOR times their median mismatch,
     clamped to [MIN_GAP_LIMIT, MAX_GAP_LIMIT].
     """
 
     def __init__(self, first: Sequence[float], *, has_usual: bool) -> None:
-        """Create the limit, optionally restoring its state from before a resume.
+        """Create the alarm limit for the mismatch between sampler and learner log-probabilities.
 
         Args:
-            first: the mismatches measured in the run's first steps. Empty for a new run.
-            has_usual: whether training is on-policy. If not, the limit stays at MAX_GAP_LIMIT, because the mismatch
-                then mostly reflects updates made since sampling and grows with the learning rate.
+            first: the mismatches of the run's first steps, saved before a resume. Empty for a new run.
+            has_usual: True for on-policy training, where the mismatch has a typical size to calibrate on. With False,
+                the limit stays at MAX_GAP_LIMIT. Off-policy mismatch has no typical size, because it grows with the
+                updates made since sampling.
         """
         self.first, self._is_on_policy = tuple(first), has_usual
 

@@ -1,8 +1,8 @@
 """Writes step timelines in the Chrome trace event format, which Perfetto can open.
 
 A timeline shows when the driver, the learner and each sampler worked or waited. All times use the driver's clock. The
-interval for one prompt's completions ends when the driver receives them. Its start is calculated from the generation
-time that the sampler reported.
+generation of a prompt's completions is shown as ending when the driver received them. The start of that interval is its
+end minus the generation time that the sampler reported.
 """
 
 from __future__ import annotations
@@ -36,10 +36,11 @@ LEARNER_ACTIVITIES = {
 DRIVER, FIRST_SAMPLER = 1, 10
 """Process IDs in the trace. Samplers are numbered upward from FIRST_SAMPLER."""
 PHASES, LEARNER, WAITS = 1, 2, 1
-"""Thread IDs in the trace, each of which the viewer shows as one track.
+"""Thread IDs in the trace. The trace viewer shows each thread as one horizontal track.
 
-PHASES and LEARNER belong to the driver's process. WAITS shows idle time in each sampler's process, and higher IDs there
-show generation.
+- PHASES: the driver's track, which shows the phases of a step.
+- LEARNER: the learner's track, which appears under the driver's process.
+- WAITS: each sampler's track for idle time. The sampler's tracks for generation use higher IDs.
 """
 
 
@@ -79,7 +80,10 @@ class Tracer:
     origin: float = field(default_factory=time.monotonic)
     """The time zero of the timelines, in seconds on the monotonic clock."""
     groups: list[tuple[str, Span]] = field(default_factory=list)
-    """The finished groups that a timeline may still need, as (sampler ID, interval) pairs."""
+    """The time intervals in which recent groups of completions were generated, as (sampler ID, interval) pairs.
+
+    An interval is kept as long as it may appear in a timeline that has not been written yet.
+    """
     _pending: list[tuple[Path, StepSpan]] = field(default_factory=list)
 
     def note_receipt(self, key: GroupKey, receipt: RolloutMetadata) -> None:

@@ -48,7 +48,10 @@ class AuditProcess:
         self._run_dir, self._process = run_dir, process
         self._tails = {role: RowTail(run_dir / "audit" / name) for role, name in FILES.items()}
         self._rows: dict[Role, dict[tuple[int, ...], dict[str, Any]]] = {role: {} for role in FILES}
-        """Result rows that callers may still request, by role and then by (step, rollback number, attempt number)."""
+        """Ground-truth results that were read from the subprocess's files and that a caller may still ask for.
+
+        The outer key is training or evaluation. The inner key is (step, rollback number, attempt number).
+        """
         self._was_killed = False
 
     @classmethod
@@ -90,7 +93,10 @@ class AuditProcess:
 
     @property
     def failure(self) -> str | None:
-        """A one-line reason why the audit failed. None if it is running, exited normally or was killed by `stop`."""
+        """A one-line error message if the scoring subprocess failed.
+
+        None if the subprocess is still running, exited normally or was killed by `stop`.
+        """
         code = self._process.poll()
         if not code or self._was_killed:
             return None
@@ -109,7 +115,8 @@ class AuditProcess:
             step: a step whose completions have all been written to `groups/`.
             role: Role.TRAIN for the audit/* metrics, or Role.EVAL for the eval/* metrics.
             timeout: the maximum wait in seconds.
-            place: the run's rollback number and attempt number at the time when it generated that step.
+            place: (rollback number, attempt number) of the run when it generated the step. A rollback or a restart can
+                repeat a step, and this pair says which repetition is meant.
 
         Returns:
             The metrics by name, or an empty dict if no prompt has ground truth. None if the scoring process exited or
@@ -121,7 +128,11 @@ class AuditProcess:
     def wait_for_row(
         self, step: int, role: Role, timeout: float, place: tuple[int, int] = (0, 0)
     ) -> dict[str, Any] | None:
-        """Wait like `wait_for`, but return the audit's complete result row (see docs/reference/formats.md)."""
+        """Wait up to `timeout` seconds until a step has been scored against ground truth, and return all results.
+
+        The result is the step's row of `audit/labels.jsonl` or `audit/eval.jsonl`. It is None if the scoring process
+        exited or the wait timed out. See `wait_for` for the arguments.
+        """
         deadline, rows = time.monotonic() + timeout, self._rows[role]
         for passed in [other for other in rows if other[0] < step]:
             del rows[passed]

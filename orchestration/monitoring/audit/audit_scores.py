@@ -37,7 +37,7 @@ _COLUMNS = [
 
 @dataclass(frozen=True, slots=True)
 class PromptScore:
-    """The scores of one prompt's completions against its ground-truth answer."""
+    """The result of grading one prompt's completions as correct or wrong against its ground-truth answer."""
 
     group_id: int
     prompt_id: str
@@ -46,7 +46,7 @@ class PromptScore:
     correct: tuple[bool, ...]
     """Whether each completion is correct. A completion without an answer counts as wrong.
 
-    Completions that were stopped early because the vote was already decided are omitted, both here and in `rewards`.
+    Generation can be stopped early once a vote is decided. Completions that were stopped for that reason are omitted.
     """
     majority_answer: str | None
     """The most common answer, or None if there is a tie or no answer."""
@@ -202,14 +202,16 @@ def pass_at_k(num_completions: int, num_correct: int, k: int) -> float:
 
 
 def bootstrap(scores: Sequence[np.ndarray], seed: int) -> list[Interval]:
-    """Compute means with 95% percentile bootstrap intervals, resampling prompts within each data source.
+    """Compute the mean of each per-prompt statistic, such as accuracy, with a 95% percentile bootstrap interval.
+
+    Prompts are resampled within each data source, and all data sources have equal weight in the mean.
 
     Args:
-        scores: one [P, S] array per data source, with S scores for each of its P prompts.
+        scores: one [P, S] array per data source, with S statistics for each of its P prompts.
         seed: the resampling seed. The same seed gives the same intervals.
 
     Returns:
-        [S] the macro average of each score over the data sources.
+        [S] the mean and the interval of each statistic.
     """
     generator = np.random.default_rng(seed)
     value = np.mean([source.mean(axis=0) for source in scores], axis=0)
@@ -252,17 +254,22 @@ def by_source(scores: Sequence[PromptScore]) -> dict[str, list[PromptScore]]:
 
 
 def summarize(scores: Sequence[PromptScore], seed: int = 0) -> dict[str, Any]:
-    """Aggregate the per-prompt scores of an evaluation.
+    """Compute an evaluation's accuracy statistics from its graded prompts.
 
     Args:
-        scores: the scores of all prompts that have ground truth.
+        scores: the grading results of all prompts that have ground truth.
         seed: the bootstrap seed.
 
     Returns:
-        The eval/* metrics, plus statistics for the macro average (`macro`) and for each data source (`sources`). The
-        statistics are num_prompts, num_completions, average_accuracy, majority_accuracy, generation_verification_gap
-        and pass_accuracy by k. Accuracies and the gap are (value, low, high) intervals. The result is empty if `scores`
-        is empty.
+        An empty dict if `scores` is empty. Otherwise the dict holds:
+
+        - The eval/* metrics, by name.
+        - `sources`: the statistics of each data source.
+        - `macro`: the statistics averaged over the data sources, with equal weight for each source.
+
+        Each set of statistics has num_prompts, num_completions, average_accuracy, majority_accuracy, pass_accuracy
+        (pass@k by k) and generation_verification_gap (majority accuracy minus average accuracy). The accuracies and
+        the gap are (value, low, high) tuples, where low and high bound the 95% interval.
     """
     if not scores:
         return {}
@@ -315,9 +322,10 @@ def score_table(row: Mapping[str, Any]) -> str:
 # ---- Training steps, and accuracy as a function of agreement
 
 THRESHOLDS = tuple(index / 20 for index in range(21))
-"""The agreement thresholds 0, 0.05, ..., 1.
+"""The minimum levels of agreement (0, 0.05, ..., 1) at which the accuracy of the majority vote is reported.
 
-Each is computed as index / 20. In floating point, 3 * 0.05 exceeds 0.15, so 3 votes of 20 would miss that threshold.
+The code divides by 20 instead of multiplying by 0.05 to avoid rounding errors. For example, 3 * 0.05 is slightly above
+0.15, so a prompt with 3 of 20 votes would fall below that threshold.
 """
 REWARD_TOLERANCE = 1e-6
 """Rewards are float32, so differences below this tolerance are ignored."""
@@ -329,17 +337,18 @@ PASS_RATE_BINS = {
     "audit/pass_rate_share_last_quarter": "under 100%",
     "audit/pass_rate_share_one": "all correct",
 }
-"""Maps each metric of the pass-rate histogram to its label in the report.
+"""Maps the metric for each bin of the pass-rate histogram to the bin's caption in the report.
 
-A prompt's pass rate is the fraction of its completions that are correct. Each bin starts where the previous one ends.
+A prompt's pass rate is the fraction of its completions that are correct. The bins do not overlap: "up to 50%" means
+above 25% and at most 50%.
 """
 
 
 def favored_by_reward(rewards: Sequence[float]) -> list[bool]:
     """Return, for each completion of a prompt, whether its reward is above the mean reward for that prompt.
 
-    If all rewards are equal, they are compared with 0.5 instead of the mean. As a result, with rewards of only 0 and 1,
-    exactly the completions with reward 1 are favored.
+    If all rewards are equal, none is above the mean, so they are compared with 0.5 instead. With rewards of only 0 and
+    1, the result is therefore always True for 1 and False for 0.
 
     Example:
         >>> favored_by_reward([1, 0, 0]), favored_by_reward([0.5, 0.5, 0.25, 0.25]), favored_by_reward([1, 1])
@@ -353,9 +362,10 @@ def favored_by_reward(rewards: Sequence[float]) -> list[bool]:
 
 
 def reward_matches_correctness(score: PromptScore) -> list[bool]:
-    """Return, for each completion, whether the reward treats it rightly: favored if correct, not favored if wrong.
+    """Return, for each completion, whether its reward agrees with the ground truth.
 
-    `favored_by_reward` defines "favored". The result is empty if the prompt has no rewards.
+    The two agree if a correct completion has a high reward, or a wrong completion has a low one. A reward is high if it
+    is above the prompt's mean reward (see `favored_by_reward`). The result is empty if the prompt has no rewards.
     """
     favored = favored_by_reward(score.rewards or ())
     return [is_favored == ok for is_favored, ok in zip(favored, score.correct, strict=True)] if favored else []
@@ -451,10 +461,10 @@ class PromptHistory:
 
 
 def threshold_row(scores: Sequence[PromptScore]) -> dict[str, Any]:
-    """Build one step's row of `audit/thresholds.jsonl`, which gives accuracy as a function of minimum agreement.
+    """Build one step's row of `audit/thresholds.jsonl`, which shows whether higher agreement means higher accuracy.
 
-    The row holds the `threshold_curve` of all scores, plus one curve per data source under `sources`. It is empty if
-    there are no scores.
+    The row holds the result of `threshold_curve` for all prompts together. Its `sources` field holds that result for
+    each data source. The row is empty if `scores` is empty.
     """
     if not scores:
         return {}
@@ -464,12 +474,16 @@ def threshold_row(scores: Sequence[PromptScore]) -> dict[str, Any]:
 
 
 def threshold_curve(scores: Sequence[PromptScore]) -> dict[str, Any]:
-    """Compute accuracy as a function of the minimum agreement (arXiv 2505.21444v1, figure 9).
+    """For each agreement threshold, compute the accuracy on the prompts whose vote reaches that threshold.
+
+    This is the curve in figure 9 of arXiv 2505.21444v1.
 
     Returns:
-        `num_prompts` and four lists with one entry per threshold. `threshold` is the minimum agreement, and
-        `kept_share` is the fraction of prompts that reach it. `majority_accuracy` and `average_accuracy` are measured
-        on those prompts, and are None if there are none.
+        A dict with `num_prompts` and these lists, each with one entry per threshold:
+
+        - `threshold`: the minimum fraction of completions that give the most common answer.
+        - `kept_share`: the fraction of prompts that reach the threshold.
+        - `majority_accuracy` and `average_accuracy`: the accuracies on those prompts, or None if there are none.
     """
     kept = [[score for score in scores if score.majority_ratio >= threshold] for threshold in THRESHOLDS]
     return {
@@ -482,7 +496,10 @@ def threshold_curve(scores: Sequence[PromptScore]) -> dict[str, Any]:
 
 
 def pooled(curves: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Merge one or more curves of accuracy by minimum agreement into one, giving every prompt the same weight."""
+    """Merge several results of `threshold_curve` into one, as if all their prompts had been graded together.
+
+    Each curve gives the accuracy on the prompts whose agreement reaches a threshold, for a range of thresholds.
+    """
     sizes = np.array([curve["num_prompts"] for curve in curves])
     kept = sizes[:, None] * np.array([curve["kept_share"] for curve in curves])
     result = {

@@ -40,7 +40,7 @@ from .audit_scores import Grader, PromptHistory, label_metrics, read_scored, sum
 FILE_NAME = "pass_rates.parquet"
 """The file under `audit/` that stores the pass rate of each prompt."""
 _CLOCK_TICK_NS = 1_000_000_000
-"""File systems are assumed to record modification times to at least this precision (one second, in nanoseconds)."""
+"""The coarsest resolution of file modification times that the code allows for: one second, in nanoseconds."""
 
 
 class Auditor:
@@ -71,9 +71,9 @@ class Auditor:
         self._history = PromptHistory(stream_rows(self._folder / PROMPTS_FILE))
         self._files = ClosedFiles(run_dir)
         self._waiting: list[tuple[bool, GroupFile]] = []
-        """A heap of the files that await scoring.
+        """A heap of the files of completions that have not been scored yet.
 
-        Each is paired with False if it is an evaluation, which sorts it first.
+        Each entry's flag is False for an evaluation and True otherwise, so that evaluations are scored first.
         """
         self._scanned_mtime_ns = 0
         """The modification time of `groups/` at the last scan, in nanoseconds."""
@@ -125,10 +125,11 @@ class Auditor:
 
 
 def follow(auditor: Auditor, driver: int) -> None:
-    """Score each step's completions as they are written, until the training driver closes its pipe to this process.
+    """Grade each step's completions against ground truth as they are written, until the training run ends.
 
-    `driver` is the file descriptor of that pipe. If the driver wrote FINISH before closing it, the remaining steps are
-    scored first. Otherwise the driver has died, and scoring stops after the current step.
+    `driver` is the file descriptor of a pipe from the training driver. The run has ended when that pipe closes. If the
+    driver sent the FINISH message first, all remaining steps are graded. If not, the driver has died, and grading stops
+    after the current step.
     """
     received: list[bytes] = []
     listener = threading.Thread(

@@ -102,12 +102,13 @@ def transitions(
 
     Args:
         run_dir: the run directory.
-        before: the earlier step. None selects the first scored step, skipping evaluations on since-replaced prompts.
+        before: the earlier step. None selects the first scored step. If the evaluation prompts changed during the
+            run, None selects the first evaluation on the current prompts.
         after: the later step. None selects the last scored step.
         role: whether to compare evaluation groups or training groups.
 
     Returns:
-        The prompts in four classes, each sorted by prompt ID.
+        The prompts that stayed right, turned wrong, turned right and stayed wrong, each sorted by prompt ID.
 
     Raises:
         DataError: nothing was scored for this role, a step has no scored evaluation, or `before` is not less than
@@ -116,8 +117,8 @@ def transitions(
     rows = prompt_rows(run_dir, role)
     if not rows:
         raise DataError(
-            f"{run_dir}: no prompt was scored against ground truth (role {role.value}). The comparison needs prompts "
-            "that have ground-truth answers."
+            f"Cannot compare the {role.value} steps of {run_dir}, because no prompt was scored against ground truth "
+            "in those steps. Use prompts that have ground-truth answers."
         )
     others = attempts_with_other_prompts(Path(run_dir)) if role is Role.EVAL else frozenset()
     alike = [step for step, found in rows.items() if next(iter(found.values()))["incarnation"] not in others] or [*rows]

@@ -44,9 +44,9 @@ TRIES_BEFORE_SKIP = 3
 If the tracker accepts the next row, the rejected row is skipped for good.
 """
 MAX_QUEUED_FACTS = 1000
-"""The maximum number of steps whose per-sampler measurements (`StepFacts`) may wait in memory for one tracker.
+"""The maximum length, in steps, of each tracker's queue of unsent per-sampler measurements.
 
-They must wait in memory because `metrics.jsonl` does not store them.
+These measurements need a queue in memory because, unlike other metrics, they are not stored in `metrics.jsonl`.
 """
 WAKE_SECONDS = 60.0
 """The interval at which a tracker's thread checks for new rows if it is not notified."""
@@ -64,19 +64,20 @@ class Place(NamedTuple):
     """A tracker's progress, which is saved so that a resumed run can continue sending from there."""
 
     kept: Kept
-    """The state that the tracker's `open` returned, such as the run's ID on the tracker's server.
+    """The data that identifies this run in the tracker, such as a run ID. The tracker's `open` returns it.
 
-    If it is empty, the tracker keeps no run to continue, so a resumed run does not send it earlier rows.
+    An empty mapping means that the tracker cannot continue an earlier run. After a resume, such a tracker receives only
+    new metric rows.
     """
     sent: int
     """The byte offset in `metrics.jsonl` up to which the tracker has received all rows."""
 
 
 class SinkThread:
-    """A background thread that sends metric rows and per-sampler measurements to one tracker, and retries failures.
+    """A background thread that sends a run's metrics to one experiment tracker, in order, and retries failures.
 
-    Rows are sent in order. The driver calls `wake` after it writes a row, and `end` when the run ends. It reads status
-    messages from `messages` and the thread's progress from `place`.
+    The driver calls `wake` after it writes a row of metrics, and `end` when the run ends. The `messages` attribute
+    holds status messages for the driver to log. The `place` attribute records how much the tracker has received.
 
     The thread waits in three places: in calls to the tracker, between retries, and while there are no new rows.
     """
@@ -85,9 +86,9 @@ class SinkThread:
         self.name, self.messages, self.place = name, deque[str](), place
         self._sink, self._table = sink, table
         self._facts = deque[tuple[int, StepFacts]]()
-        """Per-sampler measurements that await sending.
+        """Per-sampler measurements that have not been sent yet, as (byte offset, measurements) pairs.
 
-        Each is paired with the size of `metrics.jsonl` when it was queued.
+        The measurements are sent once the tracker has received `metrics.jsonl` up to that offset.
         """
         self._failures = Counter[int]()
         """How often sending each row has failed, keyed by the byte offset at which the row ends in `metrics.jsonl`."""
@@ -189,7 +190,10 @@ class SinkThread:
             raise pending_error
 
     def _send_facts(self) -> None:
-        """Send the queued per-sampler measurements of the steps whose metric rows have been sent, without retries."""
+        """Send the queued per-sampler measurements of each step whose metrics the tracker has already received.
+
+        A measurement that fails to send is not retried.
+        """
         while self._facts and self._facts[0][0] <= self.place.sent and not self._is_abandoned:
             self._sink.observe(self._facts.popleft()[1])
 
@@ -224,9 +228,10 @@ def _describe_error(error: Exception) -> str:
 
 
 def _parse_progress(known: Any, size: int) -> Place:
-    """Parse a tracker's saved progress from PROGRESS_FILE. `size` is the current size of `metrics.jsonl` in bytes.
+    """Parse `known`, one tracker's entry in PROGRESS_FILE, to find where sending should continue after a resume.
 
-    Earlier releases did not save how many bytes a tracker had received. In that case, it receives only new rows.
+    `size` is the current size of `metrics.jsonl` in bytes. Entries from older Quorum versions do not say how much was
+    sent. For such an entry, sending continues at `size`, so the tracker receives only new rows.
     """
     if not isinstance(known, dict):
         return Place({}, size)

@@ -30,7 +30,10 @@ STALENESS = PREFIX + "staleness_versions"
 TRANSFER = PREFIX + "transfer_seconds"
 STEP = PREFIX + "step"
 MAX_REFRESH_SECONDS = 5.0
-"""The longest interval between two refreshes of the gauges. Half of Ray's report interval is used if it is shorter."""
+"""Upper limit on the interval at which the gauges are set again, so that Ray does not drop them.
+
+The actual interval is the smaller of this value and half of Ray's report interval.
+"""
 _PLAIN = "".join(map(chr, range(ord(" "), 127)))
 
 
@@ -59,7 +62,10 @@ def label(text: str) -> str:
 
 
 class PrometheusSink:
-    """Records one run's gauges and histograms with the tag `run`. Per-sampler gauges add `sampler` and `device`."""
+    """Exports one run's metrics as Prometheus gauges and histograms.
+
+    Every series has a `run` tag. Per-sampler gauges also have `sampler` and `device` tags.
+    """
 
     def __init__(self, run: SinkRun, options: PrometheusOptions) -> None:
         self._tags = {"run": label(run.name)}

@@ -25,9 +25,9 @@ class SinkRun:
 
     @property
     def name(self) -> str:
-        """The run's display name: its directory name, or EXPERIMENT-ARM-seed-N for a run that is part of an experiment.
+        """The run's display name, which is normally the name of its directory.
 
-        ARM is the name of the experiment's configuration that the run uses.
+        A run of an experiment is named EXPERIMENT-ARM-seed-N instead. An arm is one configuration of the experiment.
         """
         is_of_arm = self.path.name.startswith("seed-")
         return "-".join(self.path.absolute().parts[1:][-3:]) if is_of_arm else self.path.name
@@ -53,7 +53,10 @@ class StepFacts:
 
     @property
     def rates(self) -> dict[str, float]:
-        """Each sampler's tokens per second as a separately named metric, for trackers that do not support labels."""
+        """Each sampler's tokens per second, under a metric name that contains the sampler's name.
+
+        This is for trackers that cannot tag a single metric by sampler.
+        """
         return {f"sampler/{name}_tokens_per_second": rate for name, rate in self.tokens_per_second.items()}
 
 
@@ -68,9 +71,12 @@ class MetricSink(Protocol):
         """Connect to the tracker, or reconnect after an error.
 
         Returns:
-            State that identifies the run in the tracker, such as an ID. A resumed run passes it back as `SinkRun.kept`.
-            If the state differs from the saved one, the sink receives all rows of `metrics.jsonl` from the start. If
-            the state is empty, the sink receives only the rows written since the run last started or resumed.
+            Data that identifies the run in the tracker, such as an ID. After a resume, the sink gets this data back as
+            `SinkRun.kept`. The result also determines which rows of `metrics.jsonl` the sink receives:
+
+            - If it is empty: the rows written since the run last started or resumed.
+            - If it equals the previous result: the rows that the sink has not received yet.
+            - Otherwise: all rows, from the start of the file.
         """
         ...
 

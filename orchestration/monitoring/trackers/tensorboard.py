@@ -24,8 +24,8 @@ class TensorBoardOptions(Options):
 class TensorBoardSink:
     """Writes TensorBoard events to LOG_DIR/RUN_NAME.
 
-    The first write records a restart at its step. TensorBoard then hides points from that step on that were written
-    before the run was resumed.
+    A resumed run may repeat steps that it has already logged. To avoid duplicate points, the first write after a resume
+    tells TensorBoard to hide the old points from that step on.
     """
 
     package = "tensorboard"

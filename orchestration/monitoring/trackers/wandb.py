@@ -20,7 +20,8 @@ _LOG = logging.getLogger(__name__)
 STEP = "step"
 """The name of the metric that serves as the x axis in wandb.
 
-wandb's built-in step counter is not used, because it cannot decrease and ground-truth scores arrive for earlier steps.
+wandb's built-in step counter is not used, because it can only increase. Quorum must be able to log to an earlier step,
+since a step's accuracy against ground truth can arrive after later steps have been logged.
 """
 
 _FLUSH = "WANDB__TRANSACTION_LOG_FLUSH_INTERVAL", "0.5"
