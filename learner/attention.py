@@ -1,7 +1,8 @@
-"""Causal attention over several sequences packed into one row, without padding or attention across sequences.
+"""Causal attention for sequence packing, in which several sequences are concatenated into one row without padding.
 
-Adjacent sequences of equal length are viewed as one batch, so a row sorted by length needs one kernel call per distinct
-length. On a GPU in half precision, a variable-length kernel handles the whole row in one call.
+Each token attends only to its own sequence. On a GPU in half precision, one call of a variable-length kernel handles
+the whole row. Elsewhere, adjacent sequences of equal length are processed as one batch. Sorting a row by length
+therefore reduces the number of kernel calls.
 
 Several sequences may share a prefix, as the completions of a group share their prompt. The prefix is stored once in the
 row, and each of those sequences attends to it.
@@ -61,7 +62,10 @@ class Packing:
         self.bounds = torch.tensor([0, *itertools.accumulate(lengths)], dtype=torch.int32).to(device)
         """[S + 1] start offset of each sequence in the row, followed by T."""
         self.keys = Keys.of(lengths, parents, device) if any(self.pasts) else None
-        """Indices that copy the keys and values of shared prefixes to each sequence. None if no prefix is shared."""
+        """The indices for copying a shared prefix's keys and values to every sequence that continues the prefix.
+
+        None if no prefix is shared.
+        """
 
     @property
     def runs(self) -> list[tuple[int, int, int]]:
@@ -74,22 +78,27 @@ class Packing:
 
 
 class Keys(NamedTuple):
-    """Indices that expand the keys and values of a packed row so that each sequence has a copy of its shared prefix.
+    """Index tensors for giving each sequence of a packed row its own copy of a shared prefix's keys and values.
 
-    The row has T tokens and S sequences. The expanded layout has K tokens: each sequence's prefix, then its own tokens.
+    The packed row has T tokens in S sequences, and stores each shared prefix once. Copying turns it into an expanded
+    row of K tokens. For example, the packed row [prompt, a, b] expands to [prompt, prompt, a, prompt, b].
     """
 
     tokens: Tensor
-    """[K] for each token of the layout with copied prefixes, the position in the packed row that it is copied from."""
+    """[K] the source position in the packed row of each key or value, after shared prefixes have been copied."""
     uses: Tensor
-    """[K] the positions of all key and value copies, sorted by the token of the packed row that they were copied from.
+    """[K] the inverse of the mapping `tokens`: for each token of the packed row in turn, the positions of its copies.
 
-    The backward pass uses this list to sum the gradients of each token's copies.
+    Keys and values of a shared prefix are copied once per sequence. The backward pass uses these positions to sum the
+    gradients of the copies.
     """
     starts: Tensor
     """[T] for each token of the packed row, the index in `uses` at which the list of that token's copies begins."""
     bounds: Tensor
-    """[S + 1] int32 start offset of each sequence after shared prefixes are copied, then the total length K."""
+    """[S + 1] int32 offsets at which the S sequences start, once each has its own copy of its shared prefix.
+
+    The last entry is the total number of tokens, including the copies.
+    """
 
     @classmethod
     def of(cls, lengths: tuple[int, ...], parents: tuple[int, ...], device: torch.device) -> Keys:
@@ -160,8 +169,8 @@ def packed_attention(
     unknown = [name for name in ("s_aux", "position_bias") if kwargs.get(name) is not None]
     if attention_mask is not None or unknown:
         raise TypeError(
-            f"Packed attention was given an attention mask or another input that it does not support. The unsupported "
-            f"keyword arguments are {unknown}."
+            "Packed attention does not support attention masks, attention sinks or position biases. Pass "
+            f"attention_mask=None and remove any keyword arguments in this list: {unknown}."
         )
     device, window = query.device, sliding_window or 0
     if torch.is_autocast_enabled(device.type):  # The rotary embedding returns float32 tensors even under autocast.
@@ -202,10 +211,11 @@ def _equal_lengths(
     window: int,
     softcap: float | None,
 ) -> Tensor:
-    """Compute attention [1, count * length, heads, head_dim] for a block of sequences of equal shape.
+    """Compute attention for adjacent sequences that all have the same length and the same prefix length.
 
-    `run` is (count, length, prefix length). The inputs have the same layout as the output, except that `key` and
-    `value` also contain each sequence's prefix.
+    `run` is (number of sequences, sequence length, prefix length). `query` and the result have the shape [1, tokens,
+    heads, head_dim]. `key` and `value` have more tokens if there is a prefix, because they include a copy of the prefix
+    for each sequence.
     """
     count, length, past = run
     q, k, v = (states.squeeze(0).unflatten(0, (count, -1)).transpose(1, 2) for states in (query, key, value))
@@ -251,8 +261,8 @@ class Groups:
     data: dist.ProcessGroup
     """The data-parallel group, which has one rank from each sequence-parallel group.
 
-    The ranks of a sequence-parallel group hold the same completions, so only a sum over the data-parallel group counts
-    each completion once.
+    Sum statistics over this group, not over all ranks. The ranks of one sequence-parallel group hold the same
+    completions, so a sum over all ranks would count each completion several times.
     """
 
 
@@ -365,7 +375,7 @@ class Slice:
     """The part of a packed row and its completion tokens that this rank computes under sequence parallelism."""
 
     def __init__(self, row: Tensor, lengths: Sequence[int], positions: Tensor, targets: Tensor) -> None:
-        """Slice the `Policy.forward` inputs of a full row for this rank. `positions` must be in ascending order."""
+        """Cut this rank's part out of the arguments for `Policy.forward`. `positions` must be in ascending order."""
         assert _groups is not None
         self._groups = _groups
         length = -(-row.shape[1] // _groups.size)

@@ -1,11 +1,13 @@
 """Batch planning: assigns the completions of a training step to optimizer updates, ranks and micro-batches.
 
-Planning is pure and deterministic. It uses only per-completion scalars such as lengths and rewards, so the driver never
-loads tokens. If prompts make up a large fraction of the tokens, a group's completions stay together, and each
-micro-batch computes their prompt only once.
+Planning is pure and deterministic. It needs only a few numbers per completion, such as the length and the reward, so
+the driver never loads tokens.
 
-Every rank receives the scalars of all completions in the step and derives advantages and loss weights from them. The
-loss therefore does not depend on how completions are split across ranks and micro-batches.
+If prompts make up a large fraction of the tokens, the plan keeps a group's completions together. A micro-batch then
+runs the model on their common prompt only once.
+
+Every rank receives the lengths and rewards of all completions in the step, and computes advantages and loss weights
+from them. The loss therefore does not depend on how completions are split across ranks and micro-batches.
 
 This module also defines the plan that the driver sends to each rank and the statistics that the ranks return.
 """
@@ -30,11 +32,11 @@ from .algorithms import ALGORITHMS, LOSSES, Algorithm
 from .devices import DEVICES
 
 MIN_REPEATED_SHARE = 0.1
-"""Threshold for computing a prompt once for all completions of its group, instead of once per completion.
+"""The smallest saving, as a fraction of all tokens, that makes prompt sharing worthwhile.
 
-Prompts are shared in this way only if their repeated copies would exceed this fraction of all tokens. Sharing has a
-cost, because it puts completions of different lengths in one micro-batch, so attention needs more kernel calls than for
-sequences sorted by length. Below this threshold, the extra calls cancel most of the saving.
+Prompt sharing runs the model on a prompt once for several completions, instead of once per completion. It also has a
+cost: a micro-batch then holds completions of different lengths, so attention needs more kernel calls. Below this
+threshold, the extra calls cancel most of the saving.
 """
 ATTENTION_TOKENS = 8192
 """Sequence length at which attention is assumed to cost as much as the rest of the model.
@@ -42,10 +44,10 @@ ATTENTION_TOKENS = 8192
 To balance work across ranks, a sequence of n tokens is given the cost n * (1 + n / ATTENTION_TOKENS).
 """
 REPEATED_WEIGHT = 4
-"""Discount for a prompt that several completions in one micro-batch share.
+"""The divisor that reduces a shared prompt's cost when a micro-batch is checked against its token limit.
 
-The first use of the prompt counts fully toward the micro-batch's token limit. Each further use counts as the prompt's
-length divided by this number, because only the keys and values are copied.
+The first completion that uses the prompt is charged the prompt's full length. Each further completion is charged the
+length divided by this number, because it needs only a copy of the prompt's keys and values.
 """
 
 RowKey = tuple[int, int]
@@ -74,8 +76,10 @@ class Row(NamedTuple):
 
 
 MicroBatch = tuple[Row, ...]
-"""The sequences packed into one forward pass, longest first. An empty micro-batch is a dummy that keeps its rank's
-collective calls aligned with those of the other ranks."""
+"""The sequences that are packed into one forward pass, longest first.
+
+A micro-batch may be empty. All ranks must run equally many passes, so a rank with too little work gets empty ones.
+"""
 
 
 def micro_batch_tokens(section: LearnerSection, device: str) -> int:
@@ -93,15 +97,16 @@ def computed_tokens(micro_batch: Iterable[Row]) -> int:
 def plan_rows(
     rows: Sequence[Row], num_ranks: int, max_tokens: int, *, may_share: bool = True
 ) -> list[tuple[MicroBatch, ...]]:
-    """Distribute sequences across ranks and return each rank's micro-batches. All ranks get equally many.
+    """Distribute sequences across ranks and return each rank's micro-batches.
 
-    Each sequence goes to the least loaded rank, in order of decreasing cost (longest-processing-time scheduling). The
-    cost is the token count plus a quadratic term for attention. Each rank's sequences are then sorted by length and
-    split into micro-batches of similar size. A sequence longer than `max_tokens` forms a micro-batch by itself. A rank
-    with too few sequences receives empty dummy micro-batches. Sequences are packed, not padded.
+    The sequences are assigned to ranks in one of two ways:
 
-    If repeated prompts exceed MIN_REPEATED_SHARE of all tokens, sequences are assigned group by group instead, so that
-    few groups are split. Each micro-batch then computes each of its prompts once.
+    - Normally, each sequence goes to the rank with the least work so far, starting with the longest sequence.
+    - If repeated prompts exceed MIN_REPEATED_SHARE of all tokens, a group's sequences are kept together where possible.
+      A micro-batch then runs the model on each of its prompts only once.
+
+    Each rank's sequences are then split into micro-batches of similar size. A sequence longer than `max_tokens` forms a
+    micro-batch by itself. All ranks get the same number of micro-batches, so some micro-batches may be empty.
 
     Args:
         rows: the sequences, in group order.
@@ -223,9 +228,12 @@ class StepTable:
     has_kl: NDArray[np.bool_]
     """[P] whether the KL penalty applies to the group."""
     weights: NDArray[np.float64]
-    """[P] factor that scales each group's advantages: the result is (advantage - `penalties`) * `weights`."""
+    """[P] factor by which each group's advantages are multiplied, after `penalties` is subtracted.
+
+    The vote sets this factor, for example to give less weight to a prompt whose pseudo-label changes often.
+    """
     penalties: NDArray[np.float64]
-    """[P] amount subtracted from every advantage in the group."""
+    """[P] amount subtracted from every advantage in the group. A vote rule may set it to penalize low agreement."""
 
     @classmethod
     def of(cls, receipts: Sequence[ScoreReceipt], overlong: OverlongSection, limit: int) -> StepTable:
@@ -298,7 +306,8 @@ class StepTable:
 def overlong_penalty(num_tokens: NDArray[np.int64], section: OverlongSection, limit: int) -> NDArray[np.float64]:
     """Return the length penalty to subtract from each completion's reward (DAPO, arXiv 2503.14476, equation 13).
 
-    The penalty is 0 up to `limit - penalty_tokens` tokens and then rises linearly to `penalty` at `limit` tokens.
+    `limit` is the maximum completion length. The penalty applies only within the last `section.penalty_tokens` tokens
+    before that limit. Over those tokens, it rises linearly from 0 to `section.penalty`.
     """
     if not section.penalty_tokens:
         return np.zeros(len(num_tokens))
@@ -318,10 +327,10 @@ class UpdateShare:
     micro_batches: tuple[MicroBatch, ...]
     """This rank's micro-batches. The first `num_without_gradient` of them need no gradient."""
     row_tokens: tuple[int, ...]
-    """For each micro-batch index, the largest number of tokens that any rank has in its micro-batch at that index.
+    """For each forward pass of the update, the token count of the largest micro-batch on any rank.
 
-    All ranks use this number to split the logit computation into equally many chunks. Under ZeRO-3, every entry is
-    instead the maximum over all micro-batches of the update.
+    Logits are computed in chunks, and all ranks must use the same number of chunks. They derive that number from this
+    count. Under ZeRO-3, all entries are equal to the count of the update's largest micro-batch.
     """
     positions: tuple[int, ...]
     """The index in the step's batch of every group that this update trains on, on any rank."""
@@ -339,11 +348,14 @@ class UpdateShare:
 
 
 def token_weights(table: StepTable, section: LearnerSection, limit: int, share: UpdateShare) -> NDArray[np.float64]:
-    """Return the factor by which each completion's token losses are multiplied, according to `learner.aggregation`.
+    """Return the weight of each completion's tokens in the loss, which is the weighted sum of all token losses.
 
-    The loss of an update is the sum of the token losses times these factors. With "sequence_constant" aggregation, each
-    completion's loss is divided by a fixed length. That length is `learner.aggregation_length` if it is set, and
-    otherwise `limit`, the maximum completion length.
+    The weight depends on `learner.aggregation`:
+
+    - "token_mean": 1 / (number of tokens in the update).
+    - "sequence_mean": 1 / (number of completions in the update * this completion's length).
+    - "sequence_constant": 1 / (number of completions in the update * a fixed length). The fixed length is
+      `learner.aggregation_length`, which defaults to `limit`, the maximum completion length.
 
     Returns:
         Weights of shape [P, K]. Entries for completions outside this update are meaningless.
@@ -462,11 +474,11 @@ def plan_step(
 
 
 MAX_COALESCED_BYTES = 1 << 28
-"""The largest total size of float32 gradients that ZeRO-2 accumulates unsharded and reduces only once per update.
+"""Up to this total size of float32 gradients, ZeRO-2 reduces gradients across ranks only once per optimizer update.
 
-Larger gradients are reduced and sharded after every micro-batch, which is how ZeRO-2 saves memory. The gradients of
-bfloat16 weights are also reduced after every micro-batch, because accumulating them in bfloat16 would round away small
-contributions.
+Until that reduction, every rank holds the full gradient. Above this size, gradients are reduced and sharded after every
+micro-batch to save memory. The gradients of bfloat16 weights are always reduced after every micro-batch, because
+summing them in bfloat16 would round away small contributions.
 """
 MAX_BUCKET_ELEMENTS, MIN_BUCKET_ELEMENTS = 500_000_000, 1 << 24
 """Bounds on the number of elements in the bucket (buffer) through which ZeRO reduces gradients across ranks.

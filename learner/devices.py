@@ -28,13 +28,13 @@ class Device(NamedTuple):
     max_logits: int
     """The maximum number of logit elements (tokens times vocabulary size) that are held in memory at once.
 
-    Larger outputs are computed in chunks, and recomputed in the backward pass. Each chunk reads all of the output
-    layer's weights and adds to their whole gradient, so small chunks are slow on a GPU.
+    More logits than this are computed in chunks, and are recomputed in the backward pass. Small chunks are slow on a
+    GPU, because every chunk reads the output layer's entire weight matrix and updates its entire gradient.
     """
     max_scored: int
-    """The maximum number of logit elements that one call converts to log-probabilities and entropies.
+    """The maximum number of logit elements from which log-probabilities and entropies are computed at once.
 
-    The conversion allocates two temporary tensors of this size.
+    The limit bounds memory use, because that computation allocates two temporary tensors of this size.
     """
     bucket_mib: int
     """The maximum size in MiB of a bucket, which is a batch of weights that is sent to the samplers in one piece.
@@ -90,9 +90,9 @@ def reset_peak(device: str) -> None:
 
 
 def spare_bytes(device: str) -> int:
-    """Return how many more bytes would have fit on the GPU at the highest memory use since `reset_peak`.
+    """Return the GPU memory, in bytes, that stayed unused even at the peak since the last `reset_peak`.
 
-    A safety margin is subtracted. On a CPU, return 0, because other processes use the same memory.
+    A safety margin is subtracted. On a CPU, the result is 0, because other processes use the same memory.
     """
     import torch
 
@@ -116,8 +116,8 @@ def supports_grouped_query_attention(query: Tensor, mask: Tensor | None) -> bool
 def has_float32_product(device: torch.device) -> bool:
     """Return whether this device can multiply half-precision matrices into a float32 result at little extra cost.
 
-    A CPU cannot, because `float32_product` must compute entirely in float32 there. On a CPU with bfloat16 hardware,
-    that is several times slower than a bfloat16 product.
+    The result is True on a GPU. On a CPU, such a product must be computed entirely in float32. That is several times
+    slower than bfloat16 if the CPU has bfloat16 hardware, so the result is then False.
     """
     import torch
 

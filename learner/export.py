@@ -1,8 +1,8 @@
 """Converts the policy's weights to the checkpoint layout that samplers load, and writes Hugging Face directories.
 
-When transformers loads a model, it fuses a layer's experts into one parameter and renames the weights of some older
-model families. It undoes both changes when it saves the model, which this module calls the save conversion. Samplers
-expect the saved layout, so the save conversion is also applied to the weights that are sent to them.
+A model's layout in memory can differ from its layout on disk. On loading, transformers fuses a layer's experts into one
+parameter, and renames the weights of some older model families. On saving, it undoes both changes. Samplers expect the
+layout on disk, so this module undoes the changes for the weights that are sent to samplers too.
 """
 
 from __future__ import annotations
@@ -32,14 +32,15 @@ from .zero import ZeroEngine, shape_of
 class Part:
     """One unit of a weight transfer or export: a few model weights, and the checkpoint tensors that are made from them.
 
-    Weights belong to the same part if they must be read together to build one checkpoint tensor.
+    Usually a part holds one weight. If transformers combines several weights into one tensor when it saves the model,
+    those weights form one part.
     """
 
     tensors: tuple[TensorMeta, ...]
     weights: tuple[Weight, ...]
     """The weights as the model holds them. There are several if one checkpoint tensor combines them."""
     model: nn.Module | None = None
-    """The model, if transformers renames or reshapes these weights when it saves them. None if they are saved as is."""
+    """The model that owns these weights. It is set only if transformers must rename or reshape them for saving."""
 
     @property
     def sources(self) -> list[Tensor]:
@@ -83,8 +84,9 @@ def published_parts(model: nn.Module, dtype: str) -> list[Part]:
         parts.append(Part(tuple(metas), tuple(weights[name] for name in names), model if is_converted else None))
     if missing := _as_saved(model, shells).keys() ^ {meta.name for part in parts for meta in part.tensors}:
         raise DataError(
-            f"Cannot send or export {type(model).__name__} one part at a time, because transformers builds these "
-            f"tensors from several parts: {', '.join(sorted(missing))}. Choose a model of another family."
+            f"Cannot send or export {type(model).__name__} one part at a time, as Quorum does to save memory. When "
+            f"transformers saves this model, it builds these tensors from several parts: {', '.join(sorted(missing))}. "
+            "Choose a model of another family."
         )
     return parts
 
@@ -196,7 +198,7 @@ _RENAMED = {
 _BY_LAYER_TYPE = ("gemma3_text", "gemma3n_text", "olmo3", "modernbert-decoder")
 """Model types whose RoPE settings depend on the layer type in transformers 4.
 
-OLMo 3 is a special case, because all of its layer types use the same base frequency.
+OLMo 3 is listed too, although all of its layer types use the same base frequency.
 """
 _THREE_FIELDS = ("phi3", "phi4_multimodal")
 """Model types whose `rope_scaling` must have exactly the keys `type`, `short_factor` and `long_factor`."""
@@ -247,7 +249,7 @@ def _is_config(value: Any) -> bool:
 
 
 def _scaling(rope: Mapping[str, Any], kind: str) -> dict[str, Any] | None:
-    """Convert the RoPE parameters `rope` of the model type `kind` to the `rope_scaling` value of transformers 4.
+    """Convert RoPE parameters to the `rope_scaling` value that transformers 4 expects. `kind` is the model type.
 
     The result is None if the model uses no RoPE scaling. The caller must write that None to the configuration, because
     some model types enable scaling when the key is absent.

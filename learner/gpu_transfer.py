@@ -105,8 +105,8 @@ class NcclTrainer(NCCLTrainerWeightTransferEngine):
 class IpcTrainer(IPCTrainerWeightTransferEngine):
     """Passes weights from each learner rank to the sampler worker on the same GPU through a CUDA IPC buffer.
 
-    A rank whose GPU has no receiving worker creates no buffer, and only takes part in the ranks' collective calls. Its
-    buffer would leak, because torch frees a shared buffer only after a receiver has opened and closed it.
+    If no sampler worker runs on a rank's GPU, that rank only takes part in the collective calls and creates no buffer.
+    A buffer without a receiver would leak, because torch frees a shared buffer only after a receiver has closed it.
     """
 
     has_receiver = True

@@ -1,4 +1,4 @@
-"""Estimates for how many steps rounding hides a LoRA learner's updates from the samplers.
+"""Estimates how many steps pass before LoRA training has an effect on samplers that use 16-bit weights.
 
 The learner keeps the adapters separate from the base weights, so even a tiny update changes its output. Samplers
 instead receive the base weights plus the adapters, rounded to `rollout.dtype`. A 16-bit base weight plus a tiny change
@@ -14,9 +14,10 @@ import math
 from quorum.configs.schema import RunConfig
 
 HALF_KEPT_CHANGE = {"bfloat16": 2e-5, "float16": 2.5e-6}
-"""The size (root mean square) that a weight change must reach for half of it to survive rounding, by sampler dtype.
+"""For each sampler dtype, the size of a weight change at which rounding to that dtype loses half of the change.
 
-Smaller changes are mostly rounded away. The values assume base weights with a standard deviation of 0.02.
+Sizes are root mean squares over a weight matrix. Smaller changes are mostly rounded away. The values assume base
+weights with a standard deviation of 0.02.
 """
 TOLERATED_STEPS = 10
 """A warning is given if rounding is estimated to hide LoRA updates from the samplers for more steps than this."""
@@ -24,11 +25,12 @@ TYPICAL_HIDDEN_SIZE = 4096
 
 
 def estimate_lag_steps(config: RunConfig, hidden_size: int = TYPICAL_HIDDEN_SIZE) -> float:
-    """Estimate after how many training steps half of the learned LoRA change survives rounding to the samplers' dtype.
+    """Estimate how many training steps pass before the samplers see half of the weight change that LoRA has learned.
 
-    The real number is likely higher, because the estimate assumes the fastest possible change: every update moves each
-    entry of the adapter's matrix B by the full learning rate, always in the same direction. The result is 0 if the run
-    trains no adapters or its samplers use float32.
+    Samplers round the merged weights to 16 bits, which erases small changes. The real number of steps is likely higher,
+    because the estimate assumes that every update moves the adapter as far as the learning rate allows.
+
+    The result is 0 if the run trains no adapters or its samplers use float32.
     """
     learner, lora = config.learner, config.learner.lora
     threshold = HALF_KEPT_CHANGE.get(config.rollout.dtype)

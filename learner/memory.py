@@ -52,9 +52,10 @@ def storage_of(tensor: Tensor) -> int:
 
 
 class CpuOffloader:
-    """Moves tensors to reusable host buffers while a colocated engine uses the GPU.
+    """Moves the learner's tensors to reusable CPU buffers while a sampler uses the same GPU.
 
-    It resizes storages in place, so every tensor and view, including DeepSpeed's, is valid again after `restore`.
+    The tensor objects stay the same, and only their underlying memory is freed and allocated again. All references to
+    them, including DeepSpeed's, are therefore valid again after `restore`.
     """
 
     def __init__(self) -> None:
@@ -94,8 +95,8 @@ class CpuOffloader:
         needed = sum(one.nbytes() for one in new.values())
         if needed and needed > (available := memory_bytes()[1]):
             raise LearnerError(
-                f"A learner rank must offload {needed / 1e9:.1f} GB so that its colocated engine fits, but the host "
-                f"has only {available / 1e9:.1f} GB free. Free host memory, lower "
+                f"A learner rank must offload {needed / 1e9:.1f} GB to the CPU to make room for the sampler on its "
+                f"GPU. Only {available / 1e9:.1f} GB of CPU memory is free. Free some CPU memory, lower "
                 "rollout.engine.options.gpu_memory_utilization, or set cluster.colocate=false."
             )
         for key, storage in new.items():
@@ -139,9 +140,10 @@ class Recomputation:
         self._layers = [one for one in model.modules() if isinstance(one, GradientCheckpointingLayer)]
         self._num_tokens, self._device = num_tokens, device
         self._bytes_per_token = self._peak_per_token = 0.0
-        """Activation memory in bytes per token, for one layer and for the whole model at its peak.
+        """Two measures of activation memory, both in bytes per token.
 
-        The peak is estimated as the inputs of all layers plus the activations of two layers.
+        `_bytes_per_token` is the memory of one layer's activations. `_peak_per_token` estimates the whole model's peak
+        as the inputs of all layers plus the activations of two layers.
         """
         self._has_optimizer = False
         self.num_kept = min(1, len(self._layers))
@@ -152,11 +154,14 @@ class Recomputation:
             last.forward = functools.partial(self._measured, last, last.forward)
 
     def tune_kept_layers(self, num_tokens: int) -> None:
-        """Choose how many layers keep their activations, based on measured memory use. Call this after every step.
+        """Choose how many layers keep their activations instead of recomputing them. Call this after every step.
 
-        The first call only resets the peak memory statistics, because the first step allocates the optimizer state. The
-        second call makes the choice, and all ranks must make that call together. Later calls do nothing. `num_tokens`
-        is the size of the largest micro-batch that the finished step trained on.
+        - The first call only resets the peak memory statistics, because the first step allocates the optimizer state
+          and is not typical.
+        - The second call makes the choice from the measured memory use. All ranks must make this call together.
+        - Later calls do nothing.
+
+        `num_tokens` is the size of the largest micro-batch that the finished step trained on.
         """
         if not self._bytes_per_token:
             return

@@ -40,11 +40,14 @@ from .zero import (
 class ValueModel(nn.Module):
     """The critic of PPO: a causal language model whose output layer gives one value per position.
 
-    The value before each completion token predicts the remaining return.
+    The value at the position before a completion token estimates the return from that token onward.
     """
 
     def __init__(self, policy: Policy) -> None:
-        """Take over a newly loaded model and replace its output layer with a zero-initialized value head."""
+        """Turn the model inside `policy` into a critic, by replacing its output layer with a value head of zeros.
+
+        The model is modified in place, so pass a separately loaded copy and not the policy that is being trained.
+        """
         super().__init__()
         self.model = policy.model
         self.model.set_output_embeddings(None)
@@ -65,7 +68,10 @@ class ValueModel(nn.Module):
 
 
 def value_losses(values: Tensor, old_values: Tensor, returns: Tensor, clip: float | None) -> tuple[Tensor, Tensor]:
-    """Compute PPO's clipped value loss: the larger of the squared errors with and without clipping to `clip`.
+    """Compute PPO's clipped value loss for each token.
+
+    The loss is the larger of two squared errors against `returns`. One uses `values` as they are. The other first clips
+    `values` to within `clip` of `old_values`. If `clip` is None, only the unclipped error is used.
 
     Returns:
         The [N] halved squared errors, and an [N] bool mask of the tokens where the clipped error was larger.
@@ -139,8 +145,9 @@ def _read(parts: Path, name: str) -> dict[str, Any]:
     missing = [key for key in ("fp32", *MOMENTS) if not (folder / f"{key}.pt").is_file()]
     if missing:
         raise LearnerError(
-            f"Cannot resume with another number of ranks or ZeRO stage: the checkpoint has no {', '.join(missing)} "
-            f"for {name}. Set learner.num_ranks and learner.zero_stage to the saved values."
+            "Cannot convert the checkpoint to a different number of ranks or ZeRO stage, because it lacks the "
+            f"optimizer state {', '.join(missing)} of the parameter {name}. Set learner.num_ranks and "
+            "learner.zero_stage to the values with which the checkpoint was saved."
         )
     state = {key: _load(folder / f"{key}.pt", weights_only=True) for key in ("fp32", *MOMENTS)}
     whole = {key: value["param"] if isinstance(value, dict) else value for key, value in state.items()}
@@ -196,7 +203,7 @@ class AverageModule:
                 share.lerp_(self._engine.master(parameter).to(share.device, torch.float32), weight)
 
     def save(self, directory: Path) -> None:
-        """Write this rank's shard of the average into a checkpoint. If it is not sharded, only rank 0 writes."""
+        """Write this rank's shard of the moving average to `directory`. Only rank 0 writes an unsharded average."""
         if self._frozen.is_partitioned or dist.get_rank() == 0:
             state = {name: local_shard(shadow).cpu() for name, shadow, _ in self._pairs}
             torch.save(state, directory / f"average_{dist.get_rank()}.pt")

@@ -42,9 +42,13 @@ def kl_per_token(reference: Tensor, policy: Tensor, estimator: str) -> Tensor:
 
     With d = reference - policy, the estimator k1 is -d, k2 is d^2 / 2, and k3 is exp(d) - d - 1.
 
-    To limit outliers, k1 and k2 clamp d to [-10, 10]. k3 grows exponentially, so its result is capped at 10 instead.
-    Clamping would remove the gradient of a token that is far less likely under the reference than under the policy.
-    Such tokens need the penalty most, so k2 and k3 give them the gradient that applies at the clamping bound.
+    Outliers are limited as follows:
+
+    - For k1 and k2, d is clamped to [-10, 10].
+    - For k3, which grows exponentially, the result is capped at 10.
+
+    A clamped token would normally get no gradient. But a token that is far more likely under the policy than under the
+    reference needs the penalty most. For k2 and k3, such a token therefore keeps a constant gradient.
     """
     d = reference - policy
     if estimator == "k3":
@@ -58,9 +62,10 @@ def kl_per_token(reference: Tensor, policy: Tensor, estimator: str) -> Tensor:
 
 
 def _gradient_at_bound(policy: Tensor, is_bounded: Tensor, d: Tensor, slope: float) -> Tensor:
-    """Return a zero-valued term that restores the gradient of tokens whose KL estimate was clamped.
+    """Return a tensor of zeros that carries a gradient, to be added to a clamped KL estimate.
 
-    Its gradient with respect to `policy` is `slope` where `is_bounded` is true and d < 0, and is 0 elsewhere.
+    Clamping removes a token's gradient. This term gives a clamped token (`is_bounded`) the gradient `slope` if the
+    token is more likely under the policy than under the reference (d < 0). Other tokens get no gradient from it.
     """
     return torch.where(is_bounded & (d < 0), slope * (policy - policy.detach()), torch.zeros_like(policy))
 
@@ -89,9 +94,11 @@ class MicroBatchTokens(LossInputs):
 def importance_weights(tokens: MicroBatchTokens, section: ImportanceSection) -> Tensor:
     """Return importance weights [N], without gradient, that correct the training-inference mismatch.
 
-    A weight is the learner's probability before the update divided by the sampler's probability, per token or per
-    sequence. If `section` selects truncation, weights are capped at `section.high`. Otherwise, weights below
-    `section.low` or above `section.high` are set to 0.
+    A weight is a ratio of two probabilities: the learner's before the update, divided by the sampler's. `section.level`
+    says whether the ratio is taken per token or per sequence.
+
+    If `section.mode` is "truncate", weights are capped at `section.high`. Otherwise, weights below `section.low` or
+    above `section.high` are set to 0.
     """
     difference = (tokens.old_logprobs - tokens.rollout_logprobs).detach()
     if section.level == "sequence":
@@ -155,9 +162,13 @@ def select_covariance_tokens(
 ) -> TokenArrays:
     """Select the tokens that Clip-Cov masks or KL-Cov penalizes (arXiv 2505.22617, section 4.2).
 
-    Tokens are ranked by the covariance of log-probability and advantage over the whole update, so all ranks must call
-    this together. KL-Cov selects the fraction `section.share` with the highest covariance, and at least one token.
-    Clip-Cov selects up to the same number at random among the tokens whose covariance lies in [low, high].
+    Both methods slow the fall of the policy's entropy. They look at each token's contribution to the covariance between
+    log-probability and advantage. That covariance spans the whole update, so all ranks must call this together.
+
+    - KL-Cov selects the tokens with the highest contributions. It takes the fraction `section.share` of all tokens, and
+      at least one token.
+    - Clip-Cov selects up to the same number of tokens at random, among those whose contribution lies between
+      `section.low` and `section.high`.
 
     Args:
         table: the lengths and masks of all completions in the step.
@@ -250,9 +261,9 @@ class LocalSums:
         if sums["unknown"]:
             raise LearnerError(
                 f"The samplers reported non-finite log-probabilities for {int(sums['unknown']):,} trained tokens, so "
-                "these tokens were not sampled from the policy. Likely causes are an incomplete weight sync (check "
-                "with sync.verify_every=1), numerical overflow in the engine (change rollout.dtype), or a kernel in "
-                "rollout.engine.options that does not suit the device."
+                "their output cannot be trusted. Set sync.verify_every=1 to check for an incomplete weight sync. "
+                "Change rollout.dtype to rule out numerical overflow. Check that any kernels chosen in "
+                "rollout.engine.options support the device."
             )
         share = dist.get_world_size() // world_size
         bad = [f"rank {rank * share}: {loss}" for rank, loss in enumerate(losses) if not np.isfinite(loss)]

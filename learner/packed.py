@@ -35,9 +35,9 @@ logger = logging.getLogger(__name__)
 EXACT = "quorum_exact"
 """Name under which a float32 version of eager attention is registered with transformers.
 
-Its output is the baseline against which `choose_attention` tests faster attention functions. Eager attention in
-bfloat16 is too inaccurate for that purpose. For example, Qwen2 adds a large constant to all attention scores of a
-query, so bfloat16 rounds away the differences between the scores. Fused kernels keep the scores in float32.
+`choose_attention` tests faster attention functions by comparing their output with this one's. Eager attention in
+bfloat16 would be too inaccurate for that comparison. In Qwen2, for example, all attention logits of a query contain the
+same large offset, so bfloat16 rounds away the differences between them.
 """
 
 
@@ -55,8 +55,9 @@ AttentionInterface.register(ULYSSES, sequence_parallel_attention)
 PROBE_LENGTHS, PROBE_CONTINUES = (7, 3, 3, 2, 2, 1), (-1, -1, -1, 0, 0, 1)
 """The small test input with which `choose_attention` checks that packing does not change a model's output.
 
-The first tuple gives each sequence's length, and the second the index of its shared prefix, or -1. The input covers
-different lengths, equal lengths and shared prefixes.
+PROBE_LENGTHS gives the length of each of six sequences. PROBE_CONTINUES gives, for each sequence, the index of the
+sequence that is its prefix, or -1 if it has no prefix. The input covers different lengths, equal lengths and shared
+prefixes.
 """
 TOLERANCES = {torch.float32: 1e-4, torch.float64: 1e-4}
 """Largest accepted relative error between a model's hidden states with and without sequence packing, by data type."""
@@ -111,9 +112,10 @@ def _with_prefixes(tokens: Tensor, lengths: Sequence[int], continues: Sequence[i
 
 @contextlib.contextmanager
 def first_layers(model: Any) -> Iterator[None]:
-    """Temporarily truncate a model to its first layers, keeping at least two layers and one of each layer type.
+    """Remove all but a model's first few layers for the duration of the `with` block, to make a test pass fast.
 
-    These layers are enough to test how the model handles packed rows, and the test time does not grow with model depth.
+    At least two layers remain, and every layer type is still present. That is enough to test whether the model handles
+    packed sequences correctly.
     """
     config = model.config.get_text_config()
     kinds, count = getattr(config, "layer_types", None) or (), getattr(config, "num_hidden_layers", 0)

@@ -241,9 +241,9 @@ class Policy(nn.Module):
     def _score_chunk(self, index: int, hidden: Tensor, targets: Tensor, *options: bool) -> tuple[Tensor, ...]:
         """Apply the output layer to a chunk of hidden states, and return the targets' log-probabilities and entropies.
 
-        Under reentrant checkpointing, each chunk has a separate backward pass that adds to the output layer's gradient.
-        ZeRO-3 must not reduce that gradient across ranks before all chunks have added to it. The backward pass of chunk
-        0 runs last, so only chunk 0 may mark the gradient as complete.
+        This method also tells ZeRO-3 when it may reduce the output layer's gradient across ranks. Under reentrant
+        checkpointing, each chunk has its own backward pass, and the reduction must wait for all of them. The backward
+        passes run in reverse order, so only the chunk with `index` 0 may allow the reduction.
         """
         if self.use_reentrant and torch.is_grad_enabled():
             head = self.model.get_output_embeddings().weight
@@ -413,7 +413,7 @@ def score_groups(
 
 
 def _align_across_ranks(own: tuple[MicroBatch, ...], device: torch.device) -> list[tuple[MicroBatch, int]]:
-    """Add empty micro-batches to this rank's until all ranks have equally many. All ranks must call this together.
+    """Pad this rank's micro-batches with empty ones, so that all ranks have equally many. This is a collective call.
 
     Return pairs of a micro-batch and a token count. The count is the size of the largest micro-batch that any rank
     processes in the same forward pass.

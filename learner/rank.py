@@ -1,8 +1,10 @@
 """One learner rank: a Ray actor that holds a ZeRO shard of the policy.
 
-The actor has three Ray concurrency groups, so that some calls can run while it trains. The default group trains, sends
-weights, saves and loads. The "storage" group hashes the last checkpoint while training continues. The "probe" group
-answers the driver's requests for progress.
+The actor has three Ray concurrency groups, so that some calls can run while it trains:
+
+- The default group trains, sends weights, and saves and loads checkpoints.
+- The "storage" group hashes the files of the last checkpoint.
+- The "probe" group answers the driver's requests for progress.
 """
 
 from __future__ import annotations
@@ -66,7 +68,10 @@ class Progress(NamedTuple):
 
 
 class Rank:
-    """One learner rank. `LearnerRanks` calls the methods that are marked as collective on all ranks at once."""
+    """One process of the learner, which holds a ZeRO shard of the policy.
+
+    A method that is described as a collective call must run on all ranks at once. `LearnerRanks` makes those calls.
+    """
 
     _models: LearnerModels
 
@@ -75,9 +80,9 @@ class Rank:
         self._progress = Progress(0, "created")
         self._weights: dict[WeightsOf, PolicyWeights] = {}
         self._published: dict[WeightsOf, int] = {}
-        """The version number that `describe_version` gave to the current weights of the policy and of its average.
+        """The version number of the current weights, keyed by "policy" or "average" (the policy's moving average).
 
-        An optimizer step changes the weights, so it clears these numbers.
+        `describe_version` adds an entry. Every optimizer step removes all entries, because it changes the weights.
         """
         self._connections: dict[tuple[WeightsOf, str], Connection] = {}
         """Open connections to the samplers, keyed by ("policy" or "average", name of the transfer backend)."""
@@ -114,7 +119,7 @@ class Rank:
         return str(ray.util.get_node_ip_address())
 
     def pid(self) -> int:
-        """Return the process ID. The driver calls this to learn that the actor has been scheduled."""
+        """Return the process ID. A reply also tells the driver that Ray has placed this actor on a node."""
         return os.getpid()
 
     def progress(self) -> Progress:
@@ -205,9 +210,10 @@ class Rank:
         return self.step(orders, dict(zip(positions, groups, strict=True)))
 
     def step(self, orders: RankBatchPlan, groups: Mapping[int, RolloutGroup]) -> StepSums:
-        """Run one step's updates and return statistics summed over all ranks. This is a collective call.
+        """Run the optimizer updates of one training step. This is a collective call.
 
-        `groups` is keyed by position in the batch.
+        `groups` maps positions in the step's batch to the groups that this rank trains on. The returned statistics
+        cover all ranks.
 
         Raises:
             NonFiniteLoss: the optimizer step was skipped. All ranks raise this together.
@@ -229,7 +235,9 @@ class Rank:
         return sums
 
     def release_gpu_memory(self, offload: bool) -> None:
-        """Free GPU memory for a colocated engine: torch's cache and, with `offload`, the optimizer state.
+        """Free GPU memory for a sampler that shares this rank's GPU.
+
+        Torch's cache of unused memory is always released. With `offload`, the optimizer state also moves to the CPU.
 
         Raises:
             LearnerError: the host has no room for the offloaded state.
@@ -313,9 +321,9 @@ class Rank:
     def _held(self, version: int, of: WeightsOf) -> PolicyWeights:
         if (held := self._published.get(of)) != version:
             raise WeightSyncError(
-                f"The learner cannot provide the {of} weights of version {version}, because it keeps only its current "
-                f"weights. Their version is {held}, where None means that no version has been assigned since they "
-                "last changed. Call describe_version first."
+                f"Version {version} of the {of} weights was requested, but the learner's current weights have version "
+                f"{held}. The learner keeps no older versions. After each training update, call describe_version to "
+                "give the new weights a version before requesting them."
             )
         return self._weights[of]
 
@@ -351,10 +359,10 @@ class Rank:
             return hash_share(staged, self.settings.rank, self.settings.world_size)
 
     def load(self, path: str) -> dict[str, Any]:
-        """Verify a checkpoint's hashes and load it into a new rank. This is a collective call.
+        """Verify a checkpoint's hashes and load the checkpoint. All ranks must call this together, right after `start`.
 
-        The checkpoint may come from another number of ranks or ZeRO stage. Training then continues correctly, but is
-        not bitwise identical to an uninterrupted run.
+        The checkpoint may have been saved with a different number of ranks or a different ZeRO stage. Training then
+        continues correctly, but is not bitwise identical to an uninterrupted run.
 
         Returns:
             The saved `client_state`.

@@ -25,18 +25,19 @@ from .rank import CONCURRENCY_GROUPS, Progress, Rank, RankSettings, WeightsOf
 from .transfer import TransferRequest, TransferResult
 
 PAUSE_SECONDS = 10.0
-"""A wait that returns this much later than requested indicates that the whole machine was suspended.
+"""If a wait for the ranks overruns its timeout by more than this, the driver assumes that the machine was suspended.
 
-The ranks could not work during the suspension, so its duration is added to their timeout.
+The ranks could not work while the machine was suspended, so the driver extends their timeout by the overrun.
 """
 POLL_SECONDS = 2.0
 """Interval at which the driver asks busy learner ranks for their progress."""
 CALLBACK_SECONDS = 0.02
-"""The time budget of each call to the `while_waiting` callback, in which the driver does other work as ranks train."""
+"""While the ranks train, the driver does other work in a `while_waiting` callback. Each call may take this long."""
 GRACE_SECONDS = 5.0
 """After one rank fails, the driver waits this long for the other ranks' errors.
 
-The first error to arrive may be only a consequence of another rank's death, which is the better cause to report.
+When a rank dies, the other ranks fail too, and their errors may arrive first. Waiting lets the driver report the death,
+which is the real cause.
 """
 PROBE_SECONDS = 10.0
 KILL_GRACE_SECONDS = 2.0
@@ -67,7 +68,8 @@ class PendingSave(NamedTuple):
     hashes: list[Any]
     """One Ray future per rank, which resolves to the hashes of that rank's share of the checkpoint files.
 
-    Do not pass these futures to an actor method. The method, and all later calls to the actor, would wait for them.
+    Do not pass these futures as arguments to an actor method. Ray would delay that call, and all later calls to the
+    actor, until hashing has finished.
     """
 
 
@@ -143,8 +145,8 @@ class LearnerRanks:
             named = [f"rank {i} (needs {_needs(options[i])})" for i, ref in enumerate(refs) if ref in pending]
             held = {k: v for k, v in ray.cluster_resources().items() if k in ("CPU", "GPU")}
             raise ResourceError(
-                f"learner {', '.join(named)} could not be placed within {seconds:.0f} s. The cluster's total "
-                f"resources are {held}. Free some resources, or lower learner.num_ranks."
+                f"The learner's {', '.join(named)} could not be placed on a Ray node within {seconds:.0f} s. "
+                f"The cluster's total resources are {held}. Free some resources, or lower learner.num_ranks."
             )
         self.pids = self._collect(refs, "placement", left())
         placed = time.monotonic() - began
@@ -290,10 +292,10 @@ class LearnerRanks:
         return wait
 
     def save(self, path: str, client_state: dict[str, Any]) -> PendingSave:
-        """Write a checkpoint under `path` and block until training can safely continue.
+        """Have the ranks write a checkpoint into a staging directory, and return once they can resume training.
 
-        Hashing and fsync continue in the background. `finish_save` then moves the checkpoint to PATH/learner. The
-        timeout restarts whenever the checkpoint grows, so it does not limit the checkpoint's size.
+        The ranks hash and fsync the files in the background. Call `finish_save` to move the files to `path`/learner.
+        The timeout restarts whenever more data has been written, so a large checkpoint does not time out.
 
         Raises:
             LearnerError, StorageError: the checkpoint was not written. An older one at the same path is kept.
@@ -338,7 +340,7 @@ class LearnerRanks:
         self._call_all("export", path, limit=self._storing(growing=path))
 
     def stop(self, timeout: float | None = None) -> None:
-        """Ask all ranks to stop, then kill them. Return when their processes have exited, or after `timeout`."""
+        """Ask all ranks to stop, then kill them. Wait at most `timeout` seconds in total for them to exit."""
         import psutil
         import ray
 
@@ -423,8 +425,8 @@ class LearnerRanks:
                 doing = ", ".join(f"rank {i}: {one.phase if one else 'no answer'}" for i, one in enumerate(answers))
                 self.kill()
                 raise (limit.error if all(answers) else RankFailure)(
-                    f"{' and '.join(late)} did not finish {phase}: no progress for {limit.seconds:.0f} s ({doing}). "
-                    f"Raise {limit.setting} to wait longer."
+                    f"The learner's {' and '.join(late)} did not finish {phase} and made no progress for "
+                    f"{limit.seconds:.0f} s. Raise {limit.setting} to wait longer. Last reported activity: {doing}."
                 )
         return [ray.get(ref, timeout=PROBE_SECONDS) for ref in refs]
 
@@ -446,7 +448,7 @@ class LearnerRanks:
         rank, error = next(iter(failed.items()))
         if kind is ray.exceptions.OutOfMemoryError:
             names = " and ".join(f"rank {i}" for i in failed)
-            return LearnerOutOfMemory(f"learner {names} was {first_line(error)}, during {phase}")
+            return LearnerOutOfMemory(f"learner {names} ran out of memory during {phase} ({first_line(error)})")
         if kind is ray.exceptions.RayActorError:
             pids = dict(enumerate(self.pids))
             names = " and ".join(f"rank {i} (pid {pids.get(i)})" for i in failed)
@@ -465,8 +467,11 @@ class LearnerRanks:
     def _storing(self, more_seconds: float = 0.0, growing: str | None = None) -> RankTimeout:
         """Return the timeout for reading or writing a checkpoint: `deadlines.save_seconds` plus `more_seconds`.
 
-        The timeout restarts whenever the directory `growing`, or the temporary directory in which it is written, grows.
-        Expiry raises StorageError instead of a rank failure, because restarting the ranks cannot fix a slow disk.
+        `growing` is the directory that is being written, if any. The timeout restarts whenever more data appears in
+        that directory or in its temporary counterpart.
+
+        When the timeout expires, the error is a StorageError and not a RankFailure, because restarting the ranks cannot
+        fix a slow disk.
         """
         progress = (
             None if growing is None else lambda: (_num_bytes(Path(growing)), _num_bytes(temporary_path(Path(growing))))

@@ -1,7 +1,10 @@
 """The learner's side of a weight transfer to the samplers.
 
-`Connection.send` reads the weights through `PolicyWeights` and calls the samplers through `SamplerClient`. A transfer
-engine moves the bytes: `GlooTrainer` on CPUs, and the engines of `gpu_transfer.py` on GPUs.
+`Connection.send` runs a transfer with three components:
+
+- `PolicyWeights` reads the weights from the model.
+- `SamplerClient` tells the samplers, through Ray calls, when to connect and receive.
+- A transfer engine moves the bytes. It is `GlooTrainer` on CPUs, and a class from `gpu_transfer.py` on GPUs.
 
 torch and vLLM are imported lazily. The driver needs only `TransferRequest` and `TransferResult`, and ranks on CPUs
 never need vLLM, which takes ten seconds to import.
@@ -72,7 +75,7 @@ class TransferRequest:
 class TransferResult(NamedTuple):
     """The outcome of a weight transfer: which samplers loaded the weights, which reported an error and which died.
 
-    If a sampler's transfer was cut short only because another sampler failed, it appears in none of the fields.
+    A sampler may appear in none of the fields. That happens if another sampler's failure interrupted its transfer.
     """
 
     receipts: dict[str, WeightReceipt]
@@ -85,10 +88,12 @@ class TransferResult(NamedTuple):
 
 
 class SamplerClient:
-    """Makes the Ray calls to the sampler actors that a weight transfer needs. Implements vLLM's `VLLMWeightSyncClient`.
+    """Tells the samplers, through Ray calls, when to connect and when to receive weights.
 
-    The transfer engine, which moves the bytes, uses this client to tell the samplers when to connect and receive. A
-    sampler's failure is recorded instead of raised, so that the learner ranks can finish their collectives. Call
+    The weights themselves travel through a transfer engine (Gloo, NCCL or CUDA IPC). That engine calls this class
+    through vLLM's `VLLMWeightSyncClient` interface.
+
+    A sampler's failure is recorded instead of raised, so that the learner ranks can finish their collective calls. Call
     `delivery` afterwards to get the outcome.
     """
 
@@ -97,14 +102,20 @@ class SamplerClient:
     ) -> None:
         """Assign the samplers to the process groups over which they will receive weights.
 
-        With Gloo, each sampler has a separate group with the learner, so that its failure affects no other sampler.
-        With NCCL, all samplers share one group. Each group gets an identifying number (its epoch), counting up from
-        `first_epoch`. `on_progress` is called whenever the transfer advances.
+        With Gloo, each sampler has a separate process group with the learner, so that its failure affects no other
+        sampler. With NCCL, all samplers share one process group.
+
+        The process groups are numbered consecutively, starting at `first_epoch`. These numbers have nothing to do with
+        training epochs. `on_progress` is called whenever the transfer advances.
         """
         self._on_progress = on_progress
         self._abort_reason: str | None = None
         self.places: dict[str, dict[str, int]] = {}
-        """For each sampler ID, its process group's number (`epoch`) and size, and the rank of its first worker."""
+        """Each sampler's place in its process group, by sampler ID.
+
+        "epoch" is the number that identifies the process group, and "world_size" is the group's size. "rank_offset" is
+        the rank of the sampler's first worker.
+        """
         is_alone, rank = sending.backend == "gloo", 1
         everybody = 1 + sum(member.num_workers for member in sending.members)
         for number, member in enumerate(sending.members):
@@ -126,7 +137,7 @@ class SamplerClient:
         self._interrupted: dict[str, str] = {}
         """Error message by sampler ID, for samplers whose transfer was aborted through no fault of their own."""
         self._hurried: dict[str, float] = {}
-        """An earlier reply deadline (monotonic time) for each sampler whose connection has failed, by sampler ID."""
+        """For each sampler ID whose connection has failed, the monotonic time at which to stop waiting for a reply."""
         self._last_progress = time.monotonic()
 
     @property
@@ -162,9 +173,12 @@ class SamplerClient:
     def update_weights(self, update_info: Any) -> None:
         """Wait for the samplers to load weights that the transfer engine is sending.
 
-        With CUDA IPC, the engine calls this once per chunk. The method passes the chunk's description, `update_info`,
-        to the samplers and waits until they have loaded the chunk. With NCCL or Gloo, the weights arrive by broadcast,
-        so the method only waits until each sampler acknowledges the whole update.
+        The transfer engine calls this method. What it does depends on the backend:
+
+        - With CUDA IPC, it is called once per chunk of weights. It passes the chunk's description, `update_info`, to
+          the samplers and waits until they have loaded the chunk.
+        - With NCCL or Gloo, the weights arrive by broadcast. It only waits until each sampler confirms that it has
+          loaded all weights.
         """
         if self.sending.backend != "ipc":
             self._wait_for_receipts()
@@ -203,9 +217,8 @@ class SamplerClient:
     def delivery(self, checksums: dict[str, str]) -> TransferResult:
         """Return the outcome of the finished transfer, with the `checksums` of the tensors that were sent.
 
-        A transfer can break without any sampler being at fault. Every sampler that did not acknowledge the weights is
-        then reported as failed. Failures are counted per sampler, so this keeps such a transfer from being retried
-        forever.
+        If a transfer broke and no sampler was at fault, every sampler that did not confirm the weights is reported as
+        failed. The driver limits retries by counting each sampler's failures, so it would otherwise retry forever.
         """
         failed = self.failed
         if not failed and not self.lost:
@@ -285,7 +298,7 @@ class PolicyWeights:
         self._merges = plan_merges(published) if only_adapters else ()
         self._engine, self.max_bytes = engine, max_bytes
         self.checksums: dict[str, str] | None = None
-        """Set this to a dictionary to have each tensor's checksum stored in it, by name, as the tensor is yielded."""
+        """If a caller sets this to a dictionary, iteration stores each tensor's checksum in it, by tensor name."""
         self.on_read: Callable[[], None] = lambda: None
         """Called after each tensor is read, to report progress."""
 
@@ -419,8 +432,7 @@ class Connection:
     def send(self, sending: TransferRequest, source: PolicyWeights) -> TransferResult | None:
         """Send a policy version to samplers. All ranks must call this.
 
-        The engine calls the client's `init_weight_transfer_engine` once per connection. For each version it then calls
-        `start_weight_update`, `update_weights` (with IPC once per chunk) and `finish_weight_update`.
+        The connection is opened first, unless it is already open to the same samplers.
 
         Returns:
             The outcome on rank 0, and None on the other ranks.

@@ -1,8 +1,8 @@
 """Runs one rank's part of a training step: preliminary forward passes, advantage estimation and optimizer updates.
 
-The importance ratio needs the log-probabilities from before the step's first update. In synchronous training with one
-update per step, these are simply the current log-probabilities, detached. The ratio is then exactly 1, and no extra
-forward pass is needed.
+The preliminary passes compute the old log-probabilities for the importance ratio, which are those before the step's
+first update. Synchronous training with one update per step needs no such pass. Its old log-probabilities equal the
+current ones, so the ratio is exactly 1.
 """
 
 from __future__ import annotations
@@ -41,7 +41,10 @@ from .policy import run_passes
 from .zero import STEP_SKIPPED_HINT
 
 MAX_ERROR = 0.2
-"""The adaptive KL controller clips (measured KL / target KL - 1) to this magnitude (arXiv 1909.08593, section 2.2)."""
+"""Limits how fast the adaptive KL controller changes the KL coefficient (arXiv 1909.08593, section 2.2).
+
+The controller's relative error, measured KL / target KL - 1, is clipped to [-MAX_ERROR, MAX_ERROR].
+"""
 
 # ---- Advantage estimation from rewards, the KL reward penalty and critic values.
 #
@@ -144,8 +147,10 @@ class _Step:
     arrays: Mapping[str, TokenArrays]
     """Per-token arrays for this rank's completions, keyed by name. Only those that the configuration needs are set.
 
-    "rollout", "policy" and "reference" hold log-probabilities. "values" and "returns" belong to the critic.
-    "advantages" holds the advantages, and "held" marks the tokens selected by Clip-Cov or KL-Cov.
+    - "rollout", "policy" and "reference": log-probabilities from the sampler, the learner and the reference model.
+    - "values" and "returns": the critic's predictions and its training targets.
+    - "advantages": the advantages.
+    - "held": a mask of the tokens that Clip-Cov or KL-Cov selected.
     """
     kl_weight: float
     kl_sum: float

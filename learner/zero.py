@@ -99,7 +99,8 @@ CHECKPOINT_TAG = "zero"
 BYTES_PER_CONVERTER, MAX_CONVERTERS = 8 << 30, 8
 """Limits on the worker processes that convert a checkpoint for another rank count or ZeRO stage.
 
-Each process is slow to start, so one is added only per BYTES_PER_CONVERTER of checkpoint, up to MAX_CONVERTERS.
+Starting a process is slow, so small checkpoints use one. Another process is added for every BYTES_PER_CONVERTER bytes
+of checkpoint data, up to MAX_CONVERTERS processes.
 """
 MOMENTS = ("exp_avg", "exp_avg_sq")
 """The keys of Adam's per-parameter state."""
@@ -317,10 +318,10 @@ class ZeroEngine:
             yield
 
     def master(self, parameter: nn.Parameter) -> Tensor:
-        """Return a parameter's highest-precision copy. Under ZeRO-3, return only this rank's flat shard.
+        """Return a parameter's float32 master weights, or the parameter itself if it has no master copy.
 
-        For a trained bfloat16 parameter at ZeRO stage 1 or 2, all ranks must call this together, because the float32
-        master copy has to be gathered from its shards.
+        Under ZeRO-3, the result is only this rank's flattened shard. At ZeRO stages 1 and 2, the master weights of a
+        trained bfloat16 parameter are gathered from all ranks, so all ranks must then call this together.
         """
         from deepspeed.utils import safe_get_full_fp32_param, safe_get_local_fp32_param
 
@@ -504,7 +505,7 @@ class FrozenModule:
         self._call, *_ = deepspeed.initialize(model=module, config=config)
 
     def release(self) -> None:
-        """Drop the gathered copies of ZeRO-3 parameters, so that the shards can be modified."""
+        """Free the full parameters that ZeRO-3 has cached. Call this before modifying the shards."""
         if self.is_partitioned:
             self._call.empty_partition_cache()
 

@@ -53,7 +53,7 @@ class SamplerSettings:
     num_threads: int = 1
     """The number of threads per engine worker. It applies only on a CPU."""
     cpu_binding: str | None = None
-    """The CPU cores of each tensor-parallel worker, such as "0-3|4-7". With None, the kernel places the threads."""
+    """The CPU cores to pin each tensor-parallel worker to, such as "0-3|4-7" for two workers. None pins nothing."""
     kv_cache_gib: float = 1.0
     """The size of the KV cache in GiB. It applies only on a CPU."""
     seed: int = 0
@@ -69,9 +69,12 @@ class SamplerSettings:
     gpu_share: float | None = None
     """Largest fraction of each GPU's memory that the engine may use. None keeps the engine's default."""
     kv_cache_bytes: int | None = None
-    """Size of the KV cache on each GPU. None gives the cache all memory that is left within `gpu_share`."""
+    """Size of the KV cache on each GPU. With None, the cache fills the rest of the engine's share of the GPU."""
     initial_version: int = 0
-    """The policy version of the weights in `model`, or NO_VERSION if the sampler needs a weight transfer first."""
+    """The policy version that the sampler holds after loading `model`.
+
+    NO_VERSION means that the sampler must receive weights from the learner before it can generate.
+    """
     stop_seconds: float = 30.0
     """The time allowed for a clean engine shutdown, after which its processes are killed."""
     is_batch_invariant: bool = False
@@ -126,7 +129,9 @@ class Engine(Protocol):
     async def generate(
         self, request: GroupRequest, version: int, on_completion: Callable[[Completion], None] | None = None
     ) -> tuple[RolloutGroup, int]:
-        """Generate the completions whose indices are in `request.drawn`. Completion i uses seed `request.seed + i`.
+        """Generate a group of completions, or the part of a group that the request names.
+
+        `request.drawn` lists the indices of the completions to generate. Completion i uses the seed `request.seed + i`.
 
         Args:
             request: the prompt and sampling settings of the group.
@@ -178,11 +183,14 @@ class Engine(Protocol):
         """
 
     async def update_weights(self, update: WeightUpdate, sampler_id: str) -> WeightReceipt:
-        """Receive and load a new policy version. No group is being generated unless `update.keeps_requests` is set.
+        """Receive and load a new policy version.
 
-        With `keeps_requests`, running completions pause, keep their tokens and continue under the new weights. Their
-        `spans` record which version generated which tokens. New requests never reuse KV cache entries that the old
-        weights computed. The paused completions keep using their old entries, unless `update.kv_cache` is "recompute".
+        Normally the engine is idle during this call. If `update.keeps_requests` is set, completions may be running.
+        They pause, keep their tokens and then continue under the new weights. Each completion's `spans` field records
+        which version generated which tokens.
+
+        New requests never reuse KV cache entries that the old weights computed. Paused completions do keep their old
+        entries, unless `update.kv_cache` is "recompute".
 
         Raises:
             WeightSyncError: the update failed, and the message says where. The weights are undefined until another
@@ -205,7 +213,8 @@ class Engine(Protocol):
 def version_spans(spans: Iterable[VersionSpan]) -> tuple[VersionSpan, ...]:
     """Merge consecutive token spans that have the same policy version.
 
-    Such spans occur when a restarted learner sends the same version again while a completion is being generated.
+    A span is a run of a completion's tokens that one policy version generated. Two consecutive spans have the same
+    version if a restarted learner sent that version again during generation.
 
     Example:
         >>> version_spans([VersionSpan(4, 0), VersionSpan(5, 9), VersionSpan(5, 12)])

@@ -14,10 +14,15 @@ from .engine import NO_VERSION, SamplerInfo, SamplerSettings
 
 
 class SamplerState(StrEnum):
-    """The life cycle of a sampler: STARTING -> STALE -> READY -> SUSPECT -> DEAD, or DRAINING -> RETIRED.
+    """The state of a sampler, as the driver sees it.
 
-    A STALE sampler lacks the current weights, and only a weight sync makes it READY. A SUSPECT sampler has been silent
-    for a while, and becomes READY again when it responds. A DRAINING sampler finishes its groups and gets no new ones.
+    - STARTING: its engine has not started yet.
+    - STALE: it lacks the current weights, and needs a weight sync to become READY.
+    - READY: it can generate.
+    - SUSPECT: it has been silent for a while. It becomes READY again when it responds.
+    - DEAD: it has failed.
+    - DRAINING: it is leaving the pool. It finishes its groups and gets no new ones.
+    - RETIRED: it has left the pool in an orderly way.
     """
 
     STARTING = "starting"
@@ -98,14 +103,17 @@ class SamplerHandle:
     num_completions: int = 0
     """The total number of completions in the requests that this sampler is generating."""
     is_in_transfer: bool = False
-    """Whether the sampler is receiving weights. Health checks pause meanwhile, because the transfer has a timeout."""
+    """Whether the sampler is receiving weights. It gets no health checks then, as the transfer has its own timeout."""
     failed_transfers: int = 0
     """Number of consecutive failed weight transfers."""
     num_finished: int = 0
     seconds_per_token: float = 0.0
-    """The sampler's speed, as a moving average of a group's generation time divided by its mean completion length."""
+    """The seconds that the sampler needs per token, as a moving average over its finished groups.
+
+    Each group contributes its generation time divided by its mean completion length.
+    """
     is_slow: bool = False
-    """Whether the sampler is currently much slower than the others, and the log has already reported that."""
+    """Whether the sampler is currently much slower than the others. The flag prevents repeated log messages."""
     placed_ref: Any = None
     """A Ray reference that resolves once Ray has started the sampler's process on a node.
 
@@ -114,9 +122,9 @@ class SamplerHandle:
     is_unschedulable: bool = False
     """Whether the sampler is still waiting for a node with room after more than `deadlines.start_seconds`."""
     is_preparing: bool = False
-    """Whether the sampler cannot start its engine until its node has been checked and has downloaded the model."""
+    """Whether the sampler is waiting for its node to pass the environment checks and download the model."""
     is_evicted: bool = False
-    """Whether the sampler's node is about to shut down, so that a replacement sampler has been started."""
+    """Whether this sampler is being replaced because its node is about to shut down."""
     last_sign: float = 0.0
     """The monotonic time of the sampler's last sign of life: generation progress if busy, or any reply if idle."""
     tokens_seen: int = -1
@@ -124,9 +132,12 @@ class SamplerHandle:
     is_probed: bool = False
     """Whether the sampler has yet to answer the health check that was sent at `probed_at`."""
     asked_since: float | None = None
-    """The monotonic time of the first health check since the sampler's last sign of life, or None if none was sent."""
+    """The monotonic time of the first health check since the sampler last replied or made progress.
+
+    None if no health check has been sent since then.
+    """
     busy_seconds: float = 0.0
-    """The time during which the sampler had at least one request to generate, counted up to the time `counted_at`."""
+    """The total time that the sampler has spent generating. Call `count_busy` to bring the value up to date."""
     counted_at: float = 0.0
     _generate: Any = None
     """The actor's generation method with its Ray call options, cached after the first call."""
@@ -171,7 +182,7 @@ class SamplerHandle:
         self.num_completions += work.num_completions
 
     def take(self, number: int) -> Work:
-        """Remove and return the request of the call `number`, because it has finished or moves to another sampler."""
+        """Remove a request from this sampler's running requests and return it. `number` is the ID given to `add`."""
         self.count_busy()
         work = self.calls.pop(number)
         self.load = self.load - work.expected_tokens if self.calls else 0.0

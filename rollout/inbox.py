@@ -1,4 +1,4 @@
-"""Delivers the results of Ray calls to a single thread, without polling individual object references."""
+"""A queue that collects the results of Ray calls and runs a callback for each result, all in one thread."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ Then = Callable[[Any, BaseException | None], None]
 """A callback that receives a call's (value, error). The error is None on success, and the value is None on failure."""
 
 _BATCHING_THRESHOLD, _BATCHING_SECONDS = 256, 0.005
-"""When more than _BATCHING_THRESHOLD calls are pending, the inbox processes replies in batches.
+"""Parameters for processing the results of Ray calls in batches, which saves thread switches.
 
-After the first reply, it sleeps for _BATCHING_SECONDS so that more can arrive. Switching threads for every single reply
-would cost about 10% more.
+Batching starts when more than _BATCHING_THRESHOLD calls are pending. After the first result arrives, the polling thread
+sleeps for _BATCHING_SECONDS so that more can arrive. Handling each result separately would cost about 10% more.
 """
 
 

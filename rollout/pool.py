@@ -1,8 +1,9 @@
 """Dispatches group requests to samplers and retries the groups that fail.
 
-If a sampler crashes, hangs or leaves, another sampler generates its groups from the same seeds. A group that was on
-several failed samplers may be the cause of the failures, so it gets a sampler to itself from then on. The group is
-dropped if it keeps crashing samplers more often than unrelated failures would explain.
+If a sampler crashes, hangs or leaves, another sampler generates its groups from the same seeds.
+
+A group can itself be the cause of crashes. If several samplers fail while generating the same group, that group is
+retried on a sampler that generates nothing else. If it keeps crashing those samplers too, the group is dropped.
 
 A large group can be split across idle samplers, and a Ray task then joins its parts.
 """
@@ -29,19 +30,20 @@ from .inbox import Inbox
 from .supervisor import POLL_SECONDS, Placements, SamplerSupervisor
 
 _FETCH_SECONDS = 0.1
-"""Timeout for `ray.get` on a call that has already been waited for. It is short, because no more waiting is needed."""
+"""Timeout for fetching a result with `ray.get` after `ray.wait` has already waited for that result."""
 KILLED_ENGINE_SECONDS = 5.0
 """Time for the processes of a killed engine to exit and free their GPU memory before a colocated learner needs it."""
 SUSPECT_LOSSES = 2
-"""After this many samplers have failed while generating a group, the group gets a sampler to itself.
+"""Once this many samplers have failed while generating the same group, that group is retried alone on a sampler.
 
-That shows whether the group causes the failures. A single failure may be due to another group on the same sampler.
+Running the group alone shows whether it causes the failures. One failure is not enough evidence, because another group
+on the same sampler may have caused it.
 """
 QUARANTINING_LOSSES = 2
-"""A group can be dropped once this many samplers have failed while generating only that group.
+"""The minimum number of samplers that must fail while generating a group alone before that group is dropped.
 
-These failures must also outnumber the last hour's sampler failures that did not involve the group. Otherwise, samplers
-are failing in general, and the group may not be the cause.
+The group is kept if unrelated sampler failures in the last hour were at least as numerous, because the group may then
+not be the cause. MOST_LOSSES_ALONE limits that exception.
 """
 MOST_LOSSES_ALONE = 6
 """A group is dropped once this many samplers have failed while generating only that group.
@@ -196,7 +198,8 @@ class SamplerPool:
     def submit(self, *requests: GroupRequest) -> None:
         """Queue requests. Each goes to the least loaded sampler as soon as one has capacity.
 
-        Submit a step's requests in one call, because the number of queued groups decides whether a group is split.
+        Submit all of a step's requests in one call. If the pool sees only a few requests, it may split their groups
+        across idle samplers that the remaining requests would have used.
         """
         for request in requests:
             self._backlog.add(request)
@@ -243,7 +246,10 @@ class SamplerPool:
             self._retire_if_idle(sampler)
 
     def retire_leaving(self) -> None:
-        """Stop all departing samplers and requeue their groups. Call this before a weight sync, which excludes them."""
+        """Stop the samplers that are leaving the pool, and requeue their groups.
+
+        Call this before a weight sync, because samplers that are leaving do not receive the new weights.
+        """
         for sampler in self.supervisor.in_state(SamplerState.DRAINING):
             self.supervisor.retire(sampler)
 
@@ -414,9 +420,10 @@ class SamplerPool:
     def _parts_for_idle(self, work: Work) -> int:
         """Return how many parts to split a group into, so that idle samplers can share its generation.
 
-        The result is the number of idle samplers per queued group: 8 idle samplers and 2 queued groups give 4 parts. A
-        result below 2 means no split. A part is never split again, and a group that was on a failed sampler is not
-        split.
+        The result is the number of idle samplers per queued group. For example, 8 idle samplers and 2 queued groups
+        give 4 parts. A result below 2 means that the group stays whole.
+
+        A request is never split if it is already a part of a group, or if a sampler has failed while generating it.
         """
         if not self._splits_groups or work.request.indices is not None or work.losses:
             return 1
@@ -448,7 +455,13 @@ class SamplerPool:
         self._retire_if_idle(sampler)
 
     def _failed(self, number: int, sampler: SamplerHandle, error: BaseException) -> None:
-        """Handle a failed generation call, depending on whether the sampler, its weights or the group is at fault."""
+        """Handle a generation call that raised an error. The reaction depends on the cause.
+
+        - The sampler crashed or hung: it is treated as failed, and all its groups are requeued.
+        - The sampler had the wrong weights: the group is requeued, and the sampler waits for the next weight sync.
+        - The sampler rejected the group: the group is retried, or dropped after repeated rejections.
+        - The earlier completions for speculative decoding were lost: the group is retried without them.
+        """
         who, lacks_past = f"sampler {sampler.sampler_id} with groups {sampler.group_ids()}", is_argument_lost(error)
         found = translate(error, who, RolloutError)
         if not lacks_past and type(found) not in (StaleSamplerError, RolloutError):
@@ -494,9 +507,10 @@ class SamplerPool:
             self.supervisor.retire(sampler)
 
     def _part_ended(self, whole: Work, part: tuple[RolloutMetadata, Any] | None = None) -> None:
-        """Record that one part of a group that was split across samplers has ended. After the last, join all parts.
+        """Record the end of one part of a group that was split across samplers.
 
-        A `part` of None means that the part failed for good, in which case the whole group is dropped.
+        When all parts have ended, they are joined into the group. A `part` of None means that the part failed and will
+        not be retried. The whole group is then dropped.
         """
         whole.num_parts_left -= 1
         if part is None:

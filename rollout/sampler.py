@@ -43,14 +43,19 @@ _LOG = logging.getLogger(__name__)
 ANSWER_SECONDS = 10.0
 """How long a sampler waits for a voting worker to say whether a group's majority answer is already certain.
 
-If it is, the sampler can stop the completions that are needed only for the vote. After a timeout, none are stopped.
+Once the majority is certain, the sampler stops the extra completions that only vote and are not trained on. If the
+voting worker does not reply in time, the group is generated in full.
 """
 _QUIET_SECONDS = 3600.0
-"""If none of a group's completions finishes for this long, the sampler stops checking whether its vote is decided."""
-_UPDATE_STEPS = 10
-"""Upper bound on the number of phases in a weight update (pause, resume and so on), not counting the weight buckets.
+"""Timeout for the next completion of a group to finish, while the sampler watches for an early majority.
 
-Each phase and each bucket has its own timeout, so this number is used to bound the duration of the whole update.
+After the timeout, the sampler no longer tries to stop that group's completions early.
+"""
+_UPDATE_STEPS = 10
+"""Upper bound on the number of phases in a weight update other than receiving weights, such as pausing and resuming.
+
+Each phase and each bucket of weights may take one timeout period. A whole update can therefore last at most (number of
+buckets + _UPDATE_STEPS) periods.
 """
 _ABANDON_SECONDS = 15.0
 """Timeout for the `generate` calls of abandoned groups to return."""
@@ -103,9 +108,12 @@ class Sampler:
         return SamplerInfo(node_id=node_id, pid=pid, started_at=watchdog.started_at(pid), start_seconds=seconds)
 
     async def generate(self, request: GroupRequest | bytes, *past: RolloutGroup) -> tuple[bytes, RolloutGroup]:
-        """Generate a group or part of one. Call with `num_returns=2`, so that the driver fetches only the metadata.
+        """Generate a group of completions, or part of a group.
 
-        During a weight update, a request with `allows_newer` waits and any other request is rejected.
+        Call this through Ray with `num_returns=2`, so that the driver can fetch the metadata without the tokens.
+
+        A request that arrives during a weight update waits for the update if it accepts newer weights (`allows_newer`).
+        Otherwise, the request is rejected.
 
         Args:
             request: the request, either as an object or serialized by `packed_request`.
@@ -158,11 +166,11 @@ class Sampler:
             asking.cancel()
 
     async def _stop_decided(self, request: GroupRequest, finished: asyncio.Queue[Completion]) -> None:
-        """Stop the completions that only vote and are not trained on, as soon as the majority answer cannot change.
+        """Stop a group's extra completions as soon as its majority answer cannot change.
 
-        A voting worker is asked about the completions that arrive in `finished`, one query at a time. Completions that
-        finish during a query are included in the next query. If the voting worker fails or times out, no completion is
-        stopped.
+        Extra completions are those that only vote and are not trained on. Finished completions arrive in `finished`.
+        Once more than half have finished, this method repeatedly asks a voting worker whether the majority is certain.
+        If the voting worker fails or times out, no completion is stopped.
         """
         texts: list[tuple[int, str, FinishReason]] = []
         num_completions, stoppable = request.sampling.num_completions, set(request.vote_only) & set(request.drawn)
@@ -336,7 +344,7 @@ class Sampler:
             raise WeightSyncError(
                 f"{self._name}: {self._num_groups} groups are running"
                 f"{', and a weight update is in progress' if self._is_updating else ''}. "
-                f"The sampler must be idle before {what}. Wait until it is, or abandon its groups."
+                f"The sampler must be idle before {what}. Wait for its work to finish, or abandon its groups."
             )
 
     def _running_engine(self) -> Engine:
@@ -356,9 +364,9 @@ def _with_prefix(prefix: str, error: WeightSyncError) -> WeightSyncError:
 async def gpus_of(bundles: Sequence[int]) -> list[str]:
     """Return the CUDA device IDs of the GPUs that a colocated sampler shares with learner ranks.
 
-    `bundles` lists the Ray placement group bundles that hold those GPUs. The sampler's actor runs in the first bundle,
-    and Ray shows it only that bundle's GPU. To find each other GPU, a short Ray task runs in its bundle and reports the
-    device that it sees. The task fits there because a learner rank reserves only half of the GPU.
+    `bundles` lists the Ray placement group bundles that hold those GPUs. The sampler runs in the first bundle, and Ray
+    lets it see only that bundle's GPU. This function therefore runs a short Ray task in each other bundle, and the task
+    reports which GPU it sees. Each task requests half a GPU, which is the half that the learner rank leaves free.
     """
     import ray
     from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy

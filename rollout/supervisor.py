@@ -1,10 +1,12 @@
 """Supervises the samplers of a pool: it starts them, checks their health, replaces them and scales their number.
 
 A busy sampler counts as healthy while it produces tokens. An idle sampler counts as healthy while its engine responds.
-Each sampler occupies a slot, which is a numbered reservation of resources that the sampler's replacement reuses. A
-failed sampler is replaced immediately the first time, and with growing delays if its replacements keep failing. The
-number of replacements per hour is limited. A `Placements` object decides where samplers run and how they are
-configured.
+
+A failed sampler is replaced immediately. If its replacements keep failing, each further one starts after a longer
+delay. The number of replacements per hour is limited.
+
+Each sampler has a numbered position in the pool, called a slot. A slot holds the sampler's Ray resources, and a
+replacement reuses them. A `Placements` object decides each slot's node and settings.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ KEPT_EVENTS = 20
 _MAX_CONCURRENCY = 10_000
 """Maximum number of concurrent calls to one sampler actor, including groups and health probes."""
 _LEAVING_ORDER = (SamplerState.STARTING, SamplerState.STALE, SamplerState.SUSPECT, SamplerState.READY)
-"""When the pool shrinks, samplers in earlier states of this list are removed first."""
+"""Removal priority by sampler state. When the pool shrinks, STARTING samplers go first and READY samplers last."""
 
 
 def end(actor: Any, info: SamplerInfo | None) -> None:
@@ -75,9 +77,10 @@ SLOW_RATIO = 3.0
 
 
 def stragglers(samplers: Iterable[SamplerHandle]) -> list[tuple[SamplerHandle, float]]:
-    """Find the samplers that have newly become much slower than the others, and update each sampler's `is_slow`.
+    """Find the samplers that have become much slower than the others since the last call.
 
-    Return pairs of such a sampler and its time per token divided by the median time per token.
+    Return a (sampler, slowdown) pair for each. The slowdown is the sampler's time per token divided by the median over
+    all samplers. This function also updates the samplers' `is_slow` flags.
     """
     known = [sampler for sampler in samplers if sampler.num_finished >= MIN_GROUPS_FOR_SPEED]
     if len(known) < 2:
@@ -95,9 +98,9 @@ def stragglers(samplers: Iterable[SamplerHandle]) -> list[tuple[SamplerHandle, f
 MAX_FAILED_STARTS = 3
 """A failed sampler is no longer replaced after this many of its replacements in a row have failed to start."""
 MAX_UNPRODUCTIVE_SAMPLERS = 20
-"""Limit on repeated replacement of a sampler that keeps failing.
+"""Limit on how many samplers in a row may fail without finishing a single group.
 
-Replacement stops once this many successive samplers in one position of the pool fail without finishing a group.
+The count covers one sampler and its successive replacements. At the limit, no further replacement is started.
 """
 
 
@@ -116,9 +119,11 @@ class Restarts:
         """For each slot (position in the pool), how many samplers in a row failed to start."""
 
     def due(self, slot: int, now: float, *, did_work: bool) -> float | str:
-        """Record a sampler's failure. Return the time to start its replacement, or the reason why there will be none.
+        """Record that the sampler at position `slot` in the pool has failed, and decide when to replace it.
 
-        `did_work` says whether the failed sampler had finished a group, which resets the backoff.
+        Return the monotonic time at which to start the replacement. If there will be no replacement, return a string
+        that gives the reason. Set `did_work` if the failed sampler had finished a group. The replacement then starts
+        without a delay.
         """
         if self.failed_starts[slot] >= MAX_FAILED_STARTS:
             return f"{MAX_FAILED_STARTS} consecutive replacements failed to start"
@@ -141,9 +146,13 @@ def choose_to_remove(
 ) -> list[SamplerHandle]:
     """Choose which samplers to remove when the pool shrinks, so that as many nodes as possible become empty.
 
-    Samplers that are starting, lack current weights or are unresponsive are chosen first. Among those, samplers that
-    have no node yet come first. Healthy samplers are chosen node by node, starting with the node that has the fewest
-    samplers. Within a node, the least loaded sampler is chosen first.
+    Samplers are chosen by these criteria, in order of importance:
+
+    1. Samplers that are starting, lack the current weights or do not respond go before healthy ones.
+    2. Samplers without a node go before samplers that have one.
+    3. Samplers on nodes that can become empty go before samplers on nodes that have other work.
+    4. Samplers on the node with the fewest samplers go first.
+    5. The least loaded sampler goes first.
 
     Args:
         nodes: the ID of each candidate's node, or None if the candidate has no node yet.
@@ -174,7 +183,7 @@ class Placements(Protocol):
     """
 
     needs_preparation: bool
-    """Whether a sampler that is added during the run must wait until `prepare` has checked and set up its node."""
+    """Whether a sampler added during the run must wait for `prepare` to check its node and download the model."""
 
     def settings(self, slot: int, /) -> SamplerSettings:
         """Return the settings of the sampler at position `slot` in the pool. Each position has a unique sampler ID."""
@@ -213,15 +222,20 @@ class Placements(Protocol):
         """Return the IDs of nodes that are about to shut down, and whose samplers should be replaced now."""
 
     def inherit(self, slot: int, predecessor: int) -> None:
-        """Give the new pool position `slot` the same kind of sampler as position `predecessor`, which it replaces."""
+        """Give a replacement sampler the same device type and resources as the sampler that it replaces.
+
+        `slot` is the replacement's position in the pool, and `predecessor` is the old sampler's position.
+        """
 
 
 class SamplerSupervisor:
     """Keeps a pool at its target number of healthy samplers.
 
-    It reacts to failures, hangs, nodes that are about to shut down, and scaling requests. Replies from the samplers
-    arrive asynchronously through an `Inbox`, so no method blocks except `await_started`. A newly started sampler
-    normally waits for a weight sync in the STALE state. A sampler whose weights never change is READY at once.
+    The supervisor reacts to failures, hangs, nodes that are about to shut down, and scaling requests. Only
+    `await_started` blocks. The other methods send Ray calls and handle the replies later, through callbacks.
+
+    A newly started sampler cannot generate until a weight sync has given it the current weights. The exception is a
+    sampler whose weights never change, which can generate at once.
     """
 
     def __init__(
@@ -258,7 +272,11 @@ class SamplerSupervisor:
         self._num_starts: Counter[int] = Counter()
         """For each slot (position in the pool), the number of samplers that have been started in it."""
         self._replacement_slots: dict[int, int] = {}
-        """Maps the slot (pool position) of each sampler on a node that is shutting down to its replacement's slot."""
+        """Maps an old sampler's slot (position in the pool) to the slot of its replacement.
+
+        Only samplers on nodes that are shutting down have an entry. They keep running while their replacement starts,
+        so the replacement needs a different slot.
+        """
         self._checked_at = 0.0
         self._is_up = False
         """Whether the initial samplers have all started. Until then, any failed start is fatal."""
@@ -269,7 +287,7 @@ class SamplerSupervisor:
         return len(self._staying()) + len(self._due)
 
     def _staying(self) -> list[SamplerHandle]:
-        """Return the samplers that are neither leaving nor on a draining node."""
+        """Return the samplers that are not leaving the pool and whose node is not about to shut down."""
         return [sampler for sampler in self.in_state(*_LEAVING_ORDER) if not sampler.is_evicted]
 
     @property
@@ -361,8 +379,8 @@ class SamplerSupervisor:
     def _is_covered(self, evicted: SamplerHandle) -> bool:
         """Return whether a sampler whose node is about to shut down can be removed, because its replacement is ready.
 
-        If the pool has shrunk and the replacement was removed, any other ready sampler that stays in the pool counts as
-        the replacement.
+        The replacement may itself have been removed when the pool shrank. In that case, it is enough that any sampler
+        that stays in the pool is ready.
         """
         slot = evicted.slot
         while slot in self._replacement_slots:  # The replacement's node may be draining too.
@@ -374,7 +392,7 @@ class SamplerSupervisor:
         return any(sampler.state is SamplerState.READY for sampler in successors)
 
     def _prepare(self, sampler: SamplerHandle, now: float) -> None:
-        """Start a sampler's engine once its node has been checked and has downloaded the model.
+        """Start a sampler's engine if its node has passed the environment checks and downloaded the model.
 
         The time spent waiting for the node does not count toward the sampler's startup timeout.
         """
@@ -407,9 +425,10 @@ class SamplerSupervisor:
     def _check_sampler(self, sampler: SamplerHandle, now: float) -> None:
         """Send a health check if one is due, and mark a sampler that does not respond as suspect or failed.
 
-        A dead sampler is detected when the next call to it fails. An idle sampler gets such a call within
-        `deadlines.probe_seconds`. A hung sampler is detected after `deadlines.rollout_seconds` if it is busy, and after
-        twice `deadlines.probe_seconds` if it is idle.
+        - A sampler whose process has died is detected when the next call to it fails. An idle sampler gets a health
+          check every `deadlines.probe_seconds` for this purpose.
+        - A busy sampler counts as failed after `deadlines.rollout_seconds` without producing a token.
+        - An idle sampler counts as failed after twice `deadlines.probe_seconds` without a reply.
         """
         is_busy, patience, limit = not sampler.is_idle, self._deadlines.probe_seconds, self._deadlines.rollout_seconds
         every = min(patience, limit / PROBES_PER_DEADLINE) if is_busy else patience
@@ -538,7 +557,8 @@ class SamplerSupervisor:
     def _start(self, slot: int) -> None:
         """Create the actor of the sampler at position `slot` in the pool, without waiting for it.
 
-        Its engine is started too, unless the node must first be checked and download the model.
+        The sampler's engine normally starts at once. If the node still has to pass the environment checks and download
+        the model, the engine starts later.
         """
         import ray
 
@@ -614,16 +634,19 @@ class SamplerSupervisor:
     def _check_strength(self, slot: int, reason: str) -> None:
         """After a sampler has failed, set `self.failure` if the run cannot continue.
 
-        That is the case if fewer than `rollout.min_samplers` remain, or if the sampler and an earlier one in the same
-        slot were both killed for lack of memory within an hour.
+        The run cannot continue in two cases:
+
+        - Fewer than `rollout.min_samplers` samplers remain, counting planned replacements.
+        - Two samplers at the same position in the pool (`slot`) were killed for lack of memory within one hour.
         """
         if KILLED_FOR_MEMORY in reason:
             now = time.monotonic()
             before, self._oom_killed_at[slot] = self._oom_killed_at.get(slot), now
             if before is not None and now - before < HOUR_SECONDS:
                 self.failure = RolloutError(
-                    f"A sampler and its replacement died of the same cause: {reason}. Lower "
-                    "rollout.num_samplers, cluster.kv_cache_gib or learner.num_ranks, or add memory."
+                    "A sampler and its replacement died of the same cause: their node ran out of memory. Add memory, "
+                    "or lower rollout.num_samplers, cluster.kv_cache_gib or learner.num_ranks. "
+                    f"The last failure was: {reason}"
                 )
                 return
         if self.num_wanted < self._section.min_samplers:

@@ -1,15 +1,18 @@
-"""A watchdog process that kills leftover processes when its owner (the process that started it) or the driver exits.
+"""A watchdog process that kills the processes that a run leaves behind.
 
-Ray's own cleanup is slow and incomplete. When a driver is killed, Ray ends the driver's actors about ten seconds later,
-and its own agent processes later still. An actor's children end with the actor, but its grandchildren, such as engine
-workers, keep running.
+The process that starts a watchdog is its owner. The watchdog cleans up when the owner or the driver exits. It kills the
+owner's descendants, and removes their shared memory and temporary files.
 
-The watchdog finds all these processes by a mark, which is an environment variable that they inherit. The mark remains
-even if a process gets a new parent or starts a new session. The watchdog also removes the processes' shared memory and
-temporary files.
+Ray's own cleanup is not enough, for two reasons:
+
+- It is slow. When a driver is killed, its actors live for about ten more seconds, and Ray's agents for longer.
+- It is incomplete. An actor's children end with the actor, but its grandchildren, such as vLLM's workers, keep running.
+
+The watchdog recognizes the processes to kill by a mark, which is an environment variable that they inherit. A process
+keeps the mark even if it gets a new parent or starts a new session.
 
 The watchdog is a standalone script that uses only the standard library and about 10 MB of memory. It detaches from its
-owner, because Ray would otherwise kill it first, as a direct child of the actor.
+owner, because Ray kills an actor's direct children before they could clean up.
 """
 
 from __future__ import annotations
@@ -46,10 +49,11 @@ def new_mark(kind: str) -> str:
 
 @contextmanager
 def marking(mark: str, folder: str = "", defaults: Mapping[str, str] = MappingProxyType({})) -> Iterator[None]:
-    """Put the environment entry `mark` on all processes that start inside the `with` block, and on their descendants.
+    """Set an environment variable that lets a watchdog find all processes that start inside the `with` block.
 
-    A watchdog uses the mark to find those processes. If `folder` is given, the processes use it for temporary files.
-    `defaults` holds further environment variables, each of which is set only if it has no value yet.
+    `mark` has the form "NAME=value", and the processes pass it on to their descendants. If `folder` is given, the
+    processes use it for temporary files. `defaults` holds further environment variables, each of which is set only if
+    it has no value yet.
     """
     name, _, value = mark.partition("=")
     changed = {name: value, KEEP_ENVIRONMENT: "1"} | ({"TMPDIR": folder} if folder else {})
@@ -86,10 +90,12 @@ def start(mark: str, *watched: int, folder: str = "") -> int:
 
 
 def dismiss(pid: int) -> None:
-    """Tell a watchdog to clean up and exit without killing the process that started it, and wait for it to finish.
+    """Tell the watchdog `pid` to clean up and exit, and wait until it has done so.
 
-    The cleanup is left to the watchdog, because only the watchdog knows which shared memory belonged to processes that
-    have exited. A watchdog that takes too long is killed. The call does nothing if the watchdog has already exited.
+    The watchdog kills the processes that it tracks, but spares the process that started it. The caller cannot do this
+    cleanup itself, because only the watchdog remembers the shared memory of processes that have already exited.
+
+    A watchdog that takes too long is killed. The call does nothing if the watchdog has already exited.
     """
     identity = started_at(pid)
     if identity is None:
@@ -178,14 +184,17 @@ def started_at(pid: int) -> str | None:
 
 
 _DISMISSED: list[bool] = []
-"""Non-empty once `dismiss` has told this watchdog to exit. The SIGUSR1 handler sets the flag by appending to it."""
+"""A flag that says whether this watchdog has been told to exit. The SIGUSR1 handler sets it by appending an item."""
 
 
 def watch(mark: str, folder: str, watched: Sequence[int]) -> None:
-    """Wait until one of the `watched` processes exits, then kill the marked processes and remove their files.
+    """Wait until one of the `watched` processes exits, then kill every process whose environment contains `mark`.
 
-    A process is marked if its environment contains `mark`. The owner, `watched[0]`, is the process that started this
-    watchdog, and it is killed too. If `dismiss` ends the wait instead, the owner and its shared memory are left alone.
+    The killed processes' shared memory and the temporary directory `folder` are removed. `watched[0]` is the process
+    that started this watchdog, and it is killed too.
+
+    A call to `dismiss` also ends the wait and starts the cleanup. In that case, `watched[0]` and its shared memory are
+    spared.
     """
     owner, identities = watched[0], {pid: started_at(pid) for pid in watched}
     names: set[str] = set()

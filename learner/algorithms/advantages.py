@@ -18,13 +18,15 @@ class Algorithm:
     """An advantage estimator, together with the properties that the learner needs to know about it."""
 
     estimate: Callable[..., Any]
-    """The estimator function. Its signature depends on `level`.
+    """The function that computes advantages. It takes one of two forms, depending on the field `level`.
 
-    At level "completion", `estimate(rewards [k], train_mask [k], options)` returns the advantages [k] of one group.
-    They must be finite float64 values, and 0 where `train_mask` is False.
-
-    At level "token", `estimate(rewards [T], values [T] or None, options)` returns the advantages [T] of one completion.
-    The completion's reward is placed on its last token, and every token's reward includes the KL penalty.
+    - At level "completion", it is called once per group of k completions, as
+      `estimate(rewards [k], train_mask [k], options)`. It must return k finite float64 advantages, with 0 where
+      `train_mask` is False.
+    - At level "token", it is called once per completion of T tokens, as
+      `estimate(rewards [T], values [T] or None, options)`. It must return T advantages. `rewards` holds the
+      completion's reward at the last token. If the KL penalty is part of the reward, it has been subtracted at every
+      token.
     """
     level: Literal["completion", "token"] = "completion"
     is_relative: bool = True

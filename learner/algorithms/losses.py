@@ -93,9 +93,11 @@ class SequenceClipOptions(Options):
 def gspo(tokens: LossInputs, options: SequenceClipOptions) -> TokenLosses:
     """Compute the GSPO loss, which clips one importance ratio per completion (arXiv 2507.18071, equations 5 to 7).
 
-    The token loss is -min(s A, clip(s) A), where s = exp(mean of log p - log p_old over the completion). It is
-    implemented as GSPO-token (equation 13): each token uses the value of s, but its gradient flows only through its own
-    log-probability. With `learner.aggregation: sequence_mean`, the result equals equation 5.
+    A completion's ratio s is the geometric mean of its tokens' importance ratios. The token loss is
+    -min(s * A, clip(s) * A), where A is the advantage.
+
+    This function implements the paper's GSPO-token variant (equation 13), in which a token's gradient flows only
+    through that token's own log-probability. With `learner.aggregation: sequence_mean`, the result equals equation 5.
     """
     import torch
 

@@ -3,9 +3,11 @@
 A draft token is accepted only if ordinary sampling with the request's seed produces the same token. Tokens and
 log-probabilities are therefore identical with and without drafts.
 
-vLLM's own draft verification is replaced for two reasons. First, it samples other tokens than ordinary decoding does
-with the same seed. Second, it samples incorrectly on a CPU in version 0.32, because `_expand_kernel_impl` in
-cpu_triton_utils.py stores temperatures as integers.
+This module replaces vLLM's own draft verification, for two reasons:
+
+- With the same seed, vLLM's verification gives different tokens from ordinary decoding.
+- In vLLM 0.32, it samples incorrectly on a CPU, because `_expand_kernel_impl` in cpu_triton_utils.py stores
+  temperatures as integers.
 
 This module patches vLLM's model runner and token sampler, so it is enabled only for tested vLLM versions (see
 `vllm_options.can_draft`). No other feature depends on it.
@@ -30,7 +32,10 @@ from quorum.types import Int32Array
 from .vllm_completions import GROUP, PAST
 
 CONTEXT = 4
-"""A token is drafted only if this many tokens before it match an earlier completion at the same positions."""
+"""The number of most recent tokens that must match an earlier completion before its next token is used as a draft.
+
+The matching tokens must be at the same positions in both completions.
+"""
 LEAST_CHANCE = 0.6
 """A draft is extended only while the estimated probability that all its tokens are accepted is at least this value."""
 _UNSEEN = 0.3
@@ -41,10 +46,11 @@ If n earlier completions match the context and c of them continue with the token
 MOST_TOKENS = 1 << 18
 """The maximum number of tokens from earlier completions that an engine stores."""
 _PRIOR, _MEMORY = 64.0, 0.98
-"""Parameters of the running acceptance rate of draft tokens. Drafting pauses while that rate is low.
+"""Parameters for estimating the fraction of draft tokens that are accepted. Drafting pauses while it is low.
 
-The counts of drafted and accepted tokens both start at _PRIOR. After each decoding step, their distance from _PRIOR is
-multiplied by _MEMORY. The rate thus drifts back toward 1, so that drafting resumes after a pause.
+The estimate is a count of accepted tokens divided by a count of drafted tokens. Both counts start at _PRIOR. After each
+decoding step, they decay toward _PRIOR by the factor _MEMORY. During a pause, the estimate therefore drifts back toward
+1, and drafting resumes.
 """
 _PIECE_BYTES = 16 << 20
 """The maximum size of the logits from which tokens are sampled in one call.
@@ -199,13 +205,13 @@ class EarlierAnswersProposer:
 class Seeds:
     """Samples tokens like vLLM's `TopKTopPSampler.forward_cpu`, but can rewind a request's random number stream.
 
-    Rewinding returns the random numbers that were spent on positions after a rejected draft token. The request then
-    samples the same tokens as it would without drafts.
+    Verifying a draft uses one random number per position, including the positions after a rejected token. Rewinding
+    lets the request use those numbers again, so it samples the same tokens as it would without drafts.
     """
 
     def __init__(self) -> None:
         self._returned: WeakKeyDictionary[torch.Generator, list[int]] = WeakKeyDictionary()
-        """For each generator, a stack of random numbers that `take_back` returned. They are used before new ones."""
+        """For each generator, the random numbers that `take_back` marked for reuse. They are used before new ones."""
         self._used: list[int] = []
 
     def forward(

@@ -1,4 +1,7 @@
-"""A fake inference engine for tests and large-scale simulations. It picks scripted answers by seed and has no model."""
+"""A fake inference engine for tests and large-scale simulations.
+
+It runs no model. Each completion is one of a few configured answer texts, chosen at random with the completion's seed.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,10 @@ class FakeOptions(Options):
     start_seconds: float = Field(default=0.0, ge=0)
     """The simulated startup time."""
     seconds_per_group: float = Field(default=0.0, ge=0)
-    """The fixed part of the generation time. Despite the name, it applies to each completion, whatever its length."""
+    """A fixed time in seconds that generating each completion takes, in addition to the time per token.
+
+    Despite the name, the time applies per completion and not per group.
+    """
     seconds_per_token: float = Field(default=0.0, ge=0)
     """The additional generation time for each token of a completion."""
     max_running: int | None = Field(default=None, ge=1)
@@ -71,9 +77,10 @@ class FakeOptions(Options):
     freeze_groups: tuple[int, ...] = ()
     """The IDs of groups that make the whole engine stop generating and responding."""
     faulty_attempts: int | None = Field(default=None, ge=1)
-    """Limits the faults of the `*_groups` options to this many attempts at each group, so that later retries succeed.
+    """The number of attempts at a group that suffer an injected fault. Later attempts at that group succeed.
 
-    With None, every attempt at a listed group is affected.
+    This applies to the groups listed in `fail_groups`, `die_groups` and the other `*_groups` options. With None, every
+    attempt suffers the fault.
     """
 
 
@@ -89,7 +96,7 @@ class _Running:
     seconds: float
     """The time needed to generate all tokens."""
     spans: list[VersionSpan]
-    """The token index at which each policy version took effect, for all versions since the completion was requested."""
+    """Each policy version that the engine has held since this completion was requested, with its first token index."""
     begin: float = math.inf
     """The time at which generation starts, on the engine's clock."""
     is_stopped: bool = False
@@ -141,10 +148,11 @@ class _Group:
 
 
 class FakeEngine:
-    """Implements `rollout.engine.Engine` without a model, by choosing among scripted answers.
+    """An inference engine without a model, which chooses each completion from a list of configured answer texts.
 
-    An answer is tokenized byte by byte: the token ID is the byte's value plus 3, and ID 1 marks the end of the text.
-    The choice of answer depends only on the seed, so results are the same for any weights, load or number of samplers.
+    The choice depends only on the completion's seed. Results are therefore the same for any weights and any number of
+    samplers. Each byte of an answer is one token, whose ID is the byte's value plus 3. The ID 1 ends the text.
+
     Generation time is simulated with a clock that pauses during weight updates. At most `max_running` completions are
     generated at a time, and the others wait.
     """
@@ -223,7 +231,8 @@ class FakeEngine:
         """Simulate a weight update without receiving data. The returned checksums are hashes of the tensors' metadata.
 
         Raises:
-            WeightSyncError: `update.epoch` differs from the one given to `join_transfer`, or a fault is injected.
+            WeightSyncError: the update is meant for a process group that this engine has not joined, or the options
+                inject a fault.
         """
         version = update.manifest.version
         self._stopped_at = self._now
@@ -267,15 +276,15 @@ class FakeEngine:
             )
         if update.epoch != self._epoch:
             raise WeightSyncError(
-                f"The weight sync failed in phase update: the weights were sent to the process group of epoch "
-                f"{update.epoch}, but this engine joined the group of epoch {self._epoch}."
+                f"The weight sync failed in phase update: the learner sent the weights to process group number "
+                f"{update.epoch} (update.epoch), but this engine is in process group number {self._epoch}."
             )
         fails = update.manifest.version in self._options.fail_updates
         await asyncio.sleep(self._options.sync_seconds / (2 if fails else 1))
         if fails:
             raise WeightSyncError(
                 f"The weight sync failed in phase update: bucket 1 of {len(update.manifest.buckets)} "
-                "failed as set in fail_updates, the fake engine's option for injecting this fault."
+                "failed as set in fail_updates. That option of the fake engine injects this fault on purpose."
             )
 
     def _inject_fault(self, request: GroupRequest) -> None:
@@ -289,7 +298,7 @@ class FakeEngine:
             os.kill(os.getpid(), 9)
         if group_id in options.fail_groups:
             raise RolloutError(
-                f"group {group_id} was rejected as set in fail_groups, the fake engine's option for injecting faults"
+                f"group {group_id} was rejected as set in fail_groups (the fake engine injected this fault on purpose)"
             )
         if group_id in options.crash_groups:
             self._is_dead = True
@@ -338,9 +347,10 @@ class FakeEngine:
                 heapq.heappush(ends, one.end)
 
     async def _sleep_until_due(self, group: _Group, *, is_watched: bool) -> None:
-        """Sleep until all of the group's completions are due to finish, or until `group.wake` is called.
+        """Sleep until the simulated finish time of the group's last completion.
 
-        With `is_watched`, sleep only until the next completion is due, so that the caller can report each one.
+        With `is_watched`, sleep only until the next completion finishes, so that the caller can report each one.
+        Calling `group.wake` ends the sleep early.
         """
         ends = [one.end for one in group.unfinished]
         seconds = _LONG_SECONDS if self._stopped_at is not None else (min if is_watched else max)(ends) - self._now

@@ -93,7 +93,8 @@ def _copy(read_end: int, copy_to: int, lines: deque[str]) -> None:
 def last_error_line(lines: Sequence[str]) -> str | None:
     """Return the last exception message in vLLM's log that names the cause of a failure.
 
-    A message that only says that another process failed is returned only if the log has no other exception.
+    vLLM also logs generic errors, such as "Engine core initialization failed". Those are returned only if the log has
+    no other exception.
 
     Example:
         >>> last_error_line(["(Worker) ERROR ValueError: no space", "RuntimeError: Engine core initialization failed."])
@@ -151,11 +152,12 @@ class VllmEngine:
         same version number.
         """
         self._versions = {self.stamp: settings.initial_version}
-        """Maps each label that `stamp` has had to the policy version of those weights."""
+        """Maps the labels that vLLM attaches to generated tokens (see `stamp`) to policy versions."""
         self._salt: str | None = None
         """A value that vLLM mixes into the prefix cache keys of new requests.
 
-        If a weight update leaves old entries in the cache, the value changes, so new requests cannot match them.
+        Changing the value keeps new requests from reusing cache entries that were computed with old weights. It changes
+        after each weight update that leaves such entries in the cache.
         """
         self._is_paused = False
         """Whether generation is paused because an update failed. Running completions then wait for the next update."""
@@ -168,7 +170,7 @@ class VllmEngine:
         self._progress: ProgressFile | None = None
         """The file through which workers report that weights are arriving, or None between weight updates."""
         self._is_cancelled = False
-        """Whether the learner has aborted the weight transfer in the process group that this engine joined last."""
+        """Whether the learner has aborted the weight transfer. Joining a new process group resets this flag."""
         self._temporary_folder: str | None = None
 
     async def start(self) -> None:
@@ -203,9 +205,10 @@ class VllmEngine:
             await asyncio.wait_for(asyncio.to_thread(llm.shutdown), self._settings.stop_seconds)
 
     async def _answer(self, call: Awaitable[T], seconds: float, progress: ProgressFile | None = None) -> T:
-        """Await a call to the engine process for at most `seconds`. Each report in `progress` restarts the timeout.
+        """Wait for the result of a call to the engine process, for at most `seconds`.
 
-        The method also checks that the process is alive, because calls to a dead vLLM process would never return.
+        If `progress` is given, the timeout restarts whenever a worker reports that more weights have arrived. The
+        method also checks that the process is alive, because a call to a dead vLLM process would never return.
 
         Raises:
             EngineDied: the engine process died.
@@ -395,9 +398,10 @@ class VllmEngine:
         self._joined = init
 
     def cancel_transfer(self, epoch: int) -> None:
-        """Abort the current or next weight update that uses the process group numbered `epoch`.
+        """Abort the weight update that is running, or the next one if none is running yet.
 
-        Do nothing if the engine has joined a different group.
+        `epoch` is the number of the process group whose transfer the learner gave up. The call does nothing if the
+        engine has since joined another process group.
         """
         if self._joined is not None and self._joined.epoch == epoch:
             self._is_cancelled = True
@@ -408,8 +412,9 @@ class VllmEngine:
         limit, version = update.timeout_seconds, update.manifest.version
         if (epoch := self._joined and self._joined.epoch) != update.epoch:
             raise WeightSyncError(
-                f"The weight sync failed in phase update: the weights were sent to the process group of epoch "
-                f"{update.epoch}, but this engine joined the group of epoch {epoch}. It must join the sender's group."
+                f"The weight sync failed in phase update: the learner sent the weights to process group number "
+                f"{update.epoch} (update.epoch), but this engine is in process group number {epoch}. Call "
+                "join_transfer with the learner's group first."
             )
         if self._is_cancelled:
             raise TransferAborted("The transfer was cancelled because another member failed.")
@@ -577,7 +582,7 @@ class VllmEngine:
             _LOG.warning("The engine did not recover from a failed weight update: %s", exc)
 
     async def _resume(self) -> None:
-        """Resume generation. The caller must ensure that the weights are complete or that nothing is running."""
+        """Resume generation after a pause. If completions are running, the weights must be fully loaded first."""
         await self._llm.resume_generation()
         self._is_paused = False
 
@@ -610,8 +615,8 @@ class VllmEngine:
     async def wake(self) -> None:
         """Allocate GPU memory for the weights again after `sleep`.
 
-        The KV cache is not allocated until the next generation request. Its memory is thus free for the buffers of the
-        weight transfer that comes first.
+        The KV cache is not allocated until the next generation request. That leaves room for the buffers of the weight
+        transfer, which takes place before generation.
         """
         if self._gives_memory_up:
             await self._answer(self._llm.wake_up(tags=["weights"]), _SLEEP_SECONDS)

@@ -23,7 +23,8 @@ INCOMPLETE = "\N{REPLACEMENT CHARACTER}"
 BEGIN_AND_END = frozenset(("<s>", "</s>"))
 """Common BOS and EOS tokens, which are always removed from decoded text.
 
-They are listed because they look like paired tags such as `<think>` and `</think>`, which are kept.
+Decoding keeps special tokens that form a pair of tags, such as `<think>` and `</think>`. `<s>` and `</s>` look like
+such a pair, so they must be excluded explicitly.
 """
 CHANNELS = frozenset(("<|start|>", "<|channel|>", "<|message|>", "<|end|>"))
 """The special tokens that separate reasoning from the final answer in gpt-oss models."""

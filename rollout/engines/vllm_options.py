@@ -62,9 +62,10 @@ DEVICE_DEFAULTS: dict[Device, dict[str, Any]] = {
 UNPLANNED_COLOCATED_SHARE = 0.5
 """The fraction of a GPU that a colocated engine takes if the size of the GPU or of the model is unknown."""
 CPU_BATCHED_TOKENS = 4096
-"""The default of vLLM's `max_num_batched_tokens` on a CPU, unless the context length is larger.
+"""The smallest default for vLLM's `max_num_batched_tokens` on a CPU.
 
-A larger context length is used instead, because chunked prefill is off and a whole prompt must fit in one batch.
+If the context length is larger, the default is the context length. Chunked prefill is off on a CPU, so a whole prompt
+must fit in one batch.
 """
 REFUSED_ON_CPU = {
     "enable_chunked_prefill": "vLLM's CPU engine crashes on seeded requests with chunked prefill",
@@ -99,7 +100,10 @@ OWNED = {
     "generation_config": "Quorum (so that the model's own sampling defaults do not apply)",
     "worker_extension_cls": "Quorum (to acknowledge weight transfers)",
 }
-"""The engine arguments that Quorum sets itself, each with the source of its value."""
+"""The vLLM arguments that users may not pass as engine options, because Quorum sets them.
+
+Each name maps to what determines the argument, such as the setting "model.path". Error messages quote that text.
+"""
 
 
 def set_environment(settings: SamplerSettings, environ: MutableMapping[str, str]) -> None:

@@ -6,7 +6,10 @@ Importing this package imports neither vLLM nor torch.
 from __future__ import annotations
 
 ENGINE_NAMES = {"gloo": "gloo", "nccl": "quorum_nccl", "ipc": "quorum_ipc"}
-"""The name of each backend's receiver in vLLM's registry. vLLM already uses the names "nccl" and "ipc"."""
+"""For each transfer backend, the name under which Quorum registers its weight receiver with vLLM.
+
+Two names have a prefix, because vLLM's own receivers are already called "nccl" and "ipc".
+"""
 
 _RECEIVERS = {"gloo": "GlooReceiver", "nccl": "NcclReceiver", "ipc": "IpcReceiver"}
 

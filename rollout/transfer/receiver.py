@@ -128,8 +128,12 @@ class InPlace:
     These are the largest layers. vLLM's usual update, the layerwise reload, builds a second copy of each layer and
     loads every tensor twice. This class avoids that cost for these layers.
 
-    Create the object from a freshly loaded model. For each update, call `begin`, start vLLM's reload, and call
-    `leave_out`. On a CPU, also call `finish` after the reload has ended.
+    Create this object from a freshly loaded model. For each weight update:
+
+    1. Call `begin`.
+    2. Start vLLM's layerwise reload.
+    3. Call `leave_out`, and then load the weights.
+    4. On a CPU, call `finish` after the reload has ended.
     """
 
     def __init__(self, model: torch.nn.Module) -> None:
@@ -144,10 +148,10 @@ class InPlace:
         self._tie_packed()
 
     def begin(self, model: torch.nn.Module) -> None:
-        """Make vLLM's layerwise reload skip the layers that this class loads in place.
+        """Exclude the embeddings, output layers and experts from vLLM's layerwise reload. Call this before the reload.
 
-        Call this before the reload starts. vLLM skips these layers because they are marked as already being reloaded.
-        The method also discards any tensors that an interrupted update left queued in other layers.
+        The method marks these layers as already being reloaded, which makes vLLM skip them. It also discards any
+        tensors that an interrupted update left queued in other layers.
         """
         for layer in model.modules():
             info = get_layerwise_info(layer)
@@ -162,10 +166,10 @@ class InPlace:
                 getattr(layer, name).data = torch.empty(shapes[name].shape, dtype=shapes[name].dtype)
 
     def leave_out(self) -> None:
-        """Make incoming tensors go directly into the layers that this class loads in place.
+        """Make vLLM write incoming tensors directly into the embeddings, output layers and experts.
 
-        Call this after vLLM's layerwise reload has started. It removes the marks with which `begin` made the start of
-        the reload skip those layers.
+        Call this after vLLM's layerwise reload has started. `begin` marked these layers as being reloaded, so that the
+        start of the reload would skip them. This method removes that mark.
         """
         for layer in [*self._vocabulary, *self._experts]:
             get_layerwise_info(layer).reset()
@@ -186,9 +190,10 @@ class InPlace:
         self._tie_packed()
 
     def _tie_packed(self) -> None:
-        """Make each tied output layer use the input embedding's copy of the weights in the CPU kernels' packed layout.
+        """Point each tied output layer at the input embedding's new weights.
 
-        The output layer would otherwise keep old weights, because an update loads only the embedding.
+        vLLM's CPU kernels use a repacked copy of a layer's weights. An update loads only the embedding, so the output
+        layer would otherwise keep using its old copy.
         """
         for head, embedding in self._tied_heads.items():
             if hasattr(embedding, "cpu_linear"):
@@ -312,7 +317,10 @@ class NcclReceiver(Receiver, NCCLWeightTransferEngine):
 
 
 class IpcReceiver(Receiver, IPCWeightTransferEngine):
-    """Receives weights with vLLM's CUDA IPC engine. The buffer handles arrive pickled from the worker's own sampler."""
+    """Receives weights through GPU buffers that the learner shares by CUDA IPC, using vLLM's IPC engine.
+
+    The sampler that owns this worker forwards the buffers' handles in pickled form.
+    """
 
     def parse_update_info(self, update_dict: dict[str, Any]) -> Any:
         return super().parse_update_info(update_dict | {"ipc_handles": pickle.loads(update_dict["ipc_handles"])})
@@ -404,7 +412,7 @@ class ReceiptExtension:
     weight_transfer_engine: Any
 
     def quorum_empty_cache(self) -> None:
-        """Return the memory of a CPU KV cache that has not been used yet to the operating system.
+        """Release the physical memory of the KV cache on a CPU. Call this only before the cache is first used.
 
         vLLM fills the cache with zeros at startup, so the whole cache occupies physical memory. After this call, a page
         of the cache occupies memory only once a completion uses it.
