@@ -35,11 +35,11 @@ class RunResult:
     def figures(self) -> dict[str, float]:
         """Return the summary metrics that `quorum train` prints as JSON in its last line of output.
 
-        They are the single-sample (avg@n) and majority-vote (maj@n) accuracy before and after training, the gain in
-        each, and the duration in seconds.
+        The metrics are the duration in seconds and two accuracies: single-sample (avg@n) and majority-vote (maj@n).
+        Each accuracy has an initial value, a final value and a gain.
 
-        The final accuracies are omitted if the last evaluation has not been scored against ground truth. The gains are
-        omitted unless at least two evaluations used the current evaluation prompts.
+        The final values are omitted if the last evaluation has not been scored against ground truth. The gains are
+        omitted if fewer than two evaluations used the current evaluation prompts.
         """
         scored = RunView(self.path).evaluations
         found = {"seconds": self.seconds}

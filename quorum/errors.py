@@ -33,7 +33,7 @@ import signal
 from collections.abc import Iterable, Sequence
 
 KILLED_FOR_MEMORY = "killed for memory"
-"""Marker that `first_line` and `last_line` include when Ray killed a process because its node ran out of memory."""
+"""Text that Quorum puts into an error message if Ray killed a process because its node ran out of memory."""
 _USED = re.compile(r"running low on memory.*? was ([\d.]+)GB used / ([\d.]+)GB", re.DOTALL)
 _USER = re.compile(r"^\d+\t([\d.]+)\t(?:ray::)?(\S+)", re.MULTILINE)
 _NUM_USERS = 4

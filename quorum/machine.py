@@ -92,8 +92,9 @@ def release_pages(address: int, num_bytes: int) -> None:
 SPINS = "3000000"
 """Value of GOMP_SPINCOUNT, which makes OpenMP threads in torch and vLLM spin for 0.05 to 0.2 s before sleeping.
 
-GNU OpenMP's default is one tenth of this value, which lets threads fall asleep between the layers of a forward pass. A
-virtual machine then gives up its CPU and must wait to get it back. On a busy host, that doubles generation time.
+With GNU OpenMP's default, one tenth of this value, threads go to sleep between the layers of a forward pass. A virtual
+machine with sleeping threads gives up its CPU and must wait to get it back. On a busy host, this waiting doubles the
+generation time.
 """
 _NUM_SAMPLES, _PAUSE_SECONDS = 5, 0.01
 
@@ -116,7 +117,7 @@ def disable_spinning_if_busy(environ: MutableMapping[str, str]) -> None:
 
 @cache
 def _is_busy() -> bool:
-    """Return whether other runnable threads occupied all CPUs in each of several samples."""
+    """Return whether other programs kept all CPUs busy at each of several checks in a row."""
     return min(_count_runnable_threads() for _ in range(_NUM_SAMPLES)) >= (os.cpu_count() or 1)
 
 
@@ -131,7 +132,10 @@ def _count_runnable_threads() -> int:
 
 @contextmanager
 def one_thread() -> Iterator[None]:
-    """Limit torch to one thread within the context, so that spinning threads do not slow down another busy process."""
+    """Limit torch to one thread within the context.
+
+    Idle torch threads wait in a busy loop, which would take CPU time from other processes.
+    """
     import torch
 
     usual = torch.get_num_threads()
@@ -145,8 +149,10 @@ def one_thread() -> Iterator[None]:
 def own_address(host: str) -> str:
     """Return the local IP address that this machine uses to reach `host`, which is a host name or an address.
 
-    If `host` is a loopback address, the result is a loopback address too. Looking up this machine's own host name would
-    not give a usable address, because Debian maps that name to 127.0.1.1.
+    If `host` is a loopback address, the result is a loopback address too.
+
+    The function does not resolve this machine's own host name. Debian maps that name to 127.0.1.1, which other machines
+    cannot reach.
 
     Example:
         >>> own_address("127.0.0.1")

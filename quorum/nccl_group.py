@@ -29,10 +29,10 @@ This leaves a margin over vLLM's own limit, which is 5 seconds for NCCL to abort
 
 
 class NcclGroup:
-    """Replaces vLLM's `PyNcclCommunicator` in its transfer engines, and can be aborted from any thread.
+    """A wrapper around vLLM's `PyNcclCommunicator` that any thread can safely abort during a weight transfer.
 
-    With vLLM's class, a broadcast during an abort can use a communicator that NCCL is freeing, and a broadcast after
-    the abort is silently skipped. This wrapper instead raises an error for every broadcast once an abort has begun.
+    vLLM's own class has two problems. A broadcast during an abort can use a communicator that NCCL is freeing. A
+    broadcast after an abort is silently skipped. This wrapper raises an error in both cases.
     """
 
     def __init__(self, communicator: Any) -> None:
@@ -72,11 +72,14 @@ class NcclGroup:
     def watch(self, seconds: float, is_cancelled: Callable[[], bool]) -> Iterator[None]:
         """Abort the weight transfer in the `with` block if it stalls, is cancelled or fails.
 
-        The block must synchronize its CUDA streams before it ends.
+        The transfer is aborted in three cases:
 
-        The group is aborted if no broadcast starts for `seconds`, if `is_cancelled` returns true, or if the body
-        raises. vLLM starts a broadcast only after an earlier one has completed, so `seconds` is a timeout for each
-        broadcast, not for the whole transfer.
+        - No broadcast starts for `seconds`. vLLM starts a broadcast only after an earlier one has completed, so this
+          timeout applies to each broadcast, not to the whole transfer.
+        - `is_cancelled` returns true.
+        - The block raises an exception.
+
+        The block must synchronize its CUDA streams before it ends.
 
         Raises:
             TransferAborted: the group was aborted. Any bytes that the body received are undefined.
@@ -104,7 +107,7 @@ class NcclGroup:
         self._raise_if_aborted()
 
     def abort(self, reason: str) -> None:
-        """Release this process's pending broadcasts and free the communicator. Later calls do nothing."""
+        """Unblock this process's pending broadcasts and free the communicator. Later calls do nothing."""
         if not self._abort_lock.acquire(blocking=False):  # The lock is never released, so only one caller proceeds.
             return
         self._abort_reason = reason

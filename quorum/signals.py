@@ -55,7 +55,7 @@ def exit_on_signal() -> Iterator[None]:
 
 @contextmanager
 def signals_postponed() -> Iterator[None]:
-    """Postpone all stop signals, including repeated ones, until the context exits. Then call the previous handlers."""
+    """Postpone all stop signals, even repeated ones, and pass them to the previous handlers when the context exits."""
     came: list[int] = []
 
     def handle() -> None:
@@ -76,8 +76,10 @@ def signals_postponed() -> Iterator[None]:
 def signals_blocked_in_children() -> Iterator[None]:
     """Block stop signals in processes started within the context, and in their descendants. Only SIGKILL ends them.
 
-    systemd, `timeout` and Slurm signal every process of a run, but the driver needs its workers to save a checkpoint.
-    Signals sent to the calling thread are delayed until the context exits.
+    systemd, `timeout` and Slurm send their signal to every process of a run. The workers must survive that signal,
+    because the driver needs them to save a checkpoint.
+
+    A signal that is sent to the calling thread is delayed until the context exits.
     """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, HANDLED)
     try:
@@ -98,15 +100,17 @@ class StopSignals:
     """A context manager that turns Ctrl-C, SIGTERM and SIGHUP into the exception `Interrupted`.
 
     The exception is normally raised immediately. Inside a `deferred` block, it is postponed until the next call of
-    `check`. A second signal is not postponed, so pressing Ctrl-C twice forces a stop. Only while the learner ranks
-    write a checkpoint does the second signal wait too.
+    `check`.
+
+    A second signal is not postponed, so pressing Ctrl-C twice forces a stop. However, if the learner ranks are writing
+    a checkpoint, they finish it first.
     """
 
     def __init__(self) -> None:
         self.signum: int | None = None
         self._deferring = False
         self._was_raised = False
-        """Whether the last signal raised `Interrupted` immediately, in whichever code was running."""
+        """Whether the last signal raised `Interrupted` immediately, instead of being postponed until `check`."""
         self._installed = _handled_by(self._handle)
         self._last_sigterm_at = -math.inf
         """Monotonic time of the last SIGTERM that was handled."""

@@ -26,7 +26,8 @@ def storage_errors(path: Path) -> Iterator[None]:
                 "everything written before is kept"
             ) from error
         raise StorageError(
-            f"cannot write {path}: {error.strerror or error}; everything written before is kept"
+            f"cannot write {path}: {error.strerror or error}; everything written before is kept. Check that the "
+            "directory exists and is writable."
         ) from error
 
 

@@ -1,4 +1,8 @@
-"""Detects the encoding of text files: UTF-8, UTF-16, UTF-32 with a byte order mark, or unambiguous Windows-1252."""
+"""Detects the encoding of text files.
+
+The supported encodings are UTF-8, UTF-16, UTF-32 and Windows-1252. UTF-32 needs a byte order mark. Windows-1252 is
+accepted only if the text cannot be mistaken for a similar code page.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,10 @@ _MARKS = (
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-"""Byte order marks and their encodings. UTF-32 comes first, because its little-endian mark starts with UTF-16's."""
+"""Byte order marks and their encodings.
+
+UTF-32 is listed before UTF-16, because the little-endian mark of UTF-32 begins with that of UTF-16.
+"""
 _WESTERN = (
     "äöüßéèàêç",  # German with its loan words
     "àâæçéèêëîïôœùûüÿ",  # French
@@ -84,8 +91,8 @@ def find_encoding(opened: Callable[[], BinaryIO]) -> str:
         if _is_western(stream.read()):
             return "cp1252"
     raise ValueError(
-        f"line {line}: not UTF-8 text, and its encoding cannot be determined; save the file as UTF-8, or convert it: "
-        "iconv -f CODE_PAGE -t UTF-8 FILE"
+        f"line {line}: not UTF-8 text, and the file's encoding cannot be determined. Save the file as UTF-8. If you "
+        "know its encoding, convert it with `iconv -f CODE_PAGE -t UTF-8 FILE`."
     )
 
 
@@ -100,7 +107,10 @@ def _unmarked_utf16(head: bytes) -> str | None:
 
 
 def _is_western(data: bytes) -> bool:
-    """Return whether the bytes are plausible as Windows-1252 text, and as no different text in a similar code page."""
+    """Return whether the bytes can safely be read as Windows-1252.
+
+    The decoded text must be plausible, and no similar code page may give a different text that is also plausible.
+    """
     if (text := _plausible(data, "cp1252", _WESTERN)) is None:
         return False
     others = (_plausible(data, page, alphabets) for page, alphabets in _SIMILAR_CODE_PAGES)

@@ -40,7 +40,10 @@ class TensorMeta(NamedTuple):
     def num_bytes(self) -> int:
         """Size of the tensor in bytes. Raises ValueError if weight sync does not support its dtype."""
         if self.dtype not in _ITEM_BYTES:
-            raise ValueError(f"tensor {self.name} has dtype {self.dtype!r}, expected one of {', '.join(_ITEM_BYTES)}")
+            raise ValueError(
+                f"tensor {self.name} has dtype {self.dtype!r}, which weight sync does not support. Use one of: "
+                f"{', '.join(_ITEM_BYTES)}."
+            )
         return math.prod(self.shape) * _ITEM_BYTES[self.dtype]
 
 
@@ -74,7 +77,7 @@ class TransferInit:
     world_size: int
     """Number of ranks in the group: the learner plus the tensor-parallel workers of all samplers."""
     rank_offset: int
-    """Rank of this sampler's first tensor-parallel worker; worker w has rank_offset + w."""
+    """Rank of this sampler's first tensor-parallel worker. Its worker number w has the rank `rank_offset + w`."""
     timeout_seconds: float
     options: Mapping[str, Any] = field(default_factory=dict)
     """Options that the learner's weight transfer engine passes to the matching engine in vLLM."""
@@ -89,7 +92,10 @@ class WeightManifest:
     buckets: tuple[tuple[TensorMeta, ...], ...]
     """The tensors of each bucket, in sending order."""
     merges: tuple[AdapterMerge, ...] = ()
-    """If only LoRA adapters are sent, how to rebuild each model weight, in loading order. Otherwise empty."""
+    """Instructions for rebuilding each model weight from its LoRA adapter, in loading order.
+
+    The tuple is empty if full weights are sent instead of adapters.
+    """
 
     @property
     def tensors(self) -> tuple[TensorMeta, ...]:
@@ -144,7 +150,7 @@ COMPLETION_INDEX_BITS = 20
 class Role(StrEnum):
     """The purpose for which a group of completions is generated, such as training or evaluation.
 
-    Group IDs are numbered separately for each role and after each rollback.
+    Each role has its own sequence of group IDs. The numbering is also separate after each rollback.
     """
 
     TRAIN = "train"
@@ -217,8 +223,9 @@ def prompt_id_of(source: str, row_key: str) -> str:
 def group_seed(run_seed: int, key: GroupKey) -> int:
     """Return the sampling seed of a group's first completion. Completion i uses `group_seed + i`.
 
-    The seed depends only on the run's seed and the group's key, never on timing or on which sampler runs the group. Its
-    lowest `COMPLETION_INDEX_BITS` bits are zero, so adding a completion index never reaches a different group seed.
+    The seed depends only on the run's seed and the group's key, never on timing or on which sampler runs the group. The
+    lowest `COMPLETION_INDEX_BITS` bits of the seed are zero. This leaves room to add the completion index without
+    reaching the seed of another group.
 
     Returns:
         A seed in [0, 2**63).
@@ -287,7 +294,10 @@ class GroupRequest:
     required_version: int
     """The policy version that the sampler must hold."""
     allows_newer: bool = False
-    """Whether the sampler may use a policy version newer than `required_version`, even switching in mid-generation."""
+    """Whether the sampler may use a policy version newer than `required_version`.
+
+    If so, the version may also change in the middle of a completion.
+    """
     attempt: int = 0
     """Number of earlier attempts to generate this group that ended because their sampler failed."""
     indices: tuple[int, ...] | None = None
@@ -296,9 +306,10 @@ class GroupRequest:
     The resulting `RolloutGroup` holds only these completions, with their indices in the full group.
     """
     vote_only: tuple[int, ...] = ()
-    """Indices of the completions that only vote, and may be aborted once they can no longer change the winner.
+    """Indices of the completions that are generated only to vote, and are not trained on.
 
-    An empty tuple disables this early stopping.
+    The sampler may abort these completions once their answers can no longer change the winner. An empty tuple disables
+    this early stopping.
     """
     voter: Any = None
     """The Ray actor that the sampler asks whether the vote is already decided, or None without early stopping."""
@@ -375,7 +386,7 @@ class RolloutGroup:
         return _unpacked_group, _packed_group(self)
 
     def content_hash(self) -> str:
-        """Hash the tokens and log-probabilities of all completions to 16 hex digits, for comparing groups."""
+        """Return a 16-digit hex hash of all completions' tokens and log-probabilities, for comparing groups."""
         digest = hashlib.blake2b(digest_size=8)
         for completion in self.completions:
             digest.update(np.int64(len(completion.token_ids)).tobytes())
@@ -397,7 +408,7 @@ class RolloutMetadata:
     num_prompt_tokens: int
     """Length of the prompt in tokens, counted once for the group."""
     num_prefilled_tokens: int
-    """Number of prompt tokens actually computed: k copies of the prompt, minus prefix cache hits."""
+    """Number of prompt tokens that the engine computed: group size times prompt length, minus prefix cache hits."""
     versions: tuple[int, ...]
     """The policy versions that sampled the group's tokens."""
     seconds: float
@@ -423,7 +434,7 @@ class RolloutMetadata:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RevealedLabel:
-    """A label from the ground truth or from a label table that the configuration allows training to use.
+    """A label that training is allowed to use, taken from the ground truth or from a label table.
 
     Only `data.references` creates these objects.
     """
@@ -461,21 +472,33 @@ class Tally:
     representatives: tuple[str, ...]
     """[C] One representative answer per cluster, chosen independently of the order of the completions."""
     num_intransitive_merges: int = 0
-    """Number of answer pairs that count as equivalent only indirectly: A equals B and B equals C, but A is not C."""
+    """Number of answer pairs that are in one cluster although they do not compare as equal.
+
+    This happens if A equals B and B equals C, but A does not equal C.
+    """
     num_undecided_pairs: int = 0
     """Number of answer comparisons that failed or timed out. Those pairs count as unequal."""
     is_doubtful: bool = False
-    """Whether the most common answer was probably misextracted: it is implausible or part of a longer expression."""
+    """Whether the most common answer was probably extracted incorrectly.
+
+    That is assumed if the answer is implausible or is only part of a longer expression.
+    """
     weights: tuple[float, ...] = ()
     """[k] Weight of each completion's vote. Empty means that every vote has weight 1."""
     jury: tuple[int, ...] = ()
-    """The answer cluster of each vote from outside the group, such as a teacher's. -1 means that it had no answer."""
+    """For each vote from outside the group, such as a teacher's, the index of its cluster of equivalent answers.
+
+    The index is -1 if that voter gave no answer.
+    """
     jury_provenance: str = ""
     """Name of the source of the votes from outside the group, such as a teacher. Empty if there are no such votes."""
     entropies: tuple[float, ...] = ()
     """[k] Mean token entropy of each completion (see `GroupScores`). Empty unless the vote rule needs it."""
     self_certainties: tuple[float, ...] = ()
-    """[k] Self-certainty of each completion (see `GroupScores`). Empty unless the vote rule needs it."""
+    """[k] Confidence in each completion: KL(uniform || next-token distribution) averaged over tokens.
+
+    The tuple is empty unless the vote rule needs it.
+    """
 
     @property
     def num_stopped(self) -> int:
@@ -583,8 +606,7 @@ class ScoreReceipt:
 class TrainingBatch:
     """The groups that one step trains on, in group order.
 
-    `groups` holds `RolloutGroup` objects, or Ray references to them in the driver. `receipts` holds each group's
-    rewards and the factor that scales its advantages.
+    `groups` holds `RolloutGroup` objects. In the driver, it holds Ray references to those objects instead.
     """
 
     step: int
@@ -626,7 +648,10 @@ class UpdateStats:
     num_tokens: int = 0
     seconds: float = 0.0
     left_out: tuple[int, ...] = ()
-    """Batch indices of the groups whose updates were all skipped because of NaN or infinite values."""
+    """Indices, within the batch, of the groups that were not trained on because of NaN or infinite values.
+
+    A group is listed only if every optimizer step that included it was skipped.
+    """
     extra: Mapping[str, float] = field(default_factory=dict)
     """Additional `learn/*` metrics, keyed by their full names."""
 

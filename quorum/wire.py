@@ -21,7 +21,10 @@ from .types import TensorMeta
 _ROW, _PART_ROWS = 4096, 2048
 """`checksum` views a tensor as rows of `_ROW` 8-byte words, and processes `_PART_ROWS` rows (64 MiB) at a time."""
 _SHUFFLED_ROWS = 32
-"""The number of leading rows (1 MiB of a tensor) in which `checksum` also detects words that swap places in a row."""
+"""The number of leading 32 KiB rows (1 MiB in all) for which `checksum` sums the columns as well as the rows.
+
+The column sums detect 8-byte words that have swapped places within a row.
+"""
 _STEP = 6364136223846793005
 
 
@@ -83,9 +86,11 @@ def join_gloo(host: str, port: int, epoch: int, rank: int, world_size: int, seco
 def select_nccl_interface(address: str, environ: MutableMapping[str, str]) -> None:
     """Make NCCL use the network interface that has `address`, the node's address in the Ray cluster.
 
-    By default, NCCL takes the first interface that it finds, which other nodes may be unable to reach. Learner ranks
-    and samplers exchange weights, so both call this function. It changes nothing if the user has already chosen an
-    interface. It also changes nothing for a loopback address, because the cluster then has only one node.
+    By default, NCCL takes the first interface that it finds, which other nodes may be unable to reach. Both learner
+    ranks and samplers call this function, because they exchange weights.
+
+    The function changes nothing if the user has already chosen an interface. It also changes nothing for a loopback
+    address, because the cluster then has only one node.
     """
     if (interface := interface_of(address)) not in (None, "lo"):
         environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
@@ -101,10 +106,11 @@ def raw_bytes(tensor: Any) -> Any:
 def checksum(raw: Any) -> str:
     """Return a hash of a tensor's bytes as 16 hex digits. Hashing is about as fast as reading the bytes.
 
-    The bytes are treated as a table of 8-byte words with rows of 32 KiB. Each row is summed, and so is each column of
-    the first MiB. The sums are mixed, weighted by position and added. After the first MiB, the hash therefore misses
-    words that swap places within one row. It misses any other error with a probability of about 2^-60. Only integer
-    arithmetic is used, so GPUs and CPUs give the same result.
+    The bytes are treated as a table of 8-byte words, with 32 KiB per row. The hash combines the sum of every row with
+    the column sums of the first MiB. Only integer arithmetic is used, so GPUs and CPUs give the same result.
+
+    Beyond the first MiB, the hash does not detect words that swap places within one row. Any other error goes
+    undetected with a probability of about 2^-60.
 
     Args:
         raw: [n] uint8 torch tensor on any device.

@@ -1,12 +1,13 @@
 """An import hook that keeps the module paths, names and `python -m` commands of earlier releases working.
 
-If a released module no longer exists, importing it gives a small alias module that holds only its public names. If the
-module still exists, the hook adds back any public names and class members that have since been moved or removed. In
-both cases, an old name refers to the current object.
+The hook handles two cases. In both, an old name refers to the current object.
 
-The first release had top-level packages such as `data`. The hook provides such a package only if the user has no module
-of that name. If the user has a `data/` folder without `__init__.py`, both Quorum's alias and the modules in that folder
-can be imported.
+- A module of an earlier release no longer exists. Importing it gives an alias module with its public names.
+- The module still exists, but some public names or class members were moved or removed. The hook adds them back.
+
+The first release also installed top-level packages, such as `data`. The hook keeps `import data` working, unless the
+user has a module of that name. A user's `data/` folder without `__init__.py` is merged with Quorum's package, so that
+the modules of both can be imported.
 """
 
 from __future__ import annotations
@@ -76,10 +77,10 @@ class _Finder:
 
 
 def _is_our_folder(name: str, file: str | None) -> bool:
-    """Return whether `file` is the `__init__.py` of one of Quorum's top-level folders.
+    """Return whether `file` is the `__init__.py` of Quorum's package `name`, and not a user's module of that name.
 
-    In a checkout, `quorum/voting` and its siblings are symbolic links to those folders. An upload to a Ray cluster
-    replaces the links with copies, so this function compares file contents instead of paths.
+    One package can have two paths, such as `voting/` and `quorum/voting/`. In a checkout, the second is a symbolic link
+    to the first, but on a Ray cluster it is a copy. The function therefore compares file contents instead of paths.
     """
     import filecmp
 
@@ -98,7 +99,7 @@ def _alias_spec(path: str) -> ModuleSpec:
 
 
 class _AliasLoader:
-    """Creates an alias module in place of a module that an earlier release had and that no longer exists."""
+    """Loads a module path that no longer exists, as a module that forwards its old names to current objects."""
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None
@@ -118,7 +119,10 @@ class _AliasLoader:
         except ModuleNotFoundError:
             exists = False
         if not exists:
-            raise ImportError(f"{fullname} is now {command}, which is not installed. Run it from a checkout of Quorum.")
+            raise ImportError(
+                f"The command {fullname} has moved to {command}, which is not part of the installed package. Run the "
+                "command from a checkout of Quorum."
+            )
         source = f"import runpy; runpy.run_module({command!r}, run_name='__main__', alter_sys=True)"
         return compile(source, f"<{fullname}>", "exec")
 

@@ -1,6 +1,6 @@
 """Keeps the class `LearnerGroup` of the first release working.
 
-It is not in `shims.py`, because importing the learner loads torch, which the other shims do not need.
+The class is kept apart from `shims.py`, because it imports torch and the other compatibility code does not.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Where the names and commands of earlier releases are now. Update these tables when you move or rename one."""
+"""Tables that map the names and commands of earlier releases to the current code.
+
+Update the tables when you move or rename a public name.
+"""
 
 from types import MappingProxyType
 
@@ -70,13 +73,16 @@ CURRENT_LOCATIONS = {
     "quorum.voting.service": "Voter VotingService",
     "quorum.voting.workers": "WorkerPool",
 }
-"""Maps each current module to the public names of earlier releases that it provides, spelled as they were then."""
+"""Maps each current module to the names of earlier releases that it now provides.
+
+The names are separated by spaces. A renamed object is listed under its old name.
+"""
 
 RENAMED = {"RolloutPhase": "RolloutManager", "SamplerProbe": "EngineProbe"}
-"""Released name -> current name."""
+"""Maps the name of a class in an earlier release to its current name."""
 
 RENAMED_METHODS = {"RolloutPhase": {"pump": "poll"}}
-"""Released class name -> {released method name: current method name}."""
+"""Methods that were renamed since an earlier release, as {old class name: {old method name: current name}}."""
 
 REMOVED_FIELDS: dict[str, dict[str, object]] = {
     "GroupRequest": {"num_together": 0},  # 0 meant that the number of groups sent together is unknown.

@@ -1,4 +1,6 @@
-"""The public Python names of the releases (commits 5283677, c0142db and d9da07a), by their module paths at the time.
+"""The public Python names of Quorum's earlier releases, listed under the module paths that they had then.
+
+The releases are the commits 5283677, c0142db and d9da07a.
 
 Release 5283677 installed the pipeline stages as top-level packages, such as `voting`. The later releases install them
 inside `quorum`.
@@ -149,6 +151,6 @@ OFFERED_NAMES = {
 }
 """Maps each module path of an earlier release to the module's public names, separated by spaces.
 
-The former `library` modules are included so that results of `quorum.vote` that were pickled by an earlier release can
-still be loaded. Those pickles refer to classes by their old module path.
+The former modules named `library` are listed for the sake of old pickles. A result of `quorum.vote` that an earlier
+release pickled refers to its classes by those module paths.
 """

@@ -16,7 +16,7 @@ OLD_NAMES = COMMANDS | {
     for path, names in OFFERED_NAMES.items()
     if all(LOCATION_OF[name] != path for name in names.split())
 }
-"""Released module path -> a current module that took over its contents."""
+"""Maps each obsolete module path of an earlier release to a current module that took over its contents."""
 
 
 def view_id(identity: str, key: str, *, is_paraphrase: bool) -> str:
@@ -25,7 +25,7 @@ def view_id(identity: str, key: str, *, is_paraphrase: bool) -> str:
 
 
 class PeakLoss(guard.PeakLoss):
-    """The guard's `PeakLoss` detector, with its field `_best_override` also available under the old name `_excuse`."""
+    """The collapse detector `PeakLoss`, with the old name `_excuse` as an alias for its field `_best_override`."""
 
     def __init__(
         self, options: guard.PeakLossOptions, _peak: float = -1.0, _peak_step: int = 0, _excuse: float = -math.inf

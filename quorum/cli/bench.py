@@ -20,14 +20,17 @@ if TYPE_CHECKING:
 
 RUN = "run"
 BENCHES = {
-    RUN: ("run", "training steps of your CONFIG by number of samplers, here or on a cluster"),
-    "elastic": ("elastic", "samplers joining and leaving a live run; tokens saved by stopping decided votes"),
+    RUN: ("run", "training speed of your CONFIG for each number of samplers, locally or on a cluster"),
+    "elastic": ("elastic", "adding and removing samplers in a live run, and the tokens saved by ending votes early"),
     "learn": ("learn", "one optimizer step at four model sizes, compared with TRL's trainer"),
     "pipeline": ("pipeline", "a whole step, compared with plain vLLM and a plain training loop"),
     "pipeline --schedule": ("schedule", "synchronous and asynchronous steps with simulated durations"),
     "pipeline --against trl": ("pipeline_trl", "a whole step, compared with TRL's GRPOTrainer"),
     "rollout": ("rollout", "tokens per second of 1, 2 and 4 samplers with random weights"),
-    "rollout --speculate": ("rollout_speculate", "repeated prompts with and without speculative decoding"),
+    "rollout --speculate": (
+        "rollout_speculate",
+        "generation for repeated prompts, with and without speculative decoding",
+    ),
     "scale": ("scale", "groups per second and driver CPU time with 1 to 1,024 simulated samplers"),
     "startup": ("startup", "the phases of a cold start of quorum train, up to the first update"),
     "sync": ("sync", "weight sync, compared with a plain Gloo broadcast and a memory copy"),
@@ -35,8 +38,8 @@ BENCHES = {
 }
 """Maps each benchmark mode, such as `pipeline --schedule`, to (its module in `quorum.benchmarks`, its help text).
 
-Every module except that of the mode `run` has a function `run(root, repeats, seed, **options)`. The function writes its
-files below `root` and returns its measurements by name, the most important first.
+Each module defines `run(root, repeats, seed, **options)`, which writes its files below `root`. That function returns
+the measurements by name, the most important first. The module behind `quorum bench run` is the one exception.
 """
 OPTIONS: Mapping[str, Mapping[str, object]] = {
     "pipeline --against trl": {"workload": "spread"},
@@ -48,7 +51,7 @@ OPTIONS: Mapping[str, Mapping[str, object]] = {
 Two results can be compared only if they were measured with the same options.
 """
 WORSE_EXIT = 5
-"""The exit code when a measurement is worse than the stored result given to --against by more than --tolerance."""
+"""The exit code when a measurement is more than --tolerance percent worse than in the --against file."""
 DEFAULT_CHART, NO_CHART = "runs/bench-run.html", "none"
 
 Samplers = Annotated[
@@ -111,21 +114,22 @@ def bench(
     schedule: Annotated[
         bool, typer.Option("--schedule", help="Mode `pipeline`: compare synchronous with asynchronous training.")
     ] = False,
-    speculate: Annotated[bool, typer.Option("--speculate", help="Mode `rollout`: speculative decoding.")] = False,
+    speculate: Annotated[bool, typer.Option("--speculate", help="Mode `rollout`: time speculative decoding.")] = False,
     against: Annotated[
         list[str] | None,
         typer.Option(
             metavar="FILE|trl",
-            help="Compare with a result stored by --json, and exit with code 5 if a measurement is worse by over "
-            "--tolerance. In mode `pipeline`, the value `trl` compares with TRL's GRPOTrainer. Can be repeated.",
+            help="Compare with a FILE that --json wrote. Exit with code 5 if a measurement is over --tolerance percent "
+            "worse. In mode `pipeline`, pass `trl` to compare with TRL's GRPOTrainer. Can be repeated.",
         ),
     ] = None,
     tolerance: Annotated[float, typer.Option(min=0, help="With --against: allowed regression in percent.")] = 10.0,
     json: Annotated[
-        Path | None, typer.Option("--json", metavar="FILE", help="Store the result and the machine's description.")
+        Path | None, typer.Option("--json", metavar="FILE", help="Write the result and machine details to FILE.")
     ] = None,
     workload: Annotated[
-        str | None, typer.Option(help="For `pipeline --against trl`: spread (default), short, or real (0.5B model).")
+        str | None,
+        typer.Option(help="With `--against trl`: `spread` (3.2M parameters, default), `short` (0.6M), `real` (0.5B)."),
     ] = None,
     model: Annotated[
         str | None,
@@ -144,8 +148,8 @@ def bench(
     \b
       quorum bench run my.yaml --samplers 1,2,4 --steps 5
 
-    All modes other than `run` use fixed workloads on this machine. A mode that compares two implementations alternates
-    between them and reports the median ratio of their speeds, because a ratio is less sensitive to background load.
+    All modes other than `run` use fixed workloads on this machine. Some modes compare two implementations by running
+    them in turn. They report the median ratio of the two speeds, which is less sensitive to background load.
     """
     from quorum.benchmarks.results import read_baseline
 

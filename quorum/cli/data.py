@@ -109,7 +109,7 @@ def prepare(
     else:
         chosen = [find_recipe(name) for name in names]
     if len(chosen) > 1 and (local or columns or hub or revision or split):
-        raise ConfigError("--from, --columns, --split, --hub and --revision apply to one set only; pass a single name")
+        raise ConfigError("--from, --columns, --split, --hub and --revision describe one data set; pass a single name")
     roles = _pairs(columns)
     failures: list[DataError] = []
     for recipe in chosen:
@@ -160,17 +160,22 @@ def report(
         typer.Option(metavar="FILE", help="Write the training set without the matched prompts to this file."),
     ] = None,
     out: Annotated[
-        Path | None, typer.Option(help="Path of the JSON report.  [default: TRAIN with .overlap.json]")
+        Path | None, typer.Option(help="Path of the JSON report.  [default: TRAIN's path, ending in .overlap.json]")
     ] = None,
     show: Annotated[int, typer.Option(min=0, help="Number of matches to print for each kind.")] = 3,
 ) -> None:
     """Find duplicate prompts in TRAIN and prompts that also occur in test sets. Print a summary and write JSON.
 
-    Texts are compared after normalizing Unicode, case and whitespace. An `exact` match has equal text. A `near` match
-    shares most of its three-word sequences (3-grams), with symbols counted as words. Two problems that differ only in a
-    number can therefore be near matches. An `ngram` match shares 13 consecutive words with a test prompt, or contains a
-    whole test prompt of 8 to 12 words. If all prompts come from one template, they resemble each other, so use --kinds
-    exact.
+    Texts are compared after normalizing Unicode, case and whitespace. There are three kinds of match.
+
+    An `exact` match has the same text.
+
+    A `near` match shares most of its three-word sequences (3-grams) with another prompt. Symbols count as words. Two
+    problems that differ only in a number can be near matches.
+
+    An `ngram` match shares 13 consecutive words with a test prompt, or contains a whole test prompt of 8 to 12 words.
+
+    If all your prompts come from one template, they all resemble each other. In that case, use --kinds exact.
 
     \b
     Examples:

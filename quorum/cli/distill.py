@@ -76,9 +76,10 @@ def distill(
            (votes for the chosen answer - votes for the rejected answer) / group size.
 
     dpo and scpo build one preference pair per group. A group yields no pair if all its answers agree or if it has no
-    pseudo-label. Truncated completions and completions without an answer are never used. The token IDs are used exactly
-    as sampled. The labels are the ones that the run used. If the run trained on ground-truth labels, this command
-    trains on them too and says so.
+    pseudo-label.
+
+    No method uses truncated completions or completions without an answer. All methods train on the token IDs exactly as
+    they were sampled, and on the labels that the run used. If those were ground-truth labels, the command says so.
 
     Training runs in one process and requires TRL (pip install '.[distill]'). It uses at most one GPU, which needs 16
     bytes of memory per parameter. The reference model of dpo and scpo needs 2 more bytes per parameter.

@@ -166,23 +166,24 @@ def _check_needs(loaded: ExperimentConfig, runs: list[ArmRun], root: Path, *, is
 def _check_publish(loaded: ExperimentConfig, *, is_whole: bool, is_here: bool) -> None:
     if not is_whole and loaded.needs_models:
         raise ConfigError(
-            "--publish needs all arms, because this experiment trains offline or evaluates at several temperatures. "
-            "Remove --arm."
+            "--publish cannot be combined with --arm for this experiment. Its offline training or its evaluation at "
+            "several temperatures needs all arms (configurations). Remove --arm."
         )
     if not is_here and loaded.needs_models:
         raise ConfigError(
-            "--publish cannot be combined with --address here, because offline training and evaluation at further "
-            "temperatures run on one machine. When all runs have finished, run the command again without --address."
+            "--publish cannot be combined with --address for this experiment. Its offline training or its "
+            "evaluation at several temperatures cannot run as a cluster job. When all runs have finished, repeat "
+            "the command with --publish and without --address."
         )
 
 
 def _finish_and_report(
     name: str, loaded: ExperimentConfig, runs: list[ArmRun], root: Path, *, is_here: bool, publish: bool
 ) -> None:
-    """Do the work that follows an experiment's runs, then write the report.
+    """Run an experiment's offline training and remaining evaluations, then write the report.
 
-    That work is offline training (`quorum distill`) for the configurations that use it, and evaluation at any
-    additional temperatures.
+    Offline training (`quorum distill`) applies only to the configurations that ask for it. The remaining evaluations
+    are those at the experiment's additional temperatures.
 
     If either fails, the function writes the results so far and then raises the error. It does not publish those partial
     results.
@@ -315,8 +316,8 @@ def _check(run: str, preset: str | None, variant: str | None) -> None:
     if variant not in variants:
         wanted = ", ".join(name or "the run itself (without --variant)" for name in variants)
         raise ConfigError(
-            f"--variant {variant or 'is missing'}: the comparison needs a model variant for which {preset} has "
-            f"published results. Choose one of: {wanted}."
+            f"Preset {preset} has no published results for this model variant (--variant {variant or 'is missing'}). "
+            f"Choose one of: {wanted}."
         )
     checks = check_targets(read_run_rows(resolve_run(run)), targets, variant=variant)
     for one in checks:

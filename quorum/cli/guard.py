@@ -53,10 +53,12 @@ def guard(
 ) -> None:
     """Run the collapse detectors on saved metrics, or pick a run's checkpoint without labels.
 
-    With --replay, the command prints the step at which each detector first fires. If the metrics include the true
-    accuracy (eval/average_accuracy), it also prints how many steps before the collapse each detector fired. A collapse
-    is a fall in accuracy to 90% of its best value so far. The detectors never see the true accuracy. The last line is
-    RESULT followed by a JSON object.
+    With --replay, the command prints the step at which each detector first fires. The last line of output is RESULT
+    followed by a JSON object.
+
+    If the metrics include the true accuracy (eval/average_accuracy), the command also prints how many steps before the
+    collapse each detector fired. A run collapses when its accuracy falls to 90% of its best value so far, for example
+    from 60% to 54%. The detectors never see the true accuracy.
     """
     if (replay is None) == (pick is None):
         raise ConfigError("Pass exactly one of --replay METRICS and --pick RUN.")

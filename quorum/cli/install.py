@@ -34,7 +34,9 @@ def install(
     """
     device = stack or ("cuda" if Path("/proc/driver/nvidia").is_dir() else "cpu")
     if device not in LOCKS:
-        raise ConfigError(f"Unknown stack {device!r}. Choose one of: {', '.join(LOCKS)}.")
+        raise ConfigError(
+            f"Cannot install dependencies for the unknown device {device!r}. Choose one of: {', '.join(LOCKS)}."
+        )
     if platform.machine() != "x86_64" or sys.platform != "linux" or not (3, 11) <= sys.version_info[:2] <= (3, 12):
         raise ResourceError(
             f"Training needs x86-64 Linux with Python 3.11 or 3.12, but this is {platform.machine()} {sys.platform} "

@@ -23,7 +23,8 @@ RatesSource = Annotated[
     typer.Option(
         "--rates",
         metavar="FILE|RUN",
-        help="Use measured rates from a result of `quorum bench run --json`, a JSON file of rates, or a run.",
+        help="Use measured speeds instead of estimates. Pass the output of `quorum bench run --json`, a JSON "
+        "file of rates, or a run.",
     ),
 ]
 HostMemory = Annotated[
@@ -58,10 +59,10 @@ def plan(
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object instead of the table.")] = False,
     check: Annotated[
-        bool, typer.Option("--check", help="Run small learners here, and compare their memory use with the prediction.")
+        bool, typer.Option("--check", help="Train small models locally and compare their memory use with the estimate.")
     ] = False,
     scale_study: Annotated[
-        bool, typer.Option("--scale-study", help="Project runs of 1.5B to 72B parameters on up to 1,000 GPUs.")
+        bool, typer.Option("--scale-study", help="Estimate runs of 1.5B to 72B parameters on up to 1,000 GPUs.")
     ] = False,
     fit: Annotated[
         Path | None,
@@ -121,15 +122,16 @@ def _estimate(config: RunConfig, hardware: Hardware, rates: str | None, mean_tok
 
     if config.rollout.fleet:
         raise ConfigError(
-            "`quorum plan` supports one kind of sampler, but rollout.fleet is set. Plan each kind with "
-            "rollout.fleet=[] and its rollout.tensor_parallel_size, or list the fleet with `quorum train --dry-run`."
+            "`quorum plan` supports one kind of sampler, but rollout.fleet is set. Plan each kind separately: pass "
+            "rollout.fleet=[] and that kind's rollout.tensor_parallel_size. To see the samplers that rollout.fleet "
+            "defines, run `quorum train --dry-run`."
         )
     planner = Planner(read_shape(config.model), hardware, _load_rates(rates) if rates else None, mean_tokens)
     return make_estimate(with_gpu_layout(config, hardware.gpus), planner)
 
 
 def _load_rates(source: str) -> Rates:
-    """Read measured rates from a result of `quorum bench run`, a JSON file of rates, or a run's metrics."""
+    """Read measured speeds from a result of `quorum bench run`, a JSON file of rates, or a run's metrics."""
     from pydantic import ValidationError
 
     from quorum.benchmarks.run_summary import read_stored_rates

@@ -17,8 +17,7 @@ def report(
         tuple[int, int] | None,
         typer.Option(
             metavar="STEP STEP",
-            help="Compare the evaluations that ran after these two numbers of steps.  "
-            "[default: the first and the last]",
+            help="The steps of the two evaluations to compare.  [default: the first and the last]",
         ),
     ] = None,
 ) -> None:
@@ -102,8 +101,11 @@ def trust(run: Run) -> None:
     """Allow someone else's run to execute code, download from the Hub or write through symbolic links.
 
     A run's configuration can name plug-ins and models, so opening an unknown run could execute its author's code.
-    Quorum therefore refuses these actions until you approve them. This command prints each action that it approves. If
-    the run changes later, it needs a new approval. Runs that you started on this machine need no approval.
+    Quorum therefore refuses these actions until you approve them. Runs that you started on this machine need no
+    approval.
+
+    This command approves the actions that the run needs, and prints each one. If the run changes later, it needs a new
+    approval.
     """
     from quorum.configs import trust
     from quorum.orchestration.records.run_dir import read_config, resolve_run

@@ -74,9 +74,11 @@ def submit(
 ) -> None:
     """Submit a run to a Ray cluster, print its log and exit with its exit code. Ctrl-C does not stop the run.
 
-    If the driver is killed or fails with exit code 1 or 5, it resumes from the last checkpoint, at most --retries times
-    per checkpoint. If the job's node is lost while this command waits, the job is submitted again, also at most
-    --retries times.
+    The run is retried automatically in two cases. If its driver (the main process) is killed or fails with exit code 1
+    or 5, the driver restarts from the last checkpoint. This happens at most --retries times per checkpoint.
+
+    If the job's node is lost while this command is waiting, the command submits the job again. This also happens at
+    most --retries times.
 
     If the cluster requires authentication, Ray's token is read from your environment. Set all other secrets on the
     cluster's nodes.
@@ -121,7 +123,10 @@ def parse_job_options(
 
 
 def _pop_working_dir(runtime_env: dict[str, Any], option: str | None) -> str | None:
-    """Remove `working_dir` from a runtime environment and return it, or else the value of --working-dir."""
+    """Return the directory to upload, from --working-dir (`option`) or else from the Ray runtime environment.
+
+    The key `working_dir` is removed from `runtime_env`. The function raises ConfigError if the two directories differ.
+    """
     in_file = runtime_env.pop("working_dir", None)
     if in_file is not None and option is not None and Path(in_file).resolve() != Path(option).resolve():
         raise ConfigError(f"--working-dir is {option}, but --runtime-env sets working_dir to {in_file}. Remove one.")
@@ -221,9 +226,9 @@ def stop(
     while (job := jobs.job(job.id)).is_live:
         if time.monotonic() - began > wait:
             raise ResourceError(
-                f"Run {name} is still stopping after {wait:g} s. The stop request remains in effect. Ray will kill the "
-                "run if it has not stopped by the end of its grace period, the time allowed for finishing the update "
-                f"and saving a checkpoint. See `quorum logs {name}`."
+                f"Run {name} is still stopping after {wait:g} s. The stop request remains in effect. The run has a "
+                "grace period to finish its update and save a checkpoint, after which Ray kills it. See `quorum "
+                f"logs {name}`."
             )
         time.sleep(LOOK_SECONDS)
     print_escaped(
@@ -312,11 +317,11 @@ def resume(
     env: Env = None,
     runtime_env: RuntimeEnvOption = None,
 ) -> None:
-    """Resume a submitted run from its last checkpoint. Groups generated since then are reused from the run's log.
+    """Resume a submitted run from its last checkpoint, reusing the completions that it saved after that checkpoint.
 
-    If the run was submitted with an upload, the current directory is uploaded again, provided that it contains the
-    run's CONFIG file. Otherwise, choose a directory with --working-dir. The earlier --env and --runtime-env still
-    apply.
+    If the original submission uploaded a directory, this command uploads the current directory. That directory must
+    contain the run's CONFIG file. To upload a different one, use --working-dir. The --env and --runtime-env options of
+    the earlier submission still apply.
 
     Run names are known only to the cluster that the run was submitted to. To resume on a new cluster, use `quorum
     submit CONFIG run.dir=... --resume`.

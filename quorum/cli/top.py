@@ -59,7 +59,7 @@ def top(
 
 
 def _watch(path: Path, show: Callable[[RenderableType], None], *, once: bool = False) -> bool:
-    """Keep redrawing the view while the run responds. Return False if the run had ended, so retrying is pointless."""
+    """Redraw the view until the run ends or stops responding. Return False if it had ended before this call."""
     from quorum.orchestration.cluster.scaling import connected
 
     if not is_live(path):

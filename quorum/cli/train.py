@@ -114,11 +114,14 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
 
 
 def _job_overrides(resume: str, *, has_config: bool) -> list[str]:
-    """Return `cluster.address=auto` if a run is resumed inside a Ray job and should use that job's cluster.
+    """Return the override that makes a run use the job's cluster when the run is resumed inside a Ray job.
 
-    A stored configuration lists every setting, so `cluster.address: local` in it may be only the default. The function
-    returns no override if the user chose the address. That is the case if the stored address is not `local`, if an
-    earlier command line set it, or if this command was given a CONFIG file (`has_config`).
+    The override is `cluster.address=auto`. It replaces the default address, `local`, in the run's stored configuration.
+    No override is returned if the user may have chosen the address:
+
+    - The stored address is not `local`.
+    - An earlier command line set the address.
+    - This command was given a CONFIG file (`has_config`).
 
     Raises:
         ConfigError: The run directory is inside the job's temporary upload.

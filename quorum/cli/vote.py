@@ -74,9 +74,10 @@ def vote(
     Each --rule is a rule name, optionally followed by settings to override. The built-in rules are majority, soft,
     resampled, restrain, scrl, novelty, random, format_only, inverted, srt_compat and ttrl_compat.
 
-    You can override the rule's options, any field of voting.elect, voting.batch or voting.train, and extractor,
-    equivalence or truncated. Use a dot for nested settings, as in elect.denominator, gate.max_agreement or
-    equivalence.float_rounding. Values are YAML, and a comma inside brackets or quotes is part of the value.
+    You can override the rule's own options and any field of voting.elect, voting.batch or voting.train. You can also
+    override the settings `extractor`, `equivalence` and `truncated`. Use a dot for nested settings, as in
+    elect.denominator, gate.max_agreement or equivalence.float_rounding. Values are YAML, and a comma inside brackets or
+    quotes is part of the value.
 
     All other settings come from the run, or from the defaults if the input is not a run. Add preset=NAME to take them
     from a preset or configuration file instead.
@@ -101,10 +102,13 @@ def vote(
       answers      Mean number of distinct answers per group.
       seconds      Time spent extracting and comparing answers, selecting labels and computing rewards.
 
-    The setting keep_fraction keeps a fraction of each batch. Here, a batch is the groups of one step, or all rows if
-    the input is a table. The accuracies cover only prompts with a ground-truth answer. Those answers are loaded after
-    voting, from --answers, the table's answer column or the run's dataset. The last output line starts with RESULT and
-    contains the same figures as JSON.
+    The setting keep_fraction applies to each batch. For a run, a batch is the groups of one step. For a table of
+    completions, all rows form one batch.
+
+    The accuracies cover only prompts with a ground-truth answer. Those answers are loaded after voting, from --answers,
+    the table's answer column or the run's dataset.
+
+    The last line of output is RESULT followed by the same figures as JSON.
     """
     _check_out_path(out)
     if answers is not None and not answers.is_file():

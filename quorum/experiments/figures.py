@@ -1,12 +1,13 @@
 """The metric curves of an experiment's runs, and the summary metrics ("figures") computed from them.
 
-An arm is one training configuration, which is run once per seed. An experiment file lists its summary metrics by their
-names in `FIGURES`. Each metric is a pure function that takes the runs of each arm and its own options, and returns a
-number. The function returns None if the number is undefined, for example because a run is missing. Accuracies are
-fractions, so 0.1 is ten percentage points.
+An arm is one training configuration, which is run once per seed.
 
-A run counts as collapsed once its accuracy has fallen to 90% of its best value so far, as from 0.60 to 0.54. The next
-evaluation, if there is one, must be that low too.
+`FIGURES` lists the summary metrics that an experiment file can ask for. Each is a pure function that takes the runs of
+all arms and returns a number. It returns None if the number is undefined, for example because a run is missing.
+Accuracies are fractions, so 0.1 is ten percentage points.
+
+A run has collapsed once its accuracy falls to 90% of its best value so far, for example from 0.60 to 0.54. The accuracy
+must still be that low at the next evaluation, if there is one.
 """
 
 from __future__ import annotations
@@ -193,7 +194,7 @@ class ShareOptions(ArmOptions):
 
 class PickOptions(ArmOptions):
     by: Metric = HEALTH
-    """The metric that is computed without labels and serves as an estimate of the true metric, the option `metric`."""
+    """A label-free metric that estimates the true metric. The option `metric` names the true metric."""
 
 
 class AlarmOptions(RunOptions):
@@ -208,7 +209,10 @@ class AlarmOptions(RunOptions):
     @model_validator(mode="after")
     def _check(self) -> AlarmOptions:
         if self.health != HEALTH and not self.detectors:
-            raise ValueError("The option `health` is set, but `detectors` is empty. List at least one detector.")
+            raise ValueError(
+                "The option `health` replaces the metric that the listed collapse detectors read, but `detectors` "
+                "is empty. List at least one detector, or remove `health`."
+            )
         for index, plugin in enumerate(self.detectors):
             if problems := check_plugin(plugin, DETECTORS, f"detectors.{index}"):
                 raise ValueError("\n".join(problems))
@@ -232,14 +236,16 @@ class PredictsOptions(RunOptions):
     after: PositiveInt | None = None
     """The number of initial steps over which the predictor `by` is observed.
 
-    If set, the change in `by` during those steps is compared with the gain in accuracy after them. If None, the value
-    of `by` before training is compared with the gain over the whole run.
+    If this is set, the predictor is the change in `by` during those steps. It is compared with the gain in accuracy
+    over the remaining steps.
+
+    With None, the predictor is the value of `by` before training. It is compared with the gain over the whole run.
     """
 
     @model_validator(mode="after")
     def _check(self) -> PredictsOptions:
         if self.minus is not None and self.after is not None:
-            raise ValueError("Set either `minus` or `after`, not both.")
+            raise ValueError("The options `minus` and `after` of `predicts` cannot be combined. Remove one of them.")
         return self
 
 
@@ -263,9 +269,9 @@ def gain(runs: Runs, options: ArmOptions) -> float | None:
 
 
 def share_of(runs: Runs, options: ShareOptions) -> float | None:
-    """Return the mean gain of the runs in `options.arm` as a fraction of that of the baseline, `options.of`.
+    """Return the mean gain of the arms `options.arm` divided by the mean gain of the baseline arms `options.of`.
 
-    The result is None if the baseline did not improve.
+    An arm is one configuration of the experiment. The result is None if the baseline did not improve.
     """
     one, other = (_mean(gains(_runs_of_arms(runs, arm), options.metric)) for arm in (options.arm, options.of))
     return None if one is None or other is None or other <= 0 else one / other
@@ -283,7 +289,9 @@ def ahead_of(runs: Runs, options: ShareOptions) -> float | None:
 
 
 def final_over_peak(runs: Runs, options: KeptOptions) -> float | None:
-    """Return a metric's final value divided by its peak, as the mean (or with `worst`, the minimum) over runs.
+    """Return a metric's final value divided by its peak value, averaged over the selected runs.
+
+    With `options.worst`, the result is the lowest ratio of any run instead of the average.
 
     A result of 1 means no decline. The result is None if any run has fewer than two values or no positive value.
     """
@@ -301,10 +309,11 @@ def lost_from_peak(runs: Runs, options: ArmOptions) -> float | None:
 
 
 def pick_gap(runs: Runs, options: PickOptions) -> float | None:
-    """Return how much is lost by choosing a checkpoint with an estimate instead of the true metric, averaged over runs.
+    """Return the cost of choosing a checkpoint by a label-free estimate, averaged over the selected runs.
 
-    The loss is the best value of `options.metric` minus its value at the step where the estimate `options.by` is
-    highest. A result of 0 means that the estimate selects the best checkpoint. Ties go to the earliest step.
+    The chosen checkpoint is the one with the highest estimate, `options.by`. Ties go to the earliest step. The cost is
+    how far the true metric, `options.metric`, is below its best value at that checkpoint. A cost of 0 means that the
+    estimate chose the best checkpoint.
     """
     gaps = []
     for run in _runs_of_arms(runs, options.arm):
@@ -371,9 +380,10 @@ def alarm_lead(runs: Runs, options: AlarmOptions) -> float | None:
 
 
 def times_as_long(runs: Runs, options: LongerOptions) -> float | None:
-    """Return the mean number of steps that the runs of `options.arm` last, divided by the same for `options.than`.
+    """Return how many times longer the runs of `options.arm` last than the baseline runs of `options.than`.
 
-    A run lasts until it collapses or, if it never does, until its final step.
+    A run lasts until it collapses. A run that never collapses lasts until its final step. The result is the ratio of
+    the two mean durations, in steps.
     """
     one, other = (
         _mean([_steps_until_collapse(run) for run in _runs_of_arms(runs, arms)]) for arms in (options.arm, options.than)
@@ -387,8 +397,9 @@ def predicts(runs: Runs, options: PredictsOptions) -> float | None:
     The result is Spearman's rank correlation across the arms (configurations) of the experiment. It is None with fewer
     than three arms, with missing values or with constant values.
 
-    A low initial accuracy leaves more room to gain, so any metric that tracks initial accuracy also correlates with the
-    gain. To control for this, compare the result with that of `by: eval/average_accuracy`.
+    Interpret the result with care. A model with a low initial accuracy has more room to gain. Any metric that tracks
+    the initial accuracy can therefore appear to predict the gain. As a control, also compute the result with `by:
+    eval/average_accuracy`.
     """
     arms = [_runs_of_arms(runs, [arm]) for arm in options.arm or runs]
     pairs = [[pair for run in arm if (pair := _early_and_late(run, options)) is not None] for arm in arms]
@@ -483,7 +494,10 @@ def _early_and_late(run: RunCurves, options: PredictsOptions) -> tuple[float, fl
 
 
 def _ranks(values: Sequence[float]) -> list[float]:
-    """Return 2 * rank - 1 for each value, where tied values get their average rank."""
+    """Rank the values for Spearman's correlation, giving tied values their average rank.
+
+    Each rank r is returned as 2 * r - 1. This scaling does not change the correlation.
+    """
     return [sum(other < value for other in values) + sum(other <= value for other in values) for value in values]
 
 

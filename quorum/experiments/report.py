@@ -128,20 +128,35 @@ COLUMNS = {
 }
 """The table columns that show a metric's final value, as {heading: (metric, formatter)}."""
 BANDS = (
-    "Each row is one arm (training configuration), averaged over its seeds. Initial, peak and final accuracy are "
-    "single-sample accuracies on held-out prompts, taken from each run separately. Parentheses give the 95% bootstrap "
-    "interval over prompts. The gain is final minus initial accuracy, in percentage points. The +- values and the "
-    "bands in metric plots are 95% t-intervals over seeds, and are omitted for a single seed. The collapse step, "
-    "listed per seed, is the step at which accuracy first fell to 90% of its best value so far, for example from 60% "
-    "to 54%. Seconds per step is the median over all steps. Majority-vote accuracy (maj@n) and the columns after it "
-    "are final values."
+    "Each row is one arm (training configuration), averaged over its seeds. The columns are:\n\n"
+    "- Seeds: the number of finished runs of the arm.\n"
+    "- Initial, peak and final accuracy: the accuracy of one sampled answer on held-out prompts. Each is read from "
+    "every run separately and then averaged. The parentheses give a 95% bootstrap interval over the prompts.\n"
+    "- Collapse step: for each seed, the step at which accuracy first fell to 90% of its best value so far, for "
+    "example from 60% to 54%.\n"
+    "- Seconds per step: the median duration of a training step.\n"
+    "- Gain in points: final minus initial accuracy, in percentage points.\n"
+    "- Final maj@n: the accuracy of the majority answer on held-out prompts after training.\n\n"
+    "The remaining columns are measured on the training prompts at the end of the run:\n\n"
+    "- Label accuracy: the fraction of training labels that match the ground truth.\n"
+    "- Reward accuracy: the fraction of completions that were rewarded if correct and not rewarded if wrong.\n"
+    "- Pseudo-reward: the mean reward per completion.\n"
+    "- KL: the divergence from the reference model, in nats per token. The cell is empty if it was not computed.\n"
+    "- Entropy: the entropy of the policy, in nats per token.\n"
+    "- Distinct answers: the mean number of different answers per prompt.\n\n"
+    "The +- values and the bands in the metric plots are 95% t-intervals over seeds. An arm with one seed has "
+    "neither."
 )
 ALARMS = (
     "A run collapses when its held-out accuracy falls to 90% of its best value so far, for example from 60% to 54%. "
-    "The next evaluation, if there is one, must be that low too. A later recovery does not undo the collapse. The "
-    "collapse step is interpolated linearly between evaluations. The lead is the number of steps by which the "
-    "collapse guard's alarm preceded the collapse, so a negative lead means a late alarm. Only the first time that a "
-    "detector fires is counted. These results use the guard's thresholds at the time this report was written."
+    "The accuracy must still be that low at the next evaluation, if there is one. A later recovery does not undo "
+    "the collapse. The tables use these terms:\n\n"
+    "- Collapse step: the step of the collapse, interpolated linearly between two evaluations.\n"
+    "- Alarm step: the step at which the collapse guard raised its alarm.\n"
+    "- Lead in steps: the collapse step minus the alarm step. A negative lead means that the alarm came too late.\n"
+    "- Detector: one of the guard's tests for a collapse. Only the first time that it fires in a run is counted.\n"
+    "- False alarm: a detector fired in a stable run, which is a run that never collapsed.\n\n"
+    "The results use the thresholds that the guard had when this report was written."
 )
 MAX_ARMS = 6
 """The maximum number of arms (configurations) in one plot, which is limited by the number of colors.
@@ -166,8 +181,8 @@ class Provenance:
     def lines(self) -> list[str]:
         return [
             f"Command: `{self.command}`",
-            f"Commit: `{self.commit}`",
-            f"Configuration hash: `{self.config_hash}`",
+            f"Git commits of the runs (-dirty marks uncommitted changes): `{self.commit}`",
+            f"Hash of the settings that determine the results: `{self.config_hash}`",
             f"Machine: {self.machine}",
             f"Total time of training and evaluation: {self.hours:g} hours",
         ]
@@ -232,11 +247,11 @@ def markdown(results: Results) -> str:
     temperatures = ", ".join(f"{value:g}" for value in manifest.temperatures)
     shown = "Curves of every arm" if len(results.runs) <= MAX_ARMS else RANGES
     parts = [f"# {experiment.title}", ""]
-    parts += [f"Source: {experiment.source}", ""] if experiment.source else []
+    parts += [f"Background: {experiment.source}", ""] if experiment.source else []
     parts += [f"- {line}" for line in results.lines()]
     parts += [
-        f"- Evaluation of every arm: {manifest.completions} completions per prompt at temperature {temperatures}, "
-        f"seeds {seeds}",
+        f"- Evaluation of every arm: {manifest.completions} completions per prompt at temperature {temperatures}\n"
+        f"- Random seeds of the training runs: {seeds}",
         "",
         f"![{shown}]({origin.name}.svg)",
         "",
@@ -246,7 +261,10 @@ def markdown(results: Results) -> str:
         "",
     ]
     if results.figures:
-        parts += ["## Summary metrics", ""]
+        parts += [
+            "## Summary metrics\n\nThe experiment's YAML file defines these metrics in its `figures` section.",
+            "",
+        ]
         parts += [*_markdown_table(["metric", "value"], _figure_rows(results.figures)), ""]
     if has_alarms(results.runs):
         parts += ["## Collapse detection", "", ALARMS, ""]
@@ -255,8 +273,9 @@ def markdown(results: Results) -> str:
     if rows:
         parts += ["## Accuracy by evaluation set", "", *_markdown_table(head, rows), ""]
         parts += [
-            "Each cell shows single-sample / majority-vote accuracy (avg@n / maj@n) in percent, averaged over seeds. "
-            "In the column headings, t is the sampling temperature.",
+            "Each cell shows two accuracies in percent, averaged over seeds. The first is the accuracy of one "
+            "sampled answer (avg@n), and the second is that of the majority answer (maj@n). Each column heading "
+            "names an evaluation set and the sampling temperature t. The row `base` is the model before training.",
             "",
         ]
     return "\n".join(parts)

@@ -1,8 +1,11 @@
 """Executes an experiment's runs, either in this process or as cluster jobs.
 
-An experiment compares several training configurations, called arms. An offline arm first generates completions with the
-frozen base model and then trains on them with `distill`. This module runs that second stage too. It also evaluates
-every model on each evaluation set and at each temperature.
+An experiment compares several training configurations, called arms. This module also does the work that follows the
+runs:
+
+- Some arms train offline. Their run only generates completions with the base model. Afterwards, `quorum distill` trains
+  on those completions.
+- Every model is evaluated on each evaluation set and at each temperature.
 """
 
 from __future__ import annotations
@@ -84,7 +87,7 @@ class ArmRun:
 
 
 def arm_runs(name: str, experiment: ExperimentConfig, out: Path | None = None) -> list[ArmRun]:
-    """List an experiment's runs by seed, so that every arm (configuration) runs once before any arm runs twice.
+    """List an experiment's runs: every arm (configuration) with the first seed, then with the second, and so on.
 
     Raises:
         ConfigError: an arm's configuration is invalid.
@@ -272,7 +275,8 @@ def submit(
 ) -> Job:
     """Submit a job that starts or resumes a run, and return the job.
 
-    If the run already has an active job, return that one instead. This happens when the reply to a submission was lost.
+    If the run already has an active job, the function returns that job instead. Such a job exists if an earlier
+    submission reached the cluster but the cluster's reply was lost.
     """
     for job in jobs.all():
         if job.is_live and job.run == str(run.path):
@@ -310,9 +314,9 @@ class Cell(NamedTuple):
     """The single-sample and majority-vote accuracy of one model on one evaluation set at one temperature."""
 
     arm: str
-    """The name of the arm (configuration) that trained the model, or BASE for the untrained base model.
+    """The name of the arm (configuration) that trained the model, or the constant `BASE` for the untrained model.
 
-    If the experiment has several base models, BASE is followed by the model's path.
+    If the experiment has several base models, the model's path is appended to `BASE`.
     """
     seed: int
     temperature: float
@@ -325,9 +329,10 @@ class Cell(NamedTuple):
 def cells_of(curves: Sequence[RunCurves], temperature: float, presets: Mapping[str, str] | None = None) -> list[Cell]:
     """Return the accuracies of each run's base model (first evaluation) and trained model (last evaluation).
 
-    `temperature` is the evaluation temperature used during training. `presets` maps an arm (a configuration of the
-    experiment) to the preset that defines its evaluation sets. Sets from different presets can have the same name, so
-    such a set is reported as "SET of PRESET".
+    Args:
+        temperature: the sampling temperature of the evaluations that ran during training.
+        presets: for each arm (configuration), the preset that defines its evaluation sets. Two presets can use the same
+            name for different sets, so such a set is reported as "SET of PRESET".
     """
     cells, bases = [], {run.model for run in curves}
     for run in curves:
@@ -425,11 +430,11 @@ def config_for(config: RunConfig, model: Path, path: Path) -> RunConfig:
 # ---- Offline arms: the frozen base model generates the groups, `distill` trains on them, and the result is evaluated.
 
 FOLDER = "distilled"
-"""The subdirectory of a run that holds the evaluation of the model that `distill` trained on the run's completions."""
+"""The subdirectory of a run in which the evaluation of its offline-trained model (`quorum distill`) is stored."""
 
 
 def check_offline(experiment: ExperimentConfig, runs: Sequence[ArmRun]) -> None:
-    """Check that the configurations that train offline with `distill` will be able to do so.
+    """Check, before any run starts, that the experiment's offline training (`quorum distill`) can succeed.
 
     Offline training comes last, so without this check it could fail after hours of generation.
 
@@ -447,8 +452,9 @@ def check_offline(experiment: ExperimentConfig, runs: Sequence[ArmRun]) -> None:
         found = json.loads(made.read_text(encoding="utf-8"))["options"]
         if (found["method"], found["learning_rate"]) != (section.method, section.learning_rate):
             raise ConfigError(
-                f"{made.parent} was trained with different settings ({found['method']} at a learning rate of "
-                f"{found['learning_rate']:g}). Move it and {run.path / FOLDER} elsewhere to train a new model."
+                f"The model in {made.parent} was trained with different settings than the experiment now specifies "
+                f"({found['method']} at a learning rate of {found['learning_rate']:g}). To train a new model, move "
+                f"that directory and its evaluation, {run.path / FOLDER}, elsewhere."
             )
 
 

@@ -25,7 +25,7 @@ from .runner import ArmRun
 
 KEYS = {"arm": pa.string(), "seed": pa.int32(), "step": pa.int32()}
 NOTE = b"quorum.runs"
-"""The Parquet metadata key under which each run's settings and other non-curve data are stored, as a JSON list."""
+"""The Parquet metadata key that holds everything but the curves, such as each run's settings, as a JSON list."""
 _METADATA_FIELDS = ("arm", "seed", "model", "last_scores", "best_scores", "seconds", "settings", "commit", "machine")
 Stored = dict[tuple[str, int], RunCurves]
 """Stored run curves, keyed by (name of the experiment's configuration, seed)."""

@@ -40,7 +40,7 @@ class Target(Section):
     steps: tuple[NonNegativeInt, NonNegativeInt]
     """The first and last step to check, both inclusive."""
     of: Literal["all", "any", "last", "max"] = "last"
-    """The values in the step range that must meet the target: all of them, any one, the last or the maximum."""
+    """Which values in the step range must meet the target: `all`, `any` one, the `last` one or the largest (`max`)."""
     about: float | None = None
     """The published value. The measured value may differ from it by up to `tolerance`."""
     at_least: float | None = None
@@ -50,16 +50,19 @@ class Target(Section):
     tolerance: NonNegativeFloat | None = None
     """The allowed deviation from `about`. If it is omitted, the targets file's default applies."""
     variant: str | None = None
-    """The model variant that the target applies to, such as "sft". None means the run's own model."""
+    """Which of the paper's models the target describes, such as "sft". None means the model that the run trains."""
     source: Annotated[str, Field(alias="from", min_length=1)]
     """The figure or table of the paper that the target comes from."""
 
     @model_validator(mode="after")
     def _check(self) -> Target:
         if sum(value is not None for value in (self.about, self.at_least, self.at_most)) != 1:
-            raise ValueError("A target needs exactly one of the fields about, at_least and at_most.")
+            raise ValueError("A target needs exactly one of the fields `about`, `at_least` and `at_most`.")
         if self.tolerance is not None and self.about is None:
-            raise ValueError("tolerance applies only to about. Remove it from a target with at_least or at_most.")
+            raise ValueError(
+                "The field tolerance applies only to about, but this target sets `at_least` or `at_most`. Remove "
+                "`tolerance`."
+            )
         if self.steps[0] > self.steps[1]:
             raise ValueError(f"steps must be [start, end] with start <= end, got {list(self.steps)}.")
         if self.sets and self.metric not in _PER_SOURCE_METRICS:

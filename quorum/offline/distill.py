@@ -37,7 +37,10 @@ Method = Literal["sft", "dpo", "scpo"]
 METHODS: tuple[Method, ...] = ("sft", "dpo", "scpo")
 FILE_NAME = "distill.json"
 MIN_VOTES = {"sft": 0, "dpo": 2, "scpo": 2}
-"""The default of --min-votes by method. A preference pair is used only if its chosen answer has more votes."""
+"""The default of --min-votes for each training method.
+
+A preference pair is used only if its chosen answer received more than this number of votes.
+"""
 _SKIP_REASONS = {
     "no whole completion with the label": "every completion with the label was truncated",
     "no answer is less consistent": "no other answer has fewer votes than the label",
@@ -260,7 +263,10 @@ class Example(NamedTuple):
 
 
 class Pair(NamedTuple):
-    """Two completions of one prompt: a chosen one with the pseudo-label, and a rejected one with the rarest answer."""
+    """A preference pair: two completions of one prompt.
+
+    The chosen completion gives the pseudo-label as its answer. The rejected completion gives the least common answer.
+    """
 
     prompt_ids: tuple[int, ...]
     chosen_ids: tuple[int, ...]
@@ -319,9 +325,11 @@ def majority_examples(rows: Iterable[Mapping[str, Any]]) -> tuple[list[Example],
 def preference_pairs(rows: Iterable[Mapping[str, Any]], *, min_votes: int, seed: int) -> tuple[list[Pair], Selection]:
     """Build one preference pair from each group whose pseudo-label has more than `min_votes` votes.
 
-    The chosen completion has the pseudo-label, and the rejected one has the least common answer. Completions without an
-    answer are never used. The choice among candidates depends only on `seed` and the group's key, so a group always
-    yields the same pair.
+    The chosen completion gives the pseudo-label as its answer. The rejected completion gives the least common answer.
+    Completions without an answer are never used.
+
+    If several completions qualify, one is picked at random. The pick depends only on `seed` and the group's key, so a
+    group always yields the same pair.
     """
     pairs: list[Pair] = []
     selection = Selection()

@@ -183,7 +183,8 @@ def _wait_for_scores(audit: AuditProcess, step: int, timeout: float, data: str) 
     if row is None:
         why = audit.failure or f"scoring did not finish within {timeout:.0f} s"
         raise StageError(
-            f"The evaluation of {data} failed: {why}. The completions are saved. Score them with {audit.command}"
+            f"The evaluation of {data} failed: {why}. The completions are saved. To score them against the ground "
+            f"truth, run: {audit.command}"
         )
     if "sources" not in row:
         raise DataError(

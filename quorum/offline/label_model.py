@@ -80,8 +80,8 @@ def label(
     config = config_for(model, data, out, preset, [*words, *overrides, *here])
     if needs_scores(config):
         raise ConfigError(
-            f"voting.rule={config.voting.rule.name} needs scores from a learner, but quorum label does not start one. "
-            "Choose another rule."
+            f"voting.rule={config.voting.rule.name} needs scores from a learner (the policy's confidence in each "
+            "completion), but `quorum label` does not start a learner. Choose another rule."
         )
     rows: list[dict[str, Any]] = []
     with open_session(config, live) as session:

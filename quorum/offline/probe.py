@@ -33,7 +33,7 @@ It is about twice the estimate's sampling noise when 100 prompts are evaluated w
 """
 
 NOTHING_LEFT = 0.97
-"""At or above this single-sample accuracy, there is no room for a gain of MIN_GAIN."""
+"""A model with at least this single-sample accuracy is too accurate to gain another `MIN_GAIN` (3 points)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class TrialResult:
     """The measurements of a short training trial, and the resulting verdict on a full run."""
 
     answered: float
-    """Fraction of completions with an extractable answer, measured before training like `agreement` and `margin`."""
+    """Fraction of completions from which an answer could be extracted, measured before training."""
     agreement: float
     margin: float
     num_steps: int
@@ -53,7 +53,10 @@ class TrialResult:
     accuracy: tuple[float, float] | None = None
     """Single-sample (avg@n) and majority-vote (maj@n) accuracy before training, or None without ground truth."""
     thresholds: Mapping[str, Any] = field(default_factory=dict)
-    """Accuracy on the prompts whose agreement reaches each of several thresholds. Empty without ground truth."""
+    """For several agreement thresholds, the accuracy on the prompts whose agreement reaches the threshold.
+
+    The mapping is empty if the data has no ground truth.
+    """
 
     @property
     def gain(self) -> float:
@@ -171,7 +174,8 @@ NUM_EVALUATIONS = 10
 MAX_GENERATED = 100_000
 """The maximum number of training prompts that are generated for a reasoning-gym task.
 
-The seeds of the evaluation prompts start at this number, so that they differ from all training seeds.
+Each prompt is generated from a random seed. The seeds of the evaluation prompts start at this number, so no seed is
+used for both training and evaluation.
 """
 
 

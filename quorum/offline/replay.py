@@ -58,12 +58,15 @@ _NEWER_COLUMNS = (
     *("weights", "entropies", "self_certainties", "jury", "jury_provenance", "num_undecided_pairs"),
     *("label_cluster", "is_paid", "num_unjudged", "weight", "penalty"),
 )
-"""Columns that older releases did not write. They are excluded from the comparison if they are entirely null."""
+"""Columns of a group file that older releases did not write. A replay does not compare those that are all null."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoredStep:
-    """The P groups that one completed step voted on, loaded from disk in the order of the original vote."""
+    """The groups of one completed training step, loaded from disk in the order in which the run voted on them.
+
+    The fields marked [P] have one entry per group.
+    """
 
     step: int
     branch: int
@@ -83,10 +86,10 @@ class VoteComparison:
     num_kept: int
     """Number of groups that the replayed vote keeps for training."""
     differing: Mapping[str, int]
-    """The number of groups that differ from the original run, by aspect.
+    """For each compared property of a group, the number of groups in which the replay differs from the run.
 
-    The aspects are tokens, answers, labels, rewards and end states (trained on or dropped). Tokens are checked against
-    the hash that the run logged for each group.
+    The keys are tokens, answers, labels, rewards and end states. A group's end state says whether it was trained on or
+    dropped. Tokens are checked against the hash that the run logged for each group.
     """
 
     @property
@@ -227,8 +230,10 @@ class Replay:
     """Hash of all model weights after the last replayed step."""
     num_tensors: int
     differing_tensors: tuple[str, ...] | None
-    """Names of the tensors that differ from the run's checkpoint at the final step. None if weights were not
-    compared."""
+    """Names of the tensors that differ from the run's checkpoint after the last replayed step.
+
+    The value is None if the weights were not compared.
+    """
     seconds: float
 
     @property
@@ -384,8 +389,9 @@ def replay_config(path: Path, overrides: Sequence[str]) -> tuple[RunConfig, tupl
 def _check_votes(old: VotingSection, new: VotingSection) -> None:
     """Raise ConfigError for changes to the voting settings that a replay cannot apply.
 
-    A replay cannot generate votes from outside the group, such as a teacher's, or extract their answers again. It can
-    only reuse the answers that the run stored.
+    Votes from outside the group, such as a teacher's, can only be reused as the run stored them. A replay therefore
+    cannot switch to another such source. While it uses such votes, it also cannot change how answers are extracted or
+    compared.
     """
     if new.labels.name not in (old.labels.name, "vote"):
         raise ConfigError(
@@ -396,8 +402,8 @@ def _check_votes(old: VotingSection, new: VotingSection) -> None:
     if read and new.labels.name != "vote":
         raise ConfigError(
             f"A replay cannot change voting.{read[0]} with voting.labels={new.labels.name}. With that label source, "
-            "it reuses the stored answers instead of extracting them again. Remove the override, or also set "
-            "voting.labels=vote."
+            "the replay reuses the stored answers instead of extracting them again. Remove the override, or also "
+            "set voting.labels=vote."
         )
 
 
@@ -417,10 +423,10 @@ def find_span(path: Path, first: int, last: int | None) -> Span:
         starts = ", ".join(map(str, [0, *held]))
         before = max((step for step in held if step <= first), default=0)
         raise ConfigError(
-            f"The replay cannot start at step {first}, because {path}/checkpoints has no checkpoint at that step. The "
-            f"available checkpoints were saved after {starts} steps (0 is the base model). To replay step {first}, "
-            f"start earlier with `--steps {before}..{first + 1}`. To keep more checkpoints in future runs, set "
-            "checkpoint.keep and checkpoint.every_steps."
+            f"The replay cannot start at step {first}, because {path}/checkpoints has no checkpoint at that step. A "
+            f"replay can start at these steps: {starts} (0 is the base model). To replay step {first}, start earlier "
+            f"with `--steps {before}..{first + 1}`. To keep more checkpoints in future runs, set checkpoint.keep and "
+            "checkpoint.every_steps."
         )
     if last is None:
         last = next((step for step in held if step > first), None)
@@ -436,8 +442,11 @@ def find_span(path: Path, first: int, last: int | None) -> Span:
 def check_steps(path: Path, span: Span) -> None:
     """Raise DataError if the steps in `span` cannot be replayed.
 
-    The steps cannot be replayed if their groups are missing or a needed checkpoint is damaged. They also cannot be
-    replayed if the collapse guard changed a training setting, such as the learning rate, before the span ends.
+    A replay is impossible in three cases:
+
+    - The groups of a step are missing.
+    - A checkpoint that the replay needs is damaged.
+    - The collapse guard changed a training setting, such as the learning rate, before the end of the span.
     """
     changes = {"lower_lr", "raise_kl", "switch_vote"}
     since = [

@@ -1,8 +1,8 @@
 """Reruns voting on stored rollouts with several rules and compares the results. It needs no model, Ray or torch.
 
-Answers are extracted and counted only once for all rules that use the same extractor and equivalence. Rollouts are
-processed in chunks and the votes are written to temporary files, so a long run does not have to fit in memory.
-Ground-truth answers are loaded only after all votes are complete.
+Rules that extract and compare answers in the same way share that work. Rollouts are processed in chunks and the votes
+are written to temporary files, so a long run does not have to fit in memory. Ground-truth answers are loaded only after
+all votes are complete.
 """
 
 from __future__ import annotations
@@ -57,9 +57,10 @@ _COLUMNS = (
 """The columns of a group file that voting can depend on."""
 _TOKENS = ("completions.token_ids", "completions.rollout_logprobs")
 PART_CHARACTERS, COMPLETION_CHARACTERS = 1 << 26, 1 << 11
-"""The size limit of one chunk of rollouts, and the overhead counted for each completion, both in characters.
+"""The limits that split rollouts into chunks that fit in memory, both in characters.
 
-A step is never split across chunks.
+A chunk holds about `PART_CHARACTERS` characters. Each completion counts as its text plus `COMPLETION_CHARACTERS`, which
+allows for its other data. A step is never split across chunks.
 """
 
 
@@ -74,7 +75,7 @@ class Rollout(NamedTuple):
     """A stored group with the metadata needed to vote on it again."""
 
     step: int
-    """The training step. The groups of one step form one batch. All rows of a table have step 0."""
+    """The training step, which determines the group's batch. It is 0 for a group from a user's table."""
     group: RolloutGroup
     extractor: str | None = None
     """The extractor that the dataset specifies for this prompt, or None to use the configured one."""
@@ -85,7 +86,7 @@ class StoredRollouts:
     """The location of stored rollouts and the configuration of their run. The rollouts are read on demand."""
 
     paths: tuple[Path, ...]
-    """The paths of the group files, or the path of a single table."""
+    """The paths of a run's group files, or the path of one user-supplied table of completions."""
     is_table: bool
     config: RunConfig | None
     """The configuration of the run that produced the files, or None if it is unknown."""
@@ -166,9 +167,9 @@ class StoredRollouts:
         known = {prompt_id: found for prompt_id, own in ids.items() if (found := read.accepted(own))}
         if answers is not None and not known:
             raise DataError(
-                f"{answers}: none of its {len(read)} answers belongs to a prompt of these rollouts. The file needs "
-                f"the columns {ID_COLUMN} and answer, or the same rows as the prompt dataset (and, for a run, the "
-                "same file name)."
+                f"Cannot use {answers}: none of its {len(read)} answers belongs to a prompt of these rollouts. Give "
+                f"the file the columns `{ID_COLUMN}` and `answer`. Alternatively, pass a file with the same rows as "
+                "the prompt dataset. For a run, that file must also have the same name as the dataset."
             )
         return References(known)
 
@@ -335,7 +336,9 @@ def parse_name_and_options(text: str) -> tuple[str, dict[str, Any]]:
     """
     name, *parts = [part.strip() for part in _split_at_commas(text)]
     if not name or "=" in name:
-        raise ConfigError("the value must start with a name, as in majority,min_agreement=0.5")
+        raise ConfigError(
+            "The option's value must start with a name, followed by any settings, as in majority,min_agreement=0.5"
+        )
     options: dict[str, Any] = {}
     problems = []
     for part in parts:
@@ -358,7 +361,8 @@ def _parse_rule(text: str, base: VotingSection) -> RuleChoice:
     name, options = parse_name_and_options(text)
     if any(key.partition(".")[0] == "labels" for key in options):
         raise ConfigError(
-            "labels cannot be changed here because stored groups contain no external votes. Remove the labels option."
+            "`quorum vote` cannot change the label source, because stored groups contain no external votes, such as "
+            "a teacher's. Remove the `labels` option."
         )
     preset = options.pop("preset", None)
     if preset is not None:
@@ -369,7 +373,10 @@ def _parse_rule(text: str, base: VotingSection) -> RuleChoice:
 
 
 def _preset(name: str, base: VotingSection) -> VotingSection:
-    """Return the voting settings of a preset or YAML file, but keep `voting.labels` and `voting.service` of `base`."""
+    """Return the voting settings of a preset or YAML file.
+
+    The settings `voting.labels` and `voting.service` are taken from `base` instead.
+    """
     voting = load_config(name).voting
     return voting.model_copy(update={"labels": base.labels, "service": base.service})
 
@@ -395,7 +402,8 @@ def _split_at_commas(text: str) -> Iterator[str]:
 def needs_tokens(choices: Sequence[RuleChoice]) -> bool:
     """Return whether any vote rule may need token IDs or log-probabilities.
 
-    A rule with a custom `weigh` or `refine` function is assumed to need them.
+    A rule is assumed to need them if it has its own function for weighting votes (`weigh`) or adjusting rewards
+    (`refine`).
     """
 
     def may_read_them(rule: VoteRule, options: Any) -> bool:
@@ -427,7 +435,8 @@ _TEMPORARY_SCHEMA = pa.schema([GROUP_SCHEMA.field(name) for name in (*_OUT, *_SC
 def make_step_record(group: RolloutGroup, vote: VotedGroup, kept: EndState | None = None) -> StepRecord:
     """Convert a group's vote result to the record that is stored in a run's group files.
 
-    `kept` is the final state to record, such as "trained", if the vote did not drop the group.
+    If the vote dropped the group, the record gives the reason. Otherwise it gives the final state `kept`, such as
+    "trained".
     """
     receipt = None if vote.scored is None else summarize_scores(vote.scored)
     return StepRecord(group.key, vote.tally, vote.resolution, vote.end_state or kept, receipt)

@@ -109,7 +109,7 @@ SHOWN_COMPLETIONS = 40
 """The number of distinct completions per page."""
 SHOWN_ANSWERS = 60
 END_CHARACTERS = 60
-"""A completion that duplicates another is shown in short form, as this many characters from its end."""
+"""The number of final characters that are shown of a completion whose text repeats another completion's."""
 _FACT_LABELS = {
     "label from": "label source",
     "end state": "final state",
@@ -119,9 +119,9 @@ _FACT_LABELS = {
     "completions right": "correct completions",
     "change": "change in correctness",
 }
-"""Display labels for the table of facts on a group's page, keyed by each fact's internal name.
+"""The row headings of the summary table on a group's page, keyed by each row's internal name.
 
-A fact that is not listed is shown under its internal name. The JSON output always uses the internal names.
+A row that is not listed here is shown under its internal name. The JSON output always uses the internal names.
 """
 
 
@@ -164,7 +164,8 @@ def group_part(index: RoleIndex, step: int, group_id: int, first: int = 0) -> tu
 def group_json(index: RoleIndex, step: int, group_id: int) -> str:
     """Return a group's vote result and answers as JSON.
 
-    Each answer lists its distinct completion texts, and each text lists the indices of the completions that have it.
+    For each answer, the JSON lists the distinct completion texts that gave it. For each text, it lists the indices of
+    the completions with that text.
 
     Raises:
         DataError: the step has no such group.
@@ -282,7 +283,10 @@ class _Group:
         return f"{made}<details><summary>identical completions</summary><ul>{lines}{rest}</ul></details>"
 
     def _column_value(self, name: str, place: int) -> Any:
-        """Return the value of column `name` for the completion at index `place`, or None if the column is empty."""
+        """Return one completion's value in the per-completion column `name`, or None if that column is empty.
+
+        `place` is the index of the completion in its group.
+        """
         return self.columns[name][place] if self.columns[name] else None
 
     def _facts(self, place: int, count: str = "") -> str:

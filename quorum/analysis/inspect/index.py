@@ -56,8 +56,10 @@ SCHEMA = pa.schema(
 """The columns of the index, which has one row per group.
 
 Evaluation groups have no stored vote result, so their agreement, margin and label are computed from their most common
-answer. `flipped` says whether the label changed since the prompt last occurred. It is null if the old or the new label
-is missing.
+answer.
+
+The column `flipped` says whether a prompt's label has changed since the prompt last occurred. The column is null if
+either occurrence has no label.
 """
 
 
@@ -70,7 +72,7 @@ class RunIndex:
 
     @property
     def roles(self) -> list[Role]:
-        """The group roles (training, evaluation and so on) that have finished files in the run, training first."""
+        """The roles, such as training and evaluation, for which the run has finished group files. Training is first."""
         present = {file.role for file in list_group_files(self.run) if file.is_closed}
         return [role for role in Role if role in present]
 
@@ -94,9 +96,9 @@ class RoleIndex:
         self._verdicts: dict[tuple[int, ...], dict[int, bool]] = {}
         """Whether each group's majority answer was correct, according to `audit/prompts.jsonl`.
 
-        The outer key is (step, number of rollbacks, number of the driver's attempt). The inner key is the group ID, not
-        the prompt ID, because a prompt can occur twice in a step. If a group was scored twice, the later result is
-        kept.
+        The mapping is {(step, number of rollbacks, driver attempt): {group ID: is correct}}. The driver attempt
+        increases with each restart of the run. Group IDs are used because one prompt can occur twice in a step. If a
+        group was scored twice, the later result is kept.
         """
         self._reset()
 

@@ -218,8 +218,8 @@ class _Side:
 def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
     """Compare two runs, or two step ranges of one run, on the prompts that occur in both.
 
-    Prompts whose label changed are listed before all others. Both sets are sorted by the size of the change in
-    agreement, largest first. Within each part, a larger change in agreement comes first.
+    Prompts whose label changed are listed first, followed by all others. Within each of these two parts, the prompts
+    with the largest change in agreement come first.
 
     Args:
         runs: the main run and, optionally, the comparison run.
@@ -260,7 +260,10 @@ def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
 def _side(runs: Sequence[RunIndex], role: Role, name: str) -> _Side:
     number, _, steps = name.partition(":")
     if number not in map(str, range(len(runs))):
-        raise DataError(f"Expected RUN:STEPS with RUN from 0 to {len(runs) - 1}, such as 0:10..20, got {name!r}.")
+        raise DataError(
+            f"Cannot compare {name!r}. Use the form RUN:STEPS, such as 0:10..20. RUN is a run's number, from 0 (the "
+            f"main run) to {len(runs) - 1}."
+        )
     index, wanted = runs[int(number)].of(role), parse_steps(steps or "0..")
     numbers = index.table["step"].to_numpy()
     visits = np.flatnonzero((numbers >= wanted.start) & (numbers < wanted.stop))

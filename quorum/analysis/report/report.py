@@ -199,14 +199,17 @@ def _evaluation_plot(view: RunView) -> str:
 
 
 STEPS_POOLED = 50
-"""The number of final training steps that are pooled for the curve of accuracy by agreement threshold.
+"""The number of final training steps whose prompts are combined in the plot of accuracy against agreement.
 
 A single step has too few prompts for a reliable curve.
 """
 
 
 def _threshold_section(view: RunView) -> str:
-    """Plot accuracy by agreement threshold for the first and the last evaluation, and for the last training steps."""
+    """Plot the accuracy on prompts whose agreement reaches a threshold, as a function of that threshold.
+
+    The plots cover the first evaluation, the last evaluation and the last training steps.
+    """
     evaluated, trained = view.threshold_curves(Role.EVAL), view.threshold_curves(Role.TRAIN)[-STEPS_POOLED:]
     curves = {f"Evaluation after {row['step']} steps": row for row in (*evaluated[:1], *evaluated[-1:])}
     if trained:
@@ -294,7 +297,7 @@ def _render_group(title: str, group: SampleGroup) -> str:
 
 
 CHANGED_SHOWN = 25
-"""The number of prompts that a list shows initially. The rest are in a collapsed section."""
+"""The number of prompts shown in each list of prompts that turned right or wrong. The rest are collapsed."""
 CHANGED_MAX = 500
 
 

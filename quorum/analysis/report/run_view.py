@@ -88,13 +88,16 @@ class RunView(RunReader):
 
     @cached_property
     def health(self) -> dict[int, float]:
-        """The estimated accuracy (eval/health) by step, for the evaluations that are comparable with the latest one."""
+        """The accuracy estimated without labels (eval/health), by step.
+
+        Evaluations that cannot be compared with the latest evaluation are left out.
+        """
         return health_of_run(self.path)
 
     def ends(self, name: str) -> tuple[float, float] | None:
-        """Return a metric's (mean at the start, mean at the end) of the run, or None if it was never measured.
+        """Return the means of a metric's first five and last five values, or None if the metric was never measured.
 
-        Each mean covers five values, or half of the values if there are fewer than ten.
+        With fewer than ten values, the means cover the first half and the last half instead.
         """
         measured = [*self.series(name).values()]
         if not measured:
@@ -127,7 +130,7 @@ class RunView(RunReader):
         return found
 
     def other_regressions(self, found: Transitions) -> dict[str, bool]:
-        """Find the prompts that turned from right to wrong at some point, but that the comparison `found` misses.
+        """Find prompts that turned from right to wrong during the run, other than those that `found` already reports.
 
         `found` compares only two evaluations, so it misses a prompt that went wrong and then recovered, for example.
         The result maps each prompt ID to whether the prompt was right in its last evaluation.
@@ -141,7 +144,7 @@ class RunView(RunReader):
         }
 
     def threshold_curves(self, role: Role) -> list[Row]:
-        """Return the curves of accuracy by agreement threshold for the groups of one role, in step order.
+        """Return the curves of accuracy against minimum agreement, in step order, for one role such as evaluation.
 
         The curves come from `audit/thresholds.jsonl`. If the evaluation prompts changed when the run was resumed, the
         evaluations on the old prompts are left out.

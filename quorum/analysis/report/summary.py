@@ -14,9 +14,9 @@ from .report_page import number, share
 from .run_view import Between, RunView, SamplePrompt
 
 COLLAPSE_SHARE = 0.5
-"""The summary warns of a collapse if one answer wins on more than this fraction of the prompts.
+"""The summary warns of a collapse if the same answer wins the vote on more than this fraction of the prompts.
 
-That fraction must also have grown by more than half since the start of the run.
+The warning also requires that the fraction is over 1.5 times its value at the start of the run.
 """
 LOGPROB_GAP = 0.02
 """The summary warns if the mean difference between sampler and learner log-probabilities exceeds this, in nats."""
@@ -254,7 +254,7 @@ def _truncate(text: str, width: int) -> str:
 
 
 def extract_question(text: str, width: int) -> str:
-    """Extract the user's last message from a prompt in a chat template, keeping at most its last `width` characters."""
+    """Return the user's last message in a chat-formatted prompt, cut to its last `width` characters."""
     *turns, last = [" ".join(turn.split()) for turn in _TURN.split(text)]
     flat = next((turn for turn in reversed(turns) if turn and not _HEADER.fullmatch(turn)), last)
     return flat if len(flat) <= width else "..." + flat[3 - width :]
