@@ -1,4 +1,8 @@
-"""Accepted aliases of settings, and a table that maps other trainers' setting names to Quorum's for error hints."""
+"""Defines alternative names (aliases) for settings.
+
+The module also translates the setting names of other trainers, such as verl, so that an error can suggest the matching
+Quorum setting.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +24,9 @@ ALIASES = {
     "voting.batch.max_rounds": "max_resample_rounds",
     "voting.batch.no_signal": "filter_zero_advantage",
 }
-"""Maps a setting's canonical name to an alias that users may write instead, within the same section.
+"""Maps a setting's canonical name to an alias that users may write instead.
 
+The alias replaces only the last part of the name: `learner.algorithm` can be written `learner.advantage_estimator`.
 Stored configurations always use the canonical name.
 """
 _THEIRS = {
@@ -76,9 +81,9 @@ _THEIRS = {
     "voting.batch.no_signal": "dynamic_filtering filter_groups online_difficulty_filtering",
     "voting.rule": "custom_reward_function remote_rm_url reward_funcs",
 }
-"""Maps a Quorum setting to the names of the same setting in other trainers, separated by spaces.
+"""Maps a Quorum setting to its names in other trainers, separated by spaces.
 
-Each foreign name is shortened to the last parts of its dotted name that are needed to identify it.
+Only the end of each foreign name is listed. For example, `save_freq` stands for verl's `trainer.save_freq`.
 """
 HERE = {theirs: ours for ours, names in _THEIRS.items() for theirs in names.split()}
 

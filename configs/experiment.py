@@ -49,9 +49,10 @@ class BaseSection(Section):
 
 
 class DistillSection(Section):
-    """Settings for an experiment variant that trains offline on the base model's completions, as `quorum distill` does.
+    """Settings for an arm (variant of the experiment) that trains offline, as `quorum distill` does.
 
-    The frozen base model generates as many groups as a reinforcement learning variant does, so their budgets are equal.
+    The arm trains on completions of the frozen base model. For a fair comparison, the base model generates as many
+    groups of completions as an arm that uses reinforcement learning.
     """
 
     method: Literal["sft", "dpo", "scpo"]
@@ -160,9 +161,10 @@ class ExperimentConfig(Section):
 
     @property
     def needs_models(self) -> bool:
-        """Whether the experiment needs saved models in addition to the metrics that its runs log.
+        """Whether computing the results needs the saved models, because the metrics that the runs log are not enough.
 
-        Models are needed if a variant trains offline, or if the final models are evaluated at further temperatures.
+        This is the case if an arm (variant) trains offline, or if `evaluation.temperatures` lists more than one
+        temperature.
         """
         return len(self.evaluation.temperatures) > 1 or any(arm.distill for arm in self.arms.values())
 
@@ -239,9 +241,10 @@ def load_experiment(
 
 
 def _check_global_override(word: str, arms: Mapping[str, ArmSection]) -> list[str]:
-    """Check that the override `word`, given for the whole experiment, changes no setting that an arm (variant) sets.
+    """Check that an override for the whole experiment does not conflict with the overrides of an arm (variant).
 
-    Return a list with one error message if it does, and an empty list otherwise.
+    `word` has the form `section.field=value`. Return one error message if an arm sets the same setting, and an empty
+    list otherwise.
     """
     field = _field(word)
     own = [name for name, arm in arms.items() if any(_field(other) == field for other in arm.overrides)]

@@ -1,7 +1,7 @@
 """Decides which settings may change when a run is resumed.
 
-Identity settings, such as the model, data and algorithm, define the run and must stay the same. Operational settings,
-such as the number of samplers, may change.
+- Identity settings, such as the model, data and algorithm, must stay the same.
+- Operational settings, such as the number of samplers, may change.
 """
 
 from __future__ import annotations
@@ -32,7 +32,10 @@ _BIT_AFFECTING = (
     "voting.service.cpu_seconds",
     "voting.service.group_seconds",
 )
-"""Settings that may change on resume, although the run then no longer matches an uninterrupted run bit for bit."""
+"""Settings that may change on resume, at the cost of bitwise reproducibility.
+
+After such a change, the resumed run may differ from a run that was never interrupted.
+"""
 
 _OPERATIONAL = (
     *_BIT_AFFECTING,
@@ -60,7 +63,10 @@ _OPERATIONAL = (
 """Settings and sections that may change on resume. Any setting that is not listed here must stay the same."""
 
 _MEASURED = ("run.num_steps", "evaluation", "guard")
-"""Settings that may change on resume but that affect the reported results, so `result_hash` includes them."""
+"""Settings that may change on resume but affect the metrics that a run reports.
+
+An experiment does not reuse a finished run that differs in one of these settings (see `result_hash`).
+"""
 
 _PATHS = (
     "model.path",
@@ -75,9 +81,9 @@ _PATHS = (
     "evaluation.data.*.path",
     "evaluation.data.*.references",
 )
-"""Settings that hold a path. On resume, only the last component of each path is compared with the stored one.
+"""Settings that hold a path. A resume checks only that the file or directory name at the end is unchanged.
 
-Files can therefore move to another directory, but a model with a different name is rejected.
+For example, `/old/qwen` may become `/new/qwen`, but not `/old/llama`.
 """
 
 
@@ -91,17 +97,17 @@ def config_identity(config: RunConfig) -> dict[str, Any]:
 
 
 def config_identity_hash(config: RunConfig) -> str:
-    """Hash the settings that determine training, such as the model, data, seed and algorithm, to 32 hex digits.
+    """Return a hash of the settings that must stay the same on resume, such as the model, data, seed and algorithm.
 
-    The hash ignores operational settings, such as the number of samplers, the number of steps and directories.
+    The hash has 32 hex digits. It ignores settings that may change, such as the number of samplers or steps.
     """
     return _hash(config_identity(config))
 
 
 def identity_differences(old: RunConfig, new: RunConfig) -> list[str]:
-    """Return the sorted dotted names of the settings that differ although a resume may not change them.
+    """List the settings that prevent resuming a run with the configuration `new` after it started with `old`.
 
-    The list is empty exactly when both configurations have the same `config_identity_hash`.
+    These settings must stay the same on resume, but differ. The result holds their dotted names, sorted.
     """
     return _differing(config_identity(old), config_identity(new))
 
@@ -113,28 +119,30 @@ def bit_differences(old: RunConfig, new: RunConfig) -> list[str]:
 
 
 def result_hash(config: RunConfig) -> str:
-    """Hash the settings that determine a run's results to 32 hex digits.
+    """Return a hash of all settings that affect a run's results. The hash has 32 hex digits.
 
-    The hash covers the training settings, the number of steps, evaluation and the collapse guard. An experiment treats
-    runs with equal hashes as interchangeable. Paths are compared by their last two components, so `reverse/base` and
-    `sort/base` count as different models.
+    An experiment treats two runs with the same hash as interchangeable. The hash covers the training settings, the
+    number of steps, evaluation and the collapse guard.
+
+    Only the last two components of a path are hashed. Moving `runs/sort/base` to `/data/sort/base` keeps the hash, but
+    switching to `runs/reverse/base` changes it.
     """
     return _hash(result_fields(config))
 
 
 def result_differences(old: RunConfig, new: RunConfig) -> list[str]:
-    """Return the sorted dotted names of the settings that differ and that affect a run's results.
+    """List the settings that differ between two configurations and affect a run's results.
 
-    The list is empty exactly when both configurations have the same `result_hash`.
+    The result holds their dotted names, sorted. It is empty if both configurations have the same `result_hash`.
     """
     return _differing(result_fields(old), result_fields(new))
 
 
 def has_result_fields(config: RunConfig, stored: Mapping[str, Any]) -> bool:
-    """Return whether a configuration has the same result-affecting settings as `stored`, a saved `result_fields`.
+    """Return whether `config` agrees with an earlier run in every setting that affects results.
 
-    An earlier release may have saved `stored` without some newer settings. Such a setting counts as equal if `config`
-    leaves it at its default.
+    `stored` is the output of `result_fields` that was saved for the earlier run. It lacks any setting that was added to
+    Quorum later. Such a setting counts as equal if `config` leaves it at its default.
     """
     fields = result_fields(config)
     given = dict(flattened(config.model_dump(mode="json", exclude_defaults=True)))

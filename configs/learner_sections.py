@@ -27,14 +27,14 @@ class KLSection(Section):
     `loss` adds a separate loss term, as in GRPO.
     """
     estimator: Literal["k1", "k2", "k3"] | None = None
-    """Schulman's per-token KL estimator. With d = reference logprob - policy logprob, k1 = -d, k2 = d^2 / 2 and k3 =
-    exp(d) - d - 1. k1 and k3 are unbiased estimates of the KL's value, while k2 is biased. In the reward, only k1 gives
-    the gradient of KL(policy
+    """Per-token KL estimator, in John Schulman's notation. If unset, a penalty in the reward uses k1 and a penalty in
+    the loss uses k3. The SRT authors' scripts use k3 in the reward.
 
-     reference). In the loss, k2 gives that gradient per token, k3 gives the gradient of KL(reference
+    Let d = reference logprob - policy logprob. Then k1 = -d, k2 = d^2 / 2 and k3 = exp(d) - d - 1. As estimates of the
+    KL's value, k1 and k3 are unbiased and k2 is biased.
 
-     policy), and k1 has zero expected gradient. If unset, a penalty in the reward uses k1 and a penalty in the loss
-    uses k3. The SRT authors' scripts use k3 in the reward.
+    In the reward, only k1 gives the gradient of KL(policy || reference). In the loss, k2 gives that gradient per token.
+    In the loss, k3 gives the gradient of KL(reference || policy), and k1 has zero expected gradient.
     """
     reference: UserPath = "base"
     """Reference model for the KL penalty. `base` is the initial model, and `average` is an exponential moving average
@@ -42,12 +42,11 @@ class KLSection(Section):
     vocabulary, such as an exported checkpoint.
     """
     target: PositiveFloat | None = None
-    """Target KL in nats per token for an adaptive KL coefficient (arXiv 1909.08593).
-
-    None keeps the coefficient fixed.
+    """Target KL in nats per token. If set, the KL coefficient rises while the KL is above the target and falls while it
+    is below (arXiv 1909.08593). None keeps the coefficient fixed.
     """
     horizon: PositiveInt = 10000
-    """Horizon of the adaptive KL coefficient, in completions. Larger values adapt more slowly."""
+    """Number of completions over which the KL coefficient adapts to `target`. Larger values adapt more slowly."""
     measure: bool = False
     """Log the KL to the reference model even if the coefficient is 0. This costs memory for the reference model and an
     extra forward pass.
@@ -62,7 +61,8 @@ class KLSection(Section):
 class ImportanceSection(Section):
     """Importance sampling correction for differences between the samplers' and the learner's log-probabilities.
 
-    A token's weight is its probability under the learner before the update, divided by that under the sampler.
+    A token's importance weight is p_learner / p_sampler. Here p_learner is the token's probability under the learner
+    before the update, and p_sampler is the probability that the sampler reported.
     """
 
     mode: Literal["off", "truncate", "mask"] = "off"
@@ -161,8 +161,8 @@ class LearnerSection(Section):
     """The learner, which updates the policy with DeepSpeed ZeRO."""
 
     num_ranks: PositiveInt = 1
-    """Number of learner ranks, each a Ray actor in one process group. If unset, GPU runs choose it automatically; see
-    `rollout.num_samplers`.
+    """Number of learner ranks (training processes). Each rank is a Ray actor. If unset, a GPU run derives the number
+    from the available GPUs, as described for `rollout.num_samplers`.
     """
     zero_stage: Annotated[int, Field(ge=0, le=3)] = 2
     """DeepSpeed ZeRO stage. A single float32 rank without offloading always uses stage 0."""
@@ -177,8 +177,8 @@ class LearnerSection(Section):
     algorithm: Plugin = Plugin(name="rloo")
     """The advantage estimator, such as RLOO or GRPO. Alias: `advantage_estimator`."""
     loss: Plugin = Plugin(name="ppo_clip")
-    """The policy loss. With one update per step and `old_logprobs: auto`, the old policy is the current policy. Every
-    probability ratio is then exactly 1, so PPO clipping has no effect.
+    """The policy loss, such as PPO's clipped objective. By default, clipping has no effect: with one update per step
+    and `old_logprobs: auto`, every probability ratio is exactly 1.
     """
     aggregation: Literal["token_mean", "sequence_mean", "sequence_constant"] = "token_mean"
     """How token losses are averaged in an update. `token_mean` averages over all tokens. `sequence_mean` averages
@@ -192,23 +192,27 @@ class LearnerSection(Section):
     order. The SRT paper uses 1, and the TTRL (test-time reinforcement learning) paper uses 8.
     """
     epochs_per_step: PositiveInt = 1
-    """Number of passes over a step's groups (PPO epochs). It must divide `updates_per_step`."""
+    """Number of passes over a step's groups (PPO epochs). `updates_per_step` counts the updates of all passes together,
+    so it must be a multiple of this number.
+    """
     old_logprobs: Literal["auto", "current", "rollout", "recompute"] = "auto"
-    """Source of the old log-probabilities in the policy ratio. `current` uses the current log-probabilities without
-    gradient, so the ratio is 1; it requires one update per step. `rollout` uses the samplers' values. `recompute` runs
-    an extra forward pass before the first update. A KL penalty in the reward reuses that pass. `auto` means `current`
-    if there is one update per step, and `rollout` otherwise.
+    """Source of the old log-probabilities in the policy ratio. `rollout` uses the values that the samplers reported.
+    `recompute` computes them in an extra forward pass before the step's first update. `current` uses the current
+    log-probabilities without gradient, so the ratio is 1. `current` requires one update per step. `auto` means
+    `current` if there is one update per step, and `rollout` otherwise.
     """
     importance: ImportanceSection = ImportanceSection()
     """Importance sampling correction. Alias: `rollout_correction`."""
     kl: KLSection = KLSection()
     """KL penalty against a reference model."""
     average_decay: Annotated[float, Field(gt=0, lt=1)] = 0.99
-    """Per-step decay of the policy's exponential moving average (EMA), if a KL reference or a teacher uses it. The
-    average is kept in float32. Alias: `ema_decay`.
+    """Per-step decay of the exponential moving average (EMA) of the policy's weights. The average is kept, in float32,
+    only if it serves as the KL reference or as a teacher model. Alias: `ema_decay`.
     """
     entropy_coefficient: float = 0.0
-    """Weight of the entropy bonus, the mean token entropy. Positive values speed up collapse (arXiv 2505.21444)."""
+    """Coefficient of the entropy bonus, which rewards a high mean token entropy. In the SRT paper (arXiv 2505.21444),
+    positive values made training collapse sooner.
+    """
     covariance: CovarianceSection = CovarianceSection()
     """KL-Cov and Clip-Cov, which counter entropy collapse."""
     overlong: OverlongSection = OverlongSection()
@@ -226,7 +230,9 @@ class LearnerSection(Section):
     step makes `updates_per_step`. Alias: `warmup_updates`.
     """
     decay_updates: PositiveInt | None = None
-    """Number of optimizer updates, including warm-up, at which the decay ends. Required for `linear` and `cosine`."""
+    """Optimizer update at which the learning rate reaches `min_learning_rate`. The count includes the warm-up updates.
+    The `linear` and `cosine` schedules require this setting.
+    """
     min_learning_rate: NonNegativeFloat = 0.0
     """Final learning rate of the `linear` and `cosine` schedules."""
     weight_decay: NonNegativeFloat = 0.01
@@ -240,8 +246,8 @@ class LearnerSection(Section):
     update on all ranks.
     """
     max_restarts: NonNegativeInt = 3
-    """Maximum number of learner restarts from the same checkpoint after a rank dies, fails, stalls or runs out of
-    memory. 0 ends the run at the first failure.
+    """Maximum number of times that the learner restarts from the same checkpoint. The learner restarts when a rank
+    dies, fails, stalls or runs out of memory. 0 ends the run at the first failure.
     """
     max_tokens_per_micro_batch: PositiveInt = 16384
     """Micro-batch size: the maximum number of prompt and completion tokens packed into one forward pass. A longer
@@ -279,7 +285,10 @@ class LearnerSection(Section):
         return "current" if self.updates_per_step == 1 else "rollout"
 
     def problems(self, *, top_p: float, num_steps: int = 0) -> list[str]:
-        """Return an error message for each conflict between the learner's settings, `top_p` and `num_steps`."""
+        """Return an error message for each conflict that involves the learner's settings.
+
+        `top_p` and `num_steps` are the values of `rollout.top_p` and `run.num_steps`.
+        """
         objective = [*self._schedule_problems(num_steps), *self._objective_problems()]
         return [*objective, *self._ratio_problems(top_p), *self._layout_problems(), *self._deepspeed_problems()]
 

@@ -14,9 +14,12 @@ from .sections import changed
 EXTRACTION_VERSION = 4
 """Current version of the logic that extracts answers and renders prompts.
 
-Each run stores its version in run.json, so that it keeps its original behavior. A run without one has version 1.
-Version 2 changed answer extraction, and version 3 changed prompt rendering. Version 4 stopped adding a second answer
-format instruction to prompts that already have one.
+Each run stores this number in run.json, so that it behaves the same after Quorum is upgraded.
+
+- Version 1 is assumed for a run that stores no number.
+- Version 2 changed answer extraction.
+- Version 3 changed prompt rendering.
+- Version 4 stopped asking for an answer format in prompts that already ask for one.
 """
 SINGLE_FORMAT_VERSION = 4
 """First `EXTRACTION_VERSION` that avoids asking for two answer formats in one prompt.
@@ -51,7 +54,7 @@ def _renamed(
     config: RunConfig, readers: int, rename: Callable[[str, frozenset[str]], str], kept: Collection[str] = ()
 ) -> RunConfig:
     def extractor(plugin: Plugin) -> Plugin:
-        """Rename an extractor and, recursively, the members of a `chain` extractor."""
+        """Rename an answer extractor. A `chain` extractor holds other extractors, which are renamed too."""
         options = plugin.options
         if plugin.name.removesuffix("_1") == "chain" and "of" in options:
             members = [extractor(Plugin.model_validate(member)).model_dump() for member in options["of"]]

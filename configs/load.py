@@ -105,11 +105,12 @@ def read_yaml(text: str) -> Any:
 
 
 def _with_spaces(text: str) -> str:
-    """Repair whitespace that YAML does not accept: tab indentation and non-breaking spaces.
+    """Replace tabs and non-breaking spaces where YAML does not accept them.
 
-    Each indenting tab becomes two spaces, unless the text also indents with spaces, in which case the intended tab
-    width is unknown. Non-breaking spaces, which come with text copied from web pages, become normal spaces in
-    indentation and after a colon.
+    - A tab in indentation becomes two spaces. Tabs are kept if other lines are indented with spaces, because the
+      intended tab width is then unknown.
+    - A non-breaking space in indentation or after a colon becomes a normal space. Text copied from web pages often
+      contains such spaces.
     """
     text = re.sub(r"^[ \xa0]+|(?<=:)\xa0", lambda found: " " * len(found.group()), text, flags=re.MULTILINE)
     indents = set(re.findall(r"^[ \t]+(?=[^\s#])", text, re.MULTILINE))
@@ -131,9 +132,10 @@ ONE_VIEW = "evaluation.data.0.columns.paraphrase=null"
 _SHIPPED_ROOT = PRESET_DIR.parent.parent
 """Root of the installed package. A relative path that is missing from the working directory is looked up here."""
 _DEMO = "data/demo/"
-"""Location of the demo files within the package.
+"""Location of the demo's model and prompts within the package.
 
-If a stored path contains this text but no longer exists, the file is looked up in the current installation.
+A demo run stores paths that contain this text. If Quorum has moved since, the text identifies the files to look up in
+the current installation.
 """
 _SAMPLING_FIELDS = ("size", "seed", "share")
 """Data source fields that control how much data is used, as opposed to how it is read."""
@@ -301,7 +303,8 @@ def find_file(source: str | Path, folder: Path = PRESET_DIR, kind: str = "preset
     if is_path:
         raise ConfigError(f"configuration {path}: no such file{hint} ({kind}s: {shipped})")
     raise ConfigError(
-        f"no {kind} is called {source!r}{hint} ({kind}s: {shipped}; a configuration file must end in .yaml)"
+        f"no {kind} is called {source!r}{hint} (built-in {kind}s: {shipped}). To load a file instead, give a path that "
+        "ends in .yaml."
     )
 
 
@@ -320,7 +323,10 @@ def read_tree(path: Path) -> tuple[dict[str, Any], list[str]]:
         raise ConfigError(f"configuration {path}: cannot be read: {error}") from error
     if not isinstance(tree, dict | None):
         kind = type(tree).__name__
-        raise ConfigError(f"configuration {path}: expected sections (`model:`, `data:`, ...), got {kind}")
+        raise ConfigError(
+            f"configuration {path}: expected sections (`model:`, `data:`, ...) at the top level of the file, but found "
+            f"a value of type {kind}. Write the file as a YAML mapping."
+        )
     return {str(name): {} if section is None else section for name, section in (tree or {}).items()}, []
 
 
@@ -349,11 +355,15 @@ def _read_chain(path: Path, chain: tuple[Path, ...] = ()) -> tuple[dict[str, Any
         return tree, problems
     parent = tree.pop("extends")
     if not isinstance(parent, str) or not parent:
-        raise ConfigError(f"configuration {path}: extends: expected the name of a preset or a file, got {parent!r}")
+        raise ConfigError(
+            f"configuration {path}: extends: expected the name of a preset or a file, got {parent!r}. Write a single "
+            "name, as in `extends: demo`."
+        )
     is_file = Path(parent).suffix in (".yaml", ".yml")
     if is_file and not (path.parent / parent).is_file():
         raise ConfigError(
-            f"configuration {path}: extends {parent}: no such file relative to the configuration's directory"
+            f"configuration {path}: extends {parent}: no such file relative to the configuration's directory. Correct "
+            "the path in `extends`."
         )
     base, problems = _read_chain(path.parent / parent if is_file else find_file(parent), (*chain, path.resolve()))
     return _merge_trees(base, tree), problems
@@ -380,10 +390,10 @@ def _merge_trees(base: dict[str, Any], tree: dict[str, Any]) -> dict[str, Any]:
 
 
 def _anchor_shipped_paths(tree: dict[str, Any]) -> None:
-    """Replace each missing model or data path in `tree` with the file of that name in the package, if there is one.
+    """Point model and data paths that do not exist at Quorum's built-in files of the same name, if there are any.
 
-    Built-in presets therefore work from any working directory, and a demo run still finds its files after Quorum is
-    reinstalled elsewhere.
+    `tree` is changed in place. This lets built-in presets work from any working directory. It also lets a demo run find
+    its files after Quorum is reinstalled elsewhere.
     """
     holders = [tree.get("model"), *_sources(tree, "data", "train"), *_sources(tree, "evaluation", "data")]
     for holder in holders:
@@ -404,10 +414,13 @@ def _sources(tree: dict[str, Any], section: str, key: str) -> list[Any]:
 
 
 def check_overrides(overrides: Sequence[str]) -> None:
-    """Validate overrides without a base configuration. Raises ConfigError for unknown settings or invalid values.
+    """Check overrides early, before the configuration that they apply to is loaded.
 
-    Three checks need the base configuration and are left until it is loaded: overrides of list items, conflicts between
-    settings, and changes that a resume does not allow.
+    Raises ConfigError for an unknown setting or an invalid value. These checks need the configuration and happen later:
+
+    - whether overrides of list items are valid;
+    - whether settings conflict with each other;
+    - whether a resumed run may change the setting.
     """
     problems: list[str] = []
     for override in overrides:
@@ -469,11 +482,13 @@ def _put(node: Any, keys: Sequence[str], depth: int, value: Any) -> Any:
     if isinstance(node, dict):
         node[key] = _put(node.get(key), keys, depth + 1, value)
     elif not isinstance(node, list):
-        raise LookupError(f"{name} is a value and has no field {key!r}")
+        raise LookupError(f"{name} is a value and has no field {key!r}. Set the whole value, as in {name}=VALUE.")
     elif not key.isdigit():
         raise LookupError(f"{name} is a list; name an item, as in {name}.0.{key}")
     elif (place := int(key)) > len(node):
-        raise LookupError(f"{name} has {len(node)} items; the next free index is {len(node)}")
+        raise LookupError(
+            f"the list index is too large: {name} has {len(node)} items; the next free index is {len(node)}"
+        )
     else:
         node[place : place + 1] = [_put(node[place] if place < len(node) else None, keys, depth + 1, value)]
     return node
@@ -493,11 +508,11 @@ def _validate(tree: dict[str, Any]) -> tuple[RunConfig | None, list[str]]:
 
 
 def _contradictions(tree: dict[str, Any], error: ValidationError) -> list[str]:
-    """Return messages for conflicts between settings in a configuration that already failed validation with `error`.
+    """Find conflicts between the valid settings of a configuration that also has invalid ones, and return messages.
 
-    Pydantic checks for conflicts only when every field is valid, so this function validates again with the invalid
-    fields reset to their defaults. It omits conflicts that mention a reset field, because the default may be their
-    cause.
+    This lets the user see both kinds of error at once. Pydantic checks for conflicts only when every field is valid.
+    The fields that `error` reports are therefore reset to their defaults, and `tree` is validated again. Conflicts that
+    mention a reset field are omitted, because the default may have caused them.
     """
     known = RunConfig.model_fields
     sections = {name: dict(value) for name, value in tree.items() if name in known and isinstance(value, dict)}

@@ -20,8 +20,9 @@ class DispatchSection(Section):
     prompts whose earlier completions were long.
     """
     split_groups: Literal["never", "tail"] = "never"
-    """`never` generates each group on one sampler. `tail` splits a group's completions across samplers that would
-    otherwise be idle, at the cost that each of these samplers processes the prompt.
+    """Whether several samplers may share the completions of one group. `never` generates each group on one sampler.
+    `tail` splits a group across samplers that would otherwise be idle. Each of those samplers must then process the
+    prompt.
     """
 
 
@@ -31,8 +32,8 @@ class RestartSection(Section):
     max_restarts: NonNegativeInt = 100
     """Maximum number of sampler restarts per hour, over all samplers. Beyond it, failed samplers are not replaced."""
     backoff_seconds: NonNegativeFloat = 1.0
-    """Delay before restarting a sampler that failed again right after a restart, without doing any work. The delay
-    doubles with each further failure.
+    """Delay before restarting a sampler that keeps failing. The delay applies if the sampler has done no work since its
+    last restart, and it doubles with each further failure.
     """
     max_backoff_seconds: PositiveFloat = 60.0
     """Maximum delay before restarting a sampler."""
@@ -46,9 +47,9 @@ class AutoscaleSection(Section):
     max_samplers: PositiveInt
     """Maximum number of samplers that autoscaling starts."""
     target_wait_ratio: Annotated[float, Field(gt=0, lt=1)] = 0.1
-    """Acceptable waiting time, as a fraction of the step time. Samplers are added if the learner waits longer than this
-    for completions. Samplers are removed if they are idle for longer than this and the learner's wait is below half of
-    this value.
+    """Acceptable waiting time, as a fraction of the step time. With 0.1, samplers are added if the learner waits for
+    completions for more than 10% of a step. Samplers are removed if they are idle for more than 10% while the learner
+    waits for less than half of that, 5%.
     """
     interval_steps: PositiveInt = 2
     """Number of steps over which waiting times are averaged before each scaling decision."""
@@ -74,11 +75,13 @@ class RolloutSection(Section):
     """Inference engine: `vllm`, or `fake` for tests. The options of `vllm` are passed on as vLLM engine arguments."""
     num_samplers: PositiveInt = 1
     """Number of samplers. Each is a Ray actor that runs one inference engine. `quorum scale` changes the number during
-    a run. If this and `learner.num_ranks` are unset, a GPU run uses all GPUs, up to 8. It colocates a sampler and a
-    rank on each GPU if possible, and otherwise gives the samplers a quarter of the GPUs.
+    a run. If both this setting and `learner.num_ranks` are unset, a GPU run uses all GPUs, up to 8. If possible, each
+    GPU then hosts both a sampler and a learner rank. Otherwise, the samplers get a quarter of the GPUs.
     """
     min_samplers: PositiveInt = 1
-    """Minimum number of live samplers. With fewer, and no restart pending, the run saves a checkpoint and stops."""
+    """Minimum number of live samplers. If fewer are alive and none is being restarted, the run saves a checkpoint and
+    stops.
+    """
     tensor_parallel_size: PositiveInt = 1
     """Tensor-parallel size, which is the number of workers (GPUs) per sampler."""
     fleet: tuple[FleetSection, ...] = ()
@@ -92,9 +95,10 @@ class RolloutSection(Section):
     asynchronous training: the samplers keep generating during the learner's update and load new weights in flight.
     """
     carried_groups: NonNegativeInt = 0
-    """In asynchronous training, the number of slow groups that a step may leave to a later step. The step then trains
-    on the groups that finish first. To keep deferred groups within `max_off_policy_steps`, the samplers generate this
-    many fewer groups ahead. Values above 0 make the run non-reproducible. Alias: `max_deferred_groups`.
+    """Maximum number of slow groups that a step may defer to a later step, in asynchronous training. The step trains on
+    groups that finished sooner instead. Deferred groups must still stay within `max_off_policy_steps`, so the samplers
+    generate this many fewer groups in advance. Values above 0 make the run non-reproducible. Alias:
+    `max_deferred_groups`.
     """
     stop_decided: bool = False
     """Save generation time by aborting a group's unfinished completions once they can no longer change the vote's

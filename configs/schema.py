@@ -27,17 +27,17 @@ class RunSection(Section):
     dir: UserPath
     """Local directory for the run's output. It must not exist yet, unless the run is resumed."""
     mode: Literal["train", "rollout_only", "train_only"] = "train"
-    """`train` generates, votes and learns. `rollout_only` generates and votes without a learner, so the weights never
-    change and groups are recorded as `dropped:vote_only`. `train_only` runs no samplers; it votes on and learns from
-    the stored groups in `data.groups`.
+    """Stages that the run performs. `train` generates, votes and learns. `rollout_only` generates and votes, but never
+    updates the weights. Its groups are recorded as `dropped:vote_only`. `train_only` starts no samplers. It votes on
+    and learns from the groups of an earlier run, which `data.groups` names.
     """
     seed: NonNegativeInt = 0
     """Random seed for the prompt order and for all sampling."""
     num_steps: PositiveInt = 100
     """Number of training steps. Each step trains on one batch of groups and produces one new policy version."""
     plugins: tuple[str, ...] = ()
-    """Python modules that register custom plug-ins. They are imported in the driver, the samplers, the voting workers,
-    the learner ranks and the process that scores against the ground truth.
+    """Python modules that register custom plug-ins. Quorum imports them in the driver, the samplers, the voting
+    workers, the learner ranks and the process that measures accuracy.
     """
     max_empty_steps: PositiveInt = 5
     """End the run with an error after this many consecutive steps without a trainable group. A value above `num_steps`
@@ -97,8 +97,9 @@ class DataSource(Section):
     columns: ColumnNames = ColumnNames()
     """Names of the columns that hold the prompt, the answer and other fields."""
     references: UserPath | None = None
-    """Separate Parquet or JSONL file with the ground-truth answers, joined by the ID column. None uses the answer file
-    that `quorum data` wrote with the prompts, if there is one, and otherwise the answer column.
+    """Separate Parquet or JSONL file with the ground-truth answers. Its rows are matched to the prompts by
+    `columns.id`. If unset, prompts prepared by `quorum data` use the answer file that was written with them. Other data
+    uses its answer column.
     """
     task_options: dict[str, Any] = {}
     """Options of a reasoning-gym task, under the names that reasoning-gym uses."""
@@ -124,17 +125,18 @@ class DataSection(Section):
     shuffle: bool = True
     """Whether to shuffle the prompts in each epoch, using `run.seed`. If false, they are used in file order."""
     chat_template: str = "auto"
-    """`auto` uses the tokenizer's chat template if it has one, and `never` uses plain text. Any other value is a Jinja
-    template or the path of one. `auto_1` and `never_1` reproduce the rendering of the first release.
+    """Chat template for the prompts. `auto` uses the tokenizer's template if it has one, and `never` uses plain text.
+    Any other value is a Jinja template or the path of one. `auto_1` and `never_1` are for old runs: they render prompts
+    as Quorum's first release did.
     """
     chat_template_kwargs: dict[str, Any] = {}
     """Keyword arguments for the chat template, such as `{enable_thinking: false}`."""
     system_prompt: str = ""
     """System prompt for every prompt that does not already have one."""
     prompt_suffix: str = ""
-    """Text appended to the last user turn, such as "Think step by step and put the final answer in a box." It is not
-    appended if the prompt already ends with it. If the prompt already requests an answer format, the sentences of the
-    suffix that request a format are left out.
+    """Text appended to the last user turn, such as "Think step by step. Put the final answer in a box." A prompt that
+    already ends with this text is unchanged. A prompt that already asks for an answer format gets only the other
+    sentences, here "Think step by step."
     """
     max_prompt_tokens: PositiveInt = 1024
     """Maximum prompt length in tokens. `on_long_prompt` decides what happens to longer prompts."""
@@ -148,7 +150,10 @@ class DataSection(Section):
 
     @property
     def renders_as_first(self) -> bool:
-        """Whether `chat_template` (`auto_1` or `never_1`) selects the first release's rendering and stop tokens."""
+        """Whether prompts and stop tokens are handled as in Quorum's first release, to keep an old run unchanged.
+
+        The `chat_template` values `auto_1` and `never_1` select this behavior.
+        """
         return self.is_template_named and self.chat_template.endswith("_1")
 
     @field_validator("chat_template_kwargs")
@@ -157,7 +162,7 @@ class DataSection(Section):
         for name, value in arguments.items():
             if isinstance(value, str) and value.lower() in ("on", "off", "yes", "no", "true", "false"):
                 raise ValueError(
-                    f"{name}: {value!r} is a string, which a template always treats as true; write true or false "
+                    f"{name}: {value!r} is a string, which a chat template always treats as true; write true or false "
                     "without quotes"
                 )
         return arguments
@@ -168,12 +173,13 @@ class DataSection(Section):
         total = sum(share or 0.0 for share in shares)
         if None not in shares and abs(total - 1) > 1e-6:
             raise ValueError(
-                f"the shares of data.train add up to {total:g}, not 1; correct them, or remove the share of one source"
+                f"the `share` values in data.train add up to {total:g}, not 1. Correct them, or remove `share` from "
+                "one source so that it gets the remainder."
             )
         if None in shares and total >= 1:
             raise ValueError(
-                f"the shares of data.train add up to {total:g}, which leaves nothing for the other sources; lower the "
-                "shares, or remove the sources that have no share"
+                f"the `share` values in data.train add up to {total:g}, which leaves nothing for the sources without a "
+                "`share`. Lower the values so that their sum is below 1, or remove those sources."
             )
         return self
 
@@ -190,9 +196,9 @@ class SyncSection(Section):
     loading.
     """
     port: Annotated[int, Field(ge=0, le=65535)] = 0
-    """First port on which the learner accepts samplers for weight sync. Each time the learner reconnects to the
-    samplers, it switches between this port and the next, because the old port may still be in use. CPU samplers in a
-    `rollout.fleet` use the two ports after those. 0 picks free ports.
+    """First of the ports that the learner opens for weight sync. 0 picks free ports. With the value P, the learner uses
+    P and P+1. It alternates between them when it reconnects to the samplers, because the previous port may still be in
+    use. CPU samplers in a `rollout.fleet` use P+2 and P+3.
     """
     verify_every: NonNegativeInt = 1
     """Compare the learner's and the samplers' weight checksums every N syncs, starting with the first. 0 disables the
@@ -204,9 +210,9 @@ class SyncSection(Section):
     policy exactly.
     """
     lora: Literal["merged", "adapters"] = "merged"
-    """Weights to send in LoRA training. `merged` sends full weights with the adapters merged in. `adapters` sends
-    only the low-rank matrices, which samplers merge into base weights that they read from disk at each sync. Both give
-    identical weights, but `adapters` transfers far less data.
+    """Weights to send in LoRA training. `merged` sends full weights with the adapters merged in. `adapters` sends only
+    the low-rank matrices, which is far less data. At each sync, the samplers then read the base weights from disk and
+    merge the adapters themselves. Both options give identical weights.
     """
     join_seconds: PositiveFloat = 30
     """Timeout for all participants to connect to the weight sync process group."""
@@ -220,8 +226,9 @@ class EvaluationSection(Section):
     every_steps: NonNegativeInt = 0
     """Evaluate every N steps. 0 evaluates only before the first step and after the last."""
     on_warning: bool = False
-    """Run extra evaluations while the collapse guard warns and after a step in which the KL jumped. They reveal a
-    decline before the next scheduled evaluation. They happen at most once every `guard.patience_steps` steps.
+    """Whether to run extra evaluations when a collapse may be starting, so that a drop in accuracy is seen early. They
+    run while the collapse guard warns, and after a step in which the KL rose sharply. At most one runs every
+    `guard.patience_steps` steps.
     """
     completions_per_prompt: PositiveInt = 16
     """Number of completions per evaluation prompt, which is the n in avg@n and maj@n."""
@@ -267,14 +274,15 @@ class GuardSection(Section):
     warn_at: Annotated[float, Field(gt=0, le=1)] = 0.5
     """Combined detector score, from 0 to 1, at which the guard issues a warning."""
     alarm_at: Annotated[float, Field(gt=0, le=1)] = 1.0
-    """Combined score of the collapse detectors, from 0 to 1, at which the guard raises an alarm. A strong detector can
-    reach 1 alone. Weak detectors reach 1 only if two of them fire on different metrics.
+    """Combined score of the collapse detectors, from 0 to 1, at which the guard raises an alarm. Detectors are classed
+    as strong or weak evidence of a collapse. One strong detector can bring the score to 1. Two weak detectors can do so
+    only if they fire on different metrics.
     """
     on_warning: tuple[GuardAction, ...] = ()
-    """Actions to take on a warning; several can be combined. `lower_lr` multiplies the learning rate by
-    `learning_rate_factor`, and `raise_kl` multiplies the KL coefficient by `kl_factor`, both for the rest of the run.
-    `rollback` resumes with new seeds from the checkpoint with the best estimated accuracy. `switch_vote` takes labels
-    from `safe_labels` and requires `rollback`. `stop` ends the run with exit code 6.
+    """Actions to take on a warning. Several can be combined. `lower_lr` multiplies the learning rate by
+    `learning_rate_factor` for the rest of the run. `raise_kl` multiplies the KL coefficient by `kl_factor` for the rest
+    of the run. `rollback` resumes with new seeds from the checkpoint with the best estimated accuracy. `switch_vote`
+    takes the pseudo-labels from `safe_labels` instead, and requires `rollback`. `stop` ends the run with exit code 6.
     """
     on_alarm: tuple[GuardAction, ...] = ()
     """Actions to take on an alarm, as for `on_warning`. If empty, the alarm is only logged."""
@@ -287,8 +295,9 @@ class GuardSection(Section):
     learning_rate_factor: Annotated[float, Field(gt=0, lt=1)] = 0.5
     """Factor by which each `lower_lr` action multiplies the learning rate."""
     safe_labels: Plugin = Plugin(name="anchored")
-    """Source of the labels after the guard's `switch_vote` action. It must be one of the `voting.labels` choices that
-    use a teacher model. The teacher's samplers start with the run and stay idle until the switch.
+    """Source of the pseudo-labels after the guard's `switch_vote` action. Choose one of the values of `voting.labels`
+    that use a teacher model. The samplers that run the teacher start with the run, but stay idle until `switch_vote`
+    happens.
     """
     kl_factor: Annotated[float, Field(gt=1)] = 2.0
     """Factor by which each `raise_kl` action multiplies the KL coefficient."""
@@ -309,16 +318,17 @@ class ClusterSection(Section):
     """Device to train and generate on. `auto` uses CUDA if the cluster has GPUs."""
     cpus_per_sampler: PositiveInt = 1
     """Logical CPUs reserved for each tensor-parallel worker of a sampler. In a CPU run, this is also the worker's
-    thread count. If unset in a local run where generation and training take turns, the samplers share all cores.
+    thread count. If unset in a local, synchronous run, the samplers share all cores, because the learner is idle while
+    they generate.
     """
     cpus_per_rank: PositiveInt = 1
     """Logical CPUs reserved for each learner rank. In a CPU run, this is also the rank's thread count. If unset in a
-    local run where generation and training take turns, the ranks share all cores.
+    local, synchronous run, the ranks share all cores, because the samplers are idle while the ranks train.
     """
     colocate: bool = False
-    """Whether samplers and learner ranks are colocated on the same GPUs, alternating between generation and training.
-    Weights are synced by CUDA IPC. The number of ranks must equal the total number of sampler workers. If unset, it is
-    chosen automatically; see `rollout.num_samplers`.
+    """Whether samplers and learner ranks share the same GPUs, alternating between generation and training. Weights are
+    synced by CUDA IPC. `learner.num_ranks` must equal the number of GPUs that all samplers use together. If unset,
+    Quorum chooses the value, as described for `rollout.num_samplers`.
     """
     can_grow: bool = False
     """Set this for an autoscaling cluster. The run then waits up to `deadlines.start_seconds` for missing resources
@@ -414,11 +424,10 @@ class RunConfig(Section):
 
     @property
     def has_policy_pass(self) -> bool:
-        """Whether the learner runs an extra forward pass over the completions before a step's updates.
+        """Whether the learner computes log-probabilities in an extra forward pass before a step's updates.
 
-        The pass computes the policy's log-probabilities for `old_logprobs=recompute` or for a KL penalty in the reward.
-        The KL penalty needs no pass if the tokens are on-policy and `top_p` is 1, because the samplers then already
-        report the same log-probabilities.
+        `learner.old_logprobs=recompute` always needs this pass. A KL penalty in the reward needs it too, unless the
+        samplers already report the same log-probabilities. They do so in on-policy training with `top_p` equal to 1.
         """
         learner, rollout = self.learner, self.rollout
         samplers_know = rollout.top_p == 1 and self.run.mode == "train" and not any(rollout.off_policy_reasons())
@@ -451,7 +460,8 @@ class RunConfig(Section):
     def problems(self) -> list[str]:
         """Return an error message for each conflict between settings.
 
-        A setting that the user left unset and that is chosen automatically at startup is not checked yet.
+        Quorum chooses some unset settings automatically at startup. Conflicts that involve those settings are not
+        reported before their values are known.
         """
         rollout, vote_seconds = self.rollout, self.deadlines.vote_seconds
         return [

@@ -1,12 +1,16 @@
 """Requires the user's approval before a stored run executes code, downloads files or writes outside its directory.
 
-A run directory may come from someone else, so its contents are untrusted. Approval is needed for a model's custom code,
-Python modules inside a run directory, Hub downloads, uploads to an object store and symlinks that point outside the
-run.
+A run directory may come from someone else, so its contents are untrusted. These actions need approval:
 
-Starting a run approves everything that its configuration names. `quorum trust RUN` approves someone else's run.
-Approvals are stored outside the run, one per line in the file that `consent_file` returns. Other processes receive them
-in an environment variable.
+- executing a model's custom code, or a Python module inside a run directory;
+- downloading from the Hugging Face Hub;
+- uploading to an object store;
+- following a symlink that points outside the run directory.
+
+Users approve their own runs by starting them. They approve someone else's run with `quorum trust RUN`.
+
+Approvals are stored outside the run, in the file that `consent_file` returns. Quorum passes them to its other processes
+in the environment variable QUORUM_TRUSTED.
 """
 
 from __future__ import annotations
@@ -38,16 +42,17 @@ The extension must start with a letter, so that the ".5B" of a name such as Qwen
 """
 _GENERATED = "reasoning_gym:"
 PLACEHOLDER = "model"
-"""Placeholder value of `model.path` in presets whose model is supplied by a command."""
+"""Dummy `model.path` for presets that have no model of their own. A command such as `quorum eval` replaces it."""
 _LOGIN = re.compile(r"//[^/\s]*@")
 """Matches the credentials in a URL, which are removed before an approval is written to disk."""
 _MODEL_FILES = ("*.py", "config.json", "tokenizer_config.json")
 """Files that contain a model's custom code or specify where it is downloaded from."""
 
 _unapproved: dict[str, Path] = {}
-"""Maps each model or data set that the user has not approved to the stored run that names it.
+"""Maps the name of an unapproved model or data set to the directory of the run whose configuration mentions it.
 
-`ask` adds entries when it reads a stored run, and `check_name` refuses to load them.
+`ask` fills this mapping when a stored run is opened only for inspection. If a later step tries to load one of these
+names, `check_name` raises an error.
 """
 
 
@@ -150,14 +155,15 @@ def consents() -> str:
 def ask(config: RunConfig, source: str | Path | None, words: Sequence[str], *, is_used: bool) -> None:
     """Check that the user has approved the downloads, code execution and outside writes that a configuration causes.
 
-    A configuration that the user supplied is approved automatically. One from a stored run needs explicit approval.
+    A configuration that the user supplied is approved automatically. A configuration read from a run directory needs
+    explicit approval, because the directory may come from someone else.
 
     Args:
         config: The loaded configuration.
-        source: The file or preset that it came from. A run directory's config.yaml is untrusted.
-        words: Command-line overrides. Anything that they name is approved.
-        is_used: Whether the configuration will be run. If it is only inspected, unapproved names are recorded instead,
-            and `check_name` blocks later attempts to load them.
+        source: The file or preset that the configuration came from.
+        words: Command-line overrides. A model, data set or URL that the user typed here counts as approved.
+        is_used: Whether the configuration will be run. If False, missing approvals cause no error here. Instead,
+            `check_name` raises one if an unapproved model or data set is loaded later.
 
     Raises:
         ConfigError: A stored run needs approvals. The message lists them and shows how to give them.
@@ -179,17 +185,21 @@ def _refuse(home: Path, refused: Sequence[ApprovalRequest]) -> None:
     if refused:
         listed = "; it ".join(need.text for need in refused)
         raise ConfigError(
-            f"{home} was not started on this machine, or has changed since, and needs your approval: it {listed}. If "
-            f"you trust its author, run `quorum trust {shell_quote(home)}` once."
+            f"The run {home} was not started on this machine, or has changed since it started. The run needs your "
+            f"approval, because it {listed}. If you trust the run's author, approve it once with `quorum trust "
+            f"{shell_quote(home)}`."
         )
 
 
 def check_name(name: str) -> None:
-    """Raise DataError if a model or data set comes from a stored run and the user has not approved loading it."""
+    """Raise DataError if the model or data set `name` was requested by an untrusted run's configuration.
+
+    Loading it could download files or execute code, so the user must first approve the run with `quorum trust`.
+    """
     if (home := _unapproved.get(name)) is not None:
         raise DataError(
-            f"{name} is named by the untrusted run {home} and will not be downloaded or executed. To allow it, run "
-            f"`quorum trust {shell_quote(home)}`."
+            f"Refusing to download or execute {name}: it comes from the configuration of the untrusted run {home}. If "
+            f"you trust the run's author, approve it with `quorum trust {shell_quote(home)}`."
         )
 
 
@@ -200,7 +210,7 @@ def check_module(module: str) -> None:
 
 
 def is_hub_name(path: str) -> bool:
-    """Return whether a string could be a Hugging Face Hub name and is not a local path or a glob."""
+    """Return whether a string looks like a Hugging Face Hub name, as opposed to a local path or a glob."""
     if path.startswith((".", "/", "~", _GENERATED)) or path.count("/") > 1 or _FILE_SUFFIX.search(path):
         return False
     return not Path(path).exists() and not any(mark in path for mark in "*?[")

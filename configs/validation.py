@@ -17,7 +17,7 @@ from .schema import Plugin, RunConfig
 _MAX_SHOWN = 60
 """Maximum number of characters of an invalid value that an error message quotes."""
 _SAME_NAME = 0.8
-"""Minimum name similarity for suggesting a setting from a different section."""
+"""Minimum similarity, from 0 to 1, between an unknown name and a setting in another section for a suggestion."""
 
 
 def dotted(location: Iterable[str | int]) -> str:
@@ -123,13 +123,17 @@ _NO_SETTINGS = {
     "resume_from_checkpoint": "--resume RUN",
     "load_checkpoint": "--resume RUN",
 }
-"""Maps other trainers' command-line options that are not settings in Quorum to what the user should write instead."""
+"""Maps a command-line option of another trainer to advice on what to write in Quorum instead.
+
+These options, such as `--config`, have no matching Quorum setting.
+"""
 
 
 def suggest_override_syntax(word: str) -> str:
-    """Suggest the correct syntax for a setting typed as an option (`--learner.lr=1e-6`) or for Hydra (`+a.b=1`).
+    """Return a hint that shows how to write a mistyped override as `section.field=value`.
 
-    Returns an empty string if neither Quorum nor another known trainer has such a setting.
+    `word` is an argument in another tool's syntax, such as `--learner.lr=1e-6` or Hydra's `+learner.lr=1e-6`. Return an
+    empty string if no setting that it could mean is found.
     """
     typed, equals, value = word.lstrip("+-").partition("=")
     name = typed.replace("-", "_")
@@ -189,7 +193,7 @@ def _description_suffix(location: Sequence[str | int]) -> str:
 
 
 def _shape(location: Sequence[str | int], detail: Any) -> str:
-    """Describe the list or mapping that was expected at a location where a single value was given."""
+    """Describe the list or section that a setting needs, for the error shown when the user gave a single value."""
     section = section_at(location)
     fields = list(section.model_fields) if section else []
     if detail["type"] in ("tuple_type", "list_type"):

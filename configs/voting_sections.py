@@ -24,15 +24,17 @@ class ElectionSection(Section):
     """Settings for selecting a group's pseudo-label from its votes."""
 
     denominator: Literal["all", "parsed"] = "all"
-    """Which completions count when agreement (the winner's share of the votes) is computed. `all` counts every
-    completion that may vote. `parsed` counts only those from which an answer was extracted.
+    """Denominator of agreement, which is the winning answer's share of the votes. `all` counts every completion that is
+    eligible to vote, even one without an answer. `parsed` counts only those from which an answer was extracted.
     """
     tie: Literal["nobody", "first", "seeded"] = "nobody"
     """How to break a tie for the most votes. `nobody` selects no label, `first` takes the answer that appears first
     among the completions, and `seeded` picks one at random.
     """
     tie_seed: int = 0
-    """Random seed for `tie: seeded`. The choice also depends on the group ID and the answers, but not their order."""
+    """Random seed for `tie: seeded`. It is combined with the group ID and the answers. The order of the completions
+    does not affect which answer wins.
+    """
     min_agreement: Share = 0.0
     """Minimum fraction of the votes that an answer needs to become the pseudo-label."""
     min_margin: Share = 0.0
@@ -105,25 +107,31 @@ class GateSection(Section):
 class FlipSection(Section):
     """Down-weights prompts whose pseudo-label keeps changing during training (TTRL-Guard, arXiv 2605.19444).
 
-    An occurrence of a prompt is a step in which it got a pseudo-label. A flip is an occurrence whose label differs from
-    the previous one. The flip rate is the fraction of flips among the last `window` occurrences, including the current
-    one. A prompt that occurs for the first time has weight 1.
+    A prompt occurs once for each step in which it gets a pseudo-label. A flip is a change of that label from one
+    occurrence to the next. The flip rate is the fraction of the last `window` occurrences that were flips, counting the
+    current occurrence. A prompt that occurs for the first time keeps its full weight in the loss.
     """
 
     window: PositiveInt = 5
-    """Number of a prompt's recent occurrences over which its label flip rate and mean agreement are computed."""
+    """Number of most recent pseudo-labels of a prompt that are used to compute how often its label changes (the flip
+    rate) and its mean agreement.
+    """
     threshold: Share = 0.3
-    """A prompt counts as flipping if its pseudo-label changed in more than this fraction of its recent occurrences."""
+    """A prompt's pseudo-label counts as unstable if it changed in more than this fraction of the last `window` steps
+    that labeled the prompt. `confident_discount` and `minority_share` apply only to such prompts.
+    """
     discount: Share = 0.5
-    """Strength of the down-weighting. A group's weight is 1 - discount * flip rate, where the flip rate is the fraction
-    of the prompt's recent occurrences in which its pseudo-label changed.
+    """Strength of the down-weighting. A group's loss is multiplied by 1 - discount * flip rate. The flip rate is how
+    often the prompt's pseudo-label changed, as a fraction of the last `window` steps that labeled the prompt.
     """
     confident_discount: Share = 0.3
-    """Extra down-weighting for a prompt whose pseudo-label keeps changing although its agreement is above `confident`.
-    The group's weight is multiplied by 1 - confident_discount.
+    """Extra down-weighting for a prompt whose pseudo-label keeps changing despite high agreement. If such a prompt's
+    agreement is above `confident`, its loss is also multiplied by 1 - confident_discount.
     """
     confident: Share = 0.6
-    """Agreement above which a prompt with an unstable pseudo-label also gets `confident_discount`."""
+    """Agreement above which a prompt whose pseudo-label keeps changing is down-weighted further, by
+    `confident_discount`.
+    """
     minority_share: Share = 0.3
     """For a prompt with an unstable pseudo-label, the fraction of the reward that goes to minority answers, in
     proportion to their votes. 0 rewards only the majority answer.
@@ -131,22 +139,24 @@ class FlipSection(Section):
     minority_votes: Share = 0.25
     """Minimum fraction of the completions that a minority answer needs to receive part of `minority_share`."""
     skip_share: Share = 0.7
-    """Probability of dropping a group whose pseudo-label changed earlier but is now stable again. Stable means that the
-    prompt's mean agreement over its last `window` occurrences is above `locked`. Dropped groups are recorded as
-    `dropped:relocked`. 0 drops none.
+    """Probability of skipping a prompt whose pseudo-label changed earlier but has become stable again. The label is
+    stable if the mean agreement of the prompt's last `window` groups is above `locked`. The skipped prompt's group is
+    recorded as `dropped:relocked`. 0 skips none.
     """
     skip_at_most: Share = 0.25
-    """Maximum fraction of the groups in a generation round that `skip_share` may drop. The limit is never less than one
-    group.
+    """Maximum fraction of the groups in one round of generation that are skipped because their pseudo-label has become
+    stable again (see `skip_share`). The limit always allows at least one group.
     """
     locked: Share = 0.7
-    """Mean agreement above which a prompt's pseudo-label counts as stable, for `skip_share`."""
+    """Mean agreement above which a pseudo-label that changed earlier counts as stable again. Such a prompt is skipped
+    with probability `skip_share`.
+    """
     seed: NonNegativeInt = 0
     """Random seed for choosing which prompts to skip. It is combined with the group ID."""
 
     @property
     def memory(self) -> int:
-        """Number of past occurrences that are stored for each prompt."""
+        """Number of past vote results that are stored for each prompt."""
         return max(20, 3 * self.window)
 
 
@@ -154,10 +164,9 @@ class PromptSection(Section):
     """Settings that weight a group's loss by how consistently the model has answered its prompt in the past."""
 
     table: UserPath | None = None
-    """Path of a label table that `quorum label` made with the run's initial model. Prompts on which that model agreed
-    less with itself get a lower weight in the loss. With the agreement a from the table, the weight is exp(-(1 - a)^2 /
-    (2 sigma^2)), as in RESTRAIN (arXiv 2510.02172). Prompts missing from the table have weight 1. None disables this
-    weighting.
+    """Path of a table of per-prompt agreement, made by running `quorum label` with the run's initial model. Prompts
+    with lower agreement get a lower weight in the loss, as in RESTRAIN (arXiv 2510.02172). For the agreement a, the
+    weight is exp(-(1 - a)^2 / (2 sigma^2)). Prompts missing from the table have weight 1. None disables this weighting.
     """
     sigma: PositiveFloat = 0.5
     """Width of the Gaussian that turns a prompt's agreement in `table` into its loss weight. Smaller values down-weight
@@ -179,8 +188,9 @@ class VotingServiceSection(Section):
     max_open_groups: PositiveInt = 64
     """Maximum number of groups that one voting worker processes concurrently. Others wait in the driver."""
     num_workers: PositiveInt = 1
-    """Number of subprocesses in which each voting worker parses and compares answers, so that a hung job can be killed.
-    Slow jobs get a second set of this many subprocesses, which starts on first use.
+    """Number of subprocesses per voting worker for parsing and comparing answers. Subprocesses are used so that a
+    comparison that hangs can be killed. Slow comparisons run in a second pool of the same size, which starts when it is
+    first needed.
     """
     cpu_seconds: PositiveFloat = 2.0
     """CPU time limit for parsing one answer or comparing two answers in a subprocess."""

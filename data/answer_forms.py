@@ -44,9 +44,10 @@ def is_no_answer(value: Any) -> bool:
 def accepted_answers(value: Any) -> tuple[str, ...]:
     """Return every string that counts as correct for a ground-truth cell. The first one is used for display.
 
-    The items of a list are alternative answers. A list of numbers may also be a single answer, such as the two roots of
-    an equation, so the whole list is accepted too. For a worked solution, the answer is taken from the last box, from a
-    closing "the answer is" or "####", or from the last sentence.
+    - For a list, each item is accepted.
+    - For a list of numbers, the whole list is accepted too, because it may be one answer, such as two roots.
+    - For a worked solution, the final answer is extracted. It is taken from the last box, from a closing "the answer
+      is" or "####", or from the last sentence.
     """
     if isinstance(value, str):
         inner = parsed(value)
@@ -74,8 +75,8 @@ def accepted_answers(value: Any) -> tuple[str, ...]:
 def _final_number(text: str) -> str | None:
     """Return the final result of a worked solution, such as "20" for "So she has 8 + 12 = 20 apples."
 
-    Only the last sentence is searched, after its last "=" if it has one. Return None unless that part has exactly one
-    number, or if the text is not a worked solution.
+    The number is taken from the last sentence. If that sentence has an "=", only the text after the last "=" counts.
+    Return None if there is not exactly one number there, or if the text is not a worked solution.
     """
     if not (_WORKED_SOLUTION.search(text) and _PLAIN_WORD.search(text)):
         return None
@@ -112,9 +113,10 @@ def last_box(text: str) -> str | None:
 AUTO_EXTRACTOR = "auto"
 """Name of the answer extractor that accepts every answer format."""
 MARKS = ("####", "\\boxed{", "</answer>", '"Answer:"', "Answer: $")
-"""Substrings that indicate that a prompt requests an answer format.
+"""Substrings that show that a prompt asks for an answer format.
 
-Exported chat templates search for these, because Jinja has no regular expressions.
+The chat template of an exported model searches for them, to avoid asking for a second format. The template cannot use
+this module's regular expressions, because Jinja has none.
 """
 _QUOTE = r"[\"'`\u2018\u201c]"
 _PLACEHOLDER = r"(?:(?:your|the|my|final|correct|option)[\s_-]+)*(?:answer|number|result|solution|letter|value|x|n)?"
@@ -197,9 +199,10 @@ def requested_formats(prompt: str) -> tuple[RequestedFormat, ...]:
 def compatible_suffix(suffix: str, prompt: str, extractor: str) -> str:
     r"""Return the part of `suffix` to append to a prompt, so that the prompt does not request two answer formats.
 
-    If the prompt already requests a format, the suffix's sentences that request a format are removed. There is one
-    exception. An `extractor` other than `auto` may be unable to read the prompt's format, so a sentence that requests a
-    different format is then kept.
+    If the prompt requests no format, the whole suffix is returned. Otherwise, the result depends on the extractor:
+
+    - `auto` reads every format, so all sentences of the suffix that request a format are removed.
+    - Any other extractor may need the suffix's format, so only sentences that repeat the prompt's format are removed.
 
     Example:
         >>> compatible_suffix(r" Think. Put the answer within \boxed{}.", 'How many? Answer after "####".', "auto")

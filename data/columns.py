@@ -25,19 +25,21 @@ ANSWER_COLUMNS = (
     "final_answer",
     "solution",
 )
-"""Answer columns, tried in this order when `columns.answer` is unset.
+"""Names of the columns that may hold the ground-truth answer, tried in this order when `columns.answer` is unset.
 
-The `reward_model` columns come from verl's data format. `solution_hidden_during_training` is tried before
-`ground_truth` because the SRT authors' label-free files keep the real answer there and a placeholder in `ground_truth`.
-The `solution` column holds a worked solution, from which the final answer is extracted.
+- The `reward_model` columns come from verl's data format.
+- The SRT authors' files keep the real answer in `solution_hidden_during_training` and a placeholder in `ground_truth`.
+  The column with the real answer therefore comes first.
+- `solution` holds a worked solution, from which the final answer is extracted.
 """
 PROMPT_COLUMNS = ("prompt", "problem", "question", *RECORDS, "query", "instruction", "text")
 """Prompt columns, tried in this order when `columns.prompt` is unset."""
 PICTURE_COLUMNS = frozenset(("images", "image", "videos", "video", "audio", "audios"))
 _SYSTEM_COLUMNS = ("system_prompt", "system")
-"""Columns that hold a row's system prompt.
+"""Names of the columns that may hold a row's system prompt.
 
-A column named `system` could hold anything, so it is used only if the prompt column holds whole conversations.
+The name `system` is ambiguous. That column is read only in chat data sets, whose prompt column holds whole
+conversations.
 """
 _INPUT_COLUMN = "input"
 """Column that holds the input for an `instruction` column, as in Alpaca-style data."""
@@ -96,10 +98,10 @@ def fold(name: str) -> str:
 
 
 def match_columns(columns: Iterable[str], wanted: frozenset[str] | None) -> dict[str, str]:
-    """Map each wanted column's name in the file to the name under which it was requested.
+    """Find the `wanted` columns among a file's `columns`, and return {name in the file: wanted name}.
 
-    Names that differ only in case, spaces or hyphens match if the match is unambiguous. `wanted=None` keeps all
-    columns.
+    Case, spaces and hyphens are ignored if that leaves one match, so "Data Source" matches "data_source". If `wanted`
+    is None, all columns are returned.
     """
     if wanted is None:
         return {name: name for name in columns}
@@ -134,8 +136,8 @@ def prompt_columns(source: DataSource) -> frozenset[str]:
     for role, name in roles.items():
         if fold(name) in answers:
             raise DataError(
-                f"{source.path}: columns.{role} names the answer column {name!r}; "
-                "answers must stay out of prompts, ids and data set names, so choose another column"
+                f"{source.path}: columns.{role} names the answer column {name!r}, but answers must stay out of the "
+                f"data that training sees. Set columns.{role} to another column."
             )
     return top_level(
         [*roles.values(), DATA_SOURCE_COLUMN, *PICTURE_COLUMNS, *_companion_columns(source.columns.prompt)]
@@ -145,11 +147,11 @@ def prompt_columns(source: DataSource) -> frozenset[str]:
 def read_question(
     values: Mapping[str, Any], value: Any, prompt_column: str, where: str, *, is_text: bool = False
 ) -> ParsedPrompt:
-    """Parse a row's prompt and add the parts that other columns hold: a system prompt or an Alpaca-style `input`.
+    """Parse a row's prompt and add the parts of it that are stored in other columns.
 
-    `value` is the prompt or its paraphrase, and `values` is the whole row. Which other columns are used depends on the
-    name of `prompt_column`; for example, `input` is used only with `instruction`. Raises DataError if `value` is not a
-    valid prompt.
+    `value` is the prompt or its paraphrase, and `values` is the whole row. A system prompt is added if the row has one.
+    If the prompt column is named `instruction`, the row's `input` column is added too, as in the Alpaca data set.
+    Raises DataError if `value` is not a valid prompt.
     """
     beside = {name: values.get(name) for name in _companion_columns(prompt_column)}
     instruction_input = beside.pop(_INPUT_COLUMN, None)
@@ -160,9 +162,9 @@ def read_question(
 
 
 def first_column(there: Sequence[str], names: Sequence[str]) -> str | None:
-    """Return the first of the candidate `names` that is among the columns `there`, spelled as in `there`, or None.
+    """Return the first of the candidate `names` that a data set has, or None. `there` lists the data set's columns.
 
-    Differences in case, spaces and hyphens are ignored.
+    Case, spaces and hyphens are ignored. The result has the data set's spelling.
     """
     known = {fold(name): name for name in reversed(there)}
     return next((known[one] for one in names if one in known), None)
@@ -211,7 +213,10 @@ def row_key(row: Row, source: DataSource) -> str:
         return row.key
     value = require(row, source.columns.id, "id")
     if isinstance(value, bool) or not isinstance(value, (str, int)):
-        raise DataError(f"{row.where}: id {source.columns.id!r} must be a string or an integer, got {value!r}")
+        raise DataError(
+            f"{row.where}: the id column {source.columns.id!r} must be a string or an integer, got {value!r}. Correct "
+            "this row, or set columns.id to another column."
+        )
     return str(value)
 
 
@@ -225,7 +230,10 @@ def data_source_name(row: Row, source: DataSource) -> str:
     if value is MISSING or value is None:
         return path_name(source.path)
     if not isinstance(value, str) or not value:
-        raise DataError(f"{row.where}: data source must be a non-empty string, got {value!r}")
+        raise DataError(
+            f"{row.where}: the name in the data source column must be a non-empty string, got {value!r}. Correct this "
+            "row, or set columns.data_source to another column."
+        )
     return value
 
 

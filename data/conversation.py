@@ -13,7 +13,7 @@ from quorum.errors import DataError
 from quorum.types import Message
 
 _KEYS = (("role", "content"), ("from", "value"))
-"""Key names under which a chat turn stores its role and its text, in the usual format and in ShareGPT's."""
+"""Pairs of (key for the role, key for the text) in a chat turn. The second pair is ShareGPT's format."""
 _ROLES = {
     "human": "user",
     "developer": "system",
@@ -96,7 +96,8 @@ def read_prompt(value: Any, where: str, *, is_record: bool = False, is_text: boo
         value = next((value[key] for key in RECORDS if key in value), _turns_from_mapping(value))
     if not isinstance(value, (list, tuple)):
         raise DataError(
-            f"{where}: the prompt must be a string or a list of {{role, content}}, got {type(value).__name__}"
+            f"{where}: the prompt must be a string or a list of {{role, content}}, got {type(value).__name__}. Correct "
+            "this row, or set columns.prompt to the column that holds the question."
         )
     is_record = is_record or any(isinstance(turn, Mapping) and "from" in turn for turn in value)
     messages, begun = [_message(turn, where) for turn in value], ""
@@ -161,13 +162,15 @@ def _message(turn: Any, where: str) -> Message:
         turn = dict(turn)  # Arrow returns a map as a list of pairs
     if isinstance(turn, Mapping) and not {"role", "from"} & turn.keys():
         raise DataError(
-            f"{where}: the prompt is a record with the fields {', '.join(map(str, turn))}. Select the field that "
-            "holds the question with columns.prompt: COLUMN.FIELD."
+            f"{where}: the prompt is a record with the fields {', '.join(map(str, turn))}. Select the field that holds "
+            "the question by setting columns.prompt: COLUMN.FIELD."
         )
     keys = _keys_of(turn)
     content = _text_of(turn[keys[1]], where) if keys else None
     if keys is None or content is None:
-        raise DataError(f"{where}: each chat turn needs role and content as strings, got {turn!r:.80}")
+        raise DataError(
+            f"{where}: each chat turn needs role and content as strings, got {turn!r:.80}. Correct or remove this row."
+        )
     role = turn[keys[0]].strip().lower()
     return Message(role=_ROLES.get(role, role), content=content)
 
@@ -232,8 +235,8 @@ def validate_text(text: str, where: str) -> str:
     """
     if (found := next((one for one in _PLACEHOLDERS if one in text), None)) is not None:
         raise DataError(
-            f"{where}: the prompt has the placeholder {found}, but only text is supported. Remove such rows, or "
-            f"remove {found} from the text."
+            f"{where}: the prompt has the placeholder {found} for an image or other media, but only text is supported. "
+            f"Remove such rows, or remove {found} from the text."
         )
     text = restore_backslashes(text.rstrip("\0"))  # fixed-width exports pad with NUL bytes
     if "\0" in text:

@@ -1,7 +1,7 @@
 """Builds prompt IDs from the data set's name and the row's key, so that IDs stay the same when files are moved.
 
-A prompt file written by `quorum data` stores the data set's name and the name of its ground-truth file as metadata. Its
-path alone is therefore enough to configure it as a data source. Explicit settings override the metadata.
+This module also reads the metadata of prompt files written by `quorum data`. The metadata names the data set and its
+ground-truth file, so users need to configure only the path. Explicit settings override the metadata.
 """
 
 from __future__ import annotations
@@ -62,10 +62,10 @@ def read_note(path: str | Path) -> PreparedNote | None:
 
 
 def resolved(source: DataSource) -> DataSource:
-    """Return the source with its ID column and ground-truth file taken from the prompt file's metadata, if unset.
+    """Fill in a data source's unset ID column and ground-truth file from the metadata of its prompt file.
 
-    Only files written by `quorum data` have this metadata. If the ground-truth file that it names does not exist, that
-    file is ignored, because prompts may be copied without their answers.
+    Only files written by `quorum data` have this metadata. A missing ground-truth file is not an error, because users
+    may copy the prompts without their answers.
     """
     note = read_note(source.path)
     if note is not None and source.columns.id is None:
@@ -77,11 +77,12 @@ def resolved(source: DataSource) -> DataSource:
 
 
 def source_identities(sources: Sequence[DataSource]) -> list[str]:
-    """Return, for each data source, the name that its prompt IDs contain.
+    """Return, for each data source, the data set name that is used in its prompt IDs.
 
-    The name is the last component of the path, so that IDs stay the same when files are moved. If two paths end in the
-    same component, the full paths are used. Hub and `datasets` sources add the split, as in `gsm8k#train`. A file
-    written by `quorum data` uses the name stored in its metadata.
+    - The name is normally the last component of the path, so that IDs stay the same when files are moved.
+    - If two paths end in the same component, their full paths are used.
+    - Hub and `datasets` sources add the split, as in `gsm8k#train`.
+    - A file written by `quorum data` uses the name stored in its metadata.
     """
     ends = Counter(_last_part(path) for path in {source.path for source in sources})
 

@@ -48,7 +48,7 @@ class ModelFacts:
     num_attention_heads: int | None
     """Number of attention heads, or None if the model has none. Must be divisible by the tensor-parallel size."""
     num_parameters: int | None
-    """Number of tensor elements on disk. None for a Hub model or for weights that are not safetensors."""
+    """Number of parameters in the weight files. None for a Hub model or for weights that are not safetensors."""
 
 
 def load_tokenizer(model: ModelSection) -> Any:
@@ -85,7 +85,9 @@ def check_model_dir(model: ModelSection) -> ModelFacts:
     heads = text.get("num_attention_heads", text.get("n_head"))
     vocab_size = text.get("vocab_size")
     if not isinstance(vocab_size, int) or vocab_size < 1:
-        raise DataError(f"{model.path}: config.json gives no vocab_size; is this a causal language model?")
+        raise DataError(
+            f"{model.path}: config.json gives no vocab_size. Check that model.path points to a causal language model."
+        )
     return ModelFacts(
         path=model.path,
         max_positions=positions if isinstance(positions, int) else None,
@@ -153,7 +155,7 @@ def _read_json(file: Path) -> dict[str, Any]:
     except (OSError, ValueError) as exc:
         raise DataError(f"{file}: cannot be read: {one_line(exc)}") from exc
     if not isinstance(value, dict):
-        raise DataError(f"{file}: must hold a JSON object, got {type(value).__name__}")
+        raise DataError(f"{file}: must hold a JSON object, got {type(value).__name__}. Copy the model's files again.")
     return value
 
 
@@ -178,14 +180,13 @@ def require_model_path(model: ModelSection) -> None:
         return
     if model.path == PLACEHOLDER:
         raise DataError(
-            f"model.path is the placeholder {PLACEHOLDER!r}, because this preset is meant for a command that supplies "
-            "the model (`quorum eval`, `quorum bench`). Set model.path to a directory or a Hub name, or use another "
-            "preset."
+            f"model.path is the placeholder {PLACEHOLDER!r}. This preset has no model of its own, because it is meant "
+            "for `quorum eval` or `quorum bench`. Set model.path to a directory or a Hub name, or use another preset."
         )
     from .prepare.miniatures import how_to_make
 
     if how := how_to_make(path):
-        raise DataError(f"{model.path} has not been created yet: {how}")
+        raise DataError(f"the toy model {model.path} has not been created yet: {how}")
     if path.exists():
         raise DataError(f"{model.path}: model.path is a file; give the directory that holds the model")
     num_slashes = model.path.count("/")
@@ -243,7 +244,9 @@ def _count_safetensors(file: Path) -> int:
     tensors = [entry for name, entry in header.items() if name != "__metadata__"]
     wanted = 8 + header_size + max((entry["data_offsets"][1] for entry in tensors), default=0)
     if size < wanted:
-        raise DataError(f"{file}: truncated to {size:,} bytes; its header requires {wanted:,}. Copy it again.")
+        raise DataError(
+            f"{file}: truncated to {size:,} bytes, but its header describes a file of {wanted:,} bytes. Copy it again."
+        )
     return sum(math.prod(entry["shape"]) for entry in tensors)
 
 
@@ -298,10 +301,10 @@ def _send_head_request(url: str) -> None:
 # ---- Saving the training prompt format with an exported model: chat template, stop tokens and model card
 
 EXPORT_MARKER = "{#- Asks as the model was trained to be asked. -#}\n"
-"""First line of an exported model's chat template, if the template applies the run's prompt settings.
+"""Comment line that marks a chat template as modified by Quorum during model export.
 
-Those settings are the prompt suffix, the system prompt and the template arguments. Quorum recognizes existing exports
-by this exact line, so it must not change.
+Such a template adds the run's prompt suffix, system prompt and template arguments itself. Do not reword the line,
+because Quorum recognizes existing exports by its exact text.
 """
 _TURNS = """\
 {{%- set asked = namespace(turns=[]) -%}}
@@ -357,10 +360,11 @@ def has_training_template(model: str) -> bool:
 def write_prompt_format(
     directory: Path, config: RunConfig, path: Path | None = None, extractor: str | None = None
 ) -> None:
-    """Write the run's prompt format, stop tokens and a model card into the trained model in `directory`.
+    """Update the exported model in `directory` so that other tools prompt it as the run did during training.
 
-    `path` is the model's final location, which the card shows. `extractor` is the name of the run's answer extractor.
-    If it is given, the exported template adds no answer format instruction that conflicts with one in the prompt.
+    This writes the chat template, the stop tokens and a model card. `path` is the model's final location, which the
+    card shows. `extractor` is the name of the run's answer extractor. If `extractor` is given, the template avoids
+    adding a conflicting format instruction to a prompt that already asks for an answer format.
 
     Raises:
         DataError: The tokenizer or chat template cannot be read.

@@ -41,9 +41,9 @@ from .rows import columns_of, content_fingerprint, read_rows
 # ---- Prompt order: a pure function of the seed and the position, so resuming needs only an index
 
 TURNS = 1000
-"""Length of the repeating pattern that decides which data source supplies each prompt.
+"""Number of prompts after which the pattern for interleaving several data sources repeats.
 
-Each source's share of the prompts is therefore rounded to a multiple of 1 / TURNS.
+With 1,000, each source's `share` of the prompts is rounded to a multiple of 0.1%.
 """
 
 
@@ -71,13 +71,13 @@ class PromptOrder:
     ) -> None:
         """Create the order. `parts` gives the index range and the share of each data source within `prompts`.
 
-        Prompts are shuffled in blocks of `unit` neighbours; for example, 2 keeps each prompt next to its paraphrase.
-        The number of prompts in each source must be a multiple of `unit`.
+        Shuffling keeps each block of `unit` consecutive prompts together. For example, `unit=2` keeps each prompt next
+        to its paraphrase. The number of prompts in each source must be a multiple of `unit`.
         """
         if not prompts or len(prompts) % unit:
             raise ValueError(
-                f"cannot order {len(prompts)} prompts: there must be at least one prompt, and their number must be a "
-                f"multiple of the block size {unit}"
+                f"cannot order {len(prompts)} prompts. There must be at least one prompt. Prompts are shuffled in "
+                f"blocks of {unit}, so their number must be a multiple of that size."
             )
         self._prompts, self._seed, self._shuffle, self._unit = prompts, seed, shuffle, unit
         is_mixed = any(part.share is not None for part in parts)
@@ -150,7 +150,7 @@ class PromptFacts:
     """Number of distinct prompt texts."""
     num_dropped_too_long: int
     remarks: Mapping[str, int]
-    """Number of prompts affected by each likely problem or automatic correction, keyed by `render.Remark`."""
+    """Counts of prompts by kind of warning or automatic correction, such as "answer_left_out" (see `render.Remark`)."""
     end_token_ids: tuple[int, ...]
     """Token IDs that end a completion, in addition to the tokenizer's EOS token."""
     template_notes: tuple[str, ...]
@@ -267,7 +267,10 @@ class PromptSet:
         return (getattr(prompt, name) for prompt in self.prompts)
 
     def content_hash(self) -> str:
-        """Hash the prompts' IDs, extractors, tokens and order to 32 hex digits, to detect changed data on resume."""
+        """Return a hash that shows on resume whether the prompts have changed.
+
+        The hash has 32 hex digits. It covers the prompts' IDs, extractors, tokens and order.
+        """
         digest = hashlib.blake2b(digest_size=16)
         for prompt_id, extractor, token_ids in zip(
             self.column("prompt_id"), self.column("extractor"), self.column("token_ids"), strict=True
@@ -433,8 +436,8 @@ class _Loader:
                     f"{source.path}: listed twice ({first} and {row.where} are the same row). List each file only once."
                 )
             raise DataError(
-                f"{row.where}: the id {row_key(row, source)!r} occurs twice, first at {first}; ids must be unique "
-                "inside a source (columns.id)"
+                f"{row.where}: the id {row_key(row, source)!r} occurs twice, first at {first}. Give each row a unique "
+                "id, or set columns.id to another column."
             )
 
     def _fits(self, row: Row, lengths: Sequence[int]) -> bool:
@@ -461,8 +464,8 @@ class _Loader:
         if not self._texts:
             files = ", ".join(source.path for source in self._sources)
             raise DataError(
-                f"{files}: no prompt is left: all {len(self._dropped):,} are longer than {self._limit:,} tokens (the "
-                f"shortest has {min(self._dropped):,}); raise data.max_prompt_tokens"
+                f"{files}: no prompt is left: all {len(self._dropped):,} are longer than {self._limit:,} tokens. Raise "
+                f"data.max_prompt_tokens; the shortest has {min(self._dropped):,} tokens."
             )
         template = self._renderer.template
         return PromptFacts(
@@ -480,8 +483,9 @@ def _check_text_only(row: Row) -> None:
         value = row.values[name]
         if value not in (None, "", []) and value == value:  # NaN also counts as empty
             raise DataError(
-                f"{row.where}: column {name!r} is not empty, but only text is supported. Remove such rows, or remove "
-                "the column if the text is sufficient."
+                f"{row.where}: column {name!r} is not empty, so the prompt seems to include an image or other media, "
+                "but only text is supported. Remove such rows. If the text alone is sufficient, remove the column "
+                "instead."
             )
 
 
@@ -508,9 +512,10 @@ class PromptSample:
     asks_for: tuple[str, ...] = ()
     """Names of the answer formats that the prompt requests."""
     is_read: bool | None = None
-    """Whether the configured answer extractor can read the answer format that the prompt requests.
+    """Whether the configured answer extractor can read answers in the format that the prompt requests.
 
-    If the prompt requests no format, whether the extractor accepts any format. None if this has not been checked.
+    For a prompt that requests no format, this is true only if the extractor accepts all formats. None means that the
+    check has not run.
     """
 
 

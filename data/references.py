@@ -24,7 +24,7 @@ from .rows import read_rows
 LABEL_COLUMNS = ("prompt_id", "label", "agreement")
 """Required columns of a label table written by `quorum label`."""
 REVEAL = "reveal"
-"""Hash salt for randomly choosing the prompts that train on their ground-truth label."""
+"""Salt for the hash that picks which prompts train on their ground-truth answer instead of a pseudo-label."""
 
 
 class References:
@@ -50,9 +50,9 @@ class References:
 
 
 class Dispenser:
-    """Provides known labels, such as ground-truth answers, to training, but only for an explicit list of prompts.
+    """Gives training access to known labels, such as ground-truth answers, for an explicit list of prompts.
 
-    Training has no other access to these labels.
+    Training can obtain these labels only through this class, so the answers of all other prompts stay hidden.
     """
 
     def __init__(
@@ -154,8 +154,8 @@ def _answer_source(source: DataSource) -> DataSource:
         return source
     if source.columns.id is None:
         raise DataError(
-            f"{source.path}: the separate references file {source.references} is joined to the prompts by ID. Set "
-            "columns.id to the ID column that both files share."
+            f"{source.path}: columns.id is not set, but the separate references file {source.references} is joined to "
+            "the prompts by ID. Set columns.id to the ID column that both files share."
         )
     columns = source.columns.model_copy(update={"answer": source.columns.answer or ANSWER_COLUMN})
     return DataSource(path=source.references, columns=columns)
@@ -193,8 +193,8 @@ def read_label_rows(
         there = parquet.read_schema(path).names
         if missing := [column for column in columns if column not in there]:
             raise DataError(
-                f"{path}: expected the columns {', '.join(columns)}, as in {name} from `quorum label`. The file lacks "
-                f"{', '.join(missing)} (it has {', '.join(there)})."
+                f"{path}: expected the columns {', '.join(columns)}, but the file lacks {', '.join(missing)}. Its "
+                f"columns are {', '.join(there)}. Use the file {name} from `quorum label`."
             )
         rows: list[dict[str, Any]] = parquet.read_table(path, columns=list(columns)).to_pylist()
     except (OSError, pyarrow.ArrowException) as error:

@@ -29,7 +29,10 @@ TEMPLATE_DATE = datetime(2024, 7, 26)
 The value is Llama 3.1's default.
 """
 _ASKED, _ANSWERED, _ASKED_AGAIN = "quorumasks", "quorumanswers", "quorumasksagain"
-"""Dummy messages for analyzing a chat template. The text rendered around them shows the template's delimiters."""
+"""Texts of the test messages that are rendered to analyze a chat template.
+
+Whatever the template prints around these texts is one of its delimiters, such as `<|im_start|>user`.
+"""
 _SIGN = re.compile(r"[<\[｜|#]")
 _KNOWN_USER_TURN = re.compile(
     r"<\|im_start\|>|<\|start_header_id\|>|<\|header_start\|>|<start_of_turn>|\[INST\]|<\|user\|>|<｜User｜>|<\|start\|>|"
@@ -52,14 +55,21 @@ class Delimiters(NamedTuple):
     """The generation prompt, which starts the assistant's turn."""
     after_answer: str = ""
     lacks_header: bool = False
-    """Whether the template starts assistant turns with a header but fails to add that header after a prompt."""
+    """Whether the template seems to ignore `add_generation_prompt`.
+
+    Such a template prints a header like `<|im_start|>assistant` before a finished answer, but not at the end of a
+    prompt. The model then gets no signal to start its answer.
+    """
 
 
 class ChatTemplate:
     """Applies a chat template to turns, and inspects the template for delimiters and likely problems."""
 
     def __init__(self, tokenizer: Any, section: DataSection) -> None:
-        """Select the configured or the tokenizer's template. Raises DataError if `data.chat_template` is invalid."""
+        """Use the template in `data.chat_template` if one is given, and otherwise the tokenizer's template.
+
+        Raises DataError if `data.chat_template` is invalid.
+        """
         self._tokenizer = tokenizer
         self._arguments: dict[str, Any] = dict(section.chat_template_kwargs)
         if (template := custom_template(section)) is not None:
@@ -123,10 +133,10 @@ class ChatTemplate:
             return ""
 
     def split_templated(self, text: str) -> tuple[str, str] | None:
-        """Split a prompt that is already formatted with this chat template, at the end of its last user message.
+        """Find where a prompt suffix can be inserted into text that is already formatted with this chat template.
 
-        Return (the text through that message, the rest of the text). If the rest contains a finished answer, it is cut
-        off where the answer starts. Return None if the text does not use this template.
+        Return the text in two parts, split at the end of the last user message. If the text includes a finished answer
+        to that message, the answer is removed from the second part. Return None if the text does not use this template.
         """
         signs = self.signs
         before, header, end = signs.before_user.strip(), signs.header.strip(), signs.after_answer.strip()
@@ -140,12 +150,15 @@ class ChatTemplate:
 
     @cached_property
     def end_token(self) -> int | None:
-        """The special token that ends an assistant turn, or None if the template uses ordinary text or nothing."""
+        """The ID of the special token with which the template ends an assistant turn, or None if it uses none."""
         return special_token(self._tokenizer, self.signs.after_answer.strip(), at_start=True)
 
 
 def special_token(tokenizer: Any, text: str, *, at_start: bool = False) -> int | None:
-    """Return the ID of the special token that `text` is (or starts with, if `at_start`), or None for ordinary text."""
+    """Return the token ID of `text` if it is a single special token, such as `<|im_end|>`. Otherwise return None.
+
+    With `at_start`, only the first token of `text` is examined, and more text may follow it.
+    """
     if not text:
         return None
     ids = tokenizer([text], add_special_tokens=False)["input_ids"][0]
@@ -156,9 +169,9 @@ def special_token(tokenizer: Any, text: str, *, at_start: bool = False) -> int |
 
 
 def custom_template(section: DataSection) -> str | None:
-    """Return the custom template that `data.chat_template` gives inline or as a file, or None for `auto` and `never`.
+    """Return the text of the user's own chat template, or None if `data.chat_template` is `auto` or `never`.
 
-    Raises DataError if the setting is none of these.
+    The setting may hold the Jinja template itself or the path of a file. Raises DataError if the file cannot be read.
     """
     given = section.chat_template
     if section.is_template_named:
@@ -171,8 +184,9 @@ def custom_template(section: DataSection) -> str | None:
         return str(json.loads(text)["chat_template"]) if path.suffix == ".json" else text
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise DataError(
-            f"data.chat_template must be auto, never, a Jinja template or a file that contains one; got {given!r} "
-            f"({one_line(error)})"
+            f"data.chat_template is {given!r}, which cannot be read as a template file ({one_line(error)}). The value "
+            "must be auto, never, a Jinja template or the path of a template file. The keyword 'auto' selects the "
+            "tokenizer's template, and 'never' selects plain text."
         ) from error
 
 
@@ -201,7 +215,10 @@ class Renderer:
     """Renders and tokenizes the prompts of one configuration, and counts likely problems in `remarks`."""
 
     def __init__(self, tokenizer: Any, section: DataSection, stop: Sequence[str] = ()) -> None:
-        """Create a renderer. Stop strings in `stop` (`rollout.stop`) that are special tokens become stop token IDs.
+        """Create a renderer.
+
+        `stop` holds the stop strings from `rollout.stop`. If one of them is a special token, its ID is added to
+        `end_token_ids`, the tokens that end a completion.
 
         Raises:
             DataError: `data.chat_template` is invalid.
@@ -265,9 +282,9 @@ class Renderer:
         return fitting
 
     def _render_pretemplated(self, asked: ParsedPrompt, extractor: str | None) -> RenderedText | None:
-        """Render a prompt that is already formatted with the chat template, by adding the suffix to its last user turn.
+        """Add the prompt suffix to a prompt that the data set has already formatted with the chat template.
 
-        Return None if the prompt is not formatted with the template.
+        The template is not applied a second time. Return None if the prompt is not formatted with the template.
         """
         if len(asked.messages) > 1:
             return None
@@ -312,7 +329,7 @@ def uses_chat_template(tokenizer: Any, section: DataSection) -> bool:
 def append_once(text: str, end: str) -> str:
     """Append `end` to a text unless the text already ends with it.
 
-    This avoids repeating a prompt suffix that the data already has, or a tag such as <think> that the template adds.
+    For example, the data may already contain the prompt suffix, or the chat template may already have added <think>.
     """
     return text if text.rstrip().endswith(end.strip()) else text + end
 

@@ -168,10 +168,11 @@ def csv_rows(text: TextIO, path: Path, wanted: frozenset[str]) -> Iterator[tuple
 
 
 def _layout(sample: Sequence[str], known: frozenset[str]) -> tuple[str, int] | None:
-    """Return (separator, number of lines above the header) for the first lines of a CSV file, or None if unclear.
+    """Detect the separator and the header line of a CSV file from its first lines, given in `sample`.
 
-    A title, comments or Excel's `sep=` line may come before the header. The header is the first line that contains one
-    of the `known` column names. If there is no such line, it is the first line with the most non-empty cells.
+    Return (separator, number of lines above the header), or None if they cannot be determined. A title, comments or
+    Excel's `sep=` line may come before the header. The header is the first line that contains one of the `known` column
+    names. If there is no such line, the line with the most non-empty cells is used.
     """
     declared = next((line.strip()[4:5] for line in sample[:1] if line.lower().startswith("sep=")), "")
     first = next((place for place, line in enumerate(sample) if not _NOTE.match(line)), len(sample))
@@ -237,7 +238,10 @@ def json_rows(text: TextIO, path: Path, split: str) -> Iterator[tuple[int, dict[
         elif isinstance(value, dict):
             yield line, value
         else:
-            raise DataError(f"{path} line {line}: a row must be a JSON object, got {type(value).__name__}")
+            raise DataError(
+                f"{path} line {line}: a row must be a JSON object, got {type(value).__name__}. Write each row as an "
+                "object with a `prompt` key."
+            )
 
 
 def _values(text: TextIO, path: Path) -> Iterator[tuple[int, Any]]:
@@ -288,7 +292,7 @@ def _skip_filler(text: str, place: int) -> int:
 
 
 def _begins_with_a_turn(text: str, place: int) -> bool:
-    """Return whether the JSON list at `text[place]` holds chat turns, and so is one row instead of a list of rows."""
+    """Return whether the JSON list at `text[place]` holds chat turns. Such a list is one row, not a list of rows."""
     try:
         return is_conversation([_DECODER.raw_decode(text, _skip_filler(text, place + 1))[0]])
     except json.JSONDecodeError:
@@ -304,9 +308,13 @@ def _no_json(path: Path, line: int, error: json.JSONDecodeError) -> DataError:
 def _rows_in_object(holder: dict[str, Any], path: Path, split: str) -> Sequence[Any]:
     """Return the rows of a file that contains a single JSON object.
 
-    The object may hold a list of rows, as in {"data": [...]}, or one list per split, as in
-    {"train": [...], "test": [...]}. It may also map IDs to rows, map column names to their values, or be a single row
-    itself.
+    These layouts are supported:
+
+    - one list of rows, as in {"data": [...]};
+    - one list per split, as in {"train": [...], "test": [...]};
+    - a mapping from IDs to rows;
+    - a mapping from column names to their values;
+    - a single row.
     """
     if any(isinstance(one, str) and fold(key) in ("prompt", "problem", "question") for key, one in holder.items()):
         return [holder]  # a single row; any lists are its fields, such as choices
@@ -504,9 +512,10 @@ def _matching_files(source: DataSource) -> list[Path]:
 
 
 def _name_inside(source: DataSource, path: Path) -> str:
-    """Return a file's path relative to the part of the source's glob pattern that comes before any wildcard.
+    """Return a name for a file matched by a glob, which stays the same when the data set's directory is moved.
 
-    For `data/*/x.jsonl`, the file `data/a/x.jsonl` gives `a/x.jsonl`, which stays the same if `data` is moved.
+    The name omits the directories before the first wildcard. For the pattern `data/*/x.jsonl`, the file
+    `data/a/x.jsonl` gets the name `a/x.jsonl`.
     """
     fixed = Path(*takewhile(lambda part: not glob.has_magic(part), Path(source.path).parts))
     return path.relative_to(fixed).as_posix()
@@ -585,7 +594,7 @@ def _load_saved(path: str, split: str) -> Any:
     """Load a split from a directory that `datasets` saved."""
     datasets = import_datasets(path)
     if not Path(path).is_dir():
-        raise DataError(f"{path}: no such directory")
+        raise DataError(f"{path}: no such directory. Check the path of this data set.")
     try:
         loaded = datasets.load_from_disk(path)
     except (OSError, ValueError, KeyError, TypeError) as exc:
@@ -626,8 +635,8 @@ def _generated_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterat
     """Yield the entries of a reasoning-gym task with the columns `prompt` and `answer`, discarding their metadata."""
     if source.columns != ColumnNames():
         raise DataError(
-            f"{source.path}: a generated task has fixed columns, so the `columns` setting does not apply; remove "
-            "`columns`"
+            f"{source.path}: the `columns` setting does not apply to a reasoning-gym task, whose column names are "
+            "fixed; remove `columns`"
         )
     options = json.dumps(source.task_options, sort_keys=True)
     for index, entry in enumerate(generate_rows(source)):

@@ -18,7 +18,8 @@ SUFFIX = " Let's think step by step and output the final answer within \\boxed{}
 TRAIN_SEED, EVAL_SEED = 0, 1_000_000_000
 """First seeds of the generated training and evaluation sets.
 
-Entry i of a set uses the first seed plus i, so the values are far apart to keep the two sets from sharing seeds.
+Prompt i of a set is generated with the set's first seed plus i. The two values are far apart so that the sets never
+share a seed.
 """
 TRAIN_SIZE, EVAL_SIZE = 10_000, 500
 """Default numbers of generated training and evaluation prompts.
@@ -89,9 +90,10 @@ def _set(name: str, what: str, *origins: Origin, rows: int | None = None, role: 
 
 
 def _test(name: str, what: str, *others: Origin, rows: int | None = None) -> Recipe:
-    """Define a test set that is read from the SRT authors' repository of all test sets, with `others` as fallbacks.
+    """Return the recipe for one test set, such as MATH-500.
 
-    The test set is read from the split "train", because that is the repository's only split.
+    The SRT authors publish all their test sets in one Hub repository, which is tried first. Its only split is named
+    "train". `others` are the repositories to try if that one fails.
     """
     compiled = Origin("ftajwar/srt_test_dataset", "Problem", "Answer", where={"data_source": name})
     return _set(name, what, compiled, *others, rows=rows, role="test")
@@ -209,7 +211,10 @@ CATALOG: Mapping[str, Recipe] = {one.name: one for one in (*_HUB, *_GENERATED)}
 
 
 def own_recipe(name: str) -> Recipe:
-    """Return a recipe for user-supplied data, which needs no answers. Raises DataError if `name` is not a file name."""
+    """Return a recipe for the user's own data, in which answers are optional.
+
+    Raises DataError if `name` cannot be used as a file name.
+    """
     if not name or name != PurePath(name).name:
         raise DataError(
             f"{name!r} is not a valid data set name. Use a plain file name, and set the directory with --out."

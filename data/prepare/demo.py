@@ -25,9 +25,9 @@ ERRORS = (-10, -2, -1, 1, 2, 10)
 NUM_TERMS, MAX_TERM = 5, 10
 """Number of terms and largest term in the demo's prompts. reasoning-gym samples "one-digit" terms from [0, 10]."""
 SKEWED_SHARE = 0.5
-"""Fraction of the training examples whose terms are biased to be all large or all small.
+"""Fraction of the training examples that are biased toward a very large or very small sum.
 
-In these examples, every term is the larger of two uniform samples, or every term is the smaller of two.
+For a large sum, each term is the larger of two uniform samples. For a small sum, each term is the smaller of two.
 """
 STAGES = (
     Stage(num_steps=1500, learning_rate=2e-3, noise=0.1, clean_share=0.5),
@@ -57,8 +57,9 @@ def noisy_trace(terms: Sequence[int], rng: random.Random, noise: float) -> str:
 def sample_terms(rng: random.Random, held_out: frozenset[str]) -> list[int]:
     """Sample the numbers to add in a training prompt, avoiding the `held_out` prompts.
 
-    Very large and very small totals are oversampled, because uniform terms rarely sum to nearly 0 or above 40. A model
-    that has seen few such totals guesses at them, and self-training then converges to one wrong answer for all of them.
+    Very large and very small sums are oversampled, because uniform sampling rarely gives a sum near 0 or above 40.
+    Without enough such examples, the model would guess these sums. Self-training would then teach it one wrong answer
+    for all of them.
     """
     while True:
         skew = rng.random()

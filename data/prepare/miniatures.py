@@ -30,7 +30,7 @@ from .write import Example, content_keys, write_prepared
 MINIATURES = Path("runs/miniatures")
 """Directory in which the `mini/TASK` presets expect their models and prompts."""
 HELD_OUT_SHARE = 8
-"""One in this many prompts is held out for testing, chosen by a hash of its text."""
+"""One prompt in `HELD_OUT_SHARE` is held out for testing. A hash of the prompt's text decides which."""
 NUM_LAYERS = 2
 NUM_STEPS = 600
 CLEAN_SHARE = 0.6
@@ -250,7 +250,10 @@ def is_held_out(prompt: str) -> bool:
 
 
 def draw_problem(task: Task, level: int, rng: random.Random, *, held_out: bool) -> tuple[Digits, str]:
-    """Sample a problem and its prompt from the test set if `held_out` is set, otherwise from the remaining prompts."""
+    """Sample a problem and return (its digits, its prompt).
+
+    If `held_out` is true, the prompt belongs to the test set. Otherwise, it never does.
+    """
     while True:
         digits = task.draw(rng, task.lengths[level])
         prompt = task.render(digits)
@@ -283,15 +286,18 @@ def distinct_problems(task: Task, level: int, size: int, seed: int, *, held_out:
         if num_repeated > MAX_REPEATED_SAMPLES:
             kind = "held-out" if held_out else "training"
             raise DataError(
-                f"{size} {kind} prompts requested, but this level has only about {len(answers)}; request fewer or use "
-                "a higher level"
+                f"{size} {kind} prompts requested, but this level has only about {len(answers)}; request fewer "
+                "prompts, or choose a higher difficulty with --level"
             )
         answers[prompt] = task.answer(digits)
     return list(answers.items())
 
 
 def how_to_make(path: Path) -> str | None:
-    """Return instructions for creating a missing toy model or its prompts, or None if `path` belongs to neither."""
+    """Return the instructions for creating a toy model or its prompt files, for an error about the missing `path`.
+
+    Return None if `path` is not the location of such a model or file.
+    """
     if MINIATURES not in path.parents:
         return None
     task = path.relative_to(MINIATURES).parts[0]
@@ -326,7 +332,7 @@ def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:
     args = parser.parse_args(argv)
     num_levels = len(TASKS[args.task].lengths)
     if not 0 <= args.level < num_levels:
-        parser.error(f"--level {args.level}: {args.task} has levels 0 to {num_levels - 1}")
+        parser.error(f"--level {args.level} is out of range: the task {args.task} has levels 0 to {num_levels - 1}")
     if args.noise is not None and not 0 <= args.noise < 1:
         parser.error(f"--noise {args.noise:g}: expected a probability of at least 0 and below 1")
     return args

@@ -1,9 +1,11 @@
 """Finds duplicates in a training set and contamination with test sets, and can write the set without them.
 
-Prompts match exactly if they are equal after normalization, and nearly if their word n-grams are similar. Similarity is
-computed exactly, without sketches such as MinHash. Contamination follows arXiv 2005.14165, appendix C: a training
-prompt is flagged if it shares 13 consecutive words with a test prompt, or contains a whole test prompt of 8 to 12
-words. Shorter test prompts can only be exact or near matches.
+There are three kinds of match:
+
+- `exact`: two prompts are equal after normalization.
+- `near`: two prompts have similar word n-grams. The similarity is computed exactly, not estimated as in MinHash.
+- `ngram`: a training prompt shares 13 consecutive words with a test prompt (arXiv 2005.14165, appendix C). A test
+  prompt of 8 to 12 words must be contained in full. Shorter test prompts are not checked for this kind of match.
 """
 
 from __future__ import annotations
@@ -182,8 +184,8 @@ def overlaps(
 class SimilarityIndex:
     """An index for finding the most similar text by the Jaccard similarity of n-grams, stored as 64-bit hashes.
 
-    It uses prefix filtering (Bayardo et al. 2007): two sets that reach the threshold must share one of their rarest
-    n-grams. Few pairs are therefore compared, and no match is missed.
+    Two texts that are similar enough must share at least one of their rarest n-grams. The index compares only such
+    pairs, which is fast and misses no match (prefix filtering, Bayardo et al. 2007).
     """
 
     _BUCKETS = 1 << 22
@@ -243,7 +245,11 @@ class _Contamination:
         self._sizes = Counter(number for numbers in self._owners.values() for number in numbers)
 
     def by(self, text: str) -> tuple[float, int] | None:
-        """Return (fraction of n-grams shared, index) of the test prompt that `text` overlaps most, or None."""
+        """Find the test prompt that `text` overlaps most.
+
+        Return (fraction of that prompt's n-grams found in `text`, index of that prompt), or None if there is no
+        overlap.
+        """
         words = _PLAIN_WORDS.findall(text)
         grams = {gram for length in self._lengths if length <= len(words) for gram in _grams(words, length)}
         hits = Counter(number for gram in grams for number in self._owners.get(gram, ()))

@@ -1,8 +1,10 @@
-"""Creates subsets of a prepared data set by agreement or pass rate, and label tables with noisy or partial labels.
+"""Creates subsets of a prepared data set, and optionally noisy or partial labels for them.
 
-The selection depends only on the data, the seed and the prompt IDs, not on row order or file names. Noisy or partial
-labels go into a separate table, which a run trains on with `voting.labels: table`. The ground-truth answers stay
-unchanged, so accuracy is still measured against the correct answers.
+Prompts can be selected at random or by difficulty. Difficulty is measured by a model's agreement or pass rate. The
+selection is reproducible from the seed, and does not depend on row order or file names.
+
+Noisy or partial labels are written to a separate table. A run trains on that table with `voting.labels: table`. The
+ground-truth answers stay unchanged, so accuracy is still measured against the correct answers.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ from .write import (
 
 Measure = Literal["agreement", "pass_rate"]
 COLUMNS: dict[Measure, str] = {"agreement": "labels.parquet", "pass_rate": "audit/pass_rates.parquet"}
-"""Maps each difficulty measure, which is also a column name, to the `quorum label` output file that contains it."""
+"""Maps each measure of a prompt's difficulty to the output file of `quorum label` that has a column of that name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,13 +45,13 @@ class SubsetOptions:
     by: Measure | None = None
     """Difficulty measure that ranks the prompts, read from a `quorum label` table. A higher value means easier."""
     easiest: Fraction | None = None
-    """Keep this fraction of the prompts, choosing those with the highest `by` value."""
+    """Keep only this fraction of the prompts, choosing the easiest: those with the highest agreement or pass rate."""
     quantiles: tuple[float, float] | None = None
-    """Keep the prompts in this quantile range of the `by` value, where 0 is the lowest and 1 the highest."""
+    """Keep the prompts whose agreement or pass rate lies between these quantiles. (0, 0.5) keeps the harder half."""
     values: tuple[float, float] | None = None
-    """Keep the prompts whose `by` value is in this inclusive range."""
+    """Keep the prompts whose agreement or pass rate (whichever `by` selects) is in this inclusive range."""
     sort: bool = False
-    """Whether to sort by descending `by` value instead of keeping the original order."""
+    """Whether to sort the prompts from easiest to hardest instead of keeping the original order."""
     share: float = 1.0
     """Keep this random fraction of the prompts, chosen by seed and prompt ID."""
     invert: bool = False
@@ -64,7 +66,7 @@ class SubsetOptions:
 
     @property
     def has_labels(self) -> bool:
-        """Whether these options require writing a label table."""
+        """Whether noisy or partial labels are requested, so that a label table must be written with the subset."""
         return self.noise > 0 or self.labelled < 1
 
     def problems(self) -> list[str]:
@@ -124,8 +126,8 @@ def make_subset(train: Path, out: Path, options: SubsetOptions, table: Path | No
         known = {one.key: figures[pid] for one in examples if (pid := id_of(ours, one)) in figures}
         if not known:
             raise DataError(
-                f"{table}: no row belongs to a prompt of {train}. Use a table made from this data set or from its "
-                "parent set."
+                f"{table}: no row belongs to a prompt of {train}. Run `quorum label` on this data set, and pass the "
+                "resulting table to --table."
             )
         provenance["table_hash"] = rows_hash([{"id": key, options.by: known[key]} for key in sorted(known)])
         provenance["num_without_figure"] = len(examples) - len(known)
@@ -148,7 +150,7 @@ def labels_path(out: Path) -> Path:
 
 
 def id_of(ours: PreparedSet, example: Example) -> str:
-    """Return the prompt ID that an example has in a run that trains on the set."""
+    """Return the prompt ID that a training run will assign to `example`, a row of the data set `ours`."""
     return prompt_id_of(ours.name, example.key)
 
 
@@ -175,16 +177,20 @@ def choose(examples: Sequence[Example], figures: Mapping[str, float], options: S
 
 
 def make_labels(ours: PreparedSet, examples: Sequence[Example], options: SubsetOptions) -> dict[str, str]:
-    """Return labels by example key, for a fraction `options.labelled` of the examples, with noise applied.
+    """Create training labels from the ground-truth answers, and return them by example key.
 
-    Raises DataError if no example has an answer, an answer is not an integer (`plus_one`), or all answers are equal
-    (`swap`).
+    Only a fraction `options.labelled` of the examples gets a label. A fraction `options.noise` of the labels is made
+    wrong on purpose.
+
+    Raises:
+        DataError: No example has an answer, or the noise cannot be applied. `plus_one` noise needs integer answers, and
+            `swap` noise needs at least two different answers.
     """
     truth = _truth(examples)
     if not truth:
         raise DataError(
-            "--noise and --labelled need reference answers, but no prompt has one. "
-            "Prepare the data set with --columns answer=COLUMN."
+            "--noise and --labelled make labels from the ground-truth answers, but no prompt has an answer. Prepare "
+            "the data set again with --columns answer=COLUMN."
         )
     ring = sorted(truth, key=lambda key: _random_rank(options.seed, key))
     answers = [truth[key] for key in ring]
@@ -199,8 +205,8 @@ def make_labels(ours: PreparedSet, examples: Sequence[Example], options: SubsetO
             labels[key] = _plus_one(answer, key)
         elif (other := next_different_answer(answers, place)) is None:
             raise DataError(
-                "--noise: all references are equal, so swapping cannot produce a wrong label. "
-                "Use --noise-kind plus_one if the answers are integers."
+                "--noise makes wrong labels by swapping ground-truth answers (references) between prompts, but all "
+                "references are equal. Use --noise-kind plus_one if the answers are integers."
             )
         else:
             labels[key] = other
@@ -219,7 +225,10 @@ def _write_labels(path: Path, ours: PreparedSet, examples: Sequence[Example], op
     """
     labels, truth = make_labels(ours, examples, options), _truth(examples)
     if not labels:
-        raise DataError(f"{path}: --labelled {options.labelled:g} leaves no label. Raise --labelled.")
+        raise DataError(
+            f"{path}: --labelled {options.labelled:g} leaves no label, because this fraction of the prompts is too "
+            "small. Raise --labelled."
+        )
     rows = [
         {"prompt_id": id_of(ours, one), "data_source": one.data_source, "label": labels[one.key], "agreement": 1.0}
         for one in examples
@@ -236,7 +245,8 @@ def _plus_one(answer: str, key: str) -> str:
         return str(int(answer) + 1)
     except ValueError as error:
         raise DataError(
-            f"--noise-kind plus_one: the reference of prompt {key} is {answer!r}, not a whole number; use swap"
+            f"--noise-kind plus_one adds 1 to an answer, but the answer of prompt {key} is {answer!r}, not a whole "
+            "number. Use --noise-kind swap instead."
         ) from error
 
 

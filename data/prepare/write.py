@@ -28,7 +28,7 @@ class Example:
     """One row of a prepared set."""
 
     key: str
-    """Stable key of the row within its set, from `content_keys`."""
+    """Key that identifies the row within its data set. `content_keys` computes it by hashing the prompt's text."""
     prompt: str
     data_source: str
     answer: str | None
@@ -63,12 +63,17 @@ def content_keys(prompts: Sequence[str]) -> list[str]:
 def prepared_paths(path: Path) -> tuple[Path, Path, Path]:
     """Return the (prompts, references, manifest) paths of a set. Raises DataError unless `path` ends in `.parquet`."""
     if path.suffix != ".parquet":
-        raise DataError(f"{path}: prepared prompts are a Parquet file; give a name that ends in .parquet")
+        raise DataError(
+            f"{path}: prepared prompts are stored in Parquet format; give a file name that ends in .parquet"
+        )
     return path, path.with_suffix(".references.parquet"), path.with_suffix(".manifest.json")
 
 
 def check_no_overwrite(outputs: Iterable[Path], inputs: Iterable[Path]) -> None:
-    """Raise ConfigError if an output would overwrite an input, or the answer file or manifest of an input."""
+    """Raise ConfigError if writing `outputs` would overwrite an input file.
+
+    The answer file and the manifest that belong to an input are protected too.
+    """
     read: set[Path] = set()
     for path in inputs:
         whole = path.rglob("*") if path.is_dir() else prepared_paths(path) if path.suffix == ".parquet" else (path,)
