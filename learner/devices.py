@@ -71,6 +71,19 @@ def allocator(device: str, environ: Mapping[str, str], *, is_shared: bool) -> di
     return {"PYTORCH_CUDA_ALLOC_CONF": ",".join(options)}
 
 
+def make_deterministic(device: str) -> None:
+    """Make a CPU rank's gradients independent of the timing of its threads.
+
+    By default, torch's threads add the gradients of a repeated index in whatever order they arrive. Completions that
+    share a prompt repeat the index of its last token. GPUs keep their faster kernels.
+    """
+    import torch
+
+    if device == "cpu":
+        torch.use_deterministic_algorithms(True, warn_only=True)
+        torch.utils.deterministic.fill_uninitialized_memory = False  # Filling every new tensor only costs time.
+
+
 def trim_heap_if_short(device: str) -> None:
     """On a CPU, return this process's freed memory to the operating system if the machine is short of memory.
 

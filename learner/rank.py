@@ -26,7 +26,7 @@ from quorum.wire import select_nccl_interface
 
 from .batching import RankBatchPlan, StepSums, micro_batch_tokens
 from .checkpoint import DIRECTORY, hash_share, read_manifest, staging_directory, verify_share, weight_write_errors
-from .devices import DEVICES, allocator, trim_heap_if_short
+from .devices import DEVICES, allocator, make_deterministic, trim_heap_if_short
 from .transfer import Connection, PolicyWeights, TransferRequest, TransferResult, serve_store
 
 if TYPE_CHECKING:
@@ -165,6 +165,7 @@ class Rank:
         settings, config = self.settings, self.settings.config
         torch.set_num_threads(config.cluster.cpus_per_rank)
         torch.manual_seed(config.run.seed)
+        make_deterministic(settings.device)
         report("rendezvous")
         patience = timedelta(seconds=config.deadlines.start_seconds)
         if settings.rank > 0:

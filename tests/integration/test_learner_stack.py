@@ -134,6 +134,20 @@ def test_temporary_memory_of_model_loading_is_released(tmp_path):
         assert ranks.call(0, "hoarded_bytes") < 10e6
 
 
+class ThreadedRank(Rank):
+    def count_distinct_gradients(self):
+        """Repeat the backward pass of an index with repeated entries, as for a shared prompt, on two threads."""
+        torch.set_num_threads(2)
+        hidden, positions = torch.randn(300, 960, requires_grad=True), torch.arange(600) % 7
+        outer = torch.randn(600, 960)
+        return len({torch.autograd.grad(hidden[positions], hidden, outer)[0].numpy().tobytes() for _ in range(30)})
+
+
+def test_gradients_on_several_cpu_threads_are_bitwise_reproducible(model):
+    with Ranks(make_config(model, num_ranks=1), ThreadedRank) as ranks:
+        assert ranks.call(0, "count_distinct_gradients") == 1
+
+
 class SharedRank(Rank):
     """A rank that offloads between steps, as if it were colocated with a sampler."""
 

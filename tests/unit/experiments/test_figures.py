@@ -157,7 +157,7 @@ def test_predicts_is_the_rank_correlation_of_predictor_and_gain() -> None:
 
 @pytest.mark.parametrize("wrong", [{"by": "eval/agreement"}, {"by": AGREEMENT, "minus": AGREEMENT, "after": 3}])
 def test_invalid_predictor_options_are_rejected(wrong: dict[str, object]) -> None:
-    with pytest.raises(ValueError, match="eval/agreement_mean|not both"):
+    with pytest.raises(ValueError, match="eval/agreement_mean|cannot be combined"):
         figure("predicts", RUNS, arm="srt", **wrong)
 
 

@@ -116,7 +116,7 @@ def test_span_runs_between_checkpoints_or_lists_the_available_ones(run: Path) ->
     assert find_span(run, 2, None) == Span(2, 6, has_end=True)
     assert find_span(run, 0, 1) == Span(0, 1, has_end=False)
     assert find_span(run, 0, 6) == Span(0, 6, has_end=True)
-    with pytest.raises(ConfigError, match=r"after 0, 2, 6 steps .* `--steps 2\.\.4`"):
+    with pytest.raises(ConfigError, match=r"at these steps: 0, 2, 6 .* `--steps 2\.\.4`"):
         find_span(run, 3, 4)
     with pytest.raises(ConfigError, match="nothing to replay"):
         find_span(run, 6, None)

@@ -87,7 +87,7 @@ def test_released_command_has_code_to_run(command):
 
 def test_command_that_is_not_installed_names_its_replacement(monkeypatch):
     monkeypatch.setitem(COMMANDS, "benchmarks.log_records", "absent.log_records")
-    with pytest.raises(ImportError, match="is now absent.log_records, which is not installed"):
+    with pytest.raises(ImportError, match="has moved to absent.log_records, which is not part of the installed"):
         importlib.util.find_spec("benchmarks.log_records").loader.get_code("benchmarks.log_records")
 
 
