@@ -220,7 +220,7 @@ class LearnerSection(Section):
     critic: CriticSection = CriticSection()
     """The value model for `ppo`."""
     learning_rate: NonNegativeFloat = 1e-6
-    """Peak learning rate. If unset, CPU runs use 5e-6, because they train only small models."""
+    """Peak learning rate. On CPUs, the default is 5e-6, because they train only small models."""
     schedule: Literal["constant", "linear", "cosine"] = "constant"
     """Learning rate schedule after warm-up. `linear` and `cosine` decay to `min_learning_rate` over `decay_updates`.
     Alias: `lr_schedule`.
@@ -255,8 +255,8 @@ class LearnerSection(Section):
     faster there.
     """
     precision: Literal["float32", "bfloat16"] = "bfloat16"
-    """Training precision. `bfloat16` is mixed precision with float32 master weights. If unset, runs on CPUs without
-    native bfloat16 use float32. Alias: `dtype`.
+    """Training precision. `bfloat16` is mixed precision with float32 master weights. On CPUs without native
+    bfloat16, the default is float32. Alias: `dtype`.
     """
     gradient_checkpointing: bool = False
     """Whether to save memory by recomputing activations in the backward pass (activation checkpointing)."""

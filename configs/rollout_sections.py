@@ -87,9 +87,9 @@ class RolloutSection(Section):
     fleet: tuple[FleetSection, ...] = ()
     """Heterogeneous samplers, as a list of kinds. If empty, the run has `num_samplers` identical samplers."""
     prompts_per_step: PositiveInt = 16
-    """Batch size in prompts per step. Each prompt gives one group of completions. If unset, CPU runs use 8."""
+    """Batch size in prompts per step. Each prompt gives one group of completions. On CPUs, the default is 8."""
     completions_per_prompt: PositiveInt = 16
-    """Group size: the number of completions sampled for each prompt, which vote together. If unset, CPU runs use 8."""
+    """Number of completions sampled for each prompt (the group size). They vote together. On CPUs, the default is 8."""
     max_off_policy_steps: NonNegativeInt = 0
     """Maximum staleness of a trained token, in steps. 0 is synchronous, on-policy training. 1 or more enables
     asynchronous training: the samplers keep generating during the learner's update and load new weights in flight.
@@ -110,7 +110,7 @@ class RolloutSection(Section):
     completions in fewer engine steps. `auto` is accepted for older runs and means false.
     """
     max_completion_tokens: PositiveInt = 1024
-    """Maximum completion length in tokens. Longer completions are truncated. If unset, CPU runs use 256."""
+    """Maximum completion length in tokens. Longer completions are truncated. On CPUs, the default is 256."""
     temperature: Temperature = 1.0
     """Sampling temperature for training completions."""
     top_p: Annotated[float, Field(gt=0, le=1)] = 1.0
@@ -120,7 +120,7 @@ class RolloutSection(Section):
     stop: tuple[str, ...] = ()
     """Strings that end a completion, in addition to the EOS token."""
     dtype: Literal["bfloat16", "float16", "float32"] = "bfloat16"
-    """Floating-point type of the samplers' weights. If unset, runs on CPUs without native bfloat16 use float32."""
+    """Floating-point type of the samplers' weights. On CPUs without native bfloat16, the default is float32."""
     max_model_len: PositiveInt | None = None
     """Context length of the inference engine. None uses `data.max_prompt_tokens` + `max_completion_tokens`."""
     dispatch: DispatchSection = DispatchSection()

@@ -75,7 +75,7 @@ def _plugins(key: str, registry: Registry) -> str:
     same = next((first for first, one in SAME_AS.items() if key == one), None)
     if same:
         return f"\n`{key}` accepts the same values as `{same}`.\n"
-    text = f"\n`{key}` is one of {_listed(registry)}.\n"
+    text = f"\n`{key}` accepts these names: {_listed(registry)}.\n"
     alike: dict[tuple[str, ...], dict[str, type[BaseModel]]] = {}
     for name, entry in registry.items():
         if entry.options.model_fields and name not in FOR_TESTS:

@@ -500,7 +500,10 @@ class WorkerPool:
                 self._restart(server, error)
 
     def _end(self, worker: Worker) -> int | None:
-        """Kill a worker and return its exit code, or None if it exited together with its server."""
+        """Kill a worker and return its exit code.
+
+        Only the server process that forked the worker can read that code. Return None if that process has died too.
+        """
         try:
             return worker.server.end(worker)
         except OSError as error:

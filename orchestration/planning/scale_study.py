@@ -1,4 +1,6 @@
-"""Projects which shared resource limits a run first, on up to 1,000 GPUs. No figure here was measured on a GPU.
+"""Estimates which shared resource becomes the bottleneck first as a run grows to 1,000 GPUs.
+
+No figure here was measured on a GPU.
 
 More GPUs add samplers and learner ranks, but a run always has one driver, one log writer and one weight transfer. Such
 a shared resource becomes the bottleneck when its time per step exceeds the step time.

@@ -311,7 +311,7 @@ def _check(run: str, preset: str | None, variant: str | None) -> None:
         raise ConfigError(f"There are no published results for --preset {preset}. Choose one of: {', '.join(known)}.")
     targets = known[preset]
     if isinstance(targets, str):
-        raise ConfigError(f"--preset {preset} has no published results to compare with: {targets}")
+        raise ConfigError(f"--preset {preset} has no published results to compare with. The reason is: {targets}")
     variants = dict.fromkeys(target.variant for target in targets)
     if variant not in variants:
         wanted = ", ".join(name or "the run itself (without --variant)" for name in variants)

@@ -232,9 +232,9 @@ class PredictsOptions(RunOptions):
     by: Metric
     """The metric to test as a predictor of the gain in accuracy."""
     minus: Metric | None = None
-    """A metric to subtract from the predictor `by`."""
+    """If set, the value used for the prediction is a difference: the metric in the option `by` minus this metric."""
     after: PositiveInt | None = None
-    """The number of initial steps over which the predictor `by` is observed.
+    """The number of initial steps over which the metric in the option `by` is observed.
 
     If this is set, the predictor is the change in `by` during those steps. It is compared with the gain in accuracy
     over the remaining steps.

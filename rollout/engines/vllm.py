@@ -465,7 +465,7 @@ class VllmEngine:
         receipts = await self._phase("receipt", llm.collective_rpc("quorum_receipt"), limit)
         if any(receipt["checksums"] != receipts[0]["checksums"] for receipt in receipts):
             raise WeightSyncError(
-                "The weight sync failed in phase receipt: the checksums show that the engine's tensor-parallel workers "
+                "The weight sync failed its final check. The checksums show that the engine's tensor-parallel workers "
                 "received different weights."
             )
         return receipts[0]

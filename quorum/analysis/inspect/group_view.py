@@ -69,7 +69,9 @@ def formula(latex: str) -> str | None:
 
 def _markup(element: Element, depth: int) -> str:
     if element.tag not in _ELEMENTS or depth > _MAX_DEPTH:
-        raise ValueError(f"The element {element.tag} is not allowed in a formula, or is nested too deeply.")
+        raise ValueError(
+            f"Cannot display a formula: its MathML element {element.tag} is forbidden or too deeply nested."
+        )
     attributes = "".join(f' {name}="{escape(value)}"' for name, value in element.attrib.items() if name in _ATTRIBUTES)
     inside = escape(unescape(element.text or "")) + "".join(_markup(child, depth + 1) for child in element)
     return f"<{element.tag}{attributes}>{inside}</{element.tag}>" + escape(unescape(element.tail or ""))
