@@ -93,9 +93,9 @@ class Actor:
     def kill(self):
         """End the actor as the death of its process would. Its `on_exit` method, if any, frees what it holds."""
         if not self._is_dead:
+            getattr(self.instance, "on_exit", lambda: None)()  # A replacement may start once the death is visible.
             self._is_dead = True
             self._loop.call_soon_threadsafe(self._stop_loop)
-            getattr(self.instance, "on_exit", lambda: None)()
             self._fail_pending()
 
     def _stop_loop(self):
