@@ -31,7 +31,7 @@ else
 	@$(PYTEST) -m "not all and not gpu" --durations=25 $(ARGS)
 endif
 
-test-fast: setup ## Run only the unit and contract tests (two to three minutes)
+test-fast: setup ## Run only the unit and contract tests (about four minutes)
 	@$(PYTEST) tests/unit tests/contracts $(FAST) $(PARALLEL) -q $(ARGS)
 
 test-all: setup ## Run the slow tests that `make test` leaves out, in resumable parts (ARGS="--list" or part names)
