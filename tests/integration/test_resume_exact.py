@@ -165,7 +165,7 @@ def test_out_of_memory_halves_the_micro_batch_and_a_resume_keeps_it(root: Path) 
     assert "The micro-batch budget was already halved, to 1024 tokens. Lower learner.max_tokens" in error_of(done)
     resumed = quorum("train", "--resume", str(run), env=env)
     assert resumed.code == 0, resumed.output[-3000:]
-    assert "learner.max_tokens_per_micro_batch is 1024, not 2048" in resumed.output
+    assert "max_tokens_per_micro_batch=1024, because the run ran out of memory with 2048" in resumed.output
 
 
 @pytest.mark.all
