@@ -236,4 +236,4 @@ def test_resuming_a_finished_run_explains_how_to_extend_it(
     (checkpoint.parent / "latest").write_text("step-000048\n")
     info = json.loads((begun / "run.json").read_text())
     (begun / "run.json").write_text(json.dumps(info | {"state": "done"}))
-    check(quorum(capsys, "train", "--resume", str(begun)), 2, "has done 48 steps", "run.num_steps")
+    check(quorum(capsys, "train", "--resume", str(begun)), 2, "has completed 48 steps", "run.num_steps")
