@@ -62,6 +62,9 @@ _OPERATIONAL = (
 )
 """Settings and sections that may change on resume. Any setting that is not listed here must stay the same."""
 
+_OMITTED_WHEN_UNSET = ("voting.columns", "voting.rewards", "voting.verifier")
+"""Settings that are left out of a run's hashes while they are empty, so that runs from earlier releases keep theirs."""
+
 _MEASURED = ("run.num_steps", "evaluation", "guard")
 """Settings that may change on resume but affect the metrics that a run reports.
 
@@ -91,6 +94,7 @@ def config_identity(config: RunConfig) -> dict[str, Any]:
     """Return the settings that must stay the same when a run is resumed, as JSON values keyed by dotted name."""
     fields = flattened(config.model_dump(mode="json"))
     kept = {name: value for name, value in fields if not _is_under(name, _OPERATIONAL)}
+    kept = {name: value for name, value in kept.items() if value or name not in _OMITTED_WHEN_UNSET}
     if not config.learner.kl.coefficient:  # the estimator has no effect without a KL penalty
         del kept["learner.kl.estimator"]
     return {name: _last_part(value) if value and is_path_setting(name) else value for name, value in kept.items()}

@@ -233,6 +233,10 @@ class VotingSection(Section):
     """Source of the labels, such as the group's majority vote, a teacher model, a label table or the ground truth."""
     rule: Plugin = Plugin(name="majority")
     """The vote rule, which weights the votes and computes rewards from agreement with the label."""
+    columns: tuple[str, ...] = ()
+    """Data columns whose values are passed to voting with each prompt, for example to reward functions. A dotted name
+    selects a nested field. Columns that can hold the ground-truth answer are refused.
+    """
     elect: ElectionSection = ElectionSection()
     """Tie-breaking and thresholds for selecting the pseudo-label."""
     batch: BatchSection = BatchSection()

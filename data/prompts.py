@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import islice, pairwise
+from itertools import islice, pairwise, takewhile
 from pathlib import Path
 from typing import Any, NamedTuple, overload
 
@@ -37,6 +37,7 @@ from .columns import (
 from .identity import resolved, row_ids, source_identities
 from .render import Remark, Renderer, custom_template
 from .rows import columns_of, content_fingerprint, read_rows
+from .voting_columns import columns_to_read, encode_columns
 
 # ---- Prompt order: a pure function of the seed and the position, so resuming needs only an index
 
@@ -129,9 +130,12 @@ def _mixing_schedule(parts: Sequence[Part]) -> list[int]:
 # A cache file is named by a hash of the data, the tokenizer and the rendering settings. The cache folder is safe to
 # delete.
 
-_TEXTS = ("prompt_id", "data_source", "text", "extractor", "other_view", "messages")
+_TEXTS = ("prompt_id", "data_source", "text", "extractor", "other_view", "messages", "columns")
 SCHEMA = pa.schema([*((name, pa.string()) for name in _TEXTS), ("token_ids", pa.list_(pa.int32()))])
-"""Arrow schema of the `Prompt` fields. `messages` is JSON, [[role, content], ...], or null for plain text."""
+"""Arrow schema of the `Prompt` fields. `messages` is JSON, [[role, content], ...], or null for plain text.
+
+`columns` is a JSON object, or null if `voting.columns` is empty.
+"""
 _FACTS = b"quorum.facts"
 FOLDER = ".prompts"
 """Name of the folder that caches tokenized prompts. It is created next to the run directory."""
@@ -183,6 +187,7 @@ class PromptTable(Sequence[Prompt]):
         turns = json.loads(values.pop("messages").as_py() or "[]")
         return Prompt(
             token_ids=token_ids,
+            columns=json.loads(values.pop("columns").as_py() or "{}"),
             messages=tuple(Message(role=role, content=content) for role, content in turns),
             end_token_ids=self.facts.end_token_ids,
             **{name: value.as_py() for name, value in values.items()},
@@ -194,6 +199,8 @@ class PromptTable(Sequence[Prompt]):
             if name == "token_ids":
                 token_ids = chunk.values.to_numpy()
                 yield from (token_ids[start:end] for start, end in pairwise(chunk.offsets.to_pylist()))
+            elif name == "columns":
+                yield from (json.loads(text or "{}") for text in chunk.to_pylist())
             else:
                 yield from chunk.to_pylist()
 
@@ -269,7 +276,7 @@ class PromptSet:
     def content_hash(self) -> str:
         """Return a hash that shows on resume whether the prompts have changed.
 
-        The hash has 32 hex digits. It covers the prompts' IDs, extractors, tokens and order.
+        The hash has 32 hex digits. It covers the prompts' IDs, extractors, tokens, columns for voting and order.
         """
         digest = hashlib.blake2b(digest_size=16)
         for prompt_id, extractor, token_ids in zip(
@@ -277,6 +284,8 @@ class PromptSet:
         ):
             digest.update(f"{prompt_id}/{extractor}/{len(token_ids)}/".encode())
             digest.update(np.ascontiguousarray(token_ids, dtype=np.int32).tobytes())
+        for columns in takewhile(bool, self.column("columns")):
+            digest.update(json.dumps(columns).encode())
         return digest.hexdigest()
 
     def identities(self) -> Iterator[tuple[str, str]]:
@@ -329,6 +338,7 @@ def load_prompts(
     stop: Sequence[str] = (),
     folder: Path | None = None,
     extractor: str | None = None,
+    columns: Sequence[str] = (),
 ) -> PromptSet:
     """Read, render and tokenize the prompts of all sources.
 
@@ -343,6 +353,7 @@ def load_prompts(
         folder: Cache folder for large rendered data sets. None disables the cache.
         extractor: The value of `voting.extractor`. It is used to omit the suffix's format instruction from prompts that
             already request an answer format. None always appends the full suffix, as older runs did.
+        columns: The value of `voting.columns`, which names the data columns to store in `Prompt.columns`.
 
     Raises:
         DataError: The data is unreadable or empty, a column is missing, a row key is repeated, a prompt is too long
@@ -353,14 +364,14 @@ def load_prompts(
     path = table = None
     if folder is not None:
         asked = extractor if section.prompt_suffix else None
-        path = _cache_path(folder, sources, section, tokenizer, identities, max_prompt_tokens, stop, asked)
+        path = _cache_path(folder, sources, section, tokenizer, identities, max_prompt_tokens, stop, asked, columns)
     if path is not None:
         with suppress(OSError, pa.ArrowException, ValueError, KeyError, TypeError):  # missing or incomplete cache file
             table = _read_cache(path)
             os.utime(path)  # eviction goes by modification time
     if table is None:
         loader = _Loader(sources, section, Renderer(tokenizer, section, stop), max_prompt_tokens, extractor)
-        batches = loader.batches(identities)
+        batches = loader.batches(identities, columns)
         table = PromptTable(batches, loader.facts) if path is None else _write_cache(path, batches, loader.facts)
     return PromptSet(table, table.facts.num_dropped_too_long)
 
@@ -381,25 +392,27 @@ class _Loader:
         """Token counts of the prompts that were dropped as too long."""
         self._parts: list[Part] = []
 
-    def batches(self, identities: Sequence[str]) -> Iterator[pa.RecordBatch]:
+    def batches(self, identities: Sequence[str], columns: Sequence[str]) -> Iterator[pa.RecordBatch]:
         """Yield the prompts of all sources as batches that follow `SCHEMA`. Raises DataError like `load_prompts`."""
         for given, identity in zip(self._sources, identities, strict=True):
             there = columns_of(given)
             source = detect_prompt_column(given, there)
             has_parts_apart = any(names <= set(map(fold, there)) for names in SEPARATE_QUESTION_COLUMNS)
             may_repeat = source.columns.id is not None or identities.count(identity) > 1
-            rows = read_rows(source, prompt_columns(source))
+            rows = read_rows(source, prompt_columns(source) | columns_to_read(source, columns))
             start = stop = self._parts[-1].stop if self._parts else 0
             while some := list(islice(rows, ROWS_PER_BATCH)):
                 if may_repeat:
                     self._check_unique(some, source, identity)
-                batch = pa.RecordBatch.from_pylist(list(self._prompts(some, source, identity)), SCHEMA)
+                batch = pa.RecordBatch.from_pylist(list(self._prompts(some, source, identity, columns)), SCHEMA)
                 self._renderer.remarks[Remark.PARTS_APART] += has_parts_apart * len(batch)
                 stop += len(batch)
                 yield batch
             self._parts.append(Part(start, stop, source.share))
 
-    def _prompts(self, rows: Sequence[Row], source: DataSource, identity: str) -> Iterator[dict[str, Any]]:
+    def _prompts(
+        self, rows: Sequence[Row], source: DataSource, identity: str, columns: Sequence[str]
+    ) -> Iterator[dict[str, Any]]:
         settings = ("prompt", "paraphrase") if source.columns.paraphrase else ("prompt",)
         reader, is_text = self._extractor and (source.extractor or self._extractor), self._section.renders_as_first
         rendered = []
@@ -423,6 +436,7 @@ class _Loader:
                     "extractor": source.extractor,
                     "other_view": ids[1 - place] if len(ids) > 1 else None,
                     "messages": json.dumps([[m.role, m.content] for m in text.messages]) if text.messages else None,
+                    "columns": encode_columns(row, columns),
                     "token_ids": token_ids,
                 }
 

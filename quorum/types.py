@@ -266,6 +266,8 @@ class Prompt:
     """ID of this prompt's paraphrase, or of the original if this prompt is the paraphrase. None if unpaired."""
     end_token_ids: tuple[int, ...] = ()
     """Token IDs that end a completion, in addition to the model's configured EOS tokens."""
+    columns: Mapping[str, Any] = field(default_factory=dict)
+    """The prompt's values of the data columns that the setting `voting.columns` names, by column name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -372,6 +374,10 @@ class RolloutGroup:
     attempts: int = 1
     scores: GroupScores | None = None
     """The policy's confidence in each completion. It is set only during voting, and only if the vote rule uses it."""
+    columns: Mapping[str, Any] = field(default_factory=dict)
+    """The prompt's values of the data columns in `voting.columns`. They are set only during voting and never stored."""
+    messages: tuple[Message, ...] = ()
+    """The prompt's chat messages. They are set only during voting, and only if a reward function receives them."""
 
     @property
     def key(self) -> GroupKey:
@@ -393,6 +399,17 @@ class RolloutGroup:
             digest.update(np.ascontiguousarray(completion.token_ids, dtype=np.int32).tobytes())
             digest.update(np.ascontiguousarray(completion.rollout_logprobs, dtype=np.float32).tobytes())
         return digest.hexdigest()
+
+
+class PromptData(NamedTuple):
+    """The data columns and chat messages of a prompt, which the driver sends to a voting worker beside the group."""
+
+    columns: Mapping[str, Any]
+    messages: tuple[Message, ...] = ()
+
+    def attach_to(self, group: RolloutGroup) -> RolloutGroup:
+        """Return a copy of `group` that has these columns and messages."""
+        return replace(group, columns=self.columns, messages=self.messages)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import reprlib
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import Future, wait
@@ -515,6 +516,7 @@ def vote(
     equivalence: str | Plugin | None = None,
     plugins: Sequence[str] = (),
     juries: Sequence[Jury | None] | None = None,
+    columns: Mapping[str, Sequence[Any]] | None = None,
     **options: Any,
 ) -> list[VotedGroup]:
     r"""Extract and cluster each group's answers, select a pseudo-label and reward the completions that match it.
@@ -529,6 +531,7 @@ def vote(
         plugins: Modules that register custom plug-ins.
         juries: Answers from outside voters, such as a teacher model. Give one `Jury` per group, or None for a group
             without such answers. This argument is required unless `voting.labels` is "vote".
+        columns: Data about the prompts, such as `{"unit": ["km", "kg"]}`. Each column has one value per group.
         options: Other voting settings as keyword arguments, such as `min_agreement=0.5`. Use a plain name for an option
             of the rule and for `truncated`. Plain names also work for the fields of `voting.elect`, `voting.batch` and
             `voting.train`. Pass a dotted name in a dictionary: `**{"equivalence.strict": False}`.
@@ -549,7 +552,7 @@ def vote(
     given = {"extractor": extractor, "equivalence": equivalence}
     changes = {name: value for name, value in given.items() if value is not None} | options
     with Voting(variant(section or default_section(), rule, changes), plugins=plugins, is_kept=True) as voting:
-        made = voting.vote(groups, juries)
+        made = voting.vote(with_columns(groups, columns or {}), juries)
         voting.leave()
     return made
 
@@ -574,6 +577,34 @@ def as_groups(groups: Iterable[Group]) -> list[RolloutGroup]:
         group if isinstance(group, RolloutGroup) else group_of_texts(number, group)
         for number, group in enumerate(groups)
     ]
+
+
+def with_columns(groups: Iterable[Group], columns: Mapping[str, Sequence[Any]]) -> list[RolloutGroup]:
+    """Convert `groups` to `RolloutGroup` objects, and give each group its value of every data column.
+
+    Raises:
+        ValueError: A column does not have one value per group, or has a name that is reserved for the pseudo-label.
+    """
+    made = as_groups(groups)
+    for name, values in columns.items():
+        if name in ("solution", "ground_truth"):
+            raise ValueError(
+                f"The column name {name!r} is reserved, because reward functions receive the pseudo-label under that "
+                "name. Remove the column. To vote with known labels, use the arguments labels and juries."
+            )
+        if isinstance(values, str) or len(values) != len(made):
+            raise ValueError(
+                f"The column {name!r} must be a list with one value for each of the {len(made)} groups, got "
+                f"{reprlib.repr(values)}."
+            )
+    return (
+        [
+            replace(group, columns={**group.columns, **{name: values[i] for name, values in columns.items()}})
+            for i, group in enumerate(made)
+        ]
+        if columns
+        else made
+    )
 
 
 def group_of_texts(number: int, texts: Iterable[str], prompt_id: str | None = None) -> RolloutGroup:

@@ -20,7 +20,7 @@ from typing import Any
 
 from quorum.configs.schema import DeadlineSection, VotingSection
 from quorum.errors import QuorumError, ResourceError, VotingError, last_line
-from quorum.types import GroupScores, Resolution, RevealedLabel, RolloutGroup, ScoreReceipt, Tally
+from quorum.types import GroupScores, PromptData, Resolution, RevealedLabel, RolloutGroup, ScoreReceipt, Tally
 
 from .phases import Phases
 from .rewards import summarize_scores
@@ -52,6 +52,7 @@ class Voter(Phases):
         provenance: str = "",
         revealed: tuple[RevealedLabel, ...] = (),
         *jury_groups: RolloutGroup,
+        prompt: PromptData | None = None,
     ) -> Tally:
         """Extract the answers of one group and cluster equivalent ones, together with any votes from outside the group.
 
@@ -63,9 +64,10 @@ class Voter(Phases):
                 are used.
             revealed: Given labels, such as ground-truth answers. Each casts one outside vote.
             jury_groups: Other groups, such as a teacher's. Each of their completions casts one outside vote.
+            prompt: The prompt's data columns and chat messages, if the vote needs them.
         """
         jury = Jury(provenance, jury_groups, revealed) if provenance else None
-        return await self.tally(group, extractor, jury, scores)
+        return await self.tally(prompt.attach_to(group) if prompt else group, extractor, jury, scores)
 
     async def reward_groups(
         self, tallies: Sequence[Tally], resolutions: Sequence[Resolution], *groups: RolloutGroup
@@ -87,6 +89,7 @@ class VoteFuture:
     """A description of the request for error messages, such as "the tally of group 7"."""
     method: str
     arguments: tuple[Any, ...]
+    keywords: Mapping[str, Any] = field(default_factory=dict)
     answer: Future[Any] = field(default_factory=Future)
     ref: Any = None
     """The Ray reference to the result, or None while the request is queued."""
@@ -221,6 +224,7 @@ class VotingService:
         revealed: tuple[RevealedLabel, ...] = (),
         jury_refs: Sequence[Any] = (),
         scores: GroupScores | None = None,
+        prompt: PromptData | None = None,
     ) -> VoteFuture:
         """Queue a request to extract and cluster a group's answers. Pass the returned future to `fetch` for the result.
 
@@ -232,9 +236,10 @@ class VotingService:
             revealed: Given labels, such as ground-truth answers. Each casts one outside vote.
             jury_refs: Ray references to other groups whose completions also vote, such as a teacher's.
             scores: The entropy and self-certainty of each completion, if the vote needs them.
+            prompt: The prompt's data columns and chat messages, if the vote needs them.
         """
         arguments = (group_ref, extractor, scores, provenance, revealed, *jury_refs)
-        return self._enqueue(VoteFuture(what, "tally_group", arguments))
+        return self._enqueue(VoteFuture(what, "tally_group", arguments, {"prompt": prompt} if prompt else {}))
 
     def reward(self, decided: Sequence[tuple[Any, Tally, Resolution]]) -> list[VoteFuture]:
         """Queue requests to compute the rewards of a step's groups, split across the voting actors.
@@ -348,7 +353,7 @@ class VotingService:
             if replica is None or len(replica.tickets) >= self._section.service.max_open_groups:
                 return
             ticket = self._waiting.popleft()
-            ticket.ref = getattr(replica.actor, ticket.method).remote(*ticket.arguments)
+            ticket.ref = getattr(replica.actor, ticket.method).remote(*ticket.arguments, **ticket.keywords)
             ticket.sent_at = time.monotonic()
             ticket.replicas.append(replica.name)
             replica.tickets[ticket.ref] = ticket

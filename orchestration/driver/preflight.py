@@ -30,6 +30,7 @@ from quorum.data.prompts import (
 from quorum.data.references import Dispenser
 from quorum.data.render import Remark
 from quorum.data.rows import read_rows
+from quorum.data.voting_columns import require_columns
 from quorum.errors import ConfigError, DataError, QuorumError, ResourceError
 from quorum.learner.batching import needs_reference
 from quorum.learner.lora_lag import rounding_warning
@@ -444,6 +445,7 @@ def _training_prompts(config: RunConfig, tokenizer: Any) -> tuple[PromptSet, Gro
         source = find_groups(config, tokenizer)
         return source.prompts, source
     train = _load(config, config.data.train, tokenizer)
+    require_columns(config.data.train, config.voting.columns, train.column("columns"))
     if needs_pairs(config):
         train.order(config.run.seed, config.data.shuffle, in_pairs=True)
     return train, None
@@ -458,6 +460,7 @@ def _load(config: RunConfig, sources: Sequence[DataSource], tokenizer: Any) -> P
         stop=config.rollout.stop,
         folder=config.run_path.absolute().parent / FOLDER,
         extractor=suffix_reader(config),
+        columns=config.voting.columns,
     )
 
 

@@ -20,6 +20,7 @@ from quorum.configs.schema import RunConfig
 from quorum.data.identity import extractors_by_prompt
 from quorum.data.prompts import PromptSet
 from quorum.data.render import RenderedText, Renderer
+from quorum.data.voting_columns import columns_by_prompt
 from quorum.errors import ConfigError, DataError
 from quorum.types import GroupKey, Prompt, Role, RolloutGroup, RolloutMetadata
 
@@ -57,13 +58,18 @@ def find_groups(config: RunConfig, tokenizer: Any) -> GroupSource:
         ConfigError: there are too few groups for run.num_steps, or they were generated with other sampling settings.
     """
     path = _folder(config.data.groups or "")
-    extractors = extractors_by_prompt(config)
+    extractors, columns = extractors_by_prompt(config), columns_by_prompt(config)
     places: list[tuple[str, int]] = []
     prompts: list[Prompt] = []
     for _, file in sorted(closed_files(path).items()):
         for row, prompt in enumerate(_prompts(file.path, extractors)):
             places.append((str(file.path.absolute()), row))
-            prompts.append(prompt)
+            if columns and prompt.prompt_id not in columns:
+                raise DataError(
+                    f"Cannot read voting.columns for the stored prompt {prompt.prompt_id}, because data.train does not "
+                    f"contain that prompt. Set data.train to the data that the run {path} used."
+                )
+            prompts.append(replace(prompt, columns=columns[prompt.prompt_id]) if columns else prompt)
     if not places:
         raise DataError(
             f"data.groups={config.data.groups}: {path} has no completed training step. Use a run that has one."

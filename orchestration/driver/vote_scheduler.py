@@ -9,6 +9,7 @@ from quorum.configs.schema import RunConfig
 from quorum.data.references import Dispenser
 from quorum.types import (
     GroupKey,
+    PromptData,
     RevealedLabel,
     Role,
 )
@@ -92,5 +93,6 @@ class VoteScheduler:
             what=f"the tally of group {group.key.group_id}",
             provenance=provenance,
             scores=group.scores,
+            prompt=PromptData(group.prompt.columns) if group.prompt.columns else None,
             **jury,
         )

@@ -1,0 +1,92 @@
+"""Reads the data columns that the setting `voting.columns` passes to voting, and refuses those that hold answers."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from quorum.configs.schema import DataSource, RunConfig
+from quorum.errors import DataError
+
+from .columns import ANSWER_COLUMNS, MISSING, Row, describe, detect_prompt_column, fold, lookup, top_level
+from .conversation import parsed
+from .identity import resolved, row_ids, source_identities
+from .rows import columns_of, read_rows
+
+_ANSWER_FIELDS = frozenset(name.rpartition(".")[2] for name in ANSWER_COLUMNS)
+
+
+def columns_to_read(source: DataSource, names: Sequence[str]) -> frozenset[str]:
+    """Return the top-level columns that must be read from `source` to get the possibly dotted column `names`.
+
+    Raises:
+        DataError: A name selects the ground-truth answer or the prompt, whose chat messages can include the answer.
+    """
+    hidden = [fold(one) for one in (source.columns.answer, source.columns.prompt, *ANSWER_COLUMNS) if one]
+    for name in names:
+        path = fold(name)
+        overlaps = any(f"{path}.".startswith(f"{one}.") or one.startswith(f"{path}.") for one in hidden)
+        if overlaps or path.rpartition(".")[2] in _ANSWER_FIELDS:
+            raise DataError(
+                f"{source.path}: voting.columns names the column {name!r}, which can hold the ground-truth answer. "
+                "Answers must stay out of training, so remove this name. Reward functions receive the prompt and the "
+                "pseudo-label without this setting."
+            )
+    return top_level(names)
+
+
+def encode_columns(row: Row, names: Sequence[str]) -> str | None:
+    """Return a row's values for the column `names` as a JSON object, or None if `names` is empty.
+
+    A column that the row lacks has the value null. A value that JSON cannot represent, such as a date, becomes text.
+
+    Raises:
+        DataError: A value is a record that contains a field such as `answer`.
+    """
+    values = {name: None if (value := lookup(row.values, name)) is MISSING else value for name in names}
+    for name, value in values.items():
+        if field := _find_answer_field(parsed(value) if isinstance(value, str) else value):
+            raise DataError(
+                f"{row.where}: voting.columns names the column {name!r}, whose field {field!r} can hold the "
+                "ground-truth answer. Answers must stay out of training. Name only the fields that you need, in the "
+                f"form {name}.FIELD."
+            )
+    return json.dumps(values, default=str) if names else None
+
+
+def _find_answer_field(value: Any) -> str | None:
+    if not isinstance(value, Mapping):
+        return None
+    found = (key if fold(key) in _ANSWER_FIELDS else _find_answer_field(inner) for key, inner in value.items())
+    return next(filter(None, found), None)
+
+
+def require_columns(sources: Sequence[DataSource], names: Sequence[str], values: Iterable[Mapping[str, Any]]) -> None:
+    """Raise `DataError` if one of the column `names` is empty for every prompt. `values` has one entry per prompt."""
+    empty = list(names)
+    for one in values:
+        if not (empty := [name for name in empty if one.get(name) is None]):
+            return
+    raise DataError(
+        f"voting.columns names the column {empty[0]!r}, but no training prompt has a value for it. Correct the name; "
+        f"{describe(columns_of(sources[0]), empty[0])}"
+    )
+
+
+def columns_by_prompt(config: RunConfig | None) -> dict[str, dict[str, Any]]:
+    """Map the ID of each training and evaluation prompt to its values of the columns in `voting.columns`.
+
+    Stored groups do not include these values, so tools that vote on stored groups read them from the data again. The
+    result is empty if the setting is empty.
+    """
+    found: dict[str, dict[str, Any]] = {}
+    if config is None or not (names := config.voting.columns):
+        return found
+    for sources in (config.data.train, config.evaluation.data):
+        for given, identity in zip(map(resolved, sources), source_identities(sources), strict=True):
+            source = detect_prompt_column(given, columns_of(given))
+            wanted = columns_to_read(source, names) | top_level([source.columns.id] if source.columns.id else [])
+            for row in read_rows(source, wanted):
+                found |= dict.fromkeys(row_ids(row, source, identity), json.loads(encode_columns(row, names) or "{}"))
+    return found
