@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Annotated, Any, Literal
 
-from pydantic import Field
+from pydantic import Field, field_validator
 
 from .sections import NonNegativeFloat, NonNegativeInt, Plugin, PositiveFloat, PositiveInt, Section, UserPath
 
@@ -132,7 +132,15 @@ class LoraSection(Section):
     alpha: PositiveFloat = 32.0
     """LoRA scaling parameter. The adapter's output is multiplied by alpha / rank."""
     target_modules: tuple[str, ...] = ()
-    """Names of the linear layers that get LoRA adapters. Empty selects all linear layers except the output layer."""
+    """Names of the linear layers that get LoRA adapters, such as `[q_proj, v_proj]`. An empty list or `all-linear`
+    selects all linear layers except the output layer.
+    """
+
+    @field_validator("target_modules", mode="before")
+    @classmethod
+    def _accept_string(cls, value: Any) -> Any:
+        """Accept one name, or several names separated by commas, in place of a list."""
+        return value.replace(",", " ").split() if isinstance(value, str) else value
 
 
 _OF_MICRO_BATCHES = "Quorum (learner.max_tokens_per_micro_batch and learner.updates_per_step)"

@@ -7,6 +7,7 @@ merged copies, which have the base model's parameter names.
 
 from __future__ import annotations
 
+from collections import Counter
 from copy import copy
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,37 +20,42 @@ from quorum.configs.learner_sections import LoraSection
 from quorum.errors import DataError
 from quorum.wire import merge_adapter
 
+from .lora_targets import SETTING, describe_choices, linear_layers, matches, select_layers, selects_all, target_problems
 from .zero import ZeroEngine, shape_of
 
 ADAPTER = "default"
 _BASE = ".base_layer"
 
 
-def add_adapters(model: nn.Module, section: LoraSection) -> None:
+def add_adapters(model: Any, section: LoraSection) -> None:
     """Add adapters to a model's linear layers in place, and freeze all other parameters. New adapters change no output.
 
+    A target that matches no layer is skipped, so that stored runs with such targets still load. The checks before a
+    run refuse such targets in a new run.
+
     Raises:
-        DataError: `section.target_modules` matches no layer, or matches a layer that is not linear.
+        DataError: `section.target_modules` selects no layer, or peft cannot add exactly the selected adapters.
     """
     from peft import LoraConfig, inject_adapter_in_model
-    from peft.tuners.lora import Linear
 
-    config = LoraConfig(
-        r=section.rank,
-        lora_alpha=section.alpha,
-        target_modules=sorted(section.target_modules) or "all-linear",
-        task_type="CAUSAL_LM",
-    )
+    targets, choices = section.target_modules, describe_choices(model)
+    layers = select_layers(linear_layers(model), targets)
+    if not layers:
+        raise DataError(f"{SETTING} selects no layer: {' '.join(target_problems(model, targets))} {choices}")
+    names = {layer.name for layer in layers}
+    matched = names if selects_all(targets) else {one for one in targets if any(matches(name, one) for name in names)}
+    config = LoraConfig(r=section.rank, lora_alpha=section.alpha, target_modules=sorted(matched), task_type="CAUSAL_LM")
     try:
         inject_adapter_in_model(config, model, ADAPTER)
     except ValueError as error:
-        raise DataError(f"Cannot use learner.lora.target_modules={list(section.target_modules)}: {error}") from error
-    others = sorted(name for name, layer in _adapters(model).items() if not isinstance(layer, Linear))
-    if others:
+        raise DataError(f"peft cannot use {SETTING}={list(targets)}: {error} {choices}") from error
+    if different := sorted(names ^ _adapters(model).keys()):
         raise DataError(
-            f"learner.lora.target_modules matches {', '.join(others)}, but only linear layers can have adapters. "
-            "Remove these layers from the setting."
+            f"{SETTING} matches {', '.join(different)}, but only linear layers can have adapters. Use longer names "
+            "that exclude these layers, such as self_attn.q_proj instead of q_proj."
         )
+    if any(layer.is_tied for layer in layers):  # An export then holds the adapted layer as a separate weight.
+        model.config.tie_word_embeddings = model.config.get_text_config().tie_word_embeddings = False
     if getattr(model, "is_gradient_checkpointing", False):
         model.enable_input_require_grads()  # Checkpointed layers need an input that requires a gradient.
 
@@ -66,6 +72,8 @@ class Weight:
     """The adapter's factor, alpha / rank."""
     is_transposed: bool = False
     """Whether the layer stores its weight as [inputs, outputs]."""
+    is_untied: bool = False
+    """Whether the base model shares this weight between layers, but an adapter makes this layer's copy differ."""
 
     @torch.no_grad()
     def read(self) -> Tensor:
@@ -80,23 +88,39 @@ class Weight:
 
 
 def published_weights(model: nn.Module) -> list[Weight]:
-    """List a model's weights under the base model's names and in its order. Tied weights appear once."""
-    adapters = _adapters(model)
+    """List a model's weights under the base model's names and in its order.
+
+    A tied weight appears once, and once more for each layer that adds an adapter to it.
+
+    Raises:
+        DataError: a trainable parameter is part of no listed weight, so samplers and exports would lack its training.
+    """
+    adapters = {name: layer for name, layer in _adapters(model).items() if ADAPTER in layer.lora_A}
     of_adapters = {id(part) for layer in adapters.values() for part in _parts(layer)}
-    weights = []
-    for name, parameter in model.named_parameters():
-        if id(parameter) in of_adapters:
-            continue
-        layer_name, _, kind = name.rpartition(".")
-        layer = adapters.get(layer_name.removesuffix(_BASE)) if kind == "weight" else None
-        weights.append(
-            Weight(
-                base_name(name),
+    num_owners = Counter(id(one) for module in model.modules() for one in module.parameters(recurse=False))
+    weights, listed = [], set[int]()
+    for module_name, module in model.named_modules():
+        for kind, parameter in module.named_parameters(recurse=False):
+            layer = adapters.get(module_name.removesuffix(_BASE)) if kind == "weight" else None
+            is_peft_parameter = id(parameter) in of_adapters or (
+                hasattr(model, "peft_config") and parameter.requires_grad
+            )
+            if is_peft_parameter or (layer is None and id(parameter) in listed):
+                continue
+            weight = Weight(
+                base_name(f"{module_name}.{kind}".removeprefix(".")),
                 shape_of(parameter),
                 (parameter, *(_parts(layer) if layer else ())),
                 scale=layer.scaling[ADAPTER] if layer else 0.0,
                 is_transposed=bool(layer and layer.fan_in_fan_out),
+                is_untied=layer is not None and num_owners[id(parameter)] > 1,
             )
+            weights.append(weight)
+            listed.update(map(id, weight.sources[1:] if weight.is_untied else weight.sources))
+    if lost := [name for name, one in model.named_parameters() if one.requires_grad and id(one) not in listed]:
+        raise DataError(
+            f"The learner would train {len(lost)} parameters that cannot be merged into the model's weights, such as "
+            f"{lost[0]}. The samplers and the exported model would lack them. Remove their layers from {SETTING}."
         )
     return weights
 

@@ -87,6 +87,7 @@ class Rank:
         self._connections: dict[tuple[WeightsOf, str], Connection] = {}
         """Open connections to the samplers, keyed by ("policy" or "average", name of the transfer backend)."""
         self._offloader: CpuOffloader | None = None
+        self._has_loaded_checkpoint = False
         self._prepare_environment()
 
     def _prepare_environment(self) -> None:
@@ -297,6 +298,7 @@ class Rank:
                 config.rollout.dtype,
                 min(config.sync.bucket_mib, DEVICES[self.settings.device].bucket_mib) << 20,
                 only_adapters=config.sync.lora == "adapters",
+                skips_untied=self._has_loaded_checkpoint,
             )
         self._published[of] = version
         return self._weights[of].manifest(version, incarnation)
@@ -379,6 +381,7 @@ class Rank:
         for file in sorted(directory.rglob("*.pt")):  # Every rank checks all files, so none has to wait for another.
             check_safe_to_load(file)
         state = self._models.load(directory, manifest)
+        self._has_loaded_checkpoint = True
         updater.num_updates = state["num_updates"]
         updater.kl_coefficient = state.get("kl_coefficient", updater.kl_coefficient)
         self._report("loaded")

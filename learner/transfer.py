@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from quorum.errors import EngineDied, EngineTimeout, WeightSyncError, is_actor_death, reason
+from quorum.errors import DataError, EngineDied, EngineTimeout, WeightSyncError, is_actor_death, reason
 from quorum.machine import one_thread
 from quorum.types import TransferInit, WeightBackend, WeightManifest, WeightReceipt, WeightUpdate
 from quorum.wire import TransferAborted, bucket_bytes, checksum, join_gloo, layout, plan_buckets, raw_bytes
@@ -280,7 +280,14 @@ class PolicyWeights:
     """
 
     def __init__(
-        self, model: nn.Module, engine: ZeroEngine, dtype: str, max_bytes: int, *, only_adapters: bool = False
+        self,
+        model: nn.Module,
+        engine: ZeroEngine,
+        dtype: str,
+        max_bytes: int,
+        *,
+        only_adapters: bool = False,
+        skips_untied: bool = False,
     ) -> None:
         """Plan which tensors to send, without reading any.
 
@@ -290,10 +297,22 @@ class PolicyWeights:
             dtype: the samplers' dtype, such as "bfloat16".
             max_bytes: size of a bucket, which is also the most that is gathered together.
             only_adapters: whether to send only the LoRA matrices. Samplers then read the base weights from disk.
+            skips_untied: whether to leave out an adapter on a tied weight instead of refusing it. Earlier releases
+                left it out, and their runs continue in the same way.
+
+        Raises:
+            DataError: the samplers cannot receive one of the adapters.
         """
         from .export import adapter_matrices, plan_merges, published_parts
 
-        published = published_parts(model, dtype)
+        parts = published_parts(model, dtype)
+        untied = [weight.name for part in parts for weight in part.weights if weight.is_untied]
+        if untied and not skips_untied:
+            raise DataError(
+                f"The samplers cannot receive the LoRA adapter of {untied[0]}, because the model shares this weight "
+                "with another layer. Start a new run without this layer in learner.lora.target_modules."
+            )
+        published = [part for part in parts if not any(weight.is_untied for weight in part.weights)]
         self._parts = adapter_matrices(published) if only_adapters else published
         self._merges = plan_merges(published) if only_adapters else ()
         self._engine, self.max_bytes = engine, max_bytes

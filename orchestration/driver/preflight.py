@@ -48,6 +48,7 @@ from ..cluster.running_cluster import nodes_at, total_resources
 from ..guard.guard import make_detectors
 from ..monitoring.trackers.registry import SINKS, temporary_store_problems
 from ..planning.capacity import check_disk_space, check_gpu_dtypes, check_memory, disk_lines, with_gpu_budget
+from ..planning.lora_checks import check_lora
 from ..records.guard_record import GuardRecord
 from ..records.run_dir import already_exists_error, cannot_create_error, suffix_reader
 from .guard_actions import switched
@@ -295,7 +296,7 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True) ->
         attempt(check_tokens, [train, evaluation], model, tokenizer)
     notes = prompt_notes(train, evaluation) + setting_notes(config, len(train.prompts))
     notes += attempt(answer_notes, config.data.train, config.evaluation.data) or []
-    notes += attempt(check_disk_space, config, None if mode == "rollout_only" else model) or []
+    notes += attempt(_check_learner, config, None if mode == "rollout_only" else model, new_run) or []
     memory: list[str] = []
     if plan is not None and model is not None:
         prompts = train if train.prompts else evaluation
@@ -311,6 +312,13 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True) ->
     return Preflight(
         plan, model, train, evaluation, dispenser, teacher, source, base, tuple(notes), tuple(memory), sample
     )
+
+
+def _check_learner(config: RunConfig, model: ModelFacts | None, new_run: bool) -> list[str]:
+    """Check the LoRA settings and the disk space for checkpoints, and return notes. Do nothing if `model` is None."""
+    if model is None:
+        return []
+    return check_lora(config, is_resumed=not new_run and config.run_path.exists()) + check_disk_space(config, model)
 
 
 def _sample(

@@ -12,6 +12,7 @@ from quorum.configs.learner_sections import LoraSection
 from quorum.configs.schema import ModelSection
 from quorum.data.model_files import require_hub, require_model_path
 from quorum.errors import ConfigError, DataError
+from quorum.learner.lora_targets import LinearLayer, linear_layers, select_layers
 
 KV_CACHE_LAYER_TYPES = ("full_attention", "sliding_attention", "chunked_attention")
 """The transformers layer types that have a KV cache. Other types, such as linear attention, have a fixed-size state."""
@@ -34,8 +35,8 @@ class ModelShape:
     vocabulary: int
     parameters: tuple[tuple[str, tuple[int, ...]], ...]
     """The (name, shape) of every parameter. Tied parameters appear once."""
-    linears: tuple[tuple[str, int, int], ...]
-    """The (name, inputs, outputs) of each linear layer that LoRA can adapt, which excludes the output layer."""
+    linears: tuple[LinearLayer, ...]
+    """The layers that can get LoRA adapters."""
     kv_layers: int
     """The number of layers with a KV cache. Sliding-window layers are counted as if they cached every token."""
     used_experts: float = 1.0
@@ -89,9 +90,7 @@ class ModelShape:
 
     def adapter_parameters(self, lora: LoraSection) -> int:
         """Return the number of parameters in the LoRA adapters."""
-        wanted = set(lora.target_modules)
-        chosen = [one for one in self.linears if not wanted or one[0].rpartition(".")[2] in wanted]
-        return lora.rank * sum(inputs + outputs for _, inputs, outputs in chosen)
+        return lora.rank * sum(layer.num_features for layer in select_layers(self.linears, lora.target_modules))
 
 
 def read_shape(model: ModelSection) -> ModelShape:
@@ -100,12 +99,17 @@ def read_shape(model: ModelSection) -> ModelShape:
     Raises:
         DataError: the configuration cannot be read, or does not describe a causal language model.
     """
+    return shape_of(read_model_config(model), model.path, trust_remote_code=model.trust_remote_code)
+
+
+def read_model_config(model: ModelSection) -> Any:
+    """Return a model's transformers configuration. Raise DataError if it cannot be read."""
     from transformers import AutoConfig
 
     require_model_path(model)
     try:
         require_hub(model)
-        config = AutoConfig.from_pretrained(
+        return AutoConfig.from_pretrained(
             model.path, revision=model.revision, trust_remote_code=model.trust_remote_code
         )
     except (OSError, ValueError, KeyError) as error:
@@ -114,7 +118,6 @@ def read_shape(model: ModelSection) -> ModelShape:
             f"{model.path}: cannot read the model configuration: {words[:300]}. Planning needs a directory with "
             "config.json, or a Hugging Face Hub name and network access."
         ) from error
-    return shape_of(config, model.path, trust_remote_code=model.trust_remote_code)
 
 
 def count_parameters(model: ModelSection) -> int | None:
@@ -178,22 +181,31 @@ def _used_experts(text: Any) -> float:
     return min(1.0, used / num_experts) if num_experts and used else 1.0
 
 
-def shape_of(config: Any, name: str, *, trust_remote_code: bool = False) -> ModelShape:
-    """Build the model on the meta device and return its dimensions.
+def build_on_meta_device(config: Any, name: str, *, trust_remote_code: bool = False) -> Any:
+    """Build a causal language model whose parameters have shapes but no data. `name` is used in errors.
 
     Raises:
-        DataError: transformers cannot build a causal language model from `config`, or its dimensions are missing.
+        DataError: transformers cannot build a causal language model from `config`.
     """
     import torch
     from transformers import AutoModelForCausalLM
 
     try:
         with torch.device("meta"):
-            model = AutoModelForCausalLM.from_config(config, trust_remote_code=trust_remote_code)
+            return AutoModelForCausalLM.from_config(config, trust_remote_code=trust_remote_code)
     except (ValueError, KeyError, ImportError) as error:
         raise DataError(
             f"{name}: transformers cannot build a causal language model from its configuration: {error}"
         ) from error
+
+
+def shape_of(config: Any, name: str, *, trust_remote_code: bool = False) -> ModelShape:
+    """Build the model on the meta device and return its dimensions.
+
+    Raises:
+        DataError: transformers cannot build a causal language model from `config`, or its dimensions are missing.
+    """
+    model = build_on_meta_device(config, name, trust_remote_code=trust_remote_code)
     text = config.get_text_config()
     heads, hidden = getattr(text, "num_attention_heads", None), getattr(text, "hidden_size", None)
     if not heads or not hidden:
@@ -202,12 +214,6 @@ def shape_of(config: Any, name: str, *, trust_remote_code: bool = False) -> Mode
             "speed needs both fields. Check the model's config.json."
         )
     kinds = getattr(text, "layer_types", None) or ()
-    head = model.get_output_embeddings()
-    linears = [
-        (name, module.in_features, module.out_features)
-        for name, module in model.named_modules()
-        if isinstance(module, torch.nn.Linear) and module is not head
-    ]
     return ModelShape(
         name=name,
         hidden=hidden,
@@ -218,7 +224,7 @@ def shape_of(config: Any, name: str, *, trust_remote_code: bool = False) -> Mode
         intermediate=getattr(text, "intermediate_size", None) or 4 * hidden,
         vocabulary=text.vocab_size,
         parameters=tuple((name, tuple(parameter.shape)) for name, parameter in model.named_parameters()),
-        linears=tuple(linears),
+        linears=linear_layers(model),
         used_experts=_used_experts(text),
         kv_layers=sum(kind in KV_CACHE_LAYER_TYPES for kind in kinds) if kinds else text.num_hidden_layers,
     )

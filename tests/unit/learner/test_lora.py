@@ -1,6 +1,8 @@
 """LoRA in a single process: which parameters train, and which weights are sent to samplers."""
 
+import contextlib
 import copy
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,9 +12,13 @@ transformers = pytest.importorskip("transformers")
 
 from quorum.configs.learner_sections import LoraSection  # noqa: E402
 from quorum.errors import DataError  # noqa: E402
-from quorum.learner.lora import add_adapters, published_weights  # noqa: E402
+from quorum.learner.export import collect_state  # noqa: E402
+from quorum.learner.lora import add_adapters, collect_adapter, published_weights, write_adapter  # noqa: E402
+from quorum.learner.transfer import PolicyWeights  # noqa: E402
+from tests.families import FAMILIES, make_family  # noqa: E402
 
 TOKENS = torch.tensor([[3, 7, 11, 2, 9]])
+UNSHARDED = SimpleNamespace(device=torch.device("cpu"), gathered=lambda sources: contextlib.nullcontext())
 
 
 def qwen2():
@@ -86,3 +92,77 @@ def test_the_sum_is_formed_in_float32_from_bfloat16_parts():
 def test_invalid_target_modules_are_named_in_the_error(target, said):
     with pytest.raises(DataError, match=said):
         add_adapters(qwen2(), LoraSection(rank=4, target_modules=(target,)))
+
+
+def trained_parameters(model):
+    return {name: one for name, one in model.named_parameters() if one.requires_grad}
+
+
+@pytest.mark.parametrize("make", [qwen2, gpt2, lambda: make_family("gemma3_text")])
+@pytest.mark.parametrize("targets", [(), "all-linear", ["all-linear"]])
+def test_default_and_all_linear_give_the_adapters_of_pefts_all_linear(make, targets):
+    """The names, order and initial values must be peft's, because stored runs were trained with them."""
+    from peft import LoraConfig, inject_adapter_in_model
+
+    expected = make()
+    inject_adapter_in_model(LoraConfig(r=4, target_modules="all-linear"), expected)
+    model = make()
+    add_adapters(model, LoraSection(rank=4, target_modules=targets))
+    ours, theirs = trained_parameters(model), trained_parameters(expected)
+    assert list(ours) == list(theirs) and all(torch.equal(ours[name], theirs[name]) for name in ours)
+
+
+@pytest.mark.parametrize(
+    ("family", "is_tied", "targets"),
+    [
+        *((family, False, ()) for family in (*FAMILIES, "phi3")),
+        ("llama", False, ("q_proj", "lm_head")),
+        ("llama", True, ("q_proj", "lm_head")),
+        ("llama", True, ("layers.1.self_attn.q_proj", "mlp.up_proj")),
+    ],
+)
+def test_merged_export_and_exported_adapter_both_equal_the_trained_model(tmp_path, family, is_tied, targets):
+    from peft import PeftModel
+
+    base = make_family(family, tie_word_embeddings=is_tied).float()
+    made = adapted(base, target_modules=targets)
+    expected = made(TOKENS).logits
+    assert not torch.allclose(base(TOKENS).logits, expected, atol=1e-3)
+    state = collect_state(made, UNSHARDED, "float32", keep=True)
+    made.save_pretrained(tmp_path, state_dict=state, save_original_format=False)
+    merged = transformers.AutoModelForCausalLM.from_pretrained(tmp_path, dtype=torch.float32)
+    assert torch.allclose(merged(TOKENS).logits, expected, atol=1e-4)
+    write_adapter(made, collect_adapter(made, UNSHARDED, "float32", keep=True), "base", tmp_path / "adapter")
+    assert torch.allclose(PeftModel.from_pretrained(base, tmp_path / "adapter")(TOKENS).logits, expected, atol=1e-4)
+
+
+def test_adapter_on_a_tied_output_layer_is_refused_for_samplers_unless_an_older_run_continues():
+    model = qwen2()
+    made = adapted(model, target_modules=("q_proj", "lm_head"))
+    with pytest.raises(DataError, match="cannot receive the LoRA adapter of lm_head.weight"):
+        PolicyWeights(made, UNSHARDED, "float32", 1 << 20)
+    sent = dict(PolicyWeights(made, UNSHARDED, "float32", 1 << 20, skips_untied=True))
+    assert list(sent) == [name for name, _ in model.named_parameters()]
+    assert torch.equal(sent["model.embed_tokens.weight"], model.model.embed_tokens.weight)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"target_modules": ["q_proj"], "use_dora": True},
+        {"target_modules": ["q_proj"], "lora_bias": True},
+        {"target_modules": ["embed_tokens"]},
+    ],
+)
+def test_trainable_parameter_that_no_weight_contains_is_refused(options):
+    from peft import LoraConfig, inject_adapter_in_model
+
+    model = inject_adapter_in_model(LoraConfig(r=4, **options), qwen2())
+    with pytest.raises(DataError, match="cannot be merged into the model's weights"):
+        published_weights(model)
+
+
+@pytest.mark.parametrize("ignored", ["v_prj", "all-linear"])
+def test_learner_skips_the_unmatched_targets_of_a_stored_run(ignored):
+    made = adapted(qwen2(), target_modules=("q_proj", ignored))
+    assert list(trained_parameters(made)) == list(trained_parameters(adapted(qwen2(), target_modules=("q_proj",))))
