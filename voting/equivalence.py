@@ -1,4 +1,4 @@
-"""Equivalences decide whether two answers are the same: as text, as numbers, symbolically or by a custom function.
+"""Equivalences decide whether two answers are the same: as text, as numbers, symbolically or by their result.
 
 An equivalence works in two steps. First, `key` normalizes each answer to a string, its key. Answers with equal keys are
 the same. Second, `relate` compares the distinct keys, for example to find that "1/2" equals "0.5". It receives the keys
@@ -11,16 +11,18 @@ process.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence, Set
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence, Set
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import combinations
-from typing import Annotated, Any, Literal
+from pathlib import Path
+from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, field_validator
+from pydantic import Field, field_validator, model_validator
 
 from quorum.configs.schema import Plugin
 from quorum.configs.validation import choose
+from quorum.errors import DataError
 from quorum.registry import Entry, Options, Registry
 from quorum.types import Outcome
 
@@ -30,7 +32,9 @@ from .answers.numeric import numbers_equal, numeric_value
 from .answers.reasoning_gym_scorers import check_task
 from .answers.spelling import to_halfwidth
 from .answers.wording import layout_free_key, normalize
+from .extractors.sql import trim_query
 from .job_runner import Ask, JobResult, JobStatus, Steps
+from .sql_execution import RESULT, Database, find_database
 
 _PLAIN_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,14}")
 """Matches a plain integer without leading zeros. Two such integers can be compared as text, without math-verify."""
@@ -52,6 +56,11 @@ class Relation:
 
     For example, "12 cm" and "12 m" must stay apart even though both equal "12".
     """
+    results: Mapping[str, str] = field(default_factory=dict)
+    """For answers that are executed, such as SQL queries, a summary of each answer's result.
+
+    The summary is stored as the completion's answer, so that answers from different steps can be compared as text.
+    """
 
 
 class Equivalence:
@@ -71,6 +80,24 @@ class Equivalence:
     def __init__(self, options: Any = None, *, is_first: bool = False) -> None:
         """Store the options. `is_first` selects the behavior of the first release, which older runs need."""
         self._options, self._is_first = options, is_first
+
+    @property
+    def has_unique_answers(self) -> bool:
+        """Whether equivalent answers are always stored as the same text, so that votes from earlier steps can match."""
+        return self.is_by_key
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        """The names of the data columns that `for_prompt` needs."""
+        return ()
+
+    def for_prompt(self, columns: Mapping[str, Any]) -> Equivalence:
+        """Return the equivalence that compares the answers to one prompt, given that prompt's data columns by name.
+
+        Raises:
+            DataError: A needed column is missing, or names a file that cannot be used.
+        """
+        return self
 
     def key(self, answer: str) -> str | None:
         """Return the canonical form of an answer, or None to abstain. Answers with equal keys are always equivalent."""
@@ -238,6 +265,94 @@ class MathVerify(Equivalence):
         return _relation(outcomes, pairs, results, lambda i: has_unit(keys[i]))
 
 
+class SqlOptions(Options):
+    """Options of the `sql` equivalence. Set either `databases` or `column`."""
+
+    databases: tuple[str, ...] = ()
+    """The paths of the SQLite files on which the queries of all prompts run."""
+    column: str | None = None
+    """The data column that holds the path of each prompt's SQLite file, or a list of such paths."""
+    directory: str = "."
+    """The directory at which relative database paths start."""
+    ordered: bool = False
+    """Whether two queries must return their rows in the same order to be equal."""
+    max_steps: Annotated[int, Field(ge=1000)] = 20_000_000
+    """A query casts no vote if it needs more SQLite instructions than this, over all of its databases together."""
+    max_rows: Annotated[int, Field(ge=1)] = 100_000
+    """A query casts no vote if it returns more rows than this, over all of its databases together."""
+
+    @field_validator("databases", mode="before")
+    @classmethod
+    def _accept_one_path(cls, value: Any) -> Any:
+        return (value,) if isinstance(value, str) else value
+
+    @model_validator(mode="after")
+    def _check_one_source(self) -> Self:
+        if bool(self.databases) == bool(self.column):
+            raise ValueError(
+                "The sql equivalence needs exactly one of two options. Set `databases` to the SQLite files for all "
+                "prompts, or set `column` to the data column that names each prompt's files."
+            )
+        return self
+
+
+class Sql(Equivalence):
+    """Treats two SQL queries as equivalent if they return the same rows on each of the prompt's SQLite databases.
+
+    A query casts no vote if it fails, exceeds a limit, reads no table or has an empty result.
+    """
+
+    preload = ("quorum.voting.sql_execution",)
+
+    def __init__(self, options: SqlOptions, databases: tuple[Database, ...] = ()) -> None:
+        super().__init__(options)
+        self._databases = databases
+
+    @property
+    def has_unique_answers(self) -> bool:
+        return True
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        return (self._options.column,) if self._options.column else ()
+
+    def database_paths(self, columns: Mapping[str, Any]) -> list[Path]:
+        """Return the paths of a prompt's databases, given its data columns. Raise `DataError` if it names none."""
+        options: SqlOptions = self._options
+        value = options.databases or columns.get(options.column or "")
+        paths = [value] if isinstance(value, str) else value
+        if not (isinstance(paths, list | tuple) and paths and all(isinstance(path, str) and path for path in paths)):
+            raise DataError(
+                f"The data column {options.column!r} must hold the path of a SQLite file or a list of such paths, but "
+                f"a prompt has {value!r}. Fill in the column, or correct voting.equivalence.options.column."
+            )
+        return [Path(options.directory, path) for path in paths]
+
+    def for_prompt(self, columns: Mapping[str, Any]) -> Sql:
+        return Sql(self._options, tuple(map(find_database, self.database_paths(columns))))
+
+    def key(self, answer: str) -> str | None:
+        return trim_query(answer)
+
+    def relate(self, keys: Sequence[str]) -> Steps[Relation]:
+        """Run each query once and pair those with equal results. A stored result summary stands for its query."""
+        options: SqlOptions = self._options
+        results = {key: key for key in keys if RESULT.fullmatch(key)}
+        outcomes = dict.fromkeys(keys, Outcome.ANSWERED)
+        if queries := [key for key in keys if key not in results]:
+            databases = self._databases or self.for_prompt({})._databases
+            settings = (databases, options.ordered, options.max_steps, options.max_rows)
+            jobs = yield Ask("quorum.voting.sql_execution:run_query", tuple((query,) for query in queries), settings)
+            for query, job in zip(queries, jobs, strict=True):
+                outcome, summary = job.value if job.status is JobStatus.DONE else (outcome_of(job), None)
+                outcomes[query] = Outcome(outcome)
+                if summary is not None:
+                    results[query] = summary
+        answered = [i for i, key in enumerate(keys) if key in results]
+        pairs = frozenset((i, j) for i, j in combinations(answered, 2) if results[keys[i]] == results[keys[j]])
+        return Relation(tuple(outcomes.values()), pairs, results=results)
+
+
 def pairwise(function: Callable[[str, str], bool]) -> Entry[Any]:
     """Create an equivalence registry entry from a custom `function(first, second) -> bool`.
 
@@ -301,6 +416,7 @@ EQUIVALENCES: Registry = {
     "numeric": Entry(Numeric, NumericOptions),
     "raw": Entry(Raw),
     "reasoning_gym": Entry(ReasoningGym, ReasoningGymOptions),
+    "sql": Entry(Sql, SqlOptions),
     "exact_1": Entry(partial(Exact, is_first=True), ExactOptions),
     "math_verify_1": Entry(partial(MathVerify, is_first=True), MathVerifyOptions),
     "numeric_1": Entry(partial(Numeric, is_first=True), NumericOptions),

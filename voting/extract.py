@@ -34,6 +34,7 @@ from .extractors.marked import (
     extract_reasoning_gym,
     extract_regex,
 )
+from .extractors.sql import extract_sql
 from .extractors.stated import ChoiceOptions, extract_choice, extract_final_answer
 
 ExtractorFunction = Callable[[str, Any], str | None]
@@ -150,6 +151,7 @@ EXTRACTORS: Registry = {
     "choice": ExtractorEntry(extract_choice, ChoiceOptions, is_linear=True),
     "reasoning_gym": ExtractorEntry(extract_reasoning_gym, ReasoningGymOptions, is_linear=True),
     "text": ExtractorEntry(extract_text, is_linear=True),
+    "sql": ExtractorEntry(extract_sql, is_linear=True),
     "regex": ExtractorEntry(extract_regex, RegexOptions),
     "json_field": ExtractorEntry(extract_json_field, JsonFieldOptions),
     "chain": ExtractorEntry(extract_chain, ChainOptions, is_linear=_is_linear_chain),
@@ -167,7 +169,7 @@ EXTRACTORS: Registry = {
 Names that end in `_1` keep the behavior of the first release, for runs that were started with it.
 """
 
-VERBATIM = frozenset({"boxed_raw", "text", "regex"})
+VERBATIM = frozenset({"boxed_raw", "text", "regex", "sql"})
 """The extractors that return part of the text unchanged, without checking that it looks like an answer."""
 
 

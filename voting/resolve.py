@@ -230,7 +230,7 @@ def check(section: VotingSection) -> list[str]:
     problems += check_plugin(section.labels, LABEL_SOURCES, "voting.labels")
     problems += check_plugin(section.extractor, EXTRACTORS, "voting.extractor")
     problems += check_plugin(section.equivalence, EQUIVALENCES, "voting.equivalence")
-    if not problems and uses_past_votes(section) and not make_equivalence(section.equivalence).is_by_key:
+    if not problems and uses_past_votes(section) and not make_equivalence(section.equivalence).has_unique_answers:
         problems.append(
             f"voting.labels={section.labels.name} matches earlier answers by their text, so it cannot be used with "
             f"voting.equivalence={section.equivalence.name}. Set voting.equivalence to exact or raw."

@@ -70,7 +70,7 @@ def tally(
         yield from cluster(
             group.group_id,
             answers + [label.answer for label in jury.revealed],
-            equivalence,
+            equivalence.for_prompt(group.columns),
             outcomes + [Outcome.ANSWERED] * len(jury.revealed),
             num_own=len(group.completions),
             jury_alone=jury_alone,
@@ -178,7 +178,7 @@ def cluster(
     sizes = Counter(clusters[:k])
     return Tally(
         group_id=group_id,
-        answers=tuple(keys[:k]),
+        answers=tuple(key and relation.results.get(key, key) for key in keys[:k]),
         outcomes=tuple(final[:k]),
         cluster=tuple(clusters[:k]),
         sizes=tuple(sizes[number] for number in range(len(numbers))),
@@ -202,7 +202,7 @@ def _compare_keys(equivalence: Equivalence, distinct: Sequence[str], counts: Map
         outcomes[index] = outcome
     pairs, apart = (frozenset((chosen[i], chosen[j]) for i, j in given) for given in (found.pairs, found.apart))
     num_left_out = comb(len(distinct), 2) - comb(MAX_COMPARED, 2)
-    return Relation(tuple(outcomes), pairs, found.num_undecided + num_left_out, apart)
+    return Relation(tuple(outcomes), pairs, found.num_undecided + num_left_out, apart, found.results)
 
 
 def _components(votes: Sequence[int], relation: Relation, ranked: set[int]) -> list[int]:

@@ -51,6 +51,7 @@ from ..planning.capacity import check_disk_space, check_gpu_dtypes, check_memory
 from ..planning.lora_checks import check_lora
 from ..records.guard_record import GuardRecord
 from ..records.run_dir import already_exists_error, cannot_create_error, suffix_reader
+from .database_checks import check_databases
 from .guard_actions import switched
 from .labels import check_pairs, make_label_provider, needs_pairs
 from .stored_groups import GroupSource, find_groups
@@ -293,6 +294,7 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True) ->
             base = attempt(load_base_agreements, config, train) or {}
         if config.evaluation.data and mode != "train_only":
             evaluation = attempt(_load, config, config.evaluation.data, tokenizer)
+        attempt(check_databases, config.voting, [train, evaluation])
         attempt(check_tokens, [train, evaluation], model, tokenizer)
     notes = prompt_notes(train, evaluation) + setting_notes(config, len(train.prompts))
     notes += attempt(answer_notes, config.data.train, config.evaluation.data) or []

@@ -9,14 +9,18 @@ import glob
 import logging
 import os
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from quorum.configs.identity import is_path_setting
 from quorum.configs.load import find_file, preset_names, read_tree
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import flattened
+from quorum.data.voting_columns import columns_by_prompt
 from quorum.errors import ConfigError, join_names
+
+from ..driver.database_checks import database_paths
 
 NOT_UPLOADED = ("/runs/", "*.env", ".env.*", ".netrc", ".aws/", "*.pem", "*.key")
 """Patterns that are never uploaded: run directories and files that usually hold secrets. Ray also leaves out whatever
@@ -129,7 +133,7 @@ def _config_files(source: str, working_dir: Path) -> Iterator[tuple[str, str]]:
 
 
 def _input_paths(config: RunConfig, working_dir: Path) -> Iterator[tuple[str, str]]:
-    """Yield (setting name, path) for each model, data file, chat template and plug-in that may be a local file."""
+    """Yield (setting name, path) for each model, data file, database, chat template and plug-in that may be local."""
     for setting, value in flattened(config.model_dump(mode="json")):
         if isinstance(value, str) and value and is_path_setting(setting) and not _is_keyword(setting, value):
             yield setting, value
@@ -141,6 +145,18 @@ def _input_paths(config: RunConfig, working_dir: Path) -> Iterator[tuple[str, st
     for module in config.run.plugins:
         stem = module.replace(".", os.sep)
         yield from (("run.plugins", path) for path in (f"{stem}.py", f"{stem}/**/*.py"))
+    for database in database_paths(config.voting, _local_prompt_columns(config, working_dir)):
+        yield "voting.equivalence", str(database)
+
+
+def _local_prompt_columns(config: RunConfig, working_dir: Path) -> Iterator[Mapping[str, Any]]:
+    """Yield the values of `voting.columns` for each prompt whose data file is available on this machine."""
+    sources = (*config.data.train, *config.evaluation.data)
+    for source in (one for one in sources if _matching_files(working_dir, one.path)):
+        local = source.model_copy(update={"path": str(working_dir / source.path)})
+        data, evaluation = config.data.model_copy(update={"train": (local,)}), config.evaluation
+        alone = config.model_copy(update={"data": data, "evaluation": evaluation.model_copy(update={"data": ()})})
+        yield from columns_by_prompt(alone).values()
 
 
 def _is_keyword(setting: str, value: str) -> bool:

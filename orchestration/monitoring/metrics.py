@@ -370,7 +370,12 @@ def modal_answers(tallies: Sequence[Tally], prompts: Sequence[object]) -> Counte
     """
     votes: dict[object, Counter[str]] = {}
     for prompt, tally in zip(prompts, tallies, strict=True):
-        votes.setdefault(prompt, Counter()).update(dict(zip(tally.representatives, tally.sizes, strict=True)))
+        # A SQL query is stored as its result, and different queries with one result must count as one answer.
+        stored = {} if tally.jury else dict(zip(tally.cluster, tally.answers, strict=True))
+        names = [
+            name if name in tally.answers else stored.get(i) or name for i, name in enumerate(tally.representatives)
+        ]
+        votes.setdefault(prompt, Counter()).update(dict(zip(names, tally.sizes, strict=True)))
     answered = [sizes for sizes in votes.values() if any(sizes.values())]
     return Counter(min(sizes, key=lambda answer: (-sizes[answer], answer)) for sizes in answered)
 

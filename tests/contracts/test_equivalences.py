@@ -21,6 +21,9 @@ _ANSWERS = ["7", " 7.", "$7$", "8", "1/2", "0.5", "50%", "50", "Paris", "x+1", "
 _NEEDED = dict.fromkeys(("reasoning_gym", "reasoning_gym_1"), {"task": "chain_sum"})
 """Values for required options that have no default."""
 
+_NAMES = sorted(set(EQUIVALENCES) - {"sql"})
+"""The equivalences that accept any text. `sql` needs queries and a database, and has its own tests."""
+
 
 def _made(name: str) -> Equivalence:
     return make_equivalence(Plugin(name=name, options=_NEEDED.get(name, {})))
@@ -28,7 +31,7 @@ def _made(name: str) -> Equivalence:
 
 @pytest.fixture(scope="module")
 def pool() -> Iterator[Pool]:
-    preload = {spec for name in EQUIVALENCES for spec in _made(name).preload}
+    preload = {spec for name in _NAMES for spec in _made(name).preload}
     with pool_of(num_workers=2, cpu_seconds=2.0, preload=sorted(preload)) as made:
         yield made
 
@@ -39,7 +42,7 @@ def run(pool: Pool) -> Callable[[Steps[Any]], Any]:
     return lambda steps: pool.loop.run_until_complete(Asker(pool.workers).run(steps, 60))
 
 
-@pytest.fixture(params=sorted(EQUIVALENCES))
+@pytest.fixture(params=_NAMES)
 def equivalence(request: pytest.FixtureRequest) -> Equivalence:
     return _made(request.param)
 

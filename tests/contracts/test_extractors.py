@@ -14,6 +14,7 @@ from quorum.voting.extract import EXTRACTORS, extract_with, make_extractor
 _MAY_BE_EMPTY_OR_PADDED = {"boxed_raw"}
 _CHOICES = {"choice", "choice_1"}
 _READ_NO_PART_OF_THE_TEXT = {"text"}
+_NEED_A_QUERY = {"sql"}
 _READ_THINKING_TOO = {"boxed_raw", "reasoning_gym", "reasoning_gym_1", "regex", "text"}
 _PIECES = [
     *(
@@ -99,14 +100,14 @@ def test_blank_text_gives_no_answer(name: str) -> None:
     assert [make_extractor(Plugin(name=name))(text) for text in ("", " ", "\n\t")] == [None, None, None]
 
 
-@pytest.mark.parametrize("name", sorted(set(EXTRACTORS) - _READ_NO_PART_OF_THE_TEXT))
+@pytest.mark.parametrize("name", sorted(set(EXTRACTORS) - _READ_NO_PART_OF_THE_TEXT - _NEED_A_QUERY))
 def test_the_last_answer_counts(name: str) -> None:
     first, last = ("B", "D") if name in _CHOICES else ("3", "8")
     text = _EVERY_FORM.format(first) + "No, wait.\n" + _EVERY_FORM.format(last)
     assert make_extractor(Plugin(name=name))(text) == last
 
 
-@pytest.mark.parametrize("name", sorted(set(EXTRACTORS) - _READ_THINKING_TOO))
+@pytest.mark.parametrize("name", sorted(set(EXTRACTORS) - _READ_THINKING_TOO - _NEED_A_QUERY))
 def test_draft_inside_a_thinking_block_is_ignored(name: str) -> None:
     draft, answer = ("B", "D") if name in _CHOICES else ("3", "8")
     thinking = f"<think>{_EVERY_FORM.format(draft)}</think>\n"
@@ -115,7 +116,7 @@ def test_draft_inside_a_thinking_block_is_ignored(name: str) -> None:
     assert extract(thinking + _EVERY_FORM.format(answer)) == answer
 
 
-@every_extractor
+@pytest.mark.parametrize("name", sorted(set(EXTRACTORS) - _NEED_A_QUERY))
 def test_a_long_completion_before_the_answer_changes_nothing(name: str) -> None:
     answer = "D" if name in _CHOICES else "8"
     text = "We think it over, step by step. " * 400 + "\n" + _EVERY_FORM.format(answer)

@@ -1,0 +1,39 @@
+"""Checks the SQLite databases of the `sql` equivalence before a run starts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from quorum.configs.schema import VotingSection
+from quorum.data.prompts import PromptSet
+from quorum.errors import ConfigError
+from quorum.voting.equivalence import Sql, make_equivalence
+from quorum.voting.sql_execution import find_database
+
+
+def database_paths(section: VotingSection, prompts: Iterable[Mapping[str, Any]]) -> list[Path]:
+    """Return the distinct paths of the databases that voting will open. `prompts` holds each prompt's data columns.
+
+    Raises:
+        ConfigError: The column with the paths is not listed in `voting.columns`.
+        DataError: A prompt names no database.
+    """
+    equivalence = make_equivalence(section.equivalence) if section.equivalence.name == "sql" else None
+    if not isinstance(equivalence, Sql):
+        return []
+    if missing := [name for name in equivalence.columns if name not in section.columns]:
+        raise ConfigError(
+            f"The sql equivalence reads database paths from the data column {missing[0]!r}, but voting.columns does "
+            f"not list that column. Set voting.columns=[{', '.join([*section.columns, *missing])}]."
+        )
+    rows = prompts if equivalence.columns else [{}]
+    return sorted({path for columns in rows for path in equivalence.database_paths(columns)})
+
+
+def check_databases(section: VotingSection, sets: Iterable[PromptSet | None]) -> None:
+    """Open each database that the prompts in `sets` need, and raise `DataError` if one is unusable."""
+    prompts = (columns for loaded in sets if loaded is not None for columns in loaded.column("columns"))
+    for path in database_paths(section, prompts):
+        find_database(path)

@@ -1,0 +1,82 @@
+"""The `sql` extractor, which finds a query in a code block or in plain text. It runs in linear time."""
+
+from __future__ import annotations
+
+import re
+
+from quorum.registry import Options
+
+from .boxed import after_thinking
+
+_QUERY_START = r"(?:select\b|with\s[^;()]{1,200}(?:\([^;()]{0,500}\)\s{0,20}as[^;()]{0,40}|\bas\b[^;()]{0,40})\()"
+"""Matches "SELECT", or "WITH name AS (" with an optional list of columns after the name."""
+_CODE_BLOCK = re.compile(r"```(?:(?:sqlite3?|\w{0,10}sql)\b)?(.*?)```", re.IGNORECASE | re.DOTALL)
+_STARTS_WITH_QUERY = re.compile(rf"(?:\s|--[^\n]*|/\*.*?\*/)*+{_QUERY_START}", re.IGNORECASE | re.DOTALL)
+_BARE_START = re.compile(rf"(?:^|:|<\w{{1,20}}>)[ \t]*+(?=SELECT|select|WITH|with)(?=(?i:{_QUERY_START}))", re.M)
+"""Matches the place before a query at the start of a line, after a colon or after a tag.
+
+"Select" and "With" do not match, because these spellings usually start an English sentence.
+"""
+_INLINE_CODE = re.compile(r"`(select\s[^`]*)`", re.IGNORECASE)
+_TOKEN = re.compile(
+    r"""```|'[^']*'?|"[^"]*"?|`[^`]*`?|--[^\n]*|/\*.*?(?:\*/|\Z)|[();]|</\w|\n[ \t\r]*+\n\s*+""", re.DOTALL
+)
+"""Matches the parts of a query that can end it, and the quotes and comments inside which nothing ends it."""
+_CLAUSES = "from where join inner left cross on and or group having order limit union intersect except"
+_CLAUSE = re.compile(rf"(?:{'|'.join([*_CLAUSES.split(), *_CLAUSES.upper().split()])})\b")
+_BEFORE_SELECT = re.compile(r"(?:\b(?:union|all|intersect|except)|\))\s*select\b", re.IGNORECASE)
+_FULL_STOP = re.compile(r"(?<![0-9])\.\Z")
+
+
+def extract_sql(text: str, options: Options | None = None) -> str | None:
+    r"""Return the last SQL query in a completion, or None if it has none. A query starts with SELECT or WITH.
+
+    A query in a fenced code block is preferred. Next comes a query at the start of a line or after a colon or a tag,
+    and then one in inline code.
+
+    Example:
+        >>> extract_sql("Try this:\n```sql\nSELECT name FROM staff;\n```\nIt lists all names.")
+        'SELECT name FROM staff'
+        >>> extract_sql("Query: select count(*) from staff\n\nThis counts the rows.")
+        'select count(*) from staff'
+    """
+    text = after_thinking(text)
+    queries = (
+        [block for block in _CODE_BLOCK.findall(text) if _STARTS_WITH_QUERY.match(block)]
+        or _bare_queries(text)
+        or _INLINE_CODE.findall(text)
+    )
+    if not queries and _STARTS_WITH_QUERY.match(text):
+        queries = [text[: _query_end(text, 0)]]
+    return trim_query(queries[-1]) if queries else None
+
+
+def trim_query(query: str) -> str | None:
+    """Remove the whitespace around a query and the semicolons at its end. Return None if nothing is left."""
+    return query.strip().rstrip("; \t\r\n").rstrip() or None
+
+
+def _bare_queries(text: str) -> list[str]:
+    queries, position = [], 0
+    while found := _BARE_START.search(text, position):
+        position = _query_end(text, found.end())
+        queries.append(_FULL_STOP.sub("", text[found.end() : position].rstrip()))
+    return queries
+
+
+def _query_end(text: str, start: int) -> int:
+    """Return the index at which the query that begins at `start` ends.
+
+    A query ends at a semicolon, a code fence, a closing tag or a blank line. A blank line does not end the query inside
+    parentheses or before another clause, such as WHERE.
+    """
+    depth = 0
+    for token in _TOKEN.finditer(text, start):
+        depth += {"(": 1, ")": -1}.get(token[0], 0)
+        if token[0] in (";", "```") or token[0].startswith("</"):
+            return token.start()
+        if token[0].startswith("\n") and depth <= 0:
+            around = text[max(start, token.start() - 12) : token.start()] + " " + text[token.end() : token.end() + 7]
+            if not (_CLAUSE.match(text, token.end()) or _BEFORE_SELECT.search(around)):
+                return token.start()
+    return len(text)

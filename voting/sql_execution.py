@@ -1,0 +1,214 @@
+"""Runs model-written SQL queries on SQLite files, and summarizes each result as one line of text.
+
+Several independent measures keep a query from changing anything:
+
+- The file is opened read-only and immutable, so SQLite creates no journal, lock or shared-memory file.
+- An authorizer refuses every statement except a query. That includes ATTACH, VACUUM and PRAGMA.
+- No database can be attached, temporary tables stay in memory, and extensions cannot be loaded.
+
+The limits count SQLite instructions, rows and bytes instead of time, so machine load does not change a result.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import sqlite3
+from collections.abc import Sequence
+from contextlib import closing
+from functools import cache, lru_cache, partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from quorum.errors import DataError
+from quorum.types import Outcome
+
+MAX_HEAP_BYTES = 256 << 20
+"""The memory that SQLite may allocate in a worker process, for example to sort rows."""
+MAX_VALUE_BYTES = 4 << 20
+"""The size limit of a single string or blob."""
+MAX_RESULT_BYTES = 32 << 20
+"""The limit on the total length of the strings and blobs that a query returns."""
+SIGNIFICANT_DIGITS = 12
+"""Fractional numbers are rounded to this many digits, because a sum's last digits depend on the order of its terms."""
+RESULT = re.compile(r"[0-9]+ rows?: .* #[0-9a-f]{16}")
+"""Matches the result summaries that `run_query` returns."""
+_PREVIEW_ROWS, _PREVIEW_CHARACTERS = 3, 80
+_STEPS_PER_CHECK = 1000
+_QUERY_ACTIONS = (sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE)
+_REFUSED_FUNCTIONS = re.compile(
+    r"random(blob)?|current_(date|time|timestamp)|load_extension|fts3_tokenizer|sqlite_\w+", re.IGNORECASE
+)
+"""Matches the functions that load code, or whose value depends on chance, the clock or the SQLite installation."""
+_DATE_FUNCTIONS = ("date", "time", "datetime", "julianday", "unixepoch", "strftime", "timediff")
+_CLOCK_ARGUMENTS = frozenset({"now", "localtime", "utc", "subsec", "subsecond"})
+"""The arguments that can make a date function read the clock or the machine's time zone."""
+
+
+class Database(NamedTuple):
+    """A SQLite file. Its size and modification time are included so that cached results end when the file changes."""
+
+    path: str
+    size: int
+    modified_ns: int
+
+
+def find_database(path: Path) -> Database:
+    """Check that `path` is a complete SQLite database with at least one table, and return its absolute location.
+
+    Raises:
+        DataError: The file is missing, is not such a database, or has changes that are still in a journal file.
+    """
+    try:
+        path = path.expanduser().resolve()
+        status = path.stat()
+        for journal in (Path(f"{path}-wal"), Path(f"{path}-journal")):
+            if _has_pending_changes(journal):
+                raise DataError(
+                    f"The SQLite database {path} may have changes that are only in {journal.name}, which Quorum does "
+                    "not read. Close all programs that use the database, then run `PRAGMA journal_mode=DELETE` on it."
+                )
+        database = Database(str(path), status.st_size, status.st_mtime_ns)
+        tables = _table_names(database) if path.is_file() else frozenset()
+    except (OSError, ValueError, sqlite3.Error) as error:
+        raise DataError(
+            f"Cannot read the SQLite database {path}: {getattr(error, 'strerror', None) or error}. Check the path. "
+            "Relative paths start at voting.equivalence.options.directory, which defaults to the working directory. "
+            "On a cluster, every node needs the file."
+        ) from error
+    if not tables:
+        raise DataError(f"{path} is not a SQLite database with at least one table. Give the path of a database file.")
+    return database
+
+
+def _has_pending_changes(journal: Path) -> bool:
+    """Return whether a journal file is in use. SQLite deletes, empties or zeroes a journal that it no longer needs."""
+    try:
+        with journal.open("rb") as file:
+            return any(file.read(8))
+    except FileNotFoundError:
+        return False
+
+
+def _connect(database: Database) -> sqlite3.Connection:
+    return sqlite3.connect(f"{Path(database.path).as_uri()}?mode=ro&immutable=1", uri=True, isolation_level=None)
+
+
+@lru_cache(maxsize=4096)
+def _table_names(database: Database) -> frozenset[str]:
+    with closing(_connect(database)) as connection:
+        rows = connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'")
+        return frozenset(name.lower() for (name,) in rows)
+
+
+def run_query(
+    query: str, databases: Sequence[Sequence[Any]], ordered: bool, max_steps: int, max_rows: int
+) -> tuple[str, str | None]:
+    """Run a query on each database and summarize the results. Call this function only in a worker process.
+
+    Args:
+        query: One SQL statement, which may be untrusted.
+        databases: The fields of each `Database`.
+        ordered: Whether the order of the rows is part of the result.
+        max_steps: The limit on SQLite instructions, over all databases together.
+        max_rows: The limit on returned rows, over all databases together.
+
+    Returns:
+        The value of an `Outcome`, and a summary such as "2 rows: 'Ann', 'Bob' #1f0c6e3a9b7d5c42". The summary shows the
+        first rows and ends with a hash of all rows, so equal summaries mean equal results. It is None if the query
+        fails, exceeds a limit, reads no table, or returns nothing but NULL on every database.
+    """
+    execution = _Execution(max_steps, max_rows)
+    try:
+        results = [execution.rows(query, Database(*database)) for database in databases]
+    except MemoryError:
+        return Outcome.TIMED_OUT.value, None
+    except (sqlite3.Error, UnicodeError) as error:
+        is_limit = getattr(error, "sqlite_errorcode", 0) in (sqlite3.SQLITE_INTERRUPT, sqlite3.SQLITE_TOOBIG)
+        return (Outcome.TIMED_OUT if is_limit else Outcome.UNPARSED).value, None
+    if not (execution.has_read_table and execution.has_value):
+        return Outcome.UNPARSED.value, None
+    return Outcome.ANSWERED.value, _summarize(results if ordered else [sorted(rows) for rows in results])
+
+
+def _summarize(results: Sequence[Sequence[str]]) -> str:
+    """Show the first rows of the first result that has any, followed by a hash of all results."""
+    digest = hashlib.blake2b(digest_size=8)
+    for rows in results:
+        digest.update("\n".join([str(len(rows)), *rows, ""]).encode())
+    rows = next(rows for rows in results if rows)
+    preview = ", ".join(row[: _PREVIEW_CHARACTERS + 1] for row in rows[:_PREVIEW_ROWS])
+    more = " ..." if len(rows) > _PREVIEW_ROWS or len(preview) > _PREVIEW_CHARACTERS else ""
+    return f"{len(rows)} row{'s' * (len(rows) > 1)}: {preview[:_PREVIEW_CHARACTERS]}{more} #{digest.hexdigest()}"
+
+
+class _Execution:
+    """Runs one query on its databases, and tracks how much of each limit is left."""
+
+    def __init__(self, max_steps: int, max_rows: int) -> None:
+        self._steps_left, self._rows_left, self._bytes_left = max_steps, max_rows, MAX_RESULT_BYTES
+        self._tables: frozenset[str] = frozenset()
+        self.has_read_table = self.has_value = False
+
+    def rows(self, query: str, database: Database) -> list[str]:
+        """Return each row as text. Raise `MemoryError` if the result is too large, and `sqlite3.Error` on failure."""
+        self._tables = _table_names(database)
+        with closing(_connect(database)) as connection:
+            self._restrict(connection)
+            return [self._format_row(row) for row in connection.execute(query)]
+
+    def _restrict(self, connection: sqlite3.Connection) -> None:
+        connection.executescript(
+            f"PRAGMA temp_store=MEMORY; PRAGMA query_only=ON; PRAGMA hard_heap_limit={MAX_HEAP_BYTES};"
+            # The authorizer would refuse the setup that these two functions need on first use.
+            "SELECT 1 FROM json_each('[]'), json_tree('[]');"
+        )
+        connection.setlimit(sqlite3.SQLITE_LIMIT_ATTACHED, 0)
+        connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)
+        for name in _DATE_FUNCTIONS:
+            connection.create_function(name, -1, partial(_call_date_function, name), deterministic=True)
+        connection.text_factory = partial(str, encoding="utf-8", errors="surrogateescape")
+        connection.set_progress_handler(self._is_out_of_steps, _STEPS_PER_CHECK)
+        connection.set_authorizer(self._authorize)
+
+    def _is_out_of_steps(self) -> bool:
+        self._steps_left -= _STEPS_PER_CHECK
+        return self._steps_left < 0
+
+    def _authorize(self, action: int, table: str | None, name: str | None, *_: str | None) -> int:
+        if action == sqlite3.SQLITE_READ and (table or "").lower() in self._tables:
+            self.has_read_table = True
+        is_refused = action == sqlite3.SQLITE_FUNCTION and _REFUSED_FUNCTIONS.fullmatch(name or "")
+        return sqlite3.SQLITE_OK if action in _QUERY_ACTIONS and not is_refused else sqlite3.SQLITE_DENY
+
+    def _format_row(self, row: tuple[Any, ...]) -> str:
+        self._rows_left -= 1
+        self._bytes_left -= sum(len(value) if isinstance(value, str | bytes) else 8 for value in row)
+        if self._rows_left < 0 or self._bytes_left < 0:
+            raise MemoryError
+        self.has_value = self.has_value or row.count(None) < len(row)
+        text = ", ".join(map(_format_value, row))
+        return text if len(row) == 1 else f"({text})"
+
+
+def _format_value(value: object) -> str:
+    """Format a value so that equal numbers, such as 1 and 1.0, give the same text and different types do not."""
+    if isinstance(value, float):
+        rounded = value if value.is_integer() else float(f"{value:.{SIGNIFICANT_DIGITS}g}")
+        return repr(int(rounded) if rounded.is_integer() else rounded)
+    return "NULL" if value is None else repr(value)
+
+
+def _call_date_function(name: str, *arguments: Any) -> Any:
+    """Call one of SQLite's date functions. Raise `ValueError` if the call would read the clock or the time zone."""
+    words = (value.decode("latin-1") if isinstance(value, bytes) else str(value) for value in arguments)
+    has_no_date = len(arguments) <= (name == "strftime")
+    if has_no_date or any(word.partition("\0")[0].lower() in _CLOCK_ARGUMENTS for word in words):
+        raise ValueError(f"The SQL function {name} must not depend on the clock or the time zone. Pass a fixed date.")
+    return _plain_connection().execute(f"SELECT {name}({', '.join('?' * len(arguments))})", arguments).fetchone()[0]
+
+
+@cache
+def _plain_connection() -> sqlite3.Connection:
+    """Return an empty database in which the date functions are still SQLite's own."""
+    return sqlite3.connect(":memory:")
