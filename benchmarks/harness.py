@@ -225,7 +225,8 @@ def training_loop(config: RunConfig, open_stack: OpenActors | None = None) -> It
     from quorum.orchestration.records.run_dir import RunDir
     from quorum.signals import StopSignals
 
-    checked, run_dir = preflight(config, new_run=True), RunDir.create(config)
+    checked = preflight(config, new_run=True, is_simulated=open_stack is not None)
+    run_dir = RunDir.create(config)
     with StopSignals() as signals, Display(config, run_dir.path, live=False) as display:
         opened = open_attempts(config, run_dir, checked, display, signals, open_stack=open_stack or open_run_actors)
         with opened as attempts, attempts.open() as loop:

@@ -62,7 +62,15 @@ _OPERATIONAL = (
 )
 """Settings and sections that may change on resume. Any setting that is not listed here must stay the same."""
 
-_OMITTED_WHEN_UNSET = ("voting.columns", "voting.rewards", "voting.verifier")
+_OMITTED_WHEN_UNSET = (
+    "voting.columns",
+    "voting.rewards",
+    "voting.verifier",
+    "rollout.top_k",
+    "rollout.min_p",
+    "evaluation.top_k",
+    "evaluation.min_p",
+)
 """Settings that are left out of a run's hashes while they are empty, so that runs from earlier releases keep theirs."""
 
 _MEASURED = ("run.num_steps", "evaluation", "guard")
@@ -157,6 +165,7 @@ def result_fields(config: RunConfig) -> dict[str, Any]:
     """Return the settings that `result_hash` covers, as JSON values keyed by dotted name."""
     fields = dict(flattened(config.model_dump(mode="json")))
     measured = {name: value for name, value in fields.items() if _is_under(name, _MEASURED)}
+    measured = {name: value for name, value in measured.items() if value or name not in _OMITTED_WHEN_UNSET}
     paths = {name: _last_part(value, 2) for name, value in fields.items() if value and is_path_setting(name)}
     return config_identity(config) | measured | paths
 

@@ -292,13 +292,14 @@ class LearnerSection(Section):
             return self.old_logprobs
         return "current" if self.updates_per_step == 1 else "rollout"
 
-    def problems(self, *, top_p: float, num_steps: int = 0) -> list[str]:
+    def problems(self, *, top_p: float, num_steps: int = 0, top_k: int = 0, min_p: float = 0.0) -> list[str]:
         """Return an error message for each conflict that involves the learner's settings.
 
-        `top_p` and `num_steps` are the values of `rollout.top_p` and `run.num_steps`.
+        `top_p`, `top_k` and `min_p` are the `rollout` settings of those names, and `num_steps` is `run.num_steps`.
         """
         objective = [*self._schedule_problems(num_steps), *self._objective_problems()]
-        return [*objective, *self._ratio_problems(top_p), *self._layout_problems(), *self._deepspeed_problems()]
+        ratios = [*self._ratio_problems(), *self._truncation_problems(top_p, top_k, min_p)]
+        return [*objective, *ratios, *self._layout_problems(), *self._deepspeed_problems()]
 
     def _schedule_problems(self, num_steps: int) -> Iterator[str]:
         if self.schedule == "constant":
@@ -347,7 +348,20 @@ class LearnerSection(Section):
         if self.kl.target is not None and self.kl.coefficient == 0:
             yield "learner.kl.target scales learner.kl.coefficient, which is 0 and would stay 0; set it above 0"
 
-    def _ratio_problems(self, top_p: float) -> Iterator[str]:
+    def _truncation_problems(self, top_p: float, top_k: int, min_p: float) -> Iterator[str]:
+        """Yield an error for each sampling limit that would distort a ratio to the samplers' probabilities."""
+        if self.importance.mode == "off" and self.old_source != "rollout":
+            return
+        setting = "learner.importance.mode" if self.importance.mode != "off" else "learner.old_logprobs=rollout"
+        for name, value, disabled in (("top_p", top_p, 1), ("top_k", top_k, 0), ("min_p", min_p, 0)):
+            if value != disabled:
+                yield (
+                    f"rollout.{name} {value:g} with {setting} gives wrong probability ratios, because the samplers "
+                    f"report log-probabilities after {name.replace('_', '-')} and the learner does not; set "
+                    f"rollout.{name} to {disabled}, or learner.importance.mode=off with learner.old_logprobs=recompute"
+                )
+
+    def _ratio_problems(self) -> Iterator[str]:
         if self.old_logprobs == "current" and self.updates_per_step > 1:
             yield (
                 f"learner.old_logprobs=current with {self.updates_per_step} updates per step is wrong after the first "
@@ -367,13 +381,6 @@ class LearnerSection(Section):
             yield (
                 f"learner.importance.low {self.importance.low:g} applies only to mode=mask, got truncate; change the "
                 "mode or remove low"
-            )
-        if top_p < 1 and (self.importance.mode != "off" or self.old_source == "rollout"):
-            setting = "learner.importance.mode" if self.importance.mode != "off" else "learner.old_logprobs=rollout"
-            yield (
-                f"rollout.top_p {top_p:g} with {setting} gives wrong probability ratios, because the samplers report "
-                "log-probabilities after top-p and the learner does not; set rollout.top_p to 1, or "
-                "learner.importance.mode=off with learner.old_logprobs=recompute"
             )
         if self.importance.mode != "off" and self.old_source == "rollout":
             yield (

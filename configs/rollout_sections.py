@@ -7,7 +7,17 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from .sections import NonNegativeFloat, NonNegativeInt, Plugin, PositiveFloat, PositiveInt, Section, Temperature
+from .sections import (
+    MinP,
+    NonNegativeFloat,
+    NonNegativeInt,
+    Plugin,
+    PositiveFloat,
+    PositiveInt,
+    Section,
+    Temperature,
+    TopK,
+)
 
 
 class DispatchSection(Section):
@@ -117,8 +127,18 @@ class RolloutSection(Section):
     """Top-p (nucleus) sampling threshold; 1 disables it. Below 1, the sampler's and the learner's log-probabilities
     differ, because the learner does not apply top-p.
     """
+    top_k: TopK = 0
+    """Sample only from this many most likely tokens; 0 or -1 disables it. As with `top_p`, the learner does not apply
+    the limit, so its log-probabilities differ from the sampler's.
+    """
+    min_p: MinP = 0.0
+    """Sample only from tokens whose probability is at least this fraction of the most likely token's; 0 disables it. As
+    with `top_p`, the learner does not apply the limit, so its log-probabilities differ from the sampler's.
+    """
     stop: tuple[str, ...] = ()
-    """Strings that end a completion, in addition to the EOS token."""
+    """Strings that end a completion, in addition to the EOS token. The vote reads the text before the stop string. A
+    stop string that closes the answer, such as `</answer>`, stays in that text.
+    """
     dtype: Literal["bfloat16", "float16", "float32"] = "bfloat16"
     """Floating-point type of the samplers' weights. On CPUs without native bfloat16, the default is float32."""
     max_model_len: PositiveInt | None = None

@@ -17,7 +17,7 @@ from . import learner_sections, rollout_sections, sections, voting_sections
 from .learner_sections import LearnerSection
 from .node_labels import LabelSelector
 from .rollout_sections import RolloutSection
-from .sections import EvalTemperature, NonNegativeInt, Plugin, PositiveFloat, PositiveInt, Section, UserPath
+from .sections import EvalTemperature, MinP, NonNegativeInt, Plugin, PositiveFloat, PositiveInt, Section, TopK, UserPath
 from .voting_sections import VotingSection
 
 
@@ -236,6 +236,12 @@ class EvaluationSection(Section):
     """Sampling temperature for evaluation. 0 is greedy decoding."""
     top_p: Annotated[float, Field(gt=0, le=1)] = 1.0
     """Top-p (nucleus) sampling threshold for evaluation. 1 disables it."""
+    top_k: TopK = 0
+    """In evaluation, sample only from this many most likely tokens. 0 or -1 disables it."""
+    min_p: MinP = 0.0
+    """In evaluation, sample only from tokens whose probability is at least this fraction of the most likely token's. 0
+    disables it.
+    """
     second_temperature: EvalTemperature | None = None
     """Repeat each evaluation at this temperature to compute `eval/consistency_share`, the fraction of prompts with the
     same majority answer at both temperatures. None evaluates once.
@@ -427,10 +433,12 @@ class RunConfig(Section):
         """Whether the learner computes log-probabilities in an extra forward pass before a step's updates.
 
         `learner.old_logprobs=recompute` always needs this pass. A KL penalty in the reward needs it too, unless the
-        samplers already report the same log-probabilities. They do so in on-policy training with `top_p` equal to 1.
+        samplers already report the same log-probabilities. They do so in on-policy training without top-p, top-k or
+        min-p sampling.
         """
         learner, rollout = self.learner, self.rollout
-        samplers_know = rollout.top_p == 1 and self.run.mode == "train" and not any(rollout.off_policy_reasons())
+        is_truncated = rollout.top_p < 1 or rollout.top_k or rollout.min_p
+        samplers_know = not is_truncated and self.run.mode == "train" and not any(rollout.off_policy_reasons())
         return learner.old_source == "recompute" or (learner.kl.is_in_reward and not samplers_know)
 
     @property
@@ -475,7 +483,9 @@ class RunConfig(Section):
             *self.voting.problems(
                 rollout.completions_per_prompt, vote_seconds=vote_seconds, stop_decided=rollout.stop_decided
             ),
-            *self.learner.problems(top_p=rollout.top_p, num_steps=self.run.num_steps),
+            *self.learner.problems(
+                top_p=rollout.top_p, top_k=rollout.top_k, min_p=rollout.min_p, num_steps=self.run.num_steps
+            ),
         ]
 
     def _length_problems(self) -> Iterator[str]:

@@ -21,6 +21,20 @@ UserPath = Annotated[str, AfterValidator(lambda path: str(Path(path).expanduser(
 EvalTemperature = Annotated[float, Field(ge=0, le=2)]
 
 
+def _check_top_k(top_k: int) -> int:
+    if top_k == 1:
+        raise ValueError(
+            "top_k=1 always picks the most likely token, so all completions of a prompt would be equal. Use 2 or more, "
+            "or 0 for no limit. To evaluate with greedy decoding, set evaluation.temperature=0."
+        )
+    return max(top_k, 0)
+
+
+TopK = Annotated[int, Field(ge=-1), AfterValidator(_check_top_k)]
+"""A limit for top-k sampling, where 0 means no limit. vLLM also accepts -1 for no limit, so -1 is read as 0."""
+MinP = Annotated[float, Field(ge=0, lt=1)]
+
+
 class Section(BaseModel):
     """Base class of all configuration sections. Instances are immutable and reject unknown keys."""
 

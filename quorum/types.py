@@ -281,7 +281,16 @@ class SamplingSettings:
     top_k: int = 0
     """Number of most likely tokens to sample from. 0 disables top-k sampling."""
     stop: tuple[str, ...] = ()
-    """Strings that end a completion, in addition to the EOS token. They are excluded from the completion's text."""
+    """Strings that end a completion, in addition to the EOS token.
+
+    They are removed from the completion's text, except as `keeps_closing_marks` and `answer_endings` specify.
+    """
+    min_p: float = 0.0
+    """Lowest probability of a sampled token, as a fraction of the most likely token's. 0 disables min-p sampling."""
+    keeps_closing_marks: bool = True
+    """Whether the text keeps the part of a stop string that closes an open tag, bracket or code fence."""
+    answer_endings: tuple[str, ...] = ()
+    """Strings that the answer extractor needs after an answer. The text keeps them even if a stop string has them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -341,7 +350,7 @@ class Completion:
     """[T] The sampled token IDs."""
     text: str
     rollout_logprobs: Float32Array
-    """[T] Log-probability of each token under its sampling distribution, after temperature and top-p."""
+    """[T] Log-probability of each token under its sampling distribution, after temperature, top-p, top-k and min-p."""
     finish_reason: FinishReason
     """Why generation ended. "abort" means that the vote was already decided; such completions are not trained on."""
     spans: tuple[VersionSpan, ...]

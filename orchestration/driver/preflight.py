@@ -52,6 +52,7 @@ from ..planning.lora_checks import check_lora
 from ..records.guard_record import GuardRecord
 from ..records.run_dir import already_exists_error, cannot_create_error, suffix_reader
 from .database_checks import check_databases
+from .engine_checks import check_sampling
 from .guard_actions import switched
 from .labels import check_pairs, make_label_provider, needs_pairs
 from .stored_groups import GroupSource, find_groups
@@ -250,12 +251,13 @@ class _Problems:
         return None
 
 
-def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True) -> Preflight:
+def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is_simulated: bool = False) -> Preflight:
     """Check the configuration, model, data and resources before any actor starts.
 
     Args:
         new_run: whether this is a new run, whose directory must not exist yet.
         with_learner: False for a standalone evaluation, which has samplers but no learner regardless of `run.mode`.
+        is_simulated: True for a benchmark with a simulated learner, which can also train with the fake engine.
 
     Raises:
         ConfigError, DataError, ResourceError: one error that lists all problems. Its type is the first of these three
@@ -276,6 +278,7 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True) ->
     plan, gpus = attempt(_plan, config, mode, teacher.num_samplers if teacher else 0) or (None, [])
     problems.machine += _find_machine_problems(config, plan, mode)
     attempt(_check_engine, config, plan)
+    attempt(check_sampling, config, syncs_weights=mode == "train" and not is_simulated)
     if plan is not None:
         attempt(check_gpu_dtypes, config, plan, gpus)
     model = attempt(check_model_dir, config.model)

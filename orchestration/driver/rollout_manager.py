@@ -39,6 +39,7 @@ from ..cluster.fleet import uses_speculative_decoding
 from ..monitoring.trace import Tracer
 from ..records.group_state import Group, Groups, GroupState
 from ..records.log_client import GroupWriteQueue, RecoveredGroup, WriteAheadLog, is_lost
+from .sampling import for_prompt
 from .vote_scheduler import VoteScheduler
 from .weight_sync import Weights
 
@@ -100,6 +101,7 @@ class RolloutManager:
     def request(self, key: GroupKey, prompt: Prompt, sampling: SamplingSettings, version: int) -> GroupRequest:
         """Build the request for one group. Its seed depends only on the run's seed and the group's key."""
         seed = group_seed(self._config.run.seed, key)
+        sampling = for_prompt(sampling, prompt, self._config)
         return GroupRequest(key=key, prompt=prompt, sampling=sampling, seed=seed, required_version=version)
 
     def voter(self) -> Any:

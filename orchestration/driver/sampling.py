@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from quorum.configs.schema import EvaluationSection, RunConfig
+from dataclasses import replace
+
+from quorum.configs.schema import EvaluationSection, Plugin, RunConfig
 from quorum.types import (
     GroupKey,
+    Prompt,
     Role,
     SamplingSettings,
 )
+from quorum.voting.answer_endings import answer_endings, reads_closing_marks
+from quorum.voting.extract import make_extractor
 
 
 def train_sampling(config: RunConfig) -> SamplingSettings:
@@ -17,6 +22,8 @@ def train_sampling(config: RunConfig) -> SamplingSettings:
         num_completions=section.completions_per_prompt,
         temperature=section.temperature,
         top_p=section.top_p,
+        top_k=section.top_k,
+        min_p=section.min_p,
         max_completion_tokens=section.max_completion_tokens,
         stop=section.stop,
     )
@@ -31,9 +38,21 @@ def evaluation_sampling(
         num_completions=1 if is_greedy else section.completions_per_prompt,
         temperature=section.temperature,
         top_p=1.0 if is_greedy else section.top_p,
+        top_k=0 if is_greedy else section.top_k,
+        min_p=0.0 if is_greedy else section.min_p,
         max_completion_tokens=max_completion_tokens,
         stop=stop,
     )
+
+
+def for_prompt(sampling: SamplingSettings, prompt: Prompt, config: RunConfig) -> SamplingSettings:
+    """Return `sampling`, adjusted so that its stop strings do not remove text that the prompt's extractor needs."""
+    if not sampling.stop:
+        return sampling
+    configured, own = config.voting.extractor, prompt.extractor
+    extractor = make_extractor(Plugin(name=own) if own and own != configured.name else configured)
+    keeps_marks = reads_closing_marks(extractor)
+    return replace(sampling, keeps_closing_marks=keeps_marks, answer_endings=answer_endings(extractor))
 
 
 def train_key(branch: int, group_id: int) -> GroupKey:

@@ -107,7 +107,7 @@ def _prompts(path: Path, extractors: Mapping[str, str]) -> Iterator[Prompt]:
 def _check_origin(config: RunConfig, path: Path, prompt: Prompt, tokenizer: Any) -> None:
     if (path / "config.yaml").is_file():
         drawn, learned = read_config(path).rollout, config.rollout
-        for name in ("temperature", "top_p", "max_completion_tokens"):
+        for name in ("temperature", "top_p", "top_k", "min_p", "max_completion_tokens"):
             held, wanted = getattr(drawn, name), getattr(learned, name)
             if held != wanted:
                 raise ConfigError(

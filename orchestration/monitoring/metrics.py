@@ -427,7 +427,8 @@ ADVICE = {
     "rollout/truncated_share": _TRUNCATION_ADVICE,
     GAP: (
         "Check rollout.dtype, learner.precision and rollout.engine.options. Set sync.verify_every=1 to verify that "
-        "the samplers receive the correct weights"
+        "the samplers receive the correct weights. A mismatch is expected with rollout.top_p, top_k or min_p, which "
+        "only the samplers apply"
     ),
 }
 """Maps a metric to the advice in its alarm message, without the final period."""

@@ -33,6 +33,7 @@ from quorum.types import (
 )
 
 from ..engine import EngineProbe, SamplerSettings, group_of, version_spans
+from ..stop_strings import first_stop, text_until_stop
 
 
 class FakeOptions(Options):
@@ -152,6 +153,7 @@ class FakeEngine:
 
     The choice depends only on the completion's seed. Results are therefore the same for any weights and any number of
     samplers. Each byte of an answer is one token, whose ID is the byte's value plus 3. The ID 1 ends the text.
+    Stop strings end a completion as they do in a real engine.
 
     Generation time is simulated with a clock that pauses during weight updates. At most `max_running` completions are
     generated at a time, and the others wait.
@@ -387,13 +389,20 @@ class FakeEngine:
         if most := options.max_thinking_tokens:
             text = "." * int(most * random.Random(~(request.seed + index)).random() ** 3) + text
         token_ids = [byte + 3 for byte in text.encode()] + [1]
+        stop = first_stop(text, request.sampling.stop)
+        if stop is not None:
+            token_ids = token_ids[: len(text[: stop[1]].encode())]
         limit = request.sampling.max_completion_tokens
         is_cut = len(token_ids) > limit
         token_ids = token_ids[:limit]
+        if is_cut:
+            text = text[:limit]
+        elif stop is not None:
+            text = text_until_stop(text[: stop[1]], *stop, request.sampling)
         whole = Completion(
             index=index,
             token_ids=np.array(token_ids, dtype=np.int32),
-            text=text[: len(token_ids)] if is_cut else text,
+            text=text,
             rollout_logprobs=np.array([-rng.random() for _ in token_ids], dtype=np.float32),
             finish_reason="length" if is_cut else "stop",
             spans=(),

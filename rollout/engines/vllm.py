@@ -42,7 +42,7 @@ from quorum.wire import TransferAborted
 from ..engine import EngineProbe, SamplerSettings, group_of, version_spans
 from ..transfer import register
 from ..transfer.progress import ProgressFile
-from .vllm_completions import completion_text, draft_arguments, sampling_params
+from .vllm_completions import draft_arguments, finished_text, sampling_params
 from .vllm_options import engine_arguments, set_environment
 
 # ---- Capturing the output of vLLM's processes
@@ -308,15 +308,11 @@ class VllmEngine:
             raise RolloutError(f"vLLM ended completion {index} with the unexpected reason {answer.finish_reason!r}.")
         if list(sampled.token_ids) != token_ids:
             raise RolloutError(f"vLLM's log-probabilities do not match the tokens of completion {index}.")
-        text = answer.text
-        if not request.sampling.stop:
-            without_end = token_ids[:-1] if answer.finish_reason == "stop" else token_ids
-            text = completion_text(self._tokenizer, request.prompt.token_ids.tolist(), without_end)
         spans = [VersionSpan(self._versions[span.version], span.start) for span in answer.weight_versions]
         return Completion(
             index=index,
             token_ids=np.asarray(token_ids, dtype=np.int32),
-            text=text,
+            text=finished_text(self._tokenizer, request, answer),
             rollout_logprobs=np.asarray(sampled.logprobs, dtype=np.float32),
             finish_reason=answer.finish_reason,
             spans=version_spans(spans or [VersionSpan(self._versions[self.stamp], 0)]),

@@ -8,6 +8,8 @@ from typing import Any
 
 from quorum.types import GroupRequest
 
+from ..stop_strings import text_until_stop
+
 # ---- Decoding
 #
 # Each completion is decoded once, when it finishes. vLLM would decode every token as it arrives, and again for its
@@ -33,6 +35,28 @@ MAX_BEGUN_TOKENS = 3
 
 A UTF-8 character has at most four bytes, so an unfinished one has at most three, and each may be a separate token.
 """
+
+
+def finished_text(tokenizer: Any, request: GroupRequest, output: Any) -> str:
+    """Return the text that the vote reads for `output`, which is a finished vLLM `CompletionOutput` of `request`.
+
+    The text is decoded from the tokens in the same way with and without stop strings. It has no end-of-text token. A
+    stop string is removed, except for the part that ends the answer (see `rollout.stop_strings`).
+    """
+    prompt_ids, token_ids, stop = request.prompt.token_ids.tolist(), list(output.token_ids), output.stop_reason
+    if output.finish_reason != "stop":
+        return completion_text(tokenizer, prompt_ids, token_ids)
+    if not isinstance(stop, str):  # A stop token ended the completion. That token may also be one of the stop strings.
+        stop = tokenizer.convert_ids_to_tokens(token_ids[-1])
+        if stop not in request.sampling.stop:
+            return completion_text(tokenizer, prompt_ids, token_ids[:-1])
+    text = completion_text(tokenizer, prompt_ids, token_ids)
+    start = text.find(stop)
+    if start < 0:  # The stop string contains special tokens that decoding has removed.
+        for name in _removed_names(tokenizer):
+            stop = stop.replace(name, "")
+        start = text.rfind(stop)
+    return text if start < 0 else text_until_stop(text, start, start + len(stop), request.sampling)
 
 
 def completion_text(tokenizer: Any, prompt_ids: Sequence[int], token_ids: Sequence[int]) -> str:
@@ -88,6 +112,13 @@ def _left_out(tokenizer: Any) -> frozenset[int] | None:
     return frozenset(number for name, number in special.items() if name not in tags) if tags else None
 
 
+@lru_cache(maxsize=8)
+def _removed_names(tokenizer: Any) -> tuple[str, ...]:
+    """Return the names of the special tokens that decoding removes, such as `<|im_start|>`."""
+    left_out, added = _left_out(tokenizer), getattr(tokenizer, "added_tokens_decoder", {})
+    return tuple(str(one) for number, one in added.items() if (one.special if left_out is None else number in left_out))
+
+
 # ---- Requests
 
 PAST, GROUP = "quorum_past", "quorum_group"
@@ -106,6 +137,7 @@ def sampling_params(request: GroupRequest) -> Any:
         temperature=sampling.temperature,
         top_p=sampling.top_p,
         top_k=sampling.top_k,
+        min_p=sampling.min_p,
         max_tokens=sampling.max_completion_tokens,
         stop=list(sampling.stop),
         stop_token_ids=list(request.prompt.end_token_ids),
@@ -114,6 +146,7 @@ def sampling_params(request: GroupRequest) -> Any:
         flat_logprobs=True,  # Building a dictionary per token would dominate the front end's CPU time.
         output_kind=RequestOutputKind.FINAL_ONLY,
         detokenize=bool(sampling.stop),  # vLLM must decode incrementally to detect stop strings.
+        skip_special_tokens=False,  # A stop string may contain special tokens.
         skip_clone=True,  # This object is not shared, so vLLM need not copy it.
     )
 

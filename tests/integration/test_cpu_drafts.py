@@ -43,7 +43,8 @@ def test_answers_near_the_end_of_the_context_are_drafted_like_others(warm: WarmE
 
 def test_earlier_answers_are_used_as_drafts_without_changing_the_output(warm: WarmEngine) -> None:
     """This covers matching answers, wrong answers and answers from another seed, in every sampling mode."""
-    for number, changes in enumerate(({}, {"top_p": 0.8}, {"temperature": 0.0}, {"temperature": 1.4})):
+    modes = ({}, {"top_p": 0.8}, {"temperature": 0.0}, {"temperature": 1.4}, {"top_k": 5})
+    for number, changes in enumerate(modes):
         one = request(60 + number, k=8, tokens=40)
         one = replace(one, sampling=replace(one.sampling, **changes))
         plain = draw(warm, one)

@@ -1,0 +1,37 @@
+"""Pre-run checks that the inference engine can do what the rollout settings ask of it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from quorum.configs.schema import RunConfig
+from quorum.errors import ConfigError
+
+
+def check_sampling(config: RunConfig, *, syncs_weights: bool) -> None:
+    """Raise `ConfigError` if the engine would fail with these settings after the run has started.
+
+    `syncs_weights` says whether a real learner will send its weights to the samplers.
+    """
+    if problems := list(_problems(config, syncs_weights=syncs_weights)):
+        raise ConfigError(problems)
+
+
+def _problems(config: RunConfig, *, syncs_weights: bool) -> Iterator[str]:
+    rollout = config.rollout
+    if rollout.engine.name == "fake" and syncs_weights:
+        yield (
+            "rollout.engine=fake cannot be used with run.mode=train, because the fake engine has no model that could "
+            "receive the learner's weights. Set run.mode=rollout_only, or rollout.engine=vllm."
+        )
+    if "" in rollout.stop:
+        yield f"rollout.stop={list(rollout.stop)} has an empty string, which would match everywhere. Remove that entry."
+    speculation = "rollout.speculate" if rollout.speculate is True else None
+    if rollout.engine.options.get("speculative_config"):
+        speculation = "rollout.engine.options.speculative_config"
+    for name, min_p in (("rollout.min_p", rollout.min_p), ("evaluation.min_p", config.evaluation.min_p)):
+        if min_p and speculation and rollout.engine.name == "vllm":
+            yield (
+                f"{name}={min_p:g} cannot be used with {speculation}, because vLLM does not support min-p sampling "
+                "with speculative decoding. Remove one of the two settings."
+            )

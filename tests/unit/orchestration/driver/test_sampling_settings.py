@@ -1,0 +1,71 @@
+"""Tests the settings for truncated sampling, and the pre-run checks of the rollout settings."""
+
+from __future__ import annotations
+
+import pytest
+
+from quorum.configs.identity import identity_differences, result_differences, result_fields
+from quorum.configs.load import load_config
+from quorum.errors import ConfigError
+from quorum.orchestration.driver.engine_checks import check_sampling
+from quorum.orchestration.driver.preflight import preflight
+from quorum.orchestration.driver.sampling import evaluation_sampling, train_sampling
+
+LIMITS = ["rollout.top_p=0.9", "rollout.top_k=20", "rollout.min_p=0.05"]
+
+
+def test_rollout_and_evaluation_have_separate_limits() -> None:
+    config = load_config("demo", [*LIMITS, "evaluation.top_k=5", "evaluation.min_p=0.2"])
+    trained, evaluated = train_sampling(config), evaluation_sampling(config.evaluation, 8)
+    greedy = evaluation_sampling(config.evaluation.model_copy(update={"temperature": 0.0}), 8)
+    assert [(one.top_k, one.min_p) for one in (trained, evaluated, greedy)] == [(20, 0.05), (5, 0.2), (0, 0.0)]
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+def test_truncated_sampling_is_never_compared_with_the_learner(limit: str) -> None:
+    for ratio in ("learner.importance.mode=truncate", "learner.old_logprobs=rollout"):
+        with pytest.raises(ConfigError, match=f"{limit.replace('=', ' ')} .* wrong probability ratios"):
+            load_config("demo", [limit, ratio])
+        load_config("demo", [limit.replace("rollout", "evaluation"), ratio])
+    penalty = ["learner.kl.coefficient=0.1", "learner.kl.place=reward", "learner.algorithm=rloo"]
+    assert load_config("demo", [*penalty, limit]).has_policy_pass and not load_config("demo", penalty).has_policy_pass
+
+
+@pytest.mark.parametrize("section", ["rollout", "evaluation"])
+@pytest.mark.parametrize("value", ["top_k=1", "top_k=-2", "top_k=0.5", "min_p=1", "min_p=-0.1"])
+def test_impossible_limits_are_refused(section: str, value: str) -> None:
+    with pytest.raises(ConfigError, match=f"{section}.{value.partition('=')[0]}"):
+        load_config("demo", [f"{section}.{value}"])
+
+
+def test_limits_belong_to_the_identity_of_a_run_only_if_they_are_used() -> None:
+    plain = load_config("demo", ["rollout.top_k=-1"])
+    assert not [name for name in result_fields(plain) if name.endswith(("top_k", "min_p"))]
+    limited = load_config("demo", ["rollout.top_k=20", "rollout.min_p=0.1", "evaluation.top_k=20"])
+    assert identity_differences(plain, limited) == ["rollout.min_p", "rollout.top_k"]
+    assert result_differences(plain, limited) == ["evaluation.top_k", "rollout.min_p", "rollout.top_k"]
+
+
+@pytest.mark.parametrize(
+    ("words", "reason"),
+    [
+        (["rollout.min_p=0.1", "rollout.speculate=true"], "rollout.min_p=0.1 cannot be used with rollout.speculate"),
+        (["evaluation.min_p=0.1", "rollout.speculate=true"], "evaluation.min_p=0.1 cannot be used"),
+        (["rollout.min_p=0.1", "rollout.engine.options.speculative_config={method: ngram}"], "speculative_config"),
+        (["rollout.stop=[END, '']"], "empty string"),
+    ],
+)
+def test_settings_that_vllm_would_reject_are_refused_before_the_run(words: list[str], reason: str) -> None:
+    with pytest.raises(ConfigError, match=reason):
+        check_sampling(load_config("demo", words), syncs_weights=True)
+    check_sampling(load_config("demo", words[:-1]), syncs_weights=True)
+
+
+@pytest.mark.stack
+def test_fake_engine_is_refused_only_with_a_real_learner() -> None:
+    fake = ["rollout.engine=fake", "learner.num_ranks=1", "rollout.num_samplers=1"]
+    with pytest.raises(ConfigError, match=r"Set run\.mode=rollout_only"):
+        preflight(load_config("counting", fake), new_run=False)
+    preflight(load_config("counting", [*fake, "run.mode=rollout_only"]), new_run=False)
+    preflight(load_config("counting", fake), new_run=False, with_learner=False)
+    preflight(load_config("counting", fake), new_run=False, is_simulated=True)
