@@ -267,12 +267,7 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
     attempt = problems.attempt
     mode = config.run.mode if with_learner else "rollout_only"
 
-    if new_run:
-        attempt(_check_run_dir, config)
-    attempt(refuse_secrets, config.model_dump(mode="json"))
-    attempt(_check_port, config)
-    attempt(_check_sinks, config)
-    attempt(_check_voting, config)
+    _check_settings(config, problems, new_run=new_run)
     attempt(make_detectors, config.guard.detectors)
     teacher = attempt(_teacher, config) if with_learner else None
     plan, gpus = attempt(_plan, config, mode, teacher.num_samplers if teacher else 0) or (None, [])
@@ -324,6 +319,15 @@ def _check_learner(config: RunConfig, model: ModelFacts | None, new_run: bool) -
     if model is None:
         return []
     return check_lora(config, is_resumed=not new_run and config.run_path.exists()) + check_disk_space(config, model)
+
+
+def _check_settings(config: RunConfig, problems: _Problems, *, new_run: bool) -> None:
+    """Run the checks that need neither the model nor the data, and add their errors to `problems`."""
+    if new_run:
+        problems.attempt(_check_run_dir, config)
+    problems.attempt(refuse_secrets, config.model_dump(mode="json"))
+    for check in (_check_port, _check_sinks, _check_voting):
+        problems.attempt(check, config)
 
 
 def _sample(
