@@ -17,20 +17,28 @@ _MARKED = re.compile(r"####[ \t]*([^\n]*\S)\s*\Z")
 """Matches the GSM8K-style final line of a worked solution, such as "#### 72"."""
 _STATED = re.compile(
     r"(?:\b(?:answer|antwort|respuesta|r\u00e9ponse|risposta|resposta|\u043e\u0442\u0432\u0435\u0442)|\u7b54\u6848|\u7b54)"
-    r"[*_]*(?:\s+(?:is|ist|es|est|\u00e8|\u00e9)\b\s*:?|\s*[:\uff1a]|\u662f|\u4e3a)[*_\s]*([^\n]*?[^\s.*_\u3002])[*_.\u3002]*\s*\Z",
+    r"[*_]*(?:\s+(?:is|ist|es|est|\u00e8|\u00e9)\b\s*:?|\s*[:\uff1a]|\u662f|\u4e3a)[*_\s]*",
     re.IGNORECASE,
 )
-"""Matches a closing statement such as "The answer is: 72" or "**Answer:** 72", in several languages."""
+"""Matches the words that introduce a final answer, such as "answer is:" or "**Answer:**", in several languages."""
+_SIGN_OFF = re.compile(
+    r"(?:(?<=[.!$}])[ \t]+|\n)[*_(]*(?:(?:I|we) (?:hope|trust)|hope(?:fully| th| it)|(?:please )?let me know|feel free"
+    r"|thanks|thank you|good luck|Q\.?E\.?D|\u220e)[^\n0-9]*\s*\Z",
+    re.IGNORECASE,
+)
+"""Matches a closing remark after the answer, such as "I hope it is correct."."""
+_SENTENCE_END = re.compile(r"\n|(?<=[^\W_]{2}|.[0-9$)}%*])[.!]\s+(?=[A-Z][a-z' ])")
 _TAGGED = re.compile(r"<answer>\s*(.*?)\s*</answer>", re.DOTALL)
 _BARE_BOX = re.compile(r"\\boxed\s+([^\s$]+)")
 _WORKED_SOLUTION = re.compile(
     r"(?im)(?:^|[.!?]\s+)(?:so|thus|therefore|hence)\b|[0-9]\s*[-+*/\u00d7\u00f7x]\s*\$?[0-9.,]+\s*=\s*\$?[0-9]"
 )
 """Matches evidence that a text is a worked solution: a concluding word such as "therefore", or a calculation."""
-_NUMBER = re.compile(r"(?<![\w.,/])(-?\$?[0-9][0-9,]*(?:[./][0-9]+)?)(?![0-9]*[\w^/])")
+_NUMBER = re.compile(r"(?<![\w.,/])([-\u2212]?\$?[0-9][0-9,]*(?:[./][0-9]+)?)(?![0-9]*[\w^/])")
 _PLAIN_WORD = re.compile(r"(?<!\\)\b[^\W\d_]{3}")
-_MISSING_VALUES = frozenset(("", "nan", "null", "none", "\\n", "n/a"))
-"""Lowercase cell values that mean the row has no answer."""
+_LETTER_PAIR = re.compile(r"(?<!\\)\b[^\W\d_]{2}")
+_MISSING_VALUES = frozenset(("", "nan", "null", "\\n", "n/a", "#n/a", "<na>"))
+"""Lowercase cell values that mean the row has no answer. "None" is not among them, because it is a common answer."""
 _WORDS = {True: ("true", "yes"), False: ("false", "no")}
 
 
@@ -55,8 +63,7 @@ def accepted_answers(value: Any) -> tuple[str, ...]:
         if is_structured and (found := accepted_answers(inner)) != (_as_json(inner),):
             return found
         value = restore_backslashes(value)
-        marked = _STATED.search(value) or _MARKED.search(value) or _TAGGED.search(value) or _BARE_BOX.search(value)
-        return (last_box(value) or (marked.group(1) if marked else _final_number(value) or value),)
+        return (_final_answer(value) or value,)
     if isinstance(value, bool):
         return _WORDS[value]
     if isinstance(value, Mapping):
@@ -70,6 +77,34 @@ def accepted_answers(value: Any) -> tuple[str, ...]:
         is_texts = all(isinstance(one, str) for one in value)
         return tuple(dict.fromkeys(each if is_texts or len(value) == 1 else [_as_json(value), *each]))
     return (_as_json(value),)
+
+
+def _final_answer(solution: str) -> str | None:
+    """Return the final answer of a worked solution, or None if the text is not a solution or marks no answer."""
+    text = _SIGN_OFF.sub("", solution)
+    if found := last_box(text) or _stated_answer(text):
+        return found
+    if marked := _MARKED.search(text) or _TAGGED.search(text) or _BARE_BOX.search(text):
+        return marked[1]
+    return text.strip() if _NUMBER.fullmatch(text.strip("$. \n")) and text != solution else _final_number(text)
+
+
+def _stated_answer(text: str) -> str | None:
+    """Return the value after the last "answer is" or "Answer:", or None.
+
+    The value must be on the last line. A number or formula may also be followed by further text without digits.
+    """
+    markers = list(_STATED.finditer(text))
+    rest = text[markers[-1].end() :].strip() if markers else ""
+    first, *later = _SENTENCE_END.split(rest, maxsplit=1)
+    if later and not _LETTER_PAIR.search(first) and not any(map(str.isdigit, later[0])):
+        rest = first
+    return None if "\n" in rest else rest.rstrip("*_.\u3002 ") or None
+
+
+def is_unread_solution(answer: str) -> bool:
+    """Return whether an accepted answer is still a whole worked solution, because no final answer was found in it."""
+    return len(_PLAIN_WORD.findall(answer)) > 2 and "=" in answer and _WORKED_SOLUTION.search(answer) is not None
 
 
 def _final_number(text: str) -> str | None:

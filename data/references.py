@@ -7,6 +7,8 @@ is configured to use labels, and then only through the `Dispenser` class.
 from __future__ import annotations
 
 import hashlib
+import logging
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any
@@ -16,7 +18,7 @@ from quorum.configs.sections import Ramp
 from quorum.errors import DataError
 from quorum.types import RevealedLabel
 
-from .answer_forms import accepted_answers, is_no_answer
+from .answer_forms import accepted_answers, is_no_answer, is_unread_solution
 from .columns import ANSWER_COLUMNS, MISSING, lookup, require, top_level
 from .identity import ANSWER_COLUMN, resolved, row_ids, source_identities
 from .rows import read_rows
@@ -25,6 +27,12 @@ LABEL_COLUMNS = ("prompt_id", "label", "agreement")
 """Required columns of a label table written by `quorum label`."""
 REVEAL = "reveal"
 """Salt for the hash that picks which prompts train on their ground-truth answer instead of a pseudo-label."""
+
+_LOG = logging.getLogger(__name__)
+_ROUNDED = re.compile(r"-?[0-9][.,][0-9]{5}E\+[1-9][0-9]")
+"""Matches a long number that a spreadsheet has rounded to six digits, such as "1.23457E+11"."""
+_DOT_GROUP = re.compile(r"-?[1-9][0-9]{0,2}\.[0-9]{3}")
+_EUROPEAN = re.compile(r"-?(?:[0-9.]+,[0-9]{1,2}|[0-9]{1,3}(?:\.[0-9]{3}){2,})")
 
 
 class References:
@@ -139,13 +147,50 @@ def load_references(sources: Sequence[DataSource]) -> References:
         configured = source.columns.answer
         names = (configured,) if configured else ANSWER_COLUMNS
         rows = read_rows(source, top_level([*names, *([source.columns.id] if source.columns.id else [])]))
-        first, num_before = next(rows), len(answers)
+        first, placeholders = next(rows), []
+        found: dict[str, tuple[str, ...]] = {}
         for row in chain([first], rows):
             if (value := first_answer(row.values, names)) is not None:
-                answers |= dict.fromkeys(row_ids(row, source, identity), accepted_answers(value))
-        if configured and len(answers) == num_before:
+                found |= dict.fromkeys(row_ids(row, source, identity), accepted_answers(value))
+            else:
+                cells = (lookup(row.values, name) for name in names)
+                placeholders += [cell for cell in cells if isinstance(cell, str) and cell.strip()][:1]
+        if len(found) > 1 and all(accepted[0].lower() == "none" for accepted in found.values()):
+            placeholders, found = [*placeholders, *(accepted[0] for accepted in found.values())], {}
+        if configured and not found:
             require(first, configured, "answer")
+        _warn_of_doubtful_answers(source.path, [accepted[0] for accepted in found.values()], placeholders)
+        answers |= found
     return References(answers)
+
+
+def _warn_of_doubtful_answers(path: str, answers: Sequence[str], placeholders: Sequence[str]) -> None:
+    """Log one warning for each kind of ground truth that may not mean what its author intended.
+
+    `answers` holds the answers that were read from the file `path`. `placeholders` holds the cells that were skipped.
+    """
+    is_numeric = all(answer.lower() == "none" or not any(map(str.isalpha, answer)) for answer in answers)
+    is_european = any(map(_EUROPEAN.fullmatch, answers))
+    doubts = {
+        'count as missing, so their prompts are not scored. Write a real answer of this kind as a list: ["N/A"]': (
+            placeholders
+        ),
+        "count as real answers, although all others are numbers. Leave the cell empty if the answer is unknown": [
+            answer for answer in answers if is_numeric and answer.lower() == "none"
+        ],
+        "look rounded by a spreadsheet. Format the column as text and export it again": [
+            *filter(_ROUNDED.fullmatch, answers)
+        ],
+        "are read as decimals, although others use European notation. Remove dots that separate thousands": [
+            *filter(_DOT_GROUP.fullmatch, answers if is_european else ())
+        ],
+        "are worked solutions without a clear final answer. End each with a line such as `#### 72`": [
+            *filter(is_unread_solution, answers)
+        ],
+    }
+    for problem, cells in doubts.items():
+        if cells:
+            _LOG.warning("%s: ground-truth answers such as %.80r (%d in all) %s.", path, cells[0], len(cells), problem)
 
 
 def _answer_source(source: DataSource) -> DataSource:
@@ -170,8 +215,15 @@ def first_answer(values: Mapping[str, Any], names: Sequence[str]) -> Any:
 def load_label_table(path: str, min_agreement: float = 0.0) -> References:
     """Load the labels written by `quorum label`, skipping those below `min_agreement`. Raises DataError on failure."""
     rows = read_label_rows(path)
-    accepted_rows = (row for row in rows if row["label"] is not None and (row["agreement"] or 0.0) >= min_agreement)
-    return References({row["prompt_id"]: row["label"] for row in accepted_rows})
+    labels = {row["prompt_id"]: row["label"] for row in rows if (row["agreement"] or 0.0) >= min_agreement}
+    # A table that was edited with pandas or a spreadsheet may store its labels as numbers.
+    return References(
+        {
+            prompt_id: label if isinstance(label, str) else accepted_answers(label)
+            for prompt_id, label in labels.items()
+            if isinstance(label, str) or not is_no_answer(label)
+        }
+    )
 
 
 def load_agreements(path: str) -> dict[str, float]:
