@@ -1,7 +1,8 @@
 """The default extractor, `auto`, which recognizes the common answer formats without configuration.
 
 Explicit formats are tried first: a JSON field, answer tags, a box, "####" and "the answer is". The fallbacks are a
-multiple-choice letter, a yes or no, and the result stated in plain sentences.
+multiple-choice letter, a yes or no, and the result stated in plain sentences. A record, function call or SQL query
+gives no answer unless the completion also marks one explicitly.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from quorum.registry import Options
 
 from ..answers.spelling import to_halfwidth
 from .boxed import extract_boxed, last_match
+from .repetition import MIN_LOOP_CHARACTERS
 from .sentence import (
     IMPOSSIBLE,
     IN_GROUPS,
@@ -26,6 +28,7 @@ from .sentence import (
     stated_quantity,
 )
 from .stated import ChoiceOptions, extract_choice, read_value, statement_at
+from .structure import Structure, closing_bracket, find_structures
 
 _THOUGHT = "(?:think(?:ing)?|thought|reasoning|seed:think)>"
 _OPENED = re.compile(
@@ -57,6 +60,22 @@ end-of-text marker, a new question, or an answer format that has priority over a
 """
 
 _FIELD = re.compile(r'"(?:final[ _]?)?answer"\s*:\s*(?:"((?:[^"\\]|\\.)*)"|([^",}\n]+))', re.IGNORECASE)
+_RECORD_LIST = re.compile(r"""\[\s*+\{\s*+["']""")
+_ANSWER_KEY = re.compile(r"""["']\w*answer["']\s*:""", re.IGNORECASE)
+_RECORD_FIELD = re.compile(
+    r"""["']?(?<!\w)(\w++)["']?\s*+:\s*+(?:"((?:[^"\\]|\\.)*+)"|'((?:[^'\\]|\\.)*+)'|(?=([\[{]))|([^"',}\n]++))"""
+)
+_RESULT_KEY = re.compile(r"(?i)(?:final_?|correct_?)?(?:result|choice|solution|option)")
+_COMMENT_KEY = re.compile(
+    r"(?i)\w*(?:reason|explan|step|thought|think|rationale|confiden|work|calcul|question|unit)\w*"
+)
+"""Matches the name of a field that only accompanies an answer, such as "reasoning"."""
+_PLAIN_VALUE = re.compile(r"-?[0-9][0-9./]*%?|[A-J]|Yes|No|True|False")
+_BLANK = re.compile(
+    r"(?:\\(?:[hv]?phantom|hspace)\{[^{}]*\}|\\(?:boxed|fbox|framebox|text[a-z]*|math[a-z]+|q?quad|underline|displaystyle)"
+    r"|\\[,;:! ()\[\]_]|[\s{}$_~.*?])*+"
+)
+"""Matches LaTeX that displays no value, such as an empty box or a blank to fill in."""
 _TAG = re.compile(
     r"""<answer>((?:(?!</?answer>).)*)(?:</answer>|\Z)|\b(?:final_?)?answer\((?:["']([^"'\n]+)["']|([-0-9.,/]+|[A-J]))\)"""
     r"|\bfinish\[([^\]\n]+)\]",
@@ -72,7 +91,7 @@ _NO_VALUE = (
 _ASIDE = r"(?: to [^\n.:]{1,80}?(?=[\s*_])| \([^()\n]{1,40}\))?[\s*_\]】]*+"
 _COLON = r"[:：=]|—|-(?= )"
 _STATED = re.compile(
-    rf"(?i)(?<![a-z0-9-])(?<!find the )(?<!get the )(?<!this )"
+    rf"(?i)(?<![a-z0-9-])(?=\w)(?<!find the )(?<!get the )(?<!this )"
     rf"(?:{phrase('answer')}{_ASIDE}(?:{phrase('answer_is')}{_NO_VALUE}|{_COLON})"
     rf"|{phrase('answer_elsewhere')}(?:】[:：]?"
     rf"|(?: [^\W\d_]+){{0,2}}?{_ASIDE}(?:{phrase('answer_elsewhere_is')}{_NO_VALUE}|{_COLON})"
@@ -112,7 +131,7 @@ _MAX_ANSWER_SPACES = 4
 _CHOICES = ChoiceOptions(letters="ABCDEFGHIJ")
 _LETTER = re.compile(
     r"(?:a (?=[a-z])|la |the |die )?(?:(?:option|choice|alternativa|letra|opción|opção) )?(?:\\text\w*\{)?"
-    r"\(?([A-J])\)?\}?(?:[.:)]+(?:\s[^=]*)?|\s\([^()=]*\))?",
+    r"\(?([A-J])\)?\}?(?:[.:)]+(?:[\s\x80-\uffff][^=]*)?|\s\([^()=]*\))?",
     re.IGNORECASE,
 )
 _LETTERS = re.compile(
@@ -124,6 +143,15 @@ _OPTION = re.compile(
 )
 _OPTION_LINE = re.compile(r"^[*_( \t]*+([A-J])[.)]\s+\S", re.MULTILINE)
 _LETTER_ALONE = re.compile(r"[*_(]*([A-J])[*_).:]*\s*")
+_FINAL_LETTER = re.compile(r"[*_(]*([A-HJ])[*_).]*")
+"""Matches a line that holds only a multiple-choice letter. "I" is omitted, because it usually starts a sentence."""
+_BOLD_LETTER = re.compile(
+    r"(?:A )?[^\W\d_]{2}(?:(?!\bnot\b|[.!?] )[^\n*])*+(?:(?<=:)\s++)?\*\*(?:(?i:option|choice) )?\(?([A-J])"
+    r"(?:[.)] (?![A-Z]\.)[^*\n]++\*\*|(?<![0-9°] \*\*.)(?<![0-9°]\*\*.)[.)]?\*\*(?=\.|[ \t]*+(?:\n|\Z)))"
+    r"(?![^\n]*\*\*\(?[A-J]\b|\s*+\*\*\(?[A-J][.)])"
+)
+"""Matches a sentence that leads up to one multiple-choice letter in bold, as in "it is known for **B. peace**"."""
+_BOLD_OPTION = re.compile(r"\*\*(?:Option|Choice) \(?([A-J])\)?\*\* (?:as )?the (?:correct|right|best)\b")
 _CHOSEN = re.compile(
     r"(?:conclusion|qed|therefore|thus|hence|so|result|\A(?=[=→⇒]))[\s,:=>*⇒→-]{1,8}(?:(?:option|choice) )?"
     r"\(?(?-i:([A-J]))\W*\Z|\boption (?-i:([A-J]))\) [^.!?]* is (?:true|correct|right)\W*\Z"
@@ -185,11 +213,16 @@ def extract_auto(text: str, options: Options | None = None) -> str | None:
     """
     start = text.find(_BOX)
     only = _ONLY_BOX.fullmatch(text, start) if start >= 0 else None
-    if only and not any(sign in text for sign in _FAST_PATH_BLOCKERS):  # Fast path for the most common format.
-        return only[1]
+    if only:  # Fast path for the most common format.
+        for sign in _FAST_PATH_BLOCKERS:
+            if sign in text:
+                break
+        else:
+            return only[1]
     thoughts, said = _split_thinking(_END.split(text[-_MAX_CHARACTERS:].replace('"""', ""), maxsplit=1)[0])
     if thoughts and not any(map(str.isalnum, said)):
-        return _read_box(thoughts[-_WINDOW_CHARACTERS:]) or _read_answer_heading(thoughts[-_WINDOW_CHARACTERS:]) or None
+        ending = thoughts[-_WINDOW_CHARACTERS:]
+        return _clean_answer(_read_box(ending) or _read_answer_heading(ending) or "")
     asks = any(word in said for word in _QUESTION_MARKERS)  # This test is much faster than the regex search.
     starts = (question.start() for question in _NEXT_QUESTION.finditer(said)) if asks else ()
     first = next((at for at in starts if any(map(str.isalnum, said[:at])) and not _follows_bullet_list(said, at)), None)
@@ -232,27 +265,78 @@ def _try_formats(text: str) -> str | None:
         _read_json_field,
         _read_tags,
         _read_box,
+        _read_around_structures,
         _read_gsm8k_line,
+        _read_final_letter,
         _read_stated,
         _read_choice,
         _read_yes_no,
         extract_conclusion,
         _read_whole_text,
     )
-    return (
-        _remove_thousands_commas(next((answer for form in forms if (answer := form(text)) is not None), "").strip())
-        or None
-    )
+    for form in forms:
+        if (answer := form(text)) is not None:
+            return _clean_answer(answer)
+    return None
 
 
-def _remove_thousands_commas(answer: str) -> str:
+def _clean_answer(answer: str) -> str | None:
+    """Remove thousands separators from a number. Return None for a blank answer, such as an empty box."""
+    answer = answer.strip()
+    if not answer or (("\\" in answer or "_" in answer) and _BLANK.fullmatch(answer)):
+        return None
     return answer.replace(",", "") if "," in answer and IN_GROUPS.fullmatch(answer) else answer
 
 
+def _read_around_structures(text: str) -> str | None:
+    """Return the explicit answer of a text that contains a record, a function call or an SQL query.
+
+    The answer must be in a field that is named like an answer, or be stated outside these structures. The result is ""
+    if there is no such answer, and None if the text has no such structure.
+    """
+    if not (found := find_structures(text)):
+        return None
+    before, after = text[: min(one.start for one in found)], text[max(one.end for one in found) :]
+    if answer := _read_gsm8k_line(after) or _read_stated(after) or _read_answer_field(text, found):
+        return answer
+    if (marker := last_match(_STATED, before)) is None:
+        return ""
+    statement = statement_at(before, marker.end()).strip(" *$")
+    return statement if _PLAIN_VALUE.fullmatch(statement) else ""
+
+
+def _read_answer_field(text: str, structures: list[Structure]) -> str | None:
+    """Return the value of a field such as 'answer' or "best_answer" if the text has exactly one record.
+
+    A field such as "result" counts only if all other fields comment on it, as "reasoning" does.
+    """
+    records = [one for one in structures if one.extractor == "json"]
+    if not records or any(one.start < records[0].start or one.end > records[0].end for one in structures):
+        return None
+    fields, position, end = {}, records[0].start, records[0].end
+    while field := _RECORD_FIELD.search(text, position, end):
+        position = closing_bracket(text, field.end()) if field[4] else field.end()
+        fields[field[1]] = text[field.end() : position] if field[4] else field[2] or field[3] or field[5]
+    named = [key for key in fields if key.lower().endswith("answer")]
+    others = named or [key for key in fields if not _COMMENT_KEY.fullmatch(key)]
+    value = fields[others[-1]] if named or (len(others) == 1 and _RESULT_KEY.fullmatch(others[0])) else None
+    return None if value is None or value.strip() in ("null", "None") else value
+
+
 def _read_json_field(text: str) -> str | None:
-    """Return the "answer" field of a JSON object, even if unescaped backslashes make the JSON invalid."""
+    """Return the "answer" field of a JSON object, even if unescaped backslashes make the JSON invalid.
+
+    A list or object in that field is returned whole. A list of several records that each have the field gives "".
+    """
     if '"' not in text or (last := last_match(_FIELD, text)) is None:
         return None
+    if (records := _RECORD_LIST.search(text, 0, last.start() + 1)) is not None:
+        end = closing_bracket(text, records.start())
+        if end > last.start() and len(_ANSWER_KEY.findall(text, records.start(), end)) > 1:
+            return ""
+    if last[2] is not None and last[2].startswith(("{", "[")):
+        whole = text[last.start(2) : closing_bracket(text, last.start(2))]
+        return whole if sum(map(whole.count, "([{")) == sum(map(whole.count, ")]}")) else ""
     value = last[1] if last[1] is not None else last[2]
     return value.replace('\\"', '"').replace("\\\\", "\\").strip().removesuffix("null")
 
@@ -268,11 +352,28 @@ def _read_tags(text: str) -> str | None:
 def _read_box(text: str) -> str | None:
     r"""Return the content of the last box, unless a multiple-choice letter is given as the answer after the box.
 
-    For example, `\boxed{12}. The answer is (C)` gives "C".
+    For example, `\boxed{12}. The answer is (C)` gives "C". The result is "" if the text ends in an empty box.
     """
-    last = text.rfind("box")
-    chosen = _read_stated(text[last:]) if last >= 0 and "nswer" in text[last:] else None
-    return chosen if chosen and _LETTER_ALONE.fullmatch(chosen) else extract_boxed(text) if last >= 0 else None
+    if (last := text.rfind("box")) < 0:
+        return None
+    chosen = _read_stated(text[last:]) if "nswer" in text[last:] else None
+    if chosen and _LETTER_ALONE.fullmatch(chosen):
+        return chosen
+    content = extract_boxed(text)
+    is_empty = content is None and (start := text.rfind("\\", 0, last)) >= 0 and _BLANK.fullmatch(text, start)
+    return "" if is_empty else content
+
+
+def _read_final_letter(text: str) -> str | None:
+    """Return the multiple-choice letter that stands alone on the last line, unless another letter is stated earlier."""
+    before, _, line = text.rstrip().rpartition("\n")
+    if not before or (letter := _FINAL_LETTER.fullmatch(line.strip())) is None:
+        return None
+    listed = _OPTION_LINE.match(before.rpartition("\n")[2])
+    if listed and ord(listed[1]) + 1 == ord(letter[1]):  # The text was cut off while listing the options.
+        return None
+    stated = _read_stated(text)
+    return stated if stated and _LETTER_ALONE.fullmatch(stated) else letter[1]
 
 
 def _read_gsm8k_line(text: str) -> str | None:
@@ -292,20 +393,31 @@ def _read_stated(text: str) -> str | None:
     if marker is None or _WORKED.match(text, marker.end()):
         return None
     if symbols := _SYMBOLS.match(text, marker.end()):
-        return symbols[1]
+        return symbols[1] if len(symbols[1]) < MIN_LOOP_CHARACTERS else ""
     if (back := _TAKEN_BACK.search(text, marker.end())) and (instead := extract_conclusion(text[back.end() :])):
         return instead
-    is_near = len(text) - marker.end() < _WINDOW_CHARACTERS
-    if is_near and (block := _BLOCK.match(text, marker.end())) and (told := extract_conclusion(block[1])):
+    return _read_bold_letter(text, marker.end()) or _read_statement(text, marker.end())
+
+
+def _read_bold_letter(text: str, start: int) -> str | None:
+    """Return the multiple-choice letter in bold that the sentence at the position `start` leads up to, or None."""
+    found = _BOLD_LETTER.match(text[start : start + _WINDOW_CHARACTERS].lstrip(" *")) if "*" in text else None
+    return found[1] if found else None
+
+
+def _read_statement(text: str, start: int) -> str | None:
+    """Return the value that follows a phrase such as "the answer is", which ends at the position `start`."""
+    is_near = len(text) - start < _WINDOW_CHARACTERS
+    if is_near and (block := _BLOCK.match(text, start)) and (told := extract_conclusion(block[1])):
         return told
-    statement = statement_at(text, marker.end())
+    statement = statement_at(text, start)
     if "\\boxed" in statement or "\\fbox" in statement:
         return extract_boxed(statement)
     if _LETTERS.match(statement.strip(" *")):
         return ""
     if "，" in statement and ", " in (several := stated_quantity(to_halfwidth(statement)) or ""):
         return several
-    value = _COPULA.sub("", read_value(text, marker.end()) or "").strip()
+    value = _COPULA.sub("", read_value(text, start) or "").strip()
     if _OPENS.match(value) and _DIGIT.search(statement) and not _DIGIT.search(value):
         value = statement
     return _shorten_value(value, text) if value and not value.endswith("=") else None
@@ -317,14 +429,17 @@ def _read_answer_heading(text: str) -> str | None:
     The phrase "the answer is" does not count, because in a thinking block it introduces only a draft.
     """
     heading = last_match(_HEADED, text)
-    return _read_stated(text[heading.start() :]) if heading else None
+    if heading is None:
+        return None
+    answer = _read_around_structures(text[heading.start() :])
+    return _read_stated(text[heading.start() :]) if answer is None else answer
 
 
 def _shorten_value(value: str, text: str) -> str:
     """Reduce a stated value to the answer itself: "B) Paris" gives "B", and "12 apples" gives "12"."""
     if len(value) > _WINDOW_CHARACTERS:
         return value
-    if letter := _LETTER.fullmatch(value):
+    if letter := _LETTER.fullmatch(to_halfwidth(value)):
         return letter[1].upper()
     if verdict := _VERDICT.match(value):
         return (verdict[1] or verdict[2]).capitalize()
@@ -363,7 +478,7 @@ def _strip_value(value: str) -> str:
 def _read_choice(text: str) -> str | None:
     """Return a multiple-choice letter that appears without "the answer is", for example in bold or on a line alone."""
     last_line = text[text.rstrip().rfind("\n") + 1 :].strip()
-    if found := _CHOSEN.search(last_line):
+    if found := _CHOSEN.search(last_line) or _BOLD_OPTION.search(last_line):
         return next(letter for letter in found.groups() if letter)
     if options := {"".join(letters).upper() for letters in _OPTION.findall(text)}:
         return options.pop() if len(options) == 1 else None
@@ -389,4 +504,5 @@ def _read_whole_text(text: str) -> str | None:
         "\\" in answer and "\n" not in answer and "\\[" not in answer and not _WORD.search(_COMMAND.sub("", answer))
     )
     is_word = _ONE_WORD.fullmatch(answer) is not None and answer.lower().partition(" ")[0] not in _NO_ANSWERS
-    return answer if is_formula or is_word else None
+    is_box = "\\boxed" in answer  # A box that gave no answer earlier is unclosed or holds a placeholder.
+    return answer if is_word or (is_formula and not is_box and any(map(str.isalnum, answer))) else None

@@ -1,0 +1,49 @@
+"""Detects text that ends in a loop, in which a model repeats the same token or sentence over and over.
+
+Looping completions resemble each other, so they could outvote real answers and be rewarded.
+"""
+
+from __future__ import annotations
+
+import re
+
+MIN_LOOP_CHARACTERS = 100
+_MIN_NUMERIC_LOOP_CHARACTERS = 300
+"""The minimum length of a loop of digits. It is higher because real answers, such as 10^100, repeat digits too."""
+_MIN_REPEATS = 16
+_MAX_UNIT_CHARACTERS = 200
+_MAX_CLOSING_CHARACTERS = 32
+"""This many characters may follow a loop, such as a closing brace or `</answer>`."""
+_PROBE_CHARACTERS = 24
+_PROBE_START = _MAX_CLOSING_CHARACTERS + _PROBE_CHARACTERS
+_NUMERIC = re.compile(r"[\s,.\[\]]*+[0-9][0-9\s,.\[\]]*+")
+_MIN_GRID_ROW_CHARACTERS = 10
+
+
+def loop_start(text: str) -> int | None:
+    """Return the index at which the loop at the end of a text begins, or None if the text does not end in a loop.
+
+    Identical rows of a grid of numbers do not count as a loop.
+
+    Example:
+        >>> loop_start("So:" + "ab" * 100), loop_start("So:" + "ab" * 5)
+        (3, None)
+    """
+    text = text.rstrip()
+    start = len(text) - _PROBE_START
+    if start < MIN_LOOP_CHARACTERS - _PROBE_START:
+        return None
+    end = start + _PROBE_CHARACTERS
+    earlier = text.rfind(text[start:end], start - _MAX_UNIT_CHARACTERS if start > _MAX_UNIT_CHARACTERS else 0, end - 1)
+    if earlier < 0:
+        return None
+    unit = text[earlier:start]
+    is_numeric = _NUMERIC.fullmatch(unit) is not None
+    if is_numeric and "\n" in unit and len(unit) >= _MIN_GRID_ROW_CHARACTERS:
+        return None
+    while text.endswith(unit, 0, start):
+        start -= len(unit)
+    while start and text[start - 1] == text[start - 1 + len(unit)]:
+        start -= 1
+    shortest = max(_MIN_REPEATS * len(unit), _MIN_NUMERIC_LOOP_CHARACTERS if is_numeric else MIN_LOOP_CHARACTERS)
+    return start if len(text) - start >= shortest else None
