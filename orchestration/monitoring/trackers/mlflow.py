@@ -1,7 +1,8 @@
 """Sends metrics to MLflow.
 
 The server address and credentials come from MLflow's environment variables, such as MLFLOW_TRACKING_URI and
-MLFLOW_TRACKING_TOKEN. They are never read from the run's configuration.
+MLFLOW_TRACKING_TOKEN. They are never read from the run's configuration. MLFLOW_RUN_ID selects an existing MLflow run
+to log to.
 """
 
 from __future__ import annotations
@@ -36,7 +37,9 @@ class MlflowOptions(Options):
     """Options of the `mlflow` sink."""
 
     experiment: str = "quorum"
-    """Name of the MLflow experiment. It is created if it does not exist."""
+    """Name of the MLflow experiment. It is created if it does not exist. If this option is unset,
+    MLFLOW_EXPERIMENT_NAME or MLFLOW_EXPERIMENT_ID overrides the default.
+    """
 
 
 class MlflowSink:
@@ -49,18 +52,24 @@ class MlflowSink:
         self._client: Any = None
         self._id = run.kept.get("run_id", "")
         self._has_params = bool(self._id)
+        self._requested_id = os.environ.get("MLFLOW_RUN_ID")
 
     def open(self) -> Kept:
         from mlflow.entities import Param
         from mlflow.tracking import MlflowClient
 
         self._client = MlflowClient()
-        if self._id and self._run_exists():
+        logged: Mapping[str, str] = {}
+        if self._requested_id:
+            logged = self._client.get_run(self._requested_id).data.params  # MLflow refuses to change a parameter.
+            self._id, self._has_params = self._requested_id, False
+        if self._requested_id or (self._id and self._run_exists()):
             self._client.update_run(self._id, status="RUNNING")
         else:
             self._id, self._has_params = self._new_run(), False
         if not self._has_params:
-            params = [Param(name, value[:MAX_PARAM_LENGTH]) for name, value in flat(self._run.config)]
+            settings = [(name, value) for name, value in flat(self._run.config) if name not in logged]
+            params = [Param(name, value[:MAX_PARAM_LENGTH]) for name, value in settings]
             for first in range(0, len(params), MAX_PARAMS_PER_CALL):
                 self._client.log_batch(self._id, params=params[first : first + MAX_PARAMS_PER_CALL])
             self._has_params = True
@@ -78,10 +87,19 @@ class MlflowSink:
             return False
 
     def _new_run(self) -> str:
-        found = self._client.get_experiment_by_name(self._options.experiment)
-        experiment = found.experiment_id if found else self._client.create_experiment(self._options.experiment)
         tags = {"quorum.run_id": self._run.run_id}
-        return str(self._client.create_run(experiment, tags=tags, run_name=self._run.name).info.run_id)
+        return str(self._client.create_run(self._experiment_id(), tags=tags, run_name=self._run.name).info.run_id)
+
+    def _experiment_id(self) -> str:
+        """Return the ID of the experiment for a new run. An experiment that is given by name is created if needed."""
+        name = self._options.experiment
+        if "experiment" not in self._options.model_fields_set:
+            if from_environment := os.environ.get("MLFLOW_EXPERIMENT_NAME"):
+                name = from_environment
+            elif experiment_id := os.environ.get("MLFLOW_EXPERIMENT_ID"):
+                return experiment_id
+        found = self._client.get_experiment_by_name(name)
+        return str(found.experiment_id if found else self._client.create_experiment(name))
 
     def write(self, step: int, values: Mapping[str, float]) -> None:
         from mlflow.entities import Metric

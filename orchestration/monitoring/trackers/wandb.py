@@ -1,6 +1,7 @@
 """Sends metrics to Weights & Biases.
 
 The API key comes from WANDB_API_KEY or `wandb login`. It is never read from the run's configuration.
+wandb's other environment variables override Quorum's defaults, but not an option that the configuration sets.
 """
 
 from __future__ import annotations
@@ -38,16 +39,16 @@ class WandbOptions(Options):
     """Options of the `wandb` sink."""
 
     project: str = "quorum"
-    """Name of the Weights & Biases project."""
+    """Name of the Weights & Biases project. If this option is unset, WANDB_PROJECT overrides the default."""
     entity: str | None = None
-    """User or team that owns the project. None uses the account's default."""
+    """User or team that owns the project. None uses WANDB_ENTITY, or else the account's default."""
     mode: Literal["online", "offline"] | None = None
     """`offline` writes to the run directory for a later `wandb sync`.
 
     None uses WANDB_MODE, or `online` if that is unset.
     """
     tags: tuple[str, ...] = ()
-    """Tags to attach to the run."""
+    """Tags to attach to the run. Empty uses WANDB_TAGS."""
 
 
 class WandbSink:
@@ -57,7 +58,13 @@ class WandbSink:
 
     def __init__(self, run: SinkRun, options: WandbOptions) -> None:
         self._run, self._options = run, options
-        self._id = run.kept.get("id", run.run_id)
+        self._id = os.environ.get("WANDB_RUN_ID") or run.kept.get("id", run.run_id)
+        self._project_from_environment = None
+        """The value of WANDB_PROJECT, now or before a resume. It is None if the option `project` is set."""
+        if "project" not in options.model_fields_set:
+            self._project_from_environment = os.environ.get("WANDB_PROJECT") or run.kept.get("project")
+        self._is_continued = bool(run.kept)
+        """Whether this Quorum run has connected to wandb before. WANDB_RESUME applies only to the first connection."""
         self._wandb: Any = None
 
     def open(self) -> Kept:
@@ -73,21 +80,22 @@ class WandbSink:
             self._wandb = self._init(self._id)
         self._wandb.define_metric(STEP)
         self._wandb.define_metric("*", step_metric=STEP)
-        return {"id": self._id}
+        self._is_continued = True
+        return {"id": self._id} | ({"project": project} if (project := self._project_from_environment) else {})
 
     def _init(self, run_id: str) -> Any:
         import wandb
 
         return wandb.init(
             entity=self._options.entity,
-            project=self._options.project,
-            dir=str(self._run.path),
+            project=self._project_from_environment or self._options.project,
+            dir=os.environ.get("WANDB_DIR") or str(self._run.path),
             id=run_id,
-            name=self._run.name,
+            name=os.environ.get("WANDB_NAME") or self._run.name,
             tags=list(self._options.tags) or None,
             config=dict(self._run.config),
             mode=self._options.mode,
-            resume="allow",
+            resume=None if os.environ.get("WANDB_RESUME") and not self._is_continued else "allow",
             allow_val_change=True,
         )
 

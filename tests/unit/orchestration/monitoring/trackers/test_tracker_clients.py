@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import types
 from pathlib import Path
@@ -11,6 +12,12 @@ from typing import Any
 import pytest
 
 from tests.unit.orchestration.monitoring.trackers.sink_runs import log, places, table_size
+
+
+@pytest.fixture(autouse=True)
+def no_tracker_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in [name for name in os.environ if name.startswith(("WANDB_", "MLFLOW_"))]:
+        monkeypatch.delenv(name)
 
 
 class FakeWandb(types.ModuleType):
@@ -30,7 +37,7 @@ class FakeWandb(types.ModuleType):
         assert mode in (None, "online", "offline", "disabled") and resume in (None, "allow", "never", "must", "auto")
         if id in self.deleted:
             raise RuntimeError(f"run {id} was previously created and deleted; try a new run name (409)")
-        self.inits.append({"id": id, "mode": mode, "resume": resume})
+        self.inits.append({"id": id, "mode": mode, "resume": resume, **given})
         return self
 
     def define_metric(self, name: str, step_metric: str | None = None, step_sync: bool | None = None) -> None:
@@ -118,12 +125,14 @@ class FakeMlflowClient:
     def create_run(self, experiment_id: str, tags: Any = None, run_name: str | None = None) -> Any:
         run_id = f"run-{len(self.runs)}"
         self.runs[run_id] = {"metrics": [], "params": {}, "status": ["RUNNING"], "name": run_name}
+        self.runs[run_id]["experiment"] = experiment_id
         return SimpleNamespace(info=SimpleNamespace(run_id=run_id))
 
     def get_run(self, run_id: str) -> Any:
         if run_id not in self.runs:
             raise FakeMlflowError("RESOURCE_DOES_NOT_EXIST")
-        return SimpleNamespace(info=SimpleNamespace(lifecycle_stage=self.runs[run_id].get("stage", "active")))
+        info = SimpleNamespace(lifecycle_stage=self.runs[run_id].get("stage", "active"))
+        return SimpleNamespace(info=info, data=SimpleNamespace(params=dict(self.runs[run_id]["params"])))
 
     def update_run(self, run_id: str, status: str | None = None, name: str | None = None) -> None:
         self.runs[run_id]["status"].append(status)
@@ -191,3 +200,73 @@ def test_mlflow_starts_a_new_run_with_all_metrics_if_the_old_one_is_missing(
     assert rows == [point for point in EXPECTED if not point[0].startswith("sampler/")] * 2
     assert run["params"]["model.path"] == "m" and run["status"] == ["RUNNING", "FINISHED"]
     assert places(tmp_path / "run")["mlflow"]["kept"] == {"run_id": "run-1"}
+
+
+# ---- Environment variables
+
+
+@pytest.mark.parametrize(
+    ("variable", "argument", "default", "expected"),
+    [
+        ("WANDB_PROJECT=mine", "project", "quorum", "mine"),
+        ("WANDB_PROJECT=", "project", "quorum", "quorum"),
+        ("WANDB_NAME=mine", "name", "run", "mine"),
+        ("WANDB_RUN_ID=mine", "id", "abc123", "mine"),
+        ("WANDB_DIR=mine", "dir", "run", "mine"),
+        ("WANDB_RESUME=never", "resume", "allow", None),  # None makes wandb read the variable.
+        ("WANDB_ENTITY=mine", "entity", None, None),
+        ("WANDB_TAGS=mine", "tags", None, None),
+    ],
+)
+def test_wandb_variables_override_the_defaults(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str, argument: str, default: Any, expected: Any
+) -> None:
+    fake = FakeWandb()
+    monkeypatch.setitem(sys.modules, "wandb", fake)
+    monkeypatch.chdir(tmp_path)
+    log(Path("run"), "wandb")
+    monkeypatch.setenv(*variable.split("="))
+    log(Path("other"), "wandb")
+    assert [init[argument] for init in fake.inits] == [default, expected]
+
+
+def test_wandb_project_comes_from_the_option_first_and_survives_a_resume(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake = FakeWandb()
+    monkeypatch.setitem(sys.modules, "wandb", fake)
+    monkeypatch.setenv("WANDB_PROJECT", "mine")
+    monkeypatch.setenv("WANDB_RESUME", "never")
+    log(tmp_path / "explicit", {"name": "wandb", "options": {"project": "quorum"}})
+    log(tmp_path / "run", "wandb")
+    monkeypatch.delenv("WANDB_PROJECT")
+    assert log(tmp_path / "run", "wandb") == []
+    assert [init["project"] for init in fake.inits] == ["quorum", "mine", "mine"]
+    assert fake.inits[-1]["resume"] == "allow"
+
+
+@pytest.mark.parametrize(
+    ("variable", "options", "created", "experiment_id"),
+    [
+        ("MLFLOW_EXPERIMENT_NAME=", {}, ["quorum"], "7"),
+        ("MLFLOW_EXPERIMENT_NAME=mine", {}, ["mine"], "7"),
+        ("MLFLOW_EXPERIMENT_ID=12", {}, [], "12"),
+        ("MLFLOW_EXPERIMENT_NAME=mine", {"experiment": "quorum"}, ["quorum"], "7"),
+    ],
+)
+def test_mlflow_variables_override_the_default_experiment(
+    tmp_path: Path, mlflow: Any, monkeypatch: pytest.MonkeyPatch, variable: str, options, created, experiment_id: str
+) -> None:
+    monkeypatch.setenv(*variable.split("="))
+    assert log(tmp_path / "run", {"name": "mlflow", "options": options}) == []
+    assert (list(mlflow.experiments), mlflow.runs["run-0"]["experiment"]) == (created, experiment_id)
+
+
+def test_mlflow_logs_to_the_run_that_the_environment_names(
+    tmp_path: Path, mlflow: type[FakeMlflowClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MLFLOW_RUN_ID", mlflow().create_run("3").info.run_id)
+    mlflow.runs["run-0"]["params"]["model.path"] = "theirs"
+    assert log(tmp_path / "run", "mlflow") == []
+    (run,) = mlflow.runs.values()
+    assert run["metrics"] == EXPECTED and run["params"]["model.path"] == "theirs" and "run.seed" in run["params"]
