@@ -70,6 +70,7 @@ _OMITTED_WHEN_UNSET = (
     "rollout.min_p",
     "evaluation.top_k",
     "evaluation.min_p",
+    "evaluation.max_completion_tokens",
 )
 """Settings that are left out of a run's hashes while they are empty, so that runs from earlier releases keep theirs."""
 

@@ -11,7 +11,7 @@ from typing import Any
 from .schema import DataSource, Plugin, RunConfig
 from .sections import changed
 
-EXTRACTION_VERSION = 4
+EXTRACTION_VERSION = 5
 """Current version of the logic that extracts answers and renders prompts.
 
 Each run stores this number in run.json, so that it behaves the same after Quorum is upgraded.
@@ -20,7 +20,12 @@ Each run stores this number in run.json, so that it behaves the same after Quoru
 - Version 2 changed answer extraction.
 - Version 3 changed prompt rendering.
 - Version 4 stopped asking for an answer format in prompts that already ask for one.
+- Version 5 stopped merging evaluation sets whose files have the same name.
 """
+DISTINCT_SOURCES_VERSION = 5
+"""First `EXTRACTION_VERSION` that scores evaluation sets separately even if their files have the same name."""
+RECORDED_OVERRIDES_VERSION = 4
+"""First `EXTRACTION_VERSION` whose runs record the overrides of their first command line in run.json."""
 SINGLE_FORMAT_VERSION = 4
 """First `EXTRACTION_VERSION` that avoids asking for two answer formats in one prompt.
 

@@ -232,8 +232,13 @@ class EvaluationSection(Section):
     """
     completions_per_prompt: PositiveInt = 16
     """Number of completions per evaluation prompt, which is the n in avg@n and maj@n."""
+    max_completion_tokens: PositiveInt | None = None
+    """Maximum length of an evaluation completion in tokens. None uses `rollout.max_completion_tokens`."""
     temperature: EvalTemperature = 1.0
-    """Sampling temperature for evaluation. 0 is greedy decoding."""
+    """Sampling temperature for evaluation. 0 is greedy decoding. Greedy answers cannot give `eval/health`, the accuracy
+    estimate without labels. If `checkpoint.keep_best` or a guard action needs that estimate, each greedy evaluation
+    also samples 8 completions per prompt.
+    """
     top_p: Annotated[float, Field(gt=0, le=1)] = 1.0
     """Top-p (nucleus) sampling threshold for evaluation. 1 disables it."""
     top_k: TopK = 0
@@ -426,7 +431,25 @@ class RunConfig(Section):
     @property
     def max_model_len(self) -> int:
         """Context length in tokens with which the inference engine is started."""
+        return self.rollout.max_model_len or self.data.max_prompt_tokens + self.longest_completion[1]
+
+    @property
+    def max_training_len(self) -> int:
+        """The context length in tokens that the inference engine would have without evaluations."""
         return self.rollout.max_model_len or self.data.max_prompt_tokens + self.rollout.max_completion_tokens
+
+    @property
+    def evaluation_completion_tokens(self) -> int:
+        """Maximum length of an evaluation completion in tokens."""
+        return self.evaluation.max_completion_tokens or self.rollout.max_completion_tokens
+
+    @property
+    def longest_completion(self) -> tuple[str, int]:
+        """The higher of the completion length limits of training and evaluation, as (setting name, tokens)."""
+        is_evaluated = self.evaluation.data and self.run.mode != "train_only"
+        if is_evaluated and self.evaluation_completion_tokens > self.rollout.max_completion_tokens:
+            return "evaluation.max_completion_tokens", self.evaluation_completion_tokens
+        return "rollout.max_completion_tokens", self.rollout.max_completion_tokens
 
     @property
     def has_policy_pass(self) -> bool:
@@ -494,13 +517,14 @@ class RunConfig(Section):
                 f"rollout.completions_per_prompt is {k}: a vote needs at least 2 completions per prompt "
                 "(with one, every answer agrees with itself); set it to 2 or more"
             )
-        needed = self.data.max_prompt_tokens + self.rollout.max_completion_tokens
+        setting, completion = self.longest_completion
+        needed = self.data.max_prompt_tokens + completion
         if self.rollout.max_model_len is not None and self.rollout.max_model_len < needed:
             yield (
                 f"the context length is too short: prompt {self.data.max_prompt_tokens:,} + completion "
-                f"{self.rollout.max_completion_tokens:,} tokens = {needed:,} exceed rollout.max_model_len "
+                f"{completion:,} tokens = {needed:,} exceed rollout.max_model_len "
                 f"{self.rollout.max_model_len:,}. Raise rollout.max_model_len, or lower data.max_prompt_tokens or "
-                "rollout.max_completion_tokens."
+                f"{setting}."
             )
 
     def _transfer_problems(self) -> Iterator[str]:

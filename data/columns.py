@@ -220,6 +220,12 @@ def row_key(row: Row, source: DataSource) -> str:
     return str(value)
 
 
+class NamedSource(DataSource):
+    """A data source that needs another name than its path gives, because a second source has that name too."""
+
+    distinct_name: str
+
+
 def data_source_name(row: Row, source: DataSource) -> str:
     """Return the name of the data set that a row belongs to, from its data source column or else from the path.
 
@@ -228,7 +234,7 @@ def data_source_name(row: Row, source: DataSource) -> str:
     configured = source.columns.data_source
     value = require(row, configured, "data_source") if configured else lookup(row.values, DATA_SOURCE_COLUMN)
     if value is MISSING or value is None:
-        return path_name(source.path)
+        return source.distinct_name if isinstance(source, NamedSource) else path_name(source.path)
     if not isinstance(value, str) or not value:
         raise DataError(
             f"{row.where}: the name in the data source column must be a non-empty string, got {value!r}. Correct this "

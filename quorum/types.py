@@ -158,6 +158,7 @@ class Role(StrEnum):
     TEACHER = "teacher"
     PROBE = "probe"
     LABEL = "label"
+    HEALTH = "health"
 
 
 class Outcome(StrEnum):

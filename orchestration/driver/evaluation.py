@@ -8,17 +8,20 @@ accuracy to `audit/eval.jsonl`.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict
-from functools import partial
+from dataclasses import asdict, fields, replace
+from typing import Any
 
 from quorum.configs.schema import RunConfig
-from quorum.types import GroupKey, Prompt, Role, Tally
+from quorum.types import GroupKey, Prompt, Role, SamplingSettings, Tally
 
 from ..guard.probe_set import Answered, EvaluationAnswerLog, answered, consistency, probe_metrics
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from ..records.run_dir import record_evaluation_settings
+from .evaluation_passes import EvaluationPasses, evaluation_passes, main_sampling
 from .rollout_manager import RolloutManager
-from .sampling import evaluation_sampling
+
+_ALWAYS_RECORDED = ("num_completions", "temperature", "top_p", "max_completion_tokens", "top_k", "stop")
+"""The sampling settings that every release has included in the hash of an evaluation's settings."""
 
 
 class Evaluator:
@@ -46,28 +49,22 @@ class Evaluator:
         """
         self._config, self._rollout, self._log = config, rollout, log
         self._branch, self._incarnation, self._prompts = branch, incarnation, prompts
-        section, limit, stop = config.evaluation, config.rollout.max_completion_tokens, config.rollout.stop
-        how = partial(evaluation_sampling, max_completion_tokens=limit, stop=stop)
-        self._draws = {Role.EVAL: how(section)}
-        """The sampling settings of each pass over the evaluation prompts.
-
-        `Role.EVAL` is the main pass. `Role.PROBE` is an optional second pass at another temperature.
-        """
-        self._book = None
+        self._passes, self._book = EvaluationPasses({Role.EVAL: main_sampling(config)}), None
         if is_compared and prompts:
-            second = section.second_temperature
-            record_evaluation_settings(config.run_path, incarnation, prompts, [asdict(self._draws[Role.EVAL]), second])
+            self._passes = evaluation_passes(config)
+            record_evaluation_settings(config.run_path, incarnation, prompts, self._compared_settings())
             self._book = EvaluationAnswerLog(config.run_path)
-            if second is not None:
-                self._draws[Role.PROBE] = how(section.model_copy(update={"temperature": second}))
+
+    def _compared_settings(self) -> list[Any]:
+        """Return the settings that two evaluations must share for their results to be comparable."""
+        sampling, role = self._passes.sampling, self._passes.health_role
+        settings = [_recorded(sampling[Role.EVAL]), self._config.evaluation.second_temperature]
+        return settings if role is None or role is Role.EVAL else [*settings, _recorded(sampling[role])]
 
     @property
     def roles(self) -> tuple[Role, ...]:
-        """The passes that an evaluation makes over its prompts.
-
-        `Role.EVAL` is the main pass. `Role.PROBE` is an optional second pass at another temperature.
-        """
-        return tuple(self._draws)
+        """The passes that an evaluation makes over its prompts (see `EvaluationPasses`)."""
+        return tuple(self._passes.sampling)
 
     def is_due(self, step: int, *, is_suspect: bool = False) -> bool:
         """Return whether an evaluation is due once `step` steps are complete.
@@ -93,18 +90,26 @@ class Evaluator:
         be reused. `show_progress` is called with the number of finished groups.
         """
         drawn = {role: self._draw(role, step, version, recovered, show_progress) for role in self.roles}
-        tallies = drawn[Role.EVAL]
-        found, names = list(tallies.values()), [self._prompts[index].prompt_id for index in tallies]
+        tallies, health_role = drawn[Role.EVAL], self._passes.health_role
+        values = probe_metrics(*self._with_prompt_ids(tallies), Answered(), {})
         if self._book is None:
-            return probe_metrics(found, names, Answered(), {})
+            return values
+        found, names = self._with_prompt_ids(drawn[health_role or Role.EVAL])
         before = self._book.before(step)
-        self._book.write(step, self._branch, self._incarnation, answered(found, names))
-        values = probe_metrics(found, names, self._book.anchor(), before)
+        self._book.write(step, self._branch, self._incarnation, answered(found, names, is_greedy=health_role is None))
+        anchor = self._book.anchor()
+        compared = probe_metrics(found, names, replace(anchor, given={}) if health_role is None else anchor, before)
+        compared.pop("eval/abstain_share", None)  # It must describe the completions on which accuracy is measured.
+        values |= compared
         if (again := drawn.get(Role.PROBE)) is not None:
             both = [index for index in tallies if index in again]
             share = consistency([tallies[index] for index in both], [again[index] for index in both])
             values |= {} if share is None else {"eval/consistency_share": share}
         return values
+
+    def _with_prompt_ids(self, tallies: Mapping[int, Tally]) -> tuple[list[Tally], list[str]]:
+        """Convert vote counts by prompt index to (vote counts, prompt IDs), both in the same order."""
+        return list(tallies.values()), [self._prompts[index].prompt_id for index in tallies]
 
     def _draw(
         self,
@@ -116,10 +121,16 @@ class Evaluator:
     ) -> dict[int, Tally]:
         """Generate one group per prompt and write the groups to disk. Return their vote counts by prompt index."""
         requests = [
-            self._rollout.request(GroupKey(self._branch, role, index), prompt, self._draws[role], version)
+            self._rollout.request(GroupKey(self._branch, role, index), prompt, self._passes.sampling[role], version)
             for index, prompt in enumerate(self._prompts)
         ]
         groups = self._rollout.run(requests, step, recovered, show_progress)
         self._log.close_step(step, self._branch, role, groups)
         self._log.flush()
         return {group.key.group_id: group.collected_tally for group in groups}
+
+
+def _recorded(sampling: SamplingSettings) -> dict[str, Any]:
+    """Return sampling settings as JSON values. Newer settings are omitted at their defaults, to keep old hashes."""
+    defaults = {field.name: field.default for field in fields(sampling) if field.name not in _ALWAYS_RECORDED}
+    return {name: value for name, value in asdict(sampling).items() if name not in defaults or value != defaults[name]}

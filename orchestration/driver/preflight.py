@@ -53,6 +53,7 @@ from ..records.guard_record import GuardRecord
 from ..records.run_dir import already_exists_error, cannot_create_error, suffix_reader
 from .database_checks import check_databases
 from .engine_checks import check_sampling
+from .evaluation_passes import evaluation_sources, health_notes
 from .guard_actions import switched
 from .labels import check_pairs, make_label_provider, needs_pairs
 from .stored_groups import GroupSource, find_groups
@@ -106,16 +107,16 @@ def check_fit(config: RunConfig, model: ModelFacts) -> None:
             )
     if model.max_positions is None or config.max_model_len <= model.max_positions:
         return
-    prompt, completion = config.data.max_prompt_tokens, config.rollout.max_completion_tokens
+    prompt, (setting, completion) = config.data.max_prompt_tokens, config.longest_completion
     if config.rollout.max_model_len is not None:
         what = f"rollout.max_model_len {config.rollout.max_model_len:,} exceeds"
     else:
         what = f"{prompt:,} prompt tokens plus {completion:,} completion tokens exceed"
     room = model.max_positions - prompt
     half = model.max_positions // 2
-    fix = f"Set rollout.max_completion_tokens to at most {room:,}"
+    fix = f"Set {setting} to at most {room:,}"
     if room <= 0:
-        fix = f"For example, set data.max_prompt_tokens={half} rollout.max_completion_tokens={half}"
+        fix = f"For example, set data.max_prompt_tokens={half} {setting}={half}"
     raise ConfigError(
         f"The model's context length is too short for these settings: {what} its limit of {model.max_positions:,} "
         f"tokens (model.path={config.model.path}). {fix}."
@@ -291,7 +292,7 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
             dispenser = attempt(make_label_provider, config, train)
             base = attempt(load_base_agreements, config, train) or {}
         if config.evaluation.data and mode != "train_only":
-            evaluation = attempt(_load, config, config.evaluation.data, tokenizer)
+            evaluation = attempt(_load, config, evaluation_sources(config), tokenizer)
         attempt(check_databases, config.voting, [train, evaluation])
         attempt(check_tokens, [train, evaluation], model, tokenizer)
     notes = prompt_notes(train, evaluation) + setting_notes(config, len(train.prompts))
@@ -594,7 +595,7 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
     if not num_prompts:
         return []
     rate, wanted = config.learner.learning_rate, config.rollout.prompts_per_step
-    notes = []
+    notes = health_notes(config)
     if rate >= HIGH_RATE:
         notes.append(f"learner.learning_rate {rate:g} will destroy the model in one step. Use 1e-6 to 1e-3.")
     if (warning := rounding_warning(config)) is not None:

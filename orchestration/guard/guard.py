@@ -26,6 +26,7 @@ from ..monitoring.metrics import METRICS, check_names, format_value
 from ..records.jsonl import current_rows, is_evaluation, needs_reference, stream_rows, supersession_fields
 from ..records.run_dir import incomparable_attempts
 from ..records.run_reader import METRICS_FILE
+from .greedy_runs import without_greedy_health
 
 # ---- Detectors. The output of each depends only on the sequence of rows that it has received.
 
@@ -599,7 +600,8 @@ def rows_of_run(path: Path, branch: int | None = None, names: Sequence[str] | No
     """Read a run's metrics.jsonl in step order, without the rows that a restart or rollback made obsolete.
 
     Rows of the same step keep their order. An evaluation is skipped if it used other prompts or settings than the
-    latest evaluation, because the two are not comparable.
+    latest evaluation, because the two are not comparable. Values of eval/health that an earlier release computed from
+    greedy evaluations are skipped too.
 
     Args:
         path: the run directory. If it has no metrics.jsonl, the result is empty.
@@ -609,7 +611,7 @@ def rows_of_run(path: Path, branch: int | None = None, names: Sequence[str] | No
     """
     rows = [
         row if names is None else supersession_fields(row) | {name: row[name] for name in names if name in row}
-        for row in stream_rows(path / METRICS_FILE)
+        for row in without_greedy_health(stream_rows(path / METRICS_FILE))
         if branch is None or row.get("branch", 0) <= branch
     ]
     left_out = incomparable_attempts(path)
@@ -648,5 +650,8 @@ def pick(run: Path) -> list[tuple[int, float]]:
     """
     found = health_of_run(run)
     if not found:
-        raise DataError(f"{run} has no eval/health values. Train with evaluation.data and evaluation.every_steps set.")
+        raise DataError(
+            f"{run} has no eval/health values from sampled evaluations. Greedy evaluations cannot estimate accuracy "
+            "without labels. Train with evaluation.data, evaluation.every_steps and checkpoint.keep_best set."
+        )
     return sorted(found.items(), key=lambda item: (-item[1], item[0]))

@@ -1,9 +1,11 @@
 """Label-free evaluation metrics, which compare the policy's answers with those of a baseline evaluation.
 
-The baseline, called the anchor in the code, is normally the run's first evaluation. There are two exceptions. If a
-resume changes the evaluation prompts, the first evaluation on the new prompts becomes the baseline. If too few
-completions contain an answer, for example because they hit the length limit, the first evaluation with enough answers
-becomes the baseline.
+The baseline, called the anchor in the code, is normally the run's first evaluation. There are three exceptions:
+
+- If a resume changes the evaluation prompts, the first evaluation on the new prompts becomes the baseline.
+- If too few completions contain an answer, for example because they hit the length limit, the first evaluation with
+  enough answers becomes the baseline.
+- If the run began with greedy evaluations, the first evaluation that samples becomes the baseline.
 
 Each evaluation appends its answers to `probe.jsonl`. After a resume or a rollback, the baseline is read from that file
 instead of being generated again.
@@ -24,6 +26,7 @@ from quorum.voting.resolve import largest_cluster
 from ..monitoring.metrics import fraction_standard_error, modal_answers
 from ..records.jsonl import append_rows, current_rows, stream_rows, supersession_fields
 from ..records.run_dir import attempts_with_other_prompts
+from .greedy_runs import began_with_greedy_baseline
 
 FILE_NAME = "probe.jsonl"
 MIN_ANSWER_VOTES, SMALL_GROUP_SIZE = 2, 4
@@ -53,17 +56,22 @@ class Answered:
     """Maps each prompt ID to all spellings of the answers that its completions gave.
 
     An answer from only one completion is left out, unless very few completions gave an answer (see SMALL_GROUP_SIZE).
-    Prompts without an answer are omitted.
+    Prompts without an answer are omitted. The mapping is empty for a greedy evaluation, which does not show the range
+    of answers that the model can give.
     """
     share: float = 1.0
     """The fraction of all completions that have an answer."""
 
 
-def answered(tallies: Sequence[Tally], prompt_ids: Sequence[str]) -> Answered:
-    """Collect an evaluation's answers by prompt. `tallies` holds the vote counts of each prompt in `prompt_ids`."""
+def answered(tallies: Sequence[Tally], prompt_ids: Sequence[str], *, is_greedy: bool = False) -> Answered:
+    """Collect an evaluation's answers by prompt. `tallies` holds the vote counts of each prompt in `prompt_ids`.
+
+    `is_greedy` says that the answers are too uniform to serve as the baseline of eval/health. A single completion per
+    prompt is always treated that way.
+    """
     given = {}
     for name, tally in zip(prompt_ids, tallies, strict=True):
-        if any(tally.sizes):
+        if any(tally.sizes) and len(tally.answers) > 1 and not is_greedy:
             least = MIN_ANSWER_VOTES if sum(tally.sizes) > SMALL_GROUP_SIZE else 1
             given[name] = _texts(tally, [number for number, size in enumerate(tally.sizes) if size >= least])
     num_answers = sum(sum(tally.sizes) for tally in tallies)
@@ -161,7 +169,11 @@ def _support_metrics(tallies: Sequence[Tally], prompt_ids: Sequence[str], given:
         return {}
     decided = [(tally, bool(texts & answers)) for tally, answers in known if (texts := majority_texts(tally))]
     health = sum(is_supported * max(tally.sizes) / len(tally.answers) for tally, is_supported in decided)
-    values = {"eval/health": health / len(known), "eval/health_noise": _health_noise(known)}
+    values = {
+        "eval/health": health / len(known),
+        "eval/health_noise": _health_noise(known),
+        "eval/health_completions": float(len(tallies[0].answers)),
+    }
     if decided:
         count = sum(is_supported for _, is_supported in decided)
         values["eval/supported_share"] = count / len(decided)
@@ -194,6 +206,7 @@ class EvaluationAnswerLog:
 
     def __init__(self, run_path: Path) -> None:
         self._path, self._outdated_attempts = run_path / FILE_NAME, attempts_with_other_prompts(run_path)
+        self._began_greedily = began_with_greedy_baseline(run_path)
         self._anchor: Answered | None = None
         self._last: tuple[int, Answers] | None = None
         """The step and the majority answers of the latest evaluation."""
@@ -219,9 +232,11 @@ class EvaluationAnswerLog:
         """Write an evaluation's answers durably to disk. Raises StorageError if the write fails."""
         row = {"step": step, "branch": branch, "incarnation": incarnation, "answers": _as_lists(found.majorities)}
         anchor = self.anchor()
-        if anchor == Answered() or anchor.share < MIN_ANSWERED_FRACTION <= found.share:
+        is_first_sampled = found.given and anchor.majorities and not anchor.given
+        if anchor == Answered() or is_first_sampled or anchor.share < MIN_ANSWERED_FRACTION <= found.share:
             self._anchor = found
-            row |= {"given": _as_lists(found.given), "share": found.share}  # Only the baseline needs these fields.
+            # Only the baseline needs these fields.
+            row |= {"given": _as_lists(found.given), "share": found.share, "is_sampled": bool(found.given)}
         append_rows(self._path, [row])
         self._last = step, found.majorities
 
@@ -234,7 +249,8 @@ class EvaluationAnswerLog:
                     anchor = row
                 places.append(supersession_fields(row) | {"number": number})
         if anchor is not None:
-            given = _as_sets(anchor.get("given", anchor["answers"]))
+            is_sampled = anchor.get("is_sampled", not self._began_greedily)  # Earlier releases lack this field.
+            given = _as_sets(anchor.get("given", anchor["answers"])) if is_sampled else {}
             self._anchor = Answered(_as_sets(anchor["answers"]), given, anchor.get("share", 1.0))
         earlier = [rows[-1] for at, rows in current_rows(places).items() if at < step]
         self._last = None

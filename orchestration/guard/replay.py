@@ -25,6 +25,7 @@ from ..monitoring.metrics import METRICS, check_names, fraction_standard_error
 from ..records.jsonl import current_rows, read_rows
 from ..records.run_dir import incomparable_attempts, read_config
 from ..records.run_reader import EVALUATIONS_FILE, METRICS_FILE
+from .greedy_runs import without_greedy_health
 from .guard import DETECTORS, Guard, Rows, in_order, rows_of_run
 
 ACCURACY = "eval/average_accuracy"
@@ -92,6 +93,8 @@ class Replay:
             lines.append("No detector tripped.")
         if self.abstained:
             lines.append(f"Detectors with too little data: {', '.join(self.abstained)}")
+        if "health" in self.abstained:
+            lines.append("eval/health was not checked, because it is missing or comes from greedy evaluations.")
         if self.peak_step is not None:
             lost = (
                 f"fell 10% below its best by step {self.lost_step:.0f}" if self.lost_step else "had no lasting 10% drop"
@@ -115,7 +118,7 @@ def replay(
     guard = Guard(detectors, alarm_at)
     alarm_step, reason = None, ""
     first: dict[str, int] = {}
-    for step, row in rows:
+    for (step, _), row in zip(rows, without_greedy_health(row for _, row in rows), strict=True):
         if row.keys() <= {ACCURACY}:
             continue
         verdict = guard.update(row, step)

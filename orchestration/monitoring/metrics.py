@@ -142,6 +142,7 @@ eval/margin_mean | share | Mean lead of the most common answer over the runner-u
 eval/health | share | Accuracy estimated without labels, by trusting majority answers that the baseline evaluation \
 also produced; too high if the base model is systematically wrong
 eval/health_noise | share | Standard deviation of eval/health across repeated evaluations of the same policy
+eval/health_completions | count | Number of sampled completions per prompt from which eval/health was computed
 eval/supported_share | share | Fraction of majority answers that the baseline evaluation also produced
 eval/supported_noise | share | Standard error of eval/supported_share due to the sample of prompts
 eval/anchor_agreement | share | Fraction of prompts with the same majority answer as in the baseline evaluation

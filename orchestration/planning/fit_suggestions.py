@@ -192,8 +192,8 @@ def _rank_overrides(config: RunConfig) -> Iterator[dict[str, Any]]:
     Each override is meant to be applied on top of the previous ones.
     """
     tokens = config.learner.max_tokens_per_micro_batch
-    while tokens > config.max_model_len:  # Halve the micro-batch, down to one sequence of maximum length.
-        yield {"learner.max_tokens_per_micro_batch": (tokens := max(config.max_model_len, tokens // 2))}
+    while tokens > config.max_training_len:  # Halve the micro-batch, down to one sequence of maximum length.
+        yield {"learner.max_tokens_per_micro_batch": (tokens := max(config.max_training_len, tokens // 2))}
     yield {"learner.gradient_checkpointing": True}
     yield from ({"learner.zero_stage": stage} for stage in range(config.learner.zero_stage + 1, 4))
     if not config.cluster.colocate:

@@ -81,10 +81,10 @@ def sampler_memory(
     per_token = kv_bytes_per_token(shape, rollout.tensor_parallel_size, width)
     fixed = _fixed_parts(config, shape, width, int(options["max_num_batched_tokens"]), max_sequences)
     fixed_bytes = sum(part.num_bytes for part in fixed)
-    step_cache, useful_cache = (
-        per_token * (count * (config.max_model_len + BLOCK_TOKENS) + BLOCK_TOKENS)
-        for count in _concurrent_sequences(config, max_sequences)
-    )
+    in_step, at_most = _concurrent_sequences(config, max_sequences)
+    training, longest = config.max_training_len + BLOCK_TOKENS, config.max_model_len + BLOCK_TOKENS
+    step_cache = per_token * (max(in_step * training, longest) + BLOCK_TOKENS)
+    useful_cache = per_token * (at_most * longest + BLOCK_TOKENS)
     own_share, own_cache = options.get("gpu_memory_utilization"), options.get("kv_cache_memory_bytes")
     if own_cache or not own_share:
         wanted = fixed_bytes + (own_cache or step_cache)

@@ -45,7 +45,7 @@ The groups of a record share the cost of one fsync and one Arrow conversion. Lar
 """
 ROWS_PER_ROW_GROUP = 32
 """Number of groups per Parquet row group. It bounds the memory needed to write a step's file."""
-REPEATED = (Role.EVAL, Role.PROBE)
+REPEATED = (Role.EVAL, Role.PROBE, Role.HEALTH)
 """The kinds of group that belong to evaluations. Their IDs are prompt indices and so recur in every evaluation."""
 RECOVERED = "recovered"
 """Placeholder sampler ID in the metadata of a group that was restored from the log."""

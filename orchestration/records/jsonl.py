@@ -19,6 +19,8 @@ from quorum.types import EndState, GroupKey, Role
 
 Row = Mapping[str, Any]
 PLACE = ("step", "branch", "incarnation")
+BY_SOURCE = "eval/by_source/"
+"""The prefix of the metrics that give the accuracy on a single evaluation set."""
 _EVALUATION_MARKER = "eval/agreement_mean"
 _GROUND_TRUTH_METRICS = (
     "average_accuracy",
@@ -116,7 +118,7 @@ def supersession_fields(row: Row) -> dict[str, Any]:
 def needs_reference(name: str) -> bool:
     """Return whether the named metric is computed from ground truth, which label-free components must not see."""
     stage, _, what = name.partition("/")
-    return stage == "audit" or (stage == "eval" and what in _GROUND_TRUTH_METRICS)
+    return stage == "audit" or name.startswith(BY_SOURCE) or (stage == "eval" and what in _GROUND_TRUTH_METRICS)
 
 
 def current_rows(rows: Iterable[Row]) -> dict[int, list[Row]]:

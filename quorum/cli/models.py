@@ -81,7 +81,7 @@ def evaluate(
         if (unanswered := row.get("eval/abstain_share", 0.0)) >= MANY_UNANSWERED:
             print_escaped(
                 f"{unanswered:.0%} of the completions have no extractable answer and count as wrong. If they were "
-                "truncated, raise rollout.max_completion_tokens. To use a training run's prompt suffix and length "
+                "truncated, raise evaluation.max_completion_tokens. To use a training run's prompt suffix and length "
                 "limits, pass its config.yaml to --preset."
             )
     print_escaped(f"Saved the completions and scores to {result.path}")

@@ -17,6 +17,7 @@ from typing import Any
 
 from quorum.configs.load import ONE_VIEW, load_config, source_like
 from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
 from quorum.data.references import load_references
 from quorum.orchestration.cluster.actors import ActorsRequest, open_run_actors
 from quorum.orchestration.config_loader import registries
@@ -164,6 +165,8 @@ def measure(
             f"No row of {data} has a ground-truth answer. Set evaluation.data.0.columns.answer to the column that "
             "holds the answers."
         )
+    if (limit := config.evaluation.max_completion_tokens) is not None:  # No context is needed for training.
+        config = changed(config, {"rollout.max_completion_tokens": limit})
     result = EvaluationResult(config.run_path.absolute(), config.run.seed)
     with open_session(config, live) as session, ExitStack() as cleanup:
         audit = AuditProcess.start(session.path)

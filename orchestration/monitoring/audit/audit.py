@@ -24,6 +24,7 @@ from quorum.types import Role
 
 from ...records.jsonl import RowTail, supersession
 from ..metrics import METRICS
+from ..source_metrics import split_source
 
 SCORE = "python -m quorum.orchestration.monitoring.audit.audit"
 """The command that scores a run's unscored steps. Append the run directory to it."""
@@ -123,7 +124,9 @@ class AuditProcess:
             the wait timed out.
         """
         row = self.wait_for_row(step, role, timeout, place)
-        return None if row is None else {name: float(row[name]) for name in METRICS if row.get(name) is not None}
+        if row is None:
+            return None
+        return {name: float(row[name]) for name in row if split_source(name)[0] in METRICS and row[name] is not None}
 
     def wait_for_row(
         self, step: int, role: Role, timeout: float, place: tuple[int, int] = (0, 0)

@@ -26,6 +26,7 @@ from quorum.voting.api import Voting
 
 from ...records.group_table import read_file
 from ..metrics import majority_of
+from ..source_metrics import source_metrics
 
 _MAX_CACHED_PAIRS = 1 << 20
 """The grader's cache of (ground truth, answer) comparisons is cleared when it exceeds this size."""
@@ -263,7 +264,7 @@ def summarize(scores: Sequence[PromptScore], seed: int = 0) -> dict[str, Any]:
     Returns:
         An empty dict if `scores` is empty. Otherwise the dict holds:
 
-        - The eval/* metrics, by name.
+        - The eval/* metrics, by name. With several data sources, they include the accuracies of each source.
         - `sources`: the statistics of each data source.
         - `macro`: the statistics averaged over the data sources, with equal weight for each source.
 
@@ -275,6 +276,7 @@ def summarize(scores: Sequence[PromptScore], seed: int = 0) -> dict[str, Any]:
         return {}
     sources = by_source(scores)
     macro = _statistics([*sources.values()], seed)
+    each_source = {name: _statistics([source], seed) for name, source in sources.items()}
     num_completions = sum(len(score.correct) for score in scores)
     return {
         "eval/average_accuracy": macro["average_accuracy"].value,
@@ -284,8 +286,9 @@ def summarize(scores: Sequence[PromptScore], seed: int = 0) -> dict[str, Any]:
         "eval/abstain_share": sum(score.num_abstained for score in scores) / num_completions,
         "eval/completion_tokens_mean": sum(score.num_tokens for score in scores) / num_completions,
         "eval/num_prompts": len(scores),
+        **source_metrics(each_source),
         "macro": macro,
-        "sources": {name: _statistics([source], seed) for name, source in sources.items()},
+        "sources": each_source,
     }
 
 

@@ -25,6 +25,7 @@ from quorum.storage import write_atomic
 from ...records.jsonl import append_rows, rows_from
 from ...records.run_reader import METRICS_FILE
 from ..metrics import check_names
+from ..source_metrics import split_source
 from .registry import SINKS
 from .sink import Kept, MetricSink, SinkRun, StepFacts
 from .tensorboard import TensorBoardOptions, TensorBoardSink
@@ -299,7 +300,7 @@ class MetricsWriter:
             ValueError: a metric is not registered.
             StorageError: the write failed. Earlier rows are intact.
         """
-        check_names(values)
+        check_names(split_source(name)[0] for name in values)
         numbers = {name: None if value is None else float(value) for name, value in values.items()}
         append_rows(self._path, [{"step": step, "branch": branch, "incarnation": incarnation, **numbers}])
         for sink_thread in self._sink_threads:

@@ -14,6 +14,7 @@ from urllib.parse import quote
 from quorum.registry import Options
 
 from ..metrics import METRICS
+from ..source_metrics import split_source
 from .sink import Kept, SinkRun, StepFacts
 
 PREFIX = "quorum_"
@@ -64,7 +65,8 @@ def label(text: str) -> str:
 class PrometheusSink:
     """Exports one run's metrics as Prometheus gauges and histograms.
 
-    Every series has a `run` tag. Per-sampler gauges also have `sampler` and `device` tags.
+    Every series has a `run` tag. Per-sampler gauges also have `sampler` and `device` tags. The accuracies of a single
+    evaluation set have a `source` tag.
     """
 
     def __init__(self, run: SinkRun, options: PrometheusOptions) -> None:
@@ -74,7 +76,7 @@ class PrometheusSink:
         self._seen: dict[str, dict[str, str]] = {}
         """The tags of every sampler that has appeared so far, by sampler name."""
         self._values: dict[tuple[str, str], tuple[float, dict[str, str]]] = {}
-        """The last value and the tags of each series, by gauge name and sampler."""
+        """The last value and the tags of each series, by gauge name and by sampler or data source."""
         self._is_closed = threading.Event()
         self._refresher: threading.Thread | None = None
 
@@ -94,7 +96,11 @@ class PrometheusSink:
 
     def write(self, step: int, values: Mapping[str, float]) -> None:
         for name, value in values.items():
-            self._set(gauge_name(name), value, METRICS[name].help)
+            metric, source = split_source(name)
+            if source is None:
+                self._set(gauge_name(name), value, METRICS[name].help)
+            else:
+                self._set(f"{gauge_name(metric)}_by_source", value, f"{metric} of one set", {"source": label(source)})
 
     def observe(self, facts: StepFacts) -> None:
         self._set(STEP, facts.step, "Last completed step")
@@ -134,4 +140,4 @@ class PrometheusSink:
         if name not in self._gauges:
             self._gauges[name] = Gauge(name, text, tag_keys=("run", *more))
         self._gauges[name].set(float(value), tags=self._tags | more)
-        self._values[name, more.get("sampler", "")] = float(value), self._tags | more
+        self._values[name, more.get("sampler") or more.get("source", "")] = float(value), self._tags | more

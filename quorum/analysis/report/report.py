@@ -14,6 +14,7 @@ from quorum.configs.load import dump_config
 from quorum.configs.schema import Plugin
 from quorum.data.identity import extractors_by_prompt
 from quorum.data.prompts import describe_requested_format, format_stop_conditions, format_tokens
+from quorum.orchestration.guard.greedy_runs import BASELINE_METRICS
 from quorum.orchestration.monitoring.audit.audit_scores import PASS_RATE_BINS, figures_by_source, pooled
 from quorum.orchestration.monitoring.metrics import METRICS, TIME_PARTS, format_value
 from quorum.voting.extract import ChainOptions, first_answer, make_extractor
@@ -248,7 +249,7 @@ def _evaluation_table(view: RunView) -> str:
 def _metric_table(view: RunView) -> str:
     rows = []
     for name, spec in METRICS.items():
-        if values := [*view.series(name).values()]:
+        if (values := [*view.series(name).values()]) and (view.health or name not in BASELINE_METRICS):
             rows.append([name, *(format_value(name, values[at]) for at in (0, -1)), spec.unit, spec.help])
     return table(["metric", "first", "last", "unit", "meaning"], rows, {1, 2})
 

@@ -100,7 +100,11 @@ def test_evaluation_summary_weights_data_sources_equally() -> None:
     assert result["eval/average_accuracy"] == 0.25 and result["eval/majority_accuracy"] == 0.25
     assert result["eval/pass_accuracy"] == 0.5 and result["eval/num_prompts"] == 3
     assert result["eval/completion_tokens_mean"] == 30 / 12
-    assert {name for name in result if "/" in name} <= METRICS.keys()
+    assert {name: value for name, value in result.items() if "/" in name and name not in METRICS} == {
+        f"eval/by_source/{source}/{statistic}_accuracy": value
+        for source, values in {"a": (0.5, 0.5, 1.0), "b": (0.0, 0.0, 0.0)}.items()
+        for statistic, value in zip(("average", "majority", "pass"), values, strict=True)
+    }
     lines = score_table(result).splitlines()
     assert [line.split()[0] for line in lines] == ["data", "a", "b", "macro"]
     assert all(title in lines[0] for title in ("avg@4", "maj@4", "pass@2", "pass@4")) and "25.0" in lines[3]

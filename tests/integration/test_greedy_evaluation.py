@@ -1,0 +1,46 @@
+"""The real driver evaluates greedily on two sets with the same file name, on a simulated GPU node."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from quorum import read_ledger
+from quorum.api import train
+from quorum.configs.load import load_config
+from quorum.orchestration.records.jsonl import is_evaluation, read_rows
+from quorum.types import Role
+from tests.integration.test_simulated_gpu import SMALL, node_of, overrides_for
+
+pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
+
+
+def run(folder: Path, *overrides: str) -> set[tuple[Role, int, float, int]]:
+    """Train for two steps. Return the role, group size, temperature and length limit of all generation requests."""
+    words = overrides_for(folder, load_config("srt", ["rollout.prompts_per_step=2"]), SMALL)
+    for name, answer in (("short", "1"), ("long", "3")):  # The simulated engine answers 1 or 2.
+        (folder / name).mkdir()
+        (folder / name / "test.jsonl").write_text(json.dumps({"prompt": name, "answer": answer}))
+    words += [f"evaluation.data=[{{path: {folder}/short/test.jsonl}}, {{path: {folder}/long/test.jsonl}}]"]
+    words += ["run.num_steps=2", "rollout.prompts_per_step=2", "rollout.completions_per_prompt=5", "guard.detectors=[]"]
+    words += ["rollout.max_completion_tokens=32", "rollout.num_samplers=1", "learner.num_ranks=1", *overrides]
+    node, requests = node_of(SMALL, "h100", 2), []
+    node.on_event = lambda name, request=None, **_: requests.append(request)
+    with node.running():
+        train("srt", words, live=False)
+    sent = [(one.key.role, one.sampling) for one in requests if one is not None]
+    return {(role, how.num_completions, how.temperature, how.max_completion_tokens) for role, how in sent}
+
+
+def test_greedy_run_samples_for_health_scores_each_set_and_trains_as_without_evaluation(tmp_path: Path) -> None:
+    greedy = ["evaluation.temperature=0", "evaluation.max_completion_tokens=64", "report.audit=true"]
+    assert run(tmp_path / "a", *greedy) == {(Role.TRAIN, 5, 1, 32), (Role.EVAL, 1, 0, 64), (Role.HEALTH, 8, 1, 64)}
+    rows = list(filter(is_evaluation, read_rows(tmp_path / "a/run/metrics.jsonl")))
+    assert [row["eval/health_completions"] for row in rows] == [8, 8]
+    for row in rows:
+        assert row["eval/by_source/long_test/average_accuracy"] == 0
+        assert row["eval/by_source/short_test/average_accuracy"] == 2 * row["eval/average_accuracy"]
+    run(tmp_path / "b", "evaluation.data=[]", "checkpoint.keep_best=0", "guard.on_alarm=[]")
+    assert read_ledger(tmp_path / "a/run") == read_ledger(tmp_path / "b/run") != []
