@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any, NamedTuple
+
+from pydantic_core import to_json
 
 from quorum.configs.identity import bit_differences, config_identity_hash, identity_differences
-from quorum.configs.legacy import EXTRACTION_VERSION
+from quorum.configs.legacy import DISTINCT_SOURCES_VERSION, RECORDED_OVERRIDES_VERSION, SINGLE_FORMAT_VERSION
 from quorum.configs.schema import RunConfig
+from quorum.configs.sections import Plugin, Section, changed
+from quorum.data.source_names import with_distinct_names
 from quorum.errors import ConfigError, DataError, LearnerOutOfMemory
 from quorum.learner.batching import micro_batch_tokens
 from quorum.learner.checkpoint import read_manifest
+from quorum.ray_job import is_ray_job
 from quorum.storage import write_atomic
 from quorum.terminal import shell_quote
 from quorum.types import GroupKey, Role
@@ -27,7 +33,7 @@ from ..records.guard_record import GuardRecord
 from ..records.jsonl import quarantined_groups
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from ..records.remote_copy import fetch_run, is_url
-from ..records.run_dir import RunDir, read_config, read_info, resolve_run, with_legacy_components
+from ..records.run_dir import RunDir, as_stored, read_config, read_info, resolve_run, with_legacy_components
 from .guard_actions import complete_rollback
 from .preflight import Preflight
 from .votes import label_history
@@ -51,6 +57,8 @@ def config_of_run(
         given = load_run_config(path / "config.yaml", overrides)
     else:  # The original command was repeated. Overrides from earlier commands still apply.
         given = load_run_config(config, [*read_info(path).overrides, *overrides])
+        if read_info(path).readers < RECORDED_OVERRIDES_VERSION:
+            given = _with_saved_settings(path, as_stored(path, old), given)
     _refuse_another_place(path, given, overrides)
     new = with_defaults_of_run(with_legacy_components(path, given), old)
     different = identity_differences(old, new)
@@ -63,6 +71,42 @@ def config_of_run(
     if new.run_path.resolve() != path.resolve():  # The run was moved, or the working directory has changed.
         new = new.model_copy(update={"run": new.run.model_copy(update={"dir": str(path)})})
     return new, path
+
+
+class _Change(NamedTuple):
+    """A setting that differs between a run's saved configuration and the configuration of a resume."""
+
+    name: str
+    old: Any
+    new: Any
+    is_explicit: bool
+    """Whether a file or an override gives the new value. Otherwise the new value is the setting's default."""
+
+
+def _changes(old: Section, new: Section, prefix: str = "") -> Iterator[_Change]:
+    """Yield the settings that differ between two sections. A list or a plug-in counts as one setting."""
+    for name, before in old:
+        after = getattr(new, name)
+        if isinstance(before, Section) and isinstance(after, Section) and not isinstance(before, Plugin):
+            yield from _changes(before, after, f"{prefix}{name}.")
+        elif before != after:
+            yield _Change(prefix + name, before, after, name in new.model_fields_set)
+
+
+def _with_saved_settings(path: Path, saved: RunConfig, given: RunConfig) -> RunConfig:
+    """Return `given` with the run's `saved` value for each setting that `given` leaves unset.
+
+    Early releases did not record a run's command line, so only the saved configuration has the settings given there.
+
+    Raises:
+        ConfigError: the saved configuration needs the user's approval, or uses a plug-in that is unavailable.
+    """
+    kept = {change.name: change.old for change in _changes(saved, given) if not change.is_explicit}
+    if is_ray_job():  # The job's cluster replaces the saved one.
+        kept.pop("cluster.address", None)
+    if kept:
+        load_run_config(path / "config.yaml")  # Saved settings need the same approval as in a resume without a file.
+    return changed(given, kept)
 
 
 def _refuse_another_place(path: Path, given: RunConfig, overrides: Sequence[str]) -> None:
@@ -93,12 +137,16 @@ def resume_notes(path: Path, new: RunConfig, checked: Preflight) -> list[str]:
         )
     found = latest_checkpoint(path)
     notes = _refuse_to_train_nothing(path, found[1].step, new.run.num_steps) if found is not None else []
-    if read_info(path).readers < EXTRACTION_VERSION:
+    if read_info(path).readers < SINGLE_FORMAT_VERSION:
         notes.append(
             "This run keeps the prompt rendering, stop conditions and answer extraction of its original release."
         )
-    if changed := bit_differences(read_config(path), new):
-        notes.append(f"Changing {', '.join(changed)} ends bitwise reproducibility with the original run.")
+    sets = new.evaluation.data
+    if read_info(path).readers < DISTINCT_SOURCES_VERSION and with_distinct_names(sets) != list(sets):
+        notes.append("This run keeps scoring evaluation sets with the same name as one set, as its first release did.")
+    old = read_config(path)
+    if different := bit_differences(old, new):
+        notes.append(f"Changing {', '.join(different)} ends bitwise reproducibility with the original run.")
     if found is not None and new.run.mode != "rollout_only":
         manifest = read_manifest(found[0])
         layout = (manifest["num_ranks"], manifest["zero_stage"])
@@ -107,7 +155,11 @@ def resume_notes(path: Path, new: RunConfig, checked: Preflight) -> list[str]:
                 f"Converting checkpoint {found[0].name} from {layout[0]} ranks at ZeRO stage {layout[1]} to "
                 f"{new.learner.num_ranks} ranks at stage {new.learner.stage}. Later updates will round differently."
             )
-    return notes
+    return notes + [
+        f"This resume changes {change.name} from {to_json(change.old).decode()} to {to_json(change.new).decode()}."
+        for change in _changes(old, new)
+        if change.name != "run.dir"
+    ]
 
 
 def _refuse_to_train_nothing(path: Path, step: int, num_steps: int) -> list[str]:

@@ -1,0 +1,67 @@
+"""Tests of resuming a run with its original configuration file."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from quorum.data.prompts import PromptSet
+from quorum.errors import ConfigError
+from quorum.orchestration.driver.preflight import Preflight
+from quorum.orchestration.driver.resume import config_of_run, resume_notes
+from quorum.orchestration.records.run_dir import RunDir, read_config
+
+CHECKED = Preflight(plan=None, model=None, train=PromptSet(()), evaluation=None)  # type: ignore[arg-type]
+
+
+def start(folder: Path, readers: int, *overrides: str) -> tuple[Path, Path]:
+    """Create a run that did not record its overrides. Return its configuration file and its directory."""
+    file, run = folder / "mine.yaml", folder / "run"
+    file.write_text(
+        f"run: {{dir: {run}, num_steps: 100}}\nmodel: {{path: m}}\ndata: {{train: [{{path: p}}]}}\n"
+        "evaluation: {data: [{path: e}], every_steps: 5}\n"
+    )
+    RunDir.create(config_of_run(file, overrides, None)[0], CHECKED.prompts_hash).close()
+    info = json.loads((run / "run.json").read_text()) | {"readers": readers}
+    del info["overrides"]
+    (run / "run.json").write_text(json.dumps(info))
+    return file, run
+
+
+def changes(run: Path, file: Path, *overrides: str) -> list[str]:
+    notes = resume_notes(run, config_of_run(file, overrides, run)[0], CHECKED)
+    return [note.removeprefix("This resume changes ") for note in notes if note.startswith("This resume changes")]
+
+
+@pytest.mark.parametrize("readers", [1, 2, 3])
+def test_old_run_keeps_the_settings_of_its_first_command_line(tmp_path: Path, readers: int) -> None:
+    first = ["checkpoint.keep_best=2", "guard.on_alarm=[rollback]", "report.sinks=[wandb]", "voting.extractor=boxed"]
+    file, run = start(tmp_path, readers, *first, "learner.kl.coefficient=0.1")
+    for _ in range(2):  # The first resume adds an empty list of overrides to run.json.
+        resumed, _ = config_of_run(file, [], run)
+        assert resumed == read_config(run) and resumed.checkpoint.keep_best == 2 and changes(run, file) == []
+        RunDir.resume(run, resumed).close()
+    assert changes(run, file, "checkpoint.keep_best=1") == ["checkpoint.keep_best from 2 to 1."]
+
+
+def test_file_that_contradicts_the_saved_settings_is_reported_or_refused(tmp_path: Path) -> None:
+    file, run = start(tmp_path, 3, "run.num_steps=7", "evaluation.every_steps=1")
+    assert changes(run, file) == ["run.num_steps from 7 to 100.", "evaluation.every_steps from 1 to 5."]
+    file.write_text(file.read_text() + "learner: {learning_rate: 0.01}\n")
+    with pytest.raises(ConfigError, match=r"different values for learner\.learning_rate"):
+        config_of_run(file, [], run)
+
+
+def test_setting_that_was_removed_from_the_file_of_a_current_run_is_reported(tmp_path: Path) -> None:
+    file, run = start(tmp_path, 4, "checkpoint.keep_best=2")
+    assert changes(run, file) == ["checkpoint.keep_best from 2 to 0."]
+
+
+def test_saved_settings_of_an_old_run_still_need_approval(tmp_path: Path) -> None:
+    file, run = start(tmp_path, 3)
+    saved = run / "config.yaml"
+    saved.write_text(saved.read_text().replace("copy_to: ''", f"copy_to: file://{tmp_path}/elsewhere"))
+    with pytest.raises(ConfigError, match="quorum trust"):
+        config_of_run(file, [], run)
