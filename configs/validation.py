@@ -13,11 +13,10 @@ from quorum.registry import Options, Registry
 
 from .aliases import leaves, translate_foreign_name
 from .schema import Plugin, RunConfig
+from .spelling import intended_name
 
 _MAX_SHOWN = 60
 """Maximum number of characters of an invalid value that an error message quotes."""
-_SAME_NAME = 0.8
-"""Minimum similarity, from 0 to 1, between an unknown name and a setting in another section for a suggestion."""
 
 
 def dotted(location: Iterable[str | int]) -> str:
@@ -148,9 +147,29 @@ def _guess_setting(name: str) -> str | None:
 
     `name` may be another trainer's setting, or a Quorum setting written without its section or in the wrong one.
     """
-    leaf = name.rpartition(".")[2]
-    own = (field for field in field_names() if field.count(".") == 1 and field.endswith(f".{leaf}"))
-    return translate_foreign_name(name) or next(own, None)
+    leaf, scope = name.rpartition(".")[2], _scope_of(name)
+    alike = [field for field in field_names() if field.count(".") == 1 and field.endswith(f".{leaf}")]
+    section = intended_name(name.split(".")[-2], RunConfig.model_fields) if "." in name else None
+    usual = [field for field in alike if len(alike) == 1 or "." not in name or field.startswith("rollout.")]
+    in_section = [field for field in alike if field == f"{section}.{leaf}"]
+    guess = translate_foreign_name(name) or next(iter(in_section + usual + (alike if scope else [])), None)
+    if guess is None or guess.startswith(scope):
+        return guess
+    counterpart = f"{scope}.{guess.rpartition('.')[2]}"
+    return counterpart if counterpart in field_names() else None
+
+
+def _scope_of(name: str) -> str:
+    """Return the section that a dotted `name` restricts its setting to, or "" if it may mean any section.
+
+    For example, `val_kwargs.n` is about evaluation, so a setting that changes training would be a wrong suggestion.
+    """
+    parent = ["0" if part.isdigit() else part for part in name.split(".")[:-1]]
+    if len(parent) > 1 and ".".join(parent[:2]) in field_names():
+        return ".".join(parent) if "0" in parent else ".".join(parent[:2])
+    if any(part.startswith(("eval", "val")) for part in parent):
+        return "evaluation"
+    return "learner.critic" if "critic" in parent else ""
 
 
 def _translated(name: str, value: object) -> list[str]:
@@ -166,24 +185,34 @@ def _translated(name: str, value: object) -> list[str]:
 
 
 def _suggest_key(location: Sequence[str | int], prefix: tuple[str, ...], root: type[BaseModel] | None) -> str:
+    """Return the end of the message about an unknown key: the setting that was meant, or the fact that none exists."""
     parent, key = location[:-1], str(location[-1])
-    inside = location[len(prefix) : -1]
-    siblings = section_at(inside, root) if root is not None else None
+    siblings = section_at(location[len(prefix) : -1], root) if root is not None else None
     own = list(siblings.model_fields) if siblings else []
-    close = None
-    if root is RunConfig:
-        close = translate_foreign_name(dotted(location)) if parent else _guess_setting(key)
-    if close is None and (guess := nearest(key, own)):
+    name, close, elsewhere = dotted(location), None, []
+    if root is RunConfig and (not parent or translate_foreign_name(name)):
+        close = _guess_setting(name)
+    if close is None and (guess := intended_name(key, own)):
         close = dotted((*parent, guess))
     if close is None and root is RunConfig:
-        everywhere = list(field_names())
-        leaves = {name.rpartition(".")[2]: name for name in sorted(everywhere, key=lambda name: -name.count("."))}
-        same = nearest(key, leaves, cutoff=_SAME_NAME)
-        others = [name for name in everywhere if name != dotted(parent)]
-        close = leaves[same] if same else nearest(dotted(location), others, cutoff=0.65)
+        elsewhere = _named_alike(key)
+        # A specific name, such as `learning_rate`, means the same setting even if it is in the wrong section.
+        if len(elsewhere) == 1 and "_" in key and elsewhere[0].count(".") == 1 and not _scope_of(name):
+            close = elsewhere[0]
     if close:
         return f"; did you mean {close}?"
-    return f" (known: {', '.join(sorted(own))})" if own else " (it has no options)"
+    if not own:
+        return " (it has no options)"
+    similar = f". A similar name exists in another section, where its effect may differ: {', '.join(elsewhere)}"
+    return f"; there is no such setting (known: {', '.join(sorted(own))}){similar if elsewhere else ''}"
+
+
+def _named_alike(key: str) -> list[str]:
+    """Return the settings whose last part is `key` or its correct spelling. Only the least nested ones are listed."""
+    fields = list(field_names())
+    leaf = intended_name(key, {field.rpartition(".")[2] for field in fields})
+    found = [field for field in fields if field.rpartition(".")[2] == leaf]
+    return [field for field in found if field.count(".") == min(other.count(".") for other in found)]
 
 
 def _description_suffix(location: Sequence[str | int]) -> str:

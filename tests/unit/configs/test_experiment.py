@@ -92,13 +92,13 @@ def test_an_arm_may_be_another_task(tmp_path):
         ({"figures": {"won": {"name": "gain", "options": {"arm": "gild"}}}}, "there is no arm 'gild'"),
         ({"figures": {"won": {"name": "gian", "options": {"arm": "srt"}}}}, "did you mean 'gain'"),
         ({"figures": {"won": {"name": "gain", "options": {"arms": "srt"}}}}, "figures.won.options.arms: unknown key"),
-        ({"figures": {"won": {"name": "gain", "arm": "srt"}}}, r"figures.won.arm: unknown key \(known: name, options"),
+        ({"figures": {"won": {"name": "gain", "arm": "srt"}}}, r"won.arm: unknown key; .* \(known: name, options"),
         ({"figures": {"won": {"name": "gain", "options": {"arm": [["srt"]]}}}}, "there is no arm .'srt'."),
         (
             {"figures": {"won": {"name": "gain", "options": {"arm": "srt", "metric": "eval/averge_accuracy"}}}},
             "did you mean eval/average_accuracy",
         ),
-        ({"arms": {"srt": {"voting.rule": "majority"}}}, "arms.srt.voting.rule: unknown key .known: .*overrides"),
+        ({"arms": {"srt": {"voting.rule": "majority"}}}, "arms.srt.voting.rule: unknown key; .* .known: .*overrides"),
         ({"seeds": 0}, "seeds: .* got 0"),
     ],
 )
