@@ -34,6 +34,7 @@ from .extractors.marked import (
     extract_reasoning_gym,
     extract_regex,
 )
+from .extractors.repetition import MIN_LOOP_CHARACTERS, loop_start
 from .extractors.sql import extract_sql
 from .extractors.stated import ChoiceOptions, extract_choice, extract_final_answer
 
@@ -67,8 +68,18 @@ class BoundExtractor:
     function: ExtractorFunction = field(repr=False)
 
     def __call__(self, text: str) -> str | None:
-        """Return the answer in the text, or None to abstain."""
-        return self.function(text, self.options)
+        """Return the answer in the text, or None to abstain.
+
+        An answer that is an endless repetition abstains. If the text ends in such a loop, its answer counts only if the
+        text before the loop gives the same answer. Extractors that reproduce other code exactly are exempt.
+        """
+        answer = self.function(text, self.options)
+        if not isinstance(answer, str):
+            return answer
+        is_loop = len(answer) >= MIN_LOOP_CHARACTERS and loop_start(answer) is not None
+        if not is_loop and (start := loop_start(text)) is not None:
+            is_loop = self.function(text[:start], self.options) != answer
+        return None if is_loop and self.name != "boxed_raw" and not self.name.endswith("_1") else answer
 
 
 def extract_text(text: str, options: Options | None = None) -> str | None:

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from quorum.configs.schema import Plugin
+from quorum.voting.api import vote
+from quorum.voting.extract import make_extractor
 from quorum.voting.extractors.auto import extract_auto
 from quorum.voting.extractors.structure import suggest_extractor
 
@@ -138,3 +141,50 @@ def test_empty_box_does_not_vote(text: str) -> None:
 )
 def test_final_letter_bold_letter_and_thai_marker(text: str, answer: str) -> None:
     assert extract_auto(text) == answer
+
+
+UNITS = ("\\(", "\\boxed{", "\\frac{1}{2}", "()", "1", "7 ", "the ", "yes, ", "A", "A\n", "啊", "7 + 14 = ", "\\alpha ")
+WRAPPERS = ("{}", "The answer is {}", "\\boxed{{{}}}", "<answer>{}</answer>", "#### {}", '{{"answer": "{}"}}')
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "auto",
+        "boxed",
+        "answer_tags",
+        "final_answer",
+        "last_number",
+        "choice",
+        "reasoning_gym",
+        "text",
+        "regex",
+        "chain",
+    ],
+)
+def test_loop_is_no_answer_for_any_extractor(name: str) -> None:
+    extract = make_extractor(Plugin(name=name))
+    loops = [wrapper.format(unit * 400) for unit in UNITS for wrapper in WRAPPERS]
+    loops += ["The answer is 7. " * 50, "\\boxed{7}" * 50, "<answer>7</answer>\n" * 50]
+    assert [text[:40] for text in loops if extract(text) is not None] == []
+
+
+def test_loops_do_not_outvote_answers() -> None:
+    [group] = vote([["\\(" * 2000] * 3 + ["The answer is 5."] * 2])
+    assert (group.pseudo_label, group.rewards.tolist()) == ("5", [0, 0, 0, 1, 1])
+
+
+GRID = "\n".join(["1 0 0 0 0 0 0 0"] + ["0 0 0 0 0 0 0 0"] * 29)
+
+
+@pytest.mark.parametrize(
+    ("text", "answer"),
+    [
+        ("So \\boxed{5}. " + "Good luck! " * 100, "5"),
+        ("hm " * 500 + "\nLet me start again and add the two numbers once more. The answer is 5.", "5"),
+        (f"\\boxed{{{10**100}}}", str(10**100)),
+        (f"<answer>{GRID}</answer>", GRID),
+    ],
+)
+def test_real_answer_with_or_beside_repetition_votes(text: str, answer: str) -> None:
+    assert make_extractor(Plugin(name="auto"))(text) == answer
