@@ -18,6 +18,7 @@ from quorum.errors import DataError, NothingToLearn, StorageError
 from quorum.learner.batching import StepTable
 from quorum.terminal import escape_control_characters
 from quorum.types import EndState, Outcome, Prompt, Resolution, ScoreReceipt, Tally, UpdateStats
+from quorum.voting.extractors.structure import suggest_extractor
 from quorum.voting.resolve import PromptPast, uses_past_votes
 
 from ..monitoring.metrics import ADVICE, OUTCOME_METRICS
@@ -157,11 +158,18 @@ def unread(config: RunConfig, vote: StepVote, log: WriteAheadLog) -> NothingToLe
     why = Counter({"rollout/truncated_share": sum(map(_num_truncated, vote.groups))})
     why.update(OUTCOME_METRICS[outcome] for tally in vote.tallies for outcome in tally.outcomes if outcome not in _FINE)
     [(metric, count)] = why.most_common(1)
-    shown = "".join(f"\n  | {text}" for text in _examples(vote, log))
+    examples, advice = _examples(vote, log), ADVICE[metric]
+    shown = "".join(f"\n  | {_short(text)}" for text in examples)
+    suggested = next(filter(None, map(suggest_extractor, examples)), None)
+    if metric == "vote/unparsed_share" and suggested and config.voting.extractor.name == "auto":
+        advice = (
+            "The completions contain records, function calls or SQL queries, which the extractor auto does not read. "
+            f"Set voting.extractor={suggested}" + (" and voting.equivalence=sql." if suggested == "sql" else ".")
+        )
     return NothingToLearn(
         f"Only {num_read:,} of {num_drawn:,} completions have an answer to learn from. "
         f"Examples of completions without a usable answer:{shown}\n"
-        f"{metric} is {count / num_drawn:.0%}: {ADVICE[metric]}"
+        f"{metric} is {count / num_drawn:.0%}: {advice}"
     )
 
 
@@ -184,7 +192,7 @@ def _num_truncated(group: Group) -> int:
 
 
 def _examples(vote: StepVote, log: WriteAheadLog) -> list[str]:
-    """Return a shortened example completion from each of the groups with the fewest extracted answers.
+    """Return an example completion from each of the groups with the fewest extracted answers.
 
     Within a group, a completion without an answer is preferred.
     """
@@ -196,7 +204,7 @@ def _examples(vote: StepVote, log: WriteAheadLog) -> list[str]:
     places = [
         next((i for i, one in enumerate(group.collected_tally.outcomes) if one not in _FINE), 0) for group in worst
     ]
-    return [_short(group.completions[place].text) for group, place in zip(groups, places, strict=True)]
+    return [group.completions[place].text for group, place in zip(groups, places, strict=True)]
 
 
 def _short(text: str) -> str:
