@@ -46,6 +46,7 @@ from .phases import Phases
 from .resolve import NO_CONTEXT, StepContext, check, resolve
 from .rewards import reward
 from .rules import SCORED, VOTE_RULES, NoveltyOptions, WeightOptions, make_rule
+from .split_numbers import SplitNumberWarning
 from .tally import Jury
 from .workers import START_SECONDS
 
@@ -230,6 +231,9 @@ READING = ("extractor", "equivalence", "truncated")
 Every other voting setting can be changed without extracting and clustering the answers again.
 """
 
+_SPLIT_NUMBERS = SplitNumberWarning()
+"""Shared by all calls, so that a script that votes in a loop gets the warning only once."""
+
 Group = RolloutGroup | Sequence[str]
 """The completions of one prompt, either as a `RolloutGroup` or as a list of texts."""
 
@@ -387,7 +391,9 @@ class Voting:
         made = as_groups(groups)
         nothing = [None] * len(made)
         entries = list(zip(made, extractors or nothing, juries or nothing, strict=True))
-        return self._each(entries, lambda entry: self._phases.tally(*entry))
+        tallies = self._each(entries, lambda entry: self._phases.tally(*entry))
+        _SPLIT_NUMBERS.check(tallies, self.section.equivalence.name)
+        return tallies
 
     def decide(
         self,

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import combinations
 from math import comb
 from typing import Literal, NamedTuple
 
 from quorum.types import Completion, FinishReason, Outcome, RevealedLabel, RolloutGroup, Tally
 
+from .answers.ground_truth import matches_ground_truth
 from .equivalence import Equivalence, Relation, outcome_of
 from .extract import BoundExtractor
 from .job_runner import Ask, Steps
@@ -75,6 +77,7 @@ def tally(
             num_own=len(group.completions),
             jury_alone=jury_alone,
             jury_provenance=jury.provenance,
+            num_labels=len(jury.revealed),
         )
     )
 
@@ -136,6 +139,7 @@ def cluster(
     num_own: int | None = None,
     jury_alone: bool = False,
     jury_provenance: str = "",
+    num_labels: int = 0,
 ) -> Steps[Tally]:
     """Cluster the k answers of one group, together with j answers from outside voters such as a teacher.
 
@@ -155,6 +159,8 @@ def cluster(
         num_own: The number k of the group's own answers. None means that there are no external votes.
         jury_alone: Whether to cluster the external votes first and only then add the group's answers to those clusters.
         jury_provenance: The name of the source of the external votes.
+        num_labels: How many answers at the end of `answers` are given labels, such as ground truth. A label also
+            matches the answers that differ from it only in notation, so "43.0" matches "43" under any equivalence.
     """
     keys = [None if answer is None else equivalence.key(answer) for answer in answers]
     k = len(keys) if num_own is None else num_own
@@ -162,6 +168,9 @@ def cluster(
     counts = Counter(key for key in keys if key is not None)
     distinct = sorted(counts)
     relation = yield from _compare_keys(equivalence, distinct, counts)
+    for label in filter(None, keys[len(keys) - num_labels :]):
+        alike = frozenset(combinations((i for i, key in enumerate(distinct) if matches_ground_truth(label, key)), 2))
+        relation = replace(relation, pairs=relation.pairs | alike, apart=relation.apart - alike)
     chosen = Counter(key for key in keys[k:] if key is not None) if jury_alone else counts
     ranked = {i for i, key in enumerate(distinct) if key in chosen} if jury_alone else set()
     roots = _components([chosen[key] or counts[key] for key in distinct], relation, ranked)

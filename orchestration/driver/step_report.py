@@ -14,6 +14,7 @@ import numpy as np
 from quorum.configs.schema import RunConfig
 from quorum.learner.batching import StepTable, needs_reference
 from quorum.types import EndState, Role, RolloutMetadata, ScoreReceipt, UpdateStats
+from quorum.voting.split_numbers import SplitNumberWarning
 from quorum.voting.tally import MAX_COMPARED
 
 from ..cluster.actors import RunActors
@@ -104,6 +105,7 @@ class StepReporter:
         self._completions = self._tokens = 0
         """The completions and completion tokens of all steps reported so far."""
         self._has_warned = False
+        self._split_numbers = SplitNumberWarning()
         self._peak_seconds_per_token = peak_seconds_per_token(run.config, find_rank_accelerators(run.actors))
         self.alarms = Alarms({**alarm_limits(run.config.voting.alarms), GAP: MAX_GAP_LIMIT}, state.alarms)
         self.gaps = GapLimit(state.first_gaps, has_usual=not run.config.rollout.max_off_policy_steps)
@@ -165,6 +167,7 @@ class StepReporter:
         for sentence in sentences:
             _LOG.info(f"alarm: {sentence}")
         self._warn_of_many_answers(step, vote)
+        self._split_numbers.check(vote.tallies, self._config.voting.equivalence.name)
         values["guard/score"] = self._guard.see(step, values)
         self.write(step, values)
         self._write_details(step, vote, tokens_per_second(drawn, generating), values.get("sync/seconds"), clock)

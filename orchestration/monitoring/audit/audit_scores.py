@@ -22,6 +22,7 @@ from quorum.configs.schema import VotingSection
 from quorum.configs.sections import Plugin
 from quorum.data.references import References
 from quorum.types import Outcome, Role
+from quorum.voting.answers.ground_truth import matches_ground_truth
 from quorum.voting.api import Voting
 
 from ...records.group_table import read_file
@@ -89,7 +90,8 @@ class Grader:
     def grade(self, reference: str, answers: Sequence[str | None]) -> list[bool]:
         """Return whether each extracted answer is equivalent to the ground truth `reference`.
 
-        An answer is wrong if it is None, if its comparison times out, or if the ground truth is empty.
+        Under any equivalence, a number is right if it differs from the ground truth only in notation, as "43" does from
+        "43.0". An answer is wrong if it is None, if its comparison times out, or if the ground truth is empty.
 
         Raises:
             VotingError: no worker process can be started.
@@ -107,9 +109,10 @@ class Grader:
             for answer in answers
             if answer is not None and (reference, answer) not in self._cache
         }
-        comparable = [pair for pair in pairs if all(self._voting.key(text) for text in pair)]
+        alike = {pair: matches_ground_truth(*pair) for pair in pairs}
+        comparable = [pair for pair in pairs if not alike[pair] and all(self._voting.key(text) for text in pair)]
         verdicts = zip(comparable, self._voting.same(comparable), strict=True)
-        self._cache |= dict.fromkeys(pairs, False) | dict(verdicts)
+        self._cache |= alike | dict(verdicts)
 
     @property
     def pids(self) -> list[int]:

@@ -1,0 +1,46 @@
+"""Warns when a vote counts two spellings of one number, such as "243" and "243.0", as different answers."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Sequence
+
+from quorum.types import Tally
+
+from .answers.ground_truth import LEADING_ZERO
+from .answers.numeric import Number, numeric_value
+
+_LOG = logging.getLogger(__name__)
+_COMPARE_TEXT = ("exact", "exact_1", "raw")
+
+
+class SplitNumberWarning:
+    """Logs one warning, for the first group whose vote is split between two spellings of the same number."""
+
+    def __init__(self) -> None:
+        self._has_warned = False
+
+    def check(self, tallies: Iterable[Tally], equivalence: str) -> None:
+        """Look for a split vote in `tallies`, which were counted with the equivalence named `equivalence`."""
+        if self._has_warned or equivalence not in _COMPARE_TEXT:
+            return
+        if pair := next(filter(None, (_same_number(tally.representatives) for tally in tallies)), None):
+            self._has_warned = True
+            _LOG.warning(
+                "The vote counted %r and %r as different answers, because the equivalence %s compares text. To count "
+                "them as one answer, set voting.equivalence=numeric, or math_verify if answers can also be formulas.",
+                *pair,
+                equivalence,
+            )
+
+
+def _same_number(answers: Sequence[str]) -> tuple[str, str] | None:
+    """Return two of the answers that have the same numeric value, or None if there are no such answers."""
+    if len(answers) < 2 or all(answer.removeprefix("-").isdigit() for answer in answers):
+        return None
+    seen: dict[Number, str] = {}
+    for answer in answers:
+        value = None if LEADING_ZERO.match(answer) else numeric_value(answer)
+        if value is not None and seen.setdefault(value, answer) != answer:
+            return seen[value], answer
+    return None
