@@ -272,6 +272,13 @@ def _check_plugins(config: RunConfig, registries: Mapping[str, Registry]) -> lis
             for index, source in enumerate(sources)
             if extractors is not None and source.extractor is not None and source.extractor not in extractors
         ]
+        problems += [
+            f"{section}.{index}.extractor: {name} needs options, which a data source cannot give. Set voting.extractor "
+            f"to {name} with its options, and name the extractors of the other data sources instead."
+            for index, name in enumerate(source.extractor for source in sources)
+            if extractors is not None and name in extractors and name != config.voting.extractor.name
+            if any(option.is_required() for option in extractors[name].options.model_fields.values())
+        ]
     return problems
 
 

@@ -526,6 +526,11 @@ class Tally:
 
     The tuple is empty unless the vote rule needs it.
     """
+    similarities: tuple[float, ...] = ()
+    """[C * C] Similarity in [0, 1] of answer cluster i to answer cluster j, at index `i * C + j`.
+
+    The tuple is empty unless the vote rule gives partial credit, as `fields` and `consensus` do.
+    """
 
     @property
     def num_stopped(self) -> int:

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.types import Resolution, RolloutGroup, ScoredGroup, Tally
 from quorum.voting.equivalence import make_equivalence
-from quorum.voting.extract import make_extractor
+from quorum.voting.extract import BoundExtractor, make_extractor
 from quorum.voting.job_runner import Ask, JobResult, JobStatus, Steps, finish
 from quorum.voting.resolve import resolve
 from quorum.voting.rewards import reward
@@ -25,6 +25,11 @@ EXACT = make_equivalence(Plugin(name="exact"))
 RAW = make_equivalence(Plugin(name="raw"))
 CATASTROPHE = ("(a+)+$", "a" * 40 + "b")
 """A pattern and a text that cause catastrophic backtracking inside the C code of `re`."""
+
+
+def default_extractor(name: str) -> BoundExtractor:
+    """Build an extractor with its default options. The `label` extractor gets the classes "3" and "8"."""
+    return make_extractor(Plugin(name=name, options={"classes": ["3", "8"]} if name == "label" else {}))
 
 
 def section_of(**fields: Any) -> VotingSection:

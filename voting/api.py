@@ -46,6 +46,7 @@ from .phases import Phases
 from .resolve import NO_CONTEXT, StepContext, check, resolve
 from .rewards import reward
 from .rules import SCORED, VOTE_RULES, NoveltyOptions, WeightOptions, make_rule
+from .similarity import add_similarities, prepare_measure
 from .split_numbers import SplitNumberWarning
 from .tally import Jury
 from .workers import START_SECONDS
@@ -435,6 +436,9 @@ class Voting:
                 "voting.train.entropy_iqr needs completion entropies from the learner, which are available only "
                 "during training. Set entropy_iqr=null."
             )
+        if (measure := rule.measure) is not None and section.rule != self.section.rule:
+            self.pool.need(prepare_measure(options))
+            tallies = self._each(tallies, lambda tally: self._phases.run(add_similarities(tally, measure, options)))
         weighed = [
             replace(tally, weights=tuple(rule.weigh(group, options)))
             for group, tally in zip(made, tallies, strict=True)

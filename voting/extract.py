@@ -23,6 +23,8 @@ from .answers.comparison import is_no_answer
 from .extractors import legacy
 from .extractors.auto import extract_auto
 from .extractors.boxed import extract_boxed, extract_boxed_raw
+from .extractors.json_record import JsonOptions, extract_json
+from .extractors.label import LabelOptions, extract_label
 from .extractors.last_number import extract_last_number
 from .extractors.marked import (
     JsonFieldOptions,
@@ -37,6 +39,7 @@ from .extractors.marked import (
 from .extractors.repetition import MIN_LOOP_CHARACTERS, loop_start
 from .extractors.sql import extract_sql
 from .extractors.stated import ChoiceOptions, extract_choice, extract_final_answer
+from .extractors.tool_call import ToolCallOptions, extract_tool_call
 
 ExtractorFunction = Callable[[str, Any], str | None]
 """The signature of an extractor: it takes the text and validated options, and returns the stripped answer or None."""
@@ -67,6 +70,11 @@ class BoundExtractor:
     is_linear: bool
     function: ExtractorFunction = field(repr=False)
 
+    @property
+    def is_canonical(self) -> bool:
+        """Whether equal answers are always identical strings, so that `voting.equivalence` is not applied to them."""
+        return self.name in CANONICAL
+
     def __call__(self, text: str) -> str | None:
         """Return the answer in the text, or None to abstain.
 
@@ -95,6 +103,11 @@ def extract_text(text: str, options: Options | None = None) -> str | None:
 def _check_member(plugin: Plugin) -> Plugin:
     if plugin.name not in EXTRACTORS:
         raise ValueError(unknown_name(plugin.name, EXTRACTORS))
+    if plugin.name in CANONICAL:
+        raise ValueError(
+            f"The extractor {plugin.name} cannot be part of a chain, because it compares answers in its own way. Set "
+            f"voting.extractor={plugin.name} instead."
+        )
     if problems := check_plugin(plugin, EXTRACTORS, plugin.name):
         raise ValueError("\n".join(problems))
     return plugin
@@ -165,6 +178,9 @@ EXTRACTORS: Registry = {
     "sql": ExtractorEntry(extract_sql, is_linear=True),
     "regex": ExtractorEntry(extract_regex, RegexOptions),
     "json_field": ExtractorEntry(extract_json_field, JsonFieldOptions),
+    "json": ExtractorEntry(extract_json, JsonOptions, is_linear=lambda options: options.json_schema is None),
+    "tool_call": ExtractorEntry(extract_tool_call, ToolCallOptions),
+    "label": ExtractorEntry(extract_label, LabelOptions, is_linear=True),
     "chain": ExtractorEntry(extract_chain, ChainOptions, is_linear=_is_linear_chain),
     "boxed_1": ExtractorEntry(legacy.extract_boxed, is_linear=True),
     "answer_tags_1": ExtractorEntry(legacy.extract_answer_tags, TagOptions, is_linear=True),
@@ -179,6 +195,9 @@ EXTRACTORS: Registry = {
 
 Names that end in `_1` keep the behavior of the first release, for runs that were started with it.
 """
+
+CANONICAL = frozenset({"json", "tool_call", "label"})
+"""The extractors that return each answer in one standard spelling, however the completion formats it."""
 
 VERBATIM = frozenset({"boxed_raw", "text", "regex", "sql"})
 """The extractors that return part of the text unchanged, without checking that it looks like an answer."""

@@ -22,6 +22,7 @@ from .job_runner import Asker, Steps
 from .resolve import check
 from .rewards import reward
 from .rules import make_rule
+from .similarity import add_similarities, prepare_measure
 from .sources import make_source
 from .subset import is_decided
 from .tally import Finished, Jury, tally
@@ -63,6 +64,7 @@ class Phases:
             cpu_seconds=section.service.cpu_seconds,
             preload=tuple(dict.fromkeys(preload)),
         )
+        self.pool.need(prepare_measure(self._rule_options))
         self._asker = Asker(self.pool)
 
     def start(self) -> None:
@@ -111,9 +113,11 @@ class Phases:
             jury_alone=self._source.electorate == "jury",
         )
         made = await self.run(steps)
+        if self._rule.measure is not None:
+            made = await self.run(add_similarities(made, self._rule.measure, self._rule_options))
         return replace(
             made,
-            is_doubtful=reader.name not in VERBATIM and _is_doubtful(group, made),
+            is_doubtful=reader.name not in VERBATIM and not reader.is_canonical and _is_doubtful(group, made),
             weights=self._rule.weigh(replace(group, scores=scores), self._rule_options),
             entropies=() if scores is None else scores.entropies,
             self_certainties=() if scores is None else scores.self_certainties,

@@ -26,6 +26,7 @@ from .election import MAJORITY, NOBODY, Ballots, lot
 from .equivalence import EQUIVALENCES, make_equivalence
 from .extract import EXTRACTORS
 from .rules import VOTE_RULES, make_rule, mix_minority_rewards
+from .similarity import similarity_problems
 from .sources import LABEL_SOURCES, make_source
 from .subset import choose_trained
 
@@ -230,6 +231,8 @@ def check(section: VotingSection) -> list[str]:
     problems += check_plugin(section.labels, LABEL_SOURCES, "voting.labels")
     problems += check_plugin(section.extractor, EXTRACTORS, "voting.extractor")
     problems += check_plugin(section.equivalence, EQUIVALENCES, "voting.equivalence")
+    if not problems and VOTE_RULES[name].target.measure is not None:
+        problems += similarity_problems(section, make_rule(section.rule)[1])
     if not problems and uses_past_votes(section) and not make_equivalence(section.equivalence).has_unique_answers:
         problems.append(
             f"voting.labels={section.labels.name} matches earlier answers by their text, so it cannot be used with "

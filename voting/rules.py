@@ -25,6 +25,15 @@ from quorum.types import Completion, Float32Array, Resolution, RolloutGroup, Tal
 
 from .election import NOBODY, Ballots, elect, elect_shared, lot, majority_decided, resolution
 from .job_runner import Ask, JobResult, JobStatus, Steps
+from .similarity import (
+    ConsensusOptions,
+    FieldsOptions,
+    Measure,
+    compare_fields,
+    compare_texts,
+    elect_most_similar,
+    similarity_rewards,
+)
 
 Judged = tuple[Float32Array, int]
 """The k rewards of a group, and the number of completions whose comparison with the label failed or timed out.
@@ -93,6 +102,11 @@ class VoteRule:
     The test says whether the pseudo-label is certain although some completions are unfinished. Once it passes, the
     sampler stops the completions that only vote and are not trained on. The test must therefore fail as long as an
     unfinished completion could change the label or another completion's reward.
+    """
+    measure: Measure | None = None
+    """Computes the similarities between a group's answers, for a rule that gives partial credit.
+
+    The results are stored in `Tally.similarities` before `elect` and `pay` run.
     """
 
 
@@ -710,6 +724,8 @@ VOTE_RULES: Registry = {
         VoteRule(scrl_rewards, elect=elect_selective, least=-1.0, needs_scores=needs_entropies), SelectiveOptions
     ),
     "novelty": Entry(VoteRule(sign_rewards, refine=refine_by_novelty, least=-1.0), NoveltyOptions),
+    "fields": Entry(VoteRule(similarity_rewards, elect=elect_most_similar, measure=compare_fields), FieldsOptions),
+    "consensus": Entry(VoteRule(similarity_rewards, elect=elect_most_similar, measure=compare_texts), ConsensusOptions),
     "random": Entry(
         VoteRule(random_rewards, elect=elect_always, is_control=True, decided=_early_stop_always), RandomOptions
     ),

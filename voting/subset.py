@@ -176,7 +176,7 @@ def is_decided(
     answers, outcomes = yield from read_answers(whole, extract, section.truncated)
     if remaining and (Outcome.TIMED_OUT in outcomes or Outcome.ERROR in outcomes):
         return False
-    keys = (None if answer is None else equivalence.key(answer) for answer in answers)
+    keys = (answer if answer is None or extract.is_canonical else equivalence.key(answer) for answer in answers)
     rule, options = make_rule(section.rule)
     decided = rule.decided(options)
     assert decided is not None

@@ -16,7 +16,7 @@ from typing import Literal, NamedTuple
 from quorum.types import Completion, FinishReason, Outcome, RevealedLabel, RolloutGroup, Tally
 
 from .answers.ground_truth import matches_ground_truth
-from .equivalence import Equivalence, Relation, outcome_of
+from .equivalence import Equivalence, Raw, Relation, outcome_of
 from .extract import BoundExtractor
 from .job_runner import Ask, Steps
 
@@ -55,7 +55,7 @@ def tally(
     Args:
         group: The completions of one prompt.
         extract: Finds the answer in the text of a completion.
-        equivalence: Decides which answers are the same.
+        equivalence: Decides which answers are the same. It is not used if `extract` returns canonical answers.
         truncated: Whether completions that hit the length limit abstain or vote.
         jury: Votes from outside the group, such as a teacher's answers. They are clustered with the group's own.
         jury_alone: Whether only the outside votes select the label. If True, the group's own answers affect neither the
@@ -68,10 +68,14 @@ def tally(
     jury = jury or Jury("")
     jurors = [completion for other in jury.groups for completion in other.completions]
     answers, outcomes = yield from read_answers([*group.completions, *jurors], extract, truncated)
+    labels: list[str | None] = [label.answer for label in jury.revealed]
+    if extract.is_canonical:
+        equivalence = Raw()
+        labels, _ = yield from read_answers([Finished(one.answer, "stop") for one in jury.revealed], extract, truncated)
     return (
         yield from cluster(
             group.group_id,
-            answers + [label.answer for label in jury.revealed],
+            answers + labels,
             equivalence.for_prompt(group.columns),
             outcomes + [Outcome.ANSWERED] * len(jury.revealed),
             num_own=len(group.completions),

@@ -14,6 +14,7 @@ from typing import Any
 from quorum.configs.schema import RunConfig
 from quorum.types import GroupKey, Prompt, Role, SamplingSettings, Tally
 
+from ..guard.class_distribution import class_metrics
 from ..guard.probe_set import Answered, EvaluationAnswerLog, answered, consistency, probe_metrics
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from ..records.run_dir import record_evaluation_settings
@@ -96,11 +97,13 @@ class Evaluator:
             return values
         found, names = self._with_prompt_ids(drawn[health_role or Role.EVAL])
         before = self._book.before(step)
-        self._book.write(step, self._branch, self._incarnation, answered(found, names, is_greedy=health_role is None))
+        now = answered(found, names, is_greedy=health_role is None)
+        self._book.write(step, self._branch, self._incarnation, now)
         anchor = self._book.anchor()
         compared = probe_metrics(found, names, replace(anchor, given={}) if health_role is None else anchor, before)
         compared.pop("eval/abstain_share", None)  # It must describe the completions on which accuracy is measured.
         values |= compared
+        values |= class_metrics(self._prompts, self._config.voting.extractor.name, now.majorities, anchor.majorities)
         if (again := drawn.get(Role.PROBE)) is not None:
             both = [index for index in tallies if index in again]
             share = consistency([tallies[index] for index in both], [again[index] for index in both])

@@ -37,6 +37,7 @@ from quorum.learner.lora_lag import rounding_warning
 from quorum.terminal import escape_control_characters
 from quorum.types import Tally
 from quorum.voting.api import Voting
+from quorum.voting.extract import CANONICAL
 from quorum.voting.resolve import check as check_voting
 from quorum.voting.resolve import needs_scores
 from quorum.voting.subset import stop_problems
@@ -160,6 +161,8 @@ def asked_answers(
             tallies = voting.tally([[form.example] for form in examples], extractors=[own] * len(examples))
             is_read = any(_is_read(form, tally) for form, tally in zip(examples, tallies, strict=True))
             names = tuple(form.name for form in forms)
+            # The examples contain a number, which is not a record, a tool call or a class.
+            is_read |= bool(names) and (own or config.voting.extractor.name) in CANONICAL
             found.append((names, is_read))
             if names and not is_read:
                 notes.append(

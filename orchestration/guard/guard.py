@@ -412,6 +412,9 @@ DETECTORS: Registry = {
     "probe_modal_answer": _detector_entry(
         Drift, DriftOptions, "eval/modal_answer_share", change=0.2, weight=1.0, **_TWO_VALUE_BASELINE
     ),
+    "class_distribution": _detector_entry(
+        PeakLoss, PeakLossOptions, "eval/class_overlap", noise="eval/class_overlap_noise", loss=0.2, weight=1.0
+    ),
     "distinct_answers": _detector_entry(
         Drift, DriftOptions, "vote/distinct_answers", direction="down", factor=2.0, persist=2, **_EARLY_BASELINE
     ),

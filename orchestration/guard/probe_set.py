@@ -22,6 +22,7 @@ import numpy as np
 
 from quorum.types import Outcome, Tally
 from quorum.voting.resolve import largest_cluster
+from quorum.voting.similarity import support
 
 from ..monitoring.metrics import fraction_standard_error, modal_answers
 from ..records.jsonl import append_rows, current_rows, stream_rows, supersession_fields
@@ -139,7 +140,7 @@ def probe_metrics(
     modal = modal_answers(tallies, prompt_ids)
     leads = []
     for tally in tallies:
-        first, second = sorted((*tally.sizes, 0, 0), reverse=True)[:2]
+        first, second = sorted((*support(tally, tally.sizes), 0, 0), reverse=True)[:2]
         leads.append((first / len(tally.answers), (first - second) / len(tally.answers)))
     values = {
         "eval/agreement_mean": sum(agreement for agreement, _ in leads) / len(tallies),
@@ -174,7 +175,8 @@ def _support_metrics(tallies: Sequence[Tally], prompt_ids: Sequence[str], given:
         "eval/health_noise": _health_noise(known),
         "eval/health_completions": float(len(tallies[0].answers)),
     }
-    if decided:
+    # With partial credit, a new but similar answer is no sign of a collapse.
+    if decided and not any(tally.similarities for tally in tallies):
         count = sum(is_supported for _, is_supported in decided)
         values["eval/supported_share"] = count / len(decided)
         values["eval/supported_noise"] = fraction_standard_error(count, len(decided))

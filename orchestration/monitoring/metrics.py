@@ -148,6 +148,8 @@ eval/supported_noise | share | Standard error of eval/supported_share due to the
 eval/anchor_agreement | share | Fraction of prompts with the same majority answer as in the baseline evaluation
 eval/modal_answer_share | share | Fraction of evaluation prompts that share the most frequent top answer
 eval/distinct_answers | count | Number of distinct top answers across the evaluation prompts
+eval/class_overlap | share | Overlap between the distributions of majority classes now and in the baseline evaluation
+eval/class_overlap_noise | share | Estimated sampling noise of eval/class_overlap
 eval/label_flip_share | share | Fraction of prompts whose majority answer changed since the previous evaluation
 eval/consistency_share | share | Fraction of prompts with the same majority answer at both evaluation temperatures
 eval/average_accuracy | share | Accuracy of one sampled answer on held-out prompts (avg@n), averaged over data sources

@@ -232,6 +232,8 @@ class LabelHistory:
         return visits
 
     def _is_supported(self, prompt_id: str, tally: Tally) -> bool | None:
+        if tally.similarities:  # With partial credit, a new but similar answer is no sign of a collapse.
+            return None
         past, winner = self.past(prompt_id), largest_cluster(tally.sizes)
         if past.first:
             keys = map(answer_key, winning_answers(tally.answers, tally.cluster, -1 if winner is None else winner))

@@ -69,6 +69,7 @@ VOTE_FIELDS = [
     ("weights", _list_of(pa.float64())),
     ("entropies", _list_of(pa.float64())),
     ("self_certainties", _list_of(pa.float64())),
+    ("similarities", _list_of(pa.float64())),
     ("jury", _list_of(pa.int32())),
     ("jury_provenance", pa.string()),
     ("label_cluster", pa.int32()),
@@ -88,6 +89,7 @@ VOTE_FIELDS = [
 """The columns for votes and rewards. They are null until the group has been voted on or rewarded."""
 _TALLY_FIELDS = (
     *("answers", "outcomes", "cluster", "sizes", "representatives", "num_intransitive_merges", "num_undecided_pairs"),
+    "similarities",
     *("weights", "entropies", "self_certainties", "jury", "jury_provenance"),
 )
 _RESOLUTION_FIELDS = ("label_cluster", "pseudo_label", "provenance", "agreement", "margin", "is_paid")

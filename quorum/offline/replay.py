@@ -55,6 +55,7 @@ _ANSWERS = tuple(name for name, _ in VOTE_FIELDS if name not in (*_LABEL, *_REWA
 _PARTS = {"answers": _ANSWERS, "labels": _LABEL, "rewards": _REWARD, "end states": ("end_state",)}
 """Maps each aspect of a vote that a replay compares, such as the labels, to the stored columns that hold it."""
 _NEWER_COLUMNS = (
+    "similarities",
     *("weights", "entropies", "self_certainties", "jury", "jury_provenance", "num_undecided_pairs"),
     *("label_cluster", "is_paid", "num_unjudged", "weight", "penalty"),
 )

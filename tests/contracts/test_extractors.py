@@ -8,13 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorum.configs.schema import Plugin
-from quorum.voting.extract import EXTRACTORS, extract_with, make_extractor
+from quorum.voting.extract import EXTRACTORS, extract_with
+from tests.votes import default_extractor
 
 _MAY_BE_EMPTY_OR_PADDED = {"boxed_raw"}
 _CHOICES = {"choice", "choice_1"}
 _READ_NO_PART_OF_THE_TEXT = {"text"}
 _NEED_A_QUERY = {"sql"}
+_READ_RECORDS = {"json", "tool_call"}
+"""These extractors read no single value. tests/unit/voting/test_records.py checks the same properties for them."""
 _READ_THINKING_TOO = {"boxed_raw", "reasoning_gym", "reasoning_gym_1", "regex", "text"}
 _PIECES = [
     *(
@@ -79,7 +81,7 @@ every_extractor = pytest.mark.parametrize("name", sorted(EXTRACTORS))
 @every_extractor
 @given(text=_TEXTS)
 def test_an_extractor_returns_a_stripped_answer_or_abstains(name: str, text: str) -> None:
-    answer = make_extractor(Plugin(name=name))(text)
+    answer = default_extractor(name)(text)
     if name in _MAY_BE_EMPTY_OR_PADDED:
         assert answer is None or answer in text
     else:
@@ -89,7 +91,7 @@ def test_an_extractor_returns_a_stripped_answer_or_abstains(name: str, text: str
 @every_extractor
 @given(text=_TEXTS)
 def test_answer_is_valid_utf8_and_identical_in_a_worker(name: str, text: str) -> None:
-    extract = make_extractor(Plugin(name=name))
+    extract = default_extractor(name)
     answer = extract(text)
     assert (answer or "").encode("utf-8").decode("utf-8") == (answer or "")
     assert extract_with(name, json.loads(json.dumps(extract.options.model_dump(mode="json"))), text) == answer
@@ -97,28 +99,28 @@ def test_answer_is_valid_utf8_and_identical_in_a_worker(name: str, text: str) ->
 
 @every_extractor
 def test_blank_text_gives_no_answer(name: str) -> None:
-    assert [make_extractor(Plugin(name=name))(text) for text in ("", " ", "\n\t")] == [None, None, None]
+    assert [default_extractor(name)(text) for text in ("", " ", "\n\t")] == [None, None, None]
 
 
-@pytest.mark.parametrize("name", sorted(set(EXTRACTORS) - _READ_NO_PART_OF_THE_TEXT - _NEED_A_QUERY))
+@pytest.mark.parametrize("name", sorted(set(EXTRACTORS) - _READ_NO_PART_OF_THE_TEXT - _NEED_A_QUERY - _READ_RECORDS))
 def test_the_last_answer_counts(name: str) -> None:
     first, last = ("B", "D") if name in _CHOICES else ("3", "8")
     text = _EVERY_FORM.format(first) + "No, wait.\n" + _EVERY_FORM.format(last)
-    assert make_extractor(Plugin(name=name))(text) == last
+    assert default_extractor(name)(text) == last
 
 
-@pytest.mark.parametrize("name", sorted(set(EXTRACTORS) - _READ_THINKING_TOO - _NEED_A_QUERY))
+@pytest.mark.parametrize("name", sorted(set(EXTRACTORS) - _READ_THINKING_TOO - _NEED_A_QUERY - _READ_RECORDS))
 def test_draft_inside_a_thinking_block_is_ignored(name: str) -> None:
     draft, answer = ("B", "D") if name in _CHOICES else ("3", "8")
     thinking = f"<think>{_EVERY_FORM.format(draft)}</think>\n"
-    extract = make_extractor(Plugin(name=name))
+    extract = default_extractor(name)
     assert extract(thinking + "That is all.") is None
     assert extract(thinking + _EVERY_FORM.format(answer)) == answer
 
 
-@pytest.mark.parametrize("name", sorted(set(EXTRACTORS) - _NEED_A_QUERY))
+@pytest.mark.parametrize("name", sorted(set(EXTRACTORS) - _NEED_A_QUERY - _READ_RECORDS))
 def test_a_long_completion_before_the_answer_changes_nothing(name: str) -> None:
     answer = "D" if name in _CHOICES else "8"
     text = "We think it over, step by step. " * 400 + "\n" + _EVERY_FORM.format(answer)
     expected = text.strip() if name in _READ_NO_PART_OF_THE_TEXT else answer
-    assert make_extractor(Plugin(name=name))(text) == expected
+    assert default_extractor(name)(text) == expected

@@ -13,7 +13,7 @@ import pytest
 
 from quorum.configs.schema import Plugin
 from quorum.voting.api import Voting, default_section, variant
-from quorum.voting.extract import EXTRACTORS, VERBATIM, make_extractor
+from quorum.voting.extract import CANONICAL, EXTRACTORS, VERBATIM, make_extractor
 
 DATA = Path(__file__).parents[2] / "data"
 STYLES = [json.loads(line) for line in (DATA / "answer_styles.jsonl").read_text("utf-8").splitlines()]
@@ -40,7 +40,9 @@ WRITTEN = {
 }
 """Answers that extractors may read differently. Different answers must still never give the same result."""
 READERS = sorted(
-    name for name in EXTRACTORS if name not in VERBATIM | {"choice", "json_field"} and not name.endswith("_1")
+    name
+    for name in EXTRACTORS
+    if name not in VERBATIM | CANONICAL | {"choice", "json_field"} and not name.endswith("_1")
 )
 
 

@@ -14,6 +14,7 @@ from quorum.errors import ConfigError
 from quorum.registry import Entry, Options
 from quorum.voting import extractors
 from quorum.voting.extract import EXTRACTORS, VERBATIM, ExtractorEntry, extract_with, make_extractor
+from tests.votes import default_extractor
 
 _LINEAR = [
     "answer_tags",
@@ -34,8 +35,14 @@ def extract_shout(text: str, options: Options) -> str | None:
 
 
 def test_these_extractors_are_linear_by_default() -> None:
-    assert [name for name in sorted(EXTRACTORS) if make_extractor(Plugin(name=name)).is_linear] == sorted(
-        [*_LINEAR, "chain", *(f"{name}_1" for name in (*_LINEAR, "chain") if name not in VERBATIM | {"auto"})]
+    assert [name for name in sorted(EXTRACTORS) if default_extractor(name).is_linear] == sorted(
+        [
+            *_LINEAR,
+            "json",
+            "label",
+            "chain",
+            *(f"{name}_1" for name in (*_LINEAR, "chain") if name not in VERBATIM | {"auto"}),
+        ]
     )
 
 

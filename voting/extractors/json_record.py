@@ -1,0 +1,156 @@
+"""The `json` extractor, which reads a whole JSON record as the answer, and the JSON scanning that tool calls share.
+
+A record is returned in a canonical form, so two records are the same answer exactly when their strings are equal.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from functools import cached_property
+from typing import Any
+
+from pydantic import field_validator
+
+from quorum.registry import Options
+
+from .boxed import after_thinking
+
+MAX_CHARACTERS = 100_000
+"""The length of the longest record or list of tool calls that can vote."""
+MAX_DEPTH = 32
+"""The largest number of nested brackets in a record that can vote."""
+
+RECORD_START = (
+    r"""\{\s*+(?:["'}]|\w++\s*+:|\Z)"""
+    r"""|\[\s*+(?:[\[\]{"]|\Z|(?:-?[0-9][0-9.eE+-]*+|true|false|null)\s*+[,\]])"""
+)
+"""Matches an opening bracket that begins a record, even a malformed one, unlike the brackets in `{x}` or `[sic]`."""
+_RECORD_START = re.compile(RECORD_START)
+_TOKEN = re.compile(r""""(?:[^"\\]|\\.)*+"?|'(?:[^'\\]|\\.)*+'?|(?P<open>[\[{(])|(?P<close>[\]})])""", re.DOTALL)
+_AFTER_KEY = re.compile(r'[{,]\s*+"[^"]*+"\s*+:\s*+\Z')
+
+
+class JsonOptions(Options):
+    """Options of the `json` extractor."""
+
+    json_schema: dict[str, Any] | None = None
+    """A JSON Schema. A completion whose record does not satisfy it casts no vote. If unset, any record can vote."""
+
+    @field_validator("json_schema")
+    @classmethod
+    def _check_schema(cls, schema: dict[str, Any] | None) -> dict[str, Any] | None:
+        if schema is None:
+            return None
+        from jsonschema import SchemaError
+
+        try:
+            _validator(schema).check_schema(schema)
+        except SchemaError as error:
+            raise ValueError(f"The JSON Schema is invalid at {error.json_path}: {error.message}.") from error
+        for path, value in leaves(schema):
+            if path[-1:] == ("$ref",) and isinstance(value, str) and not value.startswith("#"):
+                raise ValueError(
+                    f"The JSON Schema refers to another document, {value!r}, which Quorum does not load. Copy that "
+                    "schema into $defs and refer to it as #/$defs/NAME."
+                )
+        return schema
+
+    @cached_property
+    def validator(self) -> Any:
+        """The `jsonschema` validator for `json_schema`, or None if there is no schema."""
+        return None if self.json_schema is None else _validator(self.json_schema)
+
+
+def _validator(schema: dict[str, Any]) -> Any:
+    from jsonschema.validators import Draft202012Validator, validator_for
+    from referencing import Registry
+
+    # With its default registry, jsonschema would download the schemas that this one refers to.
+    return validator_for(schema, default=Draft202012Validator)(schema, registry=Registry())
+
+
+def extract_json(text: str, options: JsonOptions | None = None) -> str | None:
+    """Extract the last JSON object, or list of objects, from a completion and return it in canonical form.
+
+    A list of plain values is read only if the text contains no object.
+
+    Returns:
+        Compact JSON with sorted keys. The result is None if the record is malformed, unfinished, empty, too large or
+            rejected by the schema. An earlier record, or a part of the broken record, is never used instead.
+
+    Example:
+        >>> extract_json('Here it is: {"name": "Ann", "age": 31.0}')
+        '{"age":31,"name":"Ann"}'
+        >>> extract_json('{"name": "Ann", "home": {"city": "Rome"}') is None
+        True
+    """
+    text = after_thinking(text)
+    found, position = "", 0
+    try:
+        while start := _RECORD_START.search(text, position):
+            is_fragment = _AFTER_KEY.search(text, max(position, start.start() - 200), start.start())
+            position = bracket_end(text, start.start())
+            if "{" in (span := text[start.start() : position]) or "{" not in found:
+                found = "{" if is_fragment else span
+        record = parse_json(found)
+        if all(value in (None, [], {}) or not str(value).strip() for _, value in leaves(record)):
+            return None
+        answer = canonical_json(record)
+    except ValueError:
+        return None
+    return answer if options is None or options.validator is None or options.validator.is_valid(record) else None
+
+
+def bracket_end(text: str, start: int) -> int:
+    """Return the index after the bracket that closes the one at `text[start]`. Brackets in quoted strings are ignored.
+
+    Raises:
+        ValueError: The bracket is not closed within `MAX_CHARACTERS`, or brackets nest deeper than `MAX_DEPTH`.
+    """
+    depth = 0
+    for token in _TOKEN.finditer(text, start, start + MAX_CHARACTERS):
+        depth += bool(token["open"]) - bool(token["close"])
+        if depth == 0:
+            return token.end()
+        if depth > MAX_DEPTH:
+            break
+    raise ValueError(f"The bracket at index {start} is unclosed, or its content is too long or too deeply nested.")
+
+
+def parse_json(text: str) -> Any:
+    """Parse JSON, reading 2.0 as the integer 2. Raises ValueError for invalid JSON or a repeated key."""
+    return json.loads(text, parse_float=_number, object_pairs_hook=_unique_keys)
+
+
+def canonical_json(value: Any) -> str:
+    """Write a value as compact JSON with sorted keys. Raises ValueError for NaN, infinity or invalid Unicode."""
+    return (
+        json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode().decode()
+    )
+
+
+def leaves(value: Any, path: tuple[str | int, ...] = ()) -> Iterator[tuple[tuple[str | int, ...], Any]]:
+    """Yield (path, value) for each plain value and each empty container in parsed JSON.
+
+    Example:
+        >>> list(leaves({"a": [1, {}]}))
+        [(('a', 0), 1), (('a', 1), {})]
+    """
+    if isinstance(value, dict | list) and value:
+        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from leaves(inner, (*path, key))
+    else:
+        yield path, value
+
+
+def _number(text: str) -> int | float:
+    number = float(text)
+    return int(number) if number.is_integer() else number
+
+
+def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    if len(made := dict(pairs)) < len(pairs):
+        raise ValueError("A JSON object repeats a key, so its value is ambiguous.")
+    return made

@@ -1,0 +1,130 @@
+"""The `tool_call` extractor, which reads all function calls in a completion as one answer.
+
+Markers such as `<|python_tag|>`, `[TOOL_CALLS]` and `[ARGS]` are special tokens, which decoding removes from a
+completion. Calls are therefore recognized by their own syntax, with or without the markers. Nothing is executed.
+"""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+from typing import Any
+
+from quorum.registry import Options
+
+from .boxed import after_thinking
+from .json_record import MAX_CHARACTERS, RECORD_START, bracket_end, canonical_json, parse_json
+
+Call = dict[str, Any]
+"""One function call, as `{"name": ..., "arguments": {...}}`."""
+
+_START = re.compile(
+    r"<function=(?P<tagged>[\w.-]++)>\s*+"
+    r"|(?<![\w`-])(?P<prefixed>[A-Za-z_][\w-]*+)(?:\[CALL_ID\]\w++)?(?:\[ARGS\])?(?=\{)"
+    r"|(?P<python_list>\[)\s*+[A-Za-z_][\w.]*+\("
+    r"|(?:^|(?<=[>`;,:]))[ \t]*+(?P<python>[A-Za-z_][\w.]*+)(?=\()"
+    rf"|{RECORD_START}",
+    re.MULTILINE,
+)
+_PARAMETER = re.compile(r"<parameter=([^<>]++)>(.*?)</parameter>\s*+", re.DOTALL)
+_OPENING_MARKERS = ("<tool_call>", "[TOOL_CALLS]", "<function")
+_JSON_CONSTANTS = {"true": True, "false": False, "null": None}
+
+
+class ToolCallOptions(Options):
+    """Options of the `tool_call` extractor."""
+
+    ordered: bool = False
+    """Whether the same calls in a different order count as a different answer."""
+
+
+def extract_tool_call(text: str, options: ToolCallOptions | None = None) -> str | None:
+    """Extract all function calls from a completion, and return them as a canonical JSON list.
+
+    Returns:
+        The calls, or None if there is no call or if any call is malformed or unfinished.
+
+    Example:
+        >>> extract_tool_call('<tool_call>{"name": "weather", "arguments": {"city": "Rome"}}</tool_call>')
+        '[{"arguments":{"city":"Rome"},"name":"weather"}]'
+        >>> extract_tool_call("[weather(city='Rome')]")
+        '[{"arguments":{"city":"Rome"},"name":"weather"}]'
+    """
+    text = after_thinking(text)
+    calls: list[str] = []
+    position = size = 0
+    try:
+        while size <= MAX_CHARACTERS and (start := _START.search(text, position)):
+            found, position = _read_calls(text, start)
+            calls += map(canonical_json, found)
+            size += position - start.start()
+    except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):  # Python's parser raises all of these.
+        return None
+    if not calls or size > MAX_CHARACTERS or any(marker in text[position:] for marker in _OPENING_MARKERS):
+        return None
+    return f"[{','.join(calls if options and options.ordered else sorted(calls))}]"
+
+
+def _read_calls(text: str, start: re.Match[str]) -> tuple[list[Call], int]:
+    """Read the calls that begin at the match `start`. Return them with the index at which they end."""
+    if name := start["tagged"] or start["prefixed"]:
+        if not text.startswith("{", start.end()):
+            return _read_parameter_tags(text, name, start.end())
+        end = bracket_end(text, start.end())
+        return [_call(name, parse_json(text[start.end() : end]))], end
+    if start["python"] or start["python_list"]:
+        end = bracket_end(text, start.end() if start["python"] else start.start())
+        tree = ast.parse(text[start.start() : end].strip(), mode="eval").body
+        return [_python_call(node) for node in (tree.elts if isinstance(tree, ast.List) else [tree])], end
+    end = bracket_end(text, start.start())
+    span = text[start.start() : end]
+    return (_json_calls(parse_json(span)) if "{" in span else []), end
+
+
+def _json_calls(value: Any) -> list[Call]:
+    """Convert parsed JSON to calls. It may be one call, a list of calls or an assistant message of the OpenAI API."""
+    if isinstance(value, list):
+        return [call for item in value for call in _json_calls(item)]
+    if not isinstance(value, dict):
+        raise ValueError("A tool call must be a JSON object.")
+    if isinstance(inner := value.get("tool_calls", value.get("function")), dict | list):
+        return _json_calls(inner)
+    arguments = value.get("arguments", value.get("parameters"))
+    return [_call(value.get("name"), parse_json(arguments) if isinstance(arguments, str) else arguments)]
+
+
+def _read_parameter_tags(text: str, name: str, position: int) -> tuple[list[Call], int]:
+    """Read the `<parameter=KEY>VALUE</parameter>` tags of one call. A value that is not valid JSON is a string."""
+    arguments = {}
+    while (tag := _PARAMETER.match(text, position)) and tag[1] not in arguments:
+        try:
+            arguments[tag[1]] = parse_json(tag[2])
+        except ValueError:
+            arguments[tag[1]] = tag[2].strip("\n")
+        position = tag.end()
+    if not text.startswith("</function>", position):
+        raise ValueError(f"The call of {name} is unfinished or repeats a parameter.")
+    return [_call(name, arguments)], position
+
+
+class _JsonConstants(ast.NodeTransformer):
+    """Replaces the names true, false and null, which models often write in Python-style calls, with their values."""
+
+    def visit_Name(self, node: ast.Name) -> ast.expr:
+        return ast.Constant(_JSON_CONSTANTS[node.id]) if node.id in _JSON_CONSTANTS else node
+
+
+def _python_call(node: ast.expr) -> Call:
+    if not isinstance(node, ast.Call) or node.args or not isinstance(node.func, ast.Name | ast.Attribute):
+        raise ValueError("A Python-style tool call must be a function name with keyword arguments.")
+    arguments = {keyword.arg: ast.literal_eval(_JsonConstants().visit(keyword.value)) for keyword in node.keywords}
+    if None in arguments or len(arguments) < len(node.keywords):
+        raise ValueError("A Python-style tool call must name each argument exactly once.")
+    return _call(ast.unparse(node.func), parse_json(json.dumps(arguments)))
+
+
+def _call(name: Any, arguments: Any) -> Call:
+    if not (isinstance(name, str) and name and isinstance(arguments, dict)):
+        raise ValueError("A tool call needs a function name and an object of arguments.")
+    return {"name": name, "arguments": arguments}

@@ -1,0 +1,324 @@
+"""Voting with partial credit, in which a vote also supports the answers that resemble it.
+
+The rules `fields` and `consensus` differ only in how they measure the similarity of two answers. The first voting phase
+stores the similarity of each pair of a group's answer clusters in its tally. Selecting the label and computing rewards
+then need only those stored values, so a resumed run gets the same results.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import pkgutil
+from collections import Counter
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import replace
+from functools import lru_cache
+from importlib.util import find_spec
+from typing import Any, Literal
+
+import numpy as np
+from pydantic import field_validator, model_validator
+
+from quorum.configs.voting_sections import ElectionSection, VotingSection
+from quorum.errors import VotingError
+from quorum.registry import Options
+from quorum.types import Float32Array, Outcome, Resolution, Tally
+
+from .election import NOBODY, Ballots, elect_shared
+from .equivalence import outcome_of
+from .extractors.json_record import canonical_json, leaves, parse_json
+from .job_runner import Ask, Steps
+from .sources import make_source
+
+Rows = list[list[float] | Outcome]
+"""For each answer, its similarities in [0, 1] to all answers, or the reason why they could not be computed."""
+Measure = Callable[[Sequence[str], Any], Steps[Rows]]
+"""A function that compares distinct, sorted answers with each other. Its second argument is the rule's options."""
+
+# ---- Labels and rewards from similarities
+
+
+def add_similarities(tally: Tally, measure: Measure, options: Any) -> Steps[Tally]:
+    """Return a copy of the tally with the similarity of each pair of its answer clusters.
+
+    `measure` and `options` belong to the vote rule. An answer whose comparison fails or times out casts no vote.
+    """
+    if not tally.representatives:
+        return tally
+    answers = sorted(tally.representatives)  # Sorting makes the results independent of the order of completions.
+    rows: Rows = (yield from measure(answers, options)) if len(answers) > 1 else [[1.0]]
+    named = list(zip(answers, rows, strict=True))
+    values = {answer: dict(zip(answers, row, strict=True)) for answer, row in named if isinstance(row, list)}
+    tally = _without(tally, {answer: row for answer, row in named if isinstance(row, Outcome)})
+    kept = tally.representatives
+    return replace(tally, similarities=tuple(1.0 if a == b else values[a][b] for a in kept for b in kept))
+
+
+def _without(tally: Tally, failed: dict[str, Outcome]) -> Tally:
+    """Remove the clusters whose representatives are keys of `failed`. Their completions get the outcome in `failed`."""
+    kept = [number for number, answer in enumerate(tally.representatives) if answer not in failed]
+    renumbered = {old: new for new, old in enumerate(kept)}
+    cluster = tuple(renumbered.get(number, NOBODY) for number in tally.cluster)
+    return replace(
+        tally,
+        answers=tuple(None if n == NOBODY else answer for answer, n in zip(tally.answers, cluster, strict=True)),
+        outcomes=tuple(
+            outcome if number == NOBODY else failed.get(tally.representatives[number], outcome)
+            for outcome, number in zip(tally.outcomes, tally.cluster, strict=True)
+        ),
+        cluster=cluster,
+        sizes=tuple(tally.sizes[number] for number in kept),
+        representatives=tuple(tally.representatives[number] for number in kept),
+        jury=tuple(renumbered.get(number, NOBODY) for number in tally.jury),
+    )
+
+
+def support(tally: Tally, votes: Sequence[float]) -> list[float]:
+    """Return the support of each answer cluster: the sum of all clusters' `votes`, each weighted by its similarity.
+
+    If the tally has no similarities, a cluster is supported only by its own votes.
+    """
+    if not tally.similarities:
+        return list(votes)
+    size = len(votes)
+    rows = (tally.similarities[start : start + size] for start in range(0, size * size, size))
+    return [math.fsum(value * count for value, count in zip(row, votes, strict=True)) for row in rows]
+
+
+def elect_most_similar(tally: Tally, ballots: Ballots, section: ElectionSection, options: object) -> Resolution:
+    """Select as the pseudo-label the answer that is most similar to all votes. A tied group is kept without a label.
+
+    The group's agreement is that answer's mean similarity to the votes. Its margin is the lead over the next answer.
+    """
+    supports = support(tally, ballots.votes)
+    eligible = tuple(value if votes else 0.0 for value, votes in zip(supports, ballots.votes, strict=True))
+    partial = replace(ballots, votes=eligible, num_all=ballots.denominator(section))
+    return elect_shared(tally, partial, section.model_copy(update={"denominator": "all"}))
+
+
+def similarity_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: object) -> Float32Array:
+    """Return [k] rewards: each completion's mean similarity to the other voters. A missing answer has similarity 0."""
+    supports = support(tally, ballots.votes)
+    weights = tally.weights or (1.0,) * len(tally.cluster)
+    rewards = np.zeros(len(tally.cluster), dtype=np.float32)
+    for index, number in enumerate(tally.cluster):
+        own = (
+            0.0 if ballots.order else weights[index]
+        )  # `order` is set if only outside voters, such as a teacher, vote.
+        if number != NOBODY and ballots.num_all > own:
+            rewards[index] = max(0.0, supports[number] - own) / (ballots.num_all - own)
+    return rewards
+
+
+def _rows_from_workers(function: str, answers: Sequence[str], *settings: Any) -> Steps[Rows]:
+    """Call `function(answer, answers, *settings)` for each answer, in worker processes with time and memory limits."""
+    subjects = tuple((answer,) for answer in answers)
+    results = yield Ask(f"{__name__}:{function}", subjects, (tuple(answers), *settings), is_remembered=False)
+    return [result.value if outcome_of(result) is Outcome.ANSWERED else outcome_of(result) for result in results]
+
+
+# ---- The `fields` rule: the fraction of fields on which two records agree
+
+
+class FieldsOptions(Options):
+    """Options of the `fields` rule, which gives partial credit for each field of a JSON record or tool call."""
+
+    lists: Literal["by_position", "unordered"] = "by_position"
+    """How the lists in two records are compared. `by_position` compares the fields of items at the same index.
+    `unordered` treats each whole item as one field, which matches an equal item at any index.
+    """
+
+
+def compare_fields(answers: Sequence[str], options: FieldsOptions) -> Steps[Rows]:
+    """Compute `field_overlap` for each pair of answers."""
+    return (yield from _rows_from_workers("field_overlaps", answers, options.lists))
+
+
+def field_overlaps(answer: str, others: Sequence[str], lists: str) -> list[float]:
+    """Compute `field_overlap` between one answer and each of `others`. Worker processes call this function."""
+    return [field_overlap(answer, other, lists) for other in others]
+
+
+def field_overlap(first: str, second: str, lists: str = "by_position") -> float:
+    """Return the number of fields with equal values in two JSON records, divided by the number of fields in either.
+
+    A missing field costs as much as a wrong one, so leaving out a hard field gains nothing over a record that has it.
+    An answer that is not JSON counts as a single field. `lists` is the option of `FieldsOptions`.
+
+    Example:
+        >>> field_overlap('{"name":"Ann","age":31}', '{"name":"Ann","age":13}')
+        0.5
+    """
+    one, other = _fields(first, lists), _fields(second, lists)
+    return len(one.items() & other.items()) / len(one.keys() | other.keys())
+
+
+@lru_cache(maxsize=256)
+def _fields(answer: str, lists: str) -> dict[Hashable, str]:
+    """Map the path of each field in an answer to its value as canonical JSON."""
+    try:
+        record = parse_json(answer)
+        if not _is_call_list(record):
+            return _flatten(record, (), lists)
+        # Arguments are keyed by their function's name, so that equal arguments of different functions do not match.
+        found: dict[Hashable, str] = {}
+        for path, call in zip(_numbered([call["name"] for call in record]), record, strict=True):
+            found |= {path: "called"} | (_flatten(call["arguments"], (path,), lists) if call["arguments"] else {})
+        return found
+    except (ValueError, RecursionError):
+        return {None: answer}
+
+
+def _is_call_list(record: Any) -> bool:
+    return (
+        isinstance(record, list)
+        and bool(record)
+        and all(isinstance(call, dict) and call.keys() == {"name", "arguments"} for call in record)
+        and all(isinstance(call["name"], str) for call in record)
+    )
+
+
+def _flatten(value: Any, path: tuple[Hashable, ...], lists: str) -> dict[Hashable, str]:
+    if lists == "unordered" and value and isinstance(value, list):
+        return {(*path, item): "present" for item in _numbered([canonical_json(item) for item in value])}
+    if lists == "unordered" and value and isinstance(value, dict):
+        return {at: leaf for key, inner in value.items() for at, leaf in _flatten(inner, (*path, key), lists).items()}
+    return {(*path, *at): canonical_json(leaf) for at, leaf in leaves(value)}
+
+
+def _numbered(names: Sequence[str]) -> list[tuple[str, int]]:
+    """Pair each name with the number of its earlier occurrences, so that repeated names stay distinct."""
+    seen: Counter[str] = Counter()
+    numbered = []
+    for name in names:
+        numbered.append((name, seen[name]))
+        seen[name] += 1
+    return numbered
+
+
+# ---- The `consensus` rule: the similarity of two texts
+
+
+class ConsensusOptions(Options):
+    """Options of the `consensus` rule, which rewards an answer for resembling the other answers of its group."""
+
+    similarity: str = "chrf"
+    """How two answers are compared. `chrf` measures the overlap of character n-grams. `embedding` is the cosine
+    similarity of sentence embeddings from `model`. `module:function` names your own function, which takes two answers
+    and returns a number between 0 and 1.
+    """
+    model: str | None = None
+    """The directory or Hugging Face Hub name of the sentence-transformers model for `similarity=embedding`."""
+
+    @field_validator("similarity")
+    @classmethod
+    def _check_similarity(cls, name: str) -> str:
+        if name in ("chrf", "embedding"):
+            return name
+        if ":" not in name or name.startswith("__main__:"):
+            raise ValueError(f"similarity must be chrf, embedding or an importable module:function, got {name!r}.")
+        try:
+            function = pkgutil.resolve_name(name)
+        except (ImportError, AttributeError) as error:
+            raise ValueError(
+                f"Cannot import the similarity function {name}: {error}. Check its name, and put its module on "
+                "PYTHONPATH."
+            ) from error
+        if not callable(function):
+            raise ValueError(f"{name} is a {type(function).__name__}. Name a function that takes two answers.")
+        return name
+
+    @model_validator(mode="after")
+    def _check_model(self) -> ConsensusOptions:
+        if (self.similarity == "embedding") != (self.model is not None):
+            raise ValueError(
+                f"similarity=embedding and model must be set together, got similarity={self.similarity} and "
+                f"model={self.model}. An example of a model is sentence-transformers/all-MiniLM-L6-v2."
+            )
+        return self
+
+
+def prepare_measure(options: object) -> tuple[str, ...]:
+    """Load the embedding model, if a vote rule's options name one. Return the modules that workers must import.
+
+    Raises:
+        VotingError: The model cannot be loaded.
+    """
+    if not isinstance(options, ConsensusOptions):
+        return ()
+    if options.model is not None:
+        _embedding_model(options.model)
+    return (options.similarity.partition(":")[0],) if ":" in options.similarity else ()
+
+
+def compare_texts(answers: Sequence[str], options: ConsensusOptions) -> Steps[Rows]:
+    """Compute the configured text similarity for each pair of answers."""
+    if options.model is not None:
+        # The model runs in this process, because it is too large to load again whenever a worker is replaced.
+        vectors = _embedding_model(options.model).encode(
+            list(answers), normalize_embeddings=True, show_progress_bar=False
+        )
+        return [row.tolist() for row in np.clip(np.nan_to_num(vectors @ vectors.T), 0.0, 1.0)]
+    return (yield from _rows_from_workers("text_similarities", answers, options.similarity))
+
+
+def text_similarities(answer: str, others: Sequence[str], similarity: str) -> list[float]:
+    """Compare an answer with each of `others` by "chrf" or by a "module:function". Worker processes call this."""
+    if similarity == "chrf":
+        os.environ["RAYON_NUM_THREADS"] = "1"  # One thread per core could exceed the worker's memory limit.
+        return chrf(answer, others)
+    function = pkgutil.resolve_name(similarity)
+    values = [1.0 if other == answer else float(function(answer, other)) for other in others]
+    if wrong := [value for value in values if not -1e-6 <= value <= 1 + 1e-6]:
+        raise ValueError(f"The similarity function {similarity} must return a number between 0 and 1, got {wrong[0]}.")
+    return [min(1.0, max(0.0, value)) for value in values]
+
+
+def chrf(answer: str, references: Sequence[str]) -> list[float]:
+    """Return the chrF score (character n-gram F-score) of an answer against each reference, scaled to [0, 1].
+
+    Example:
+        >>> chrf("cat", ["cat", "dog"])
+        [1.0, 0.0]
+    """
+    from fastchrf import pairwise_chrf
+
+    return [min(1.0, score / 100) for score in pairwise_chrf([[answer]], [list(references)])[0][0]]
+
+
+@lru_cache(maxsize=1)
+def _embedding_model(name: str) -> Any:
+    from sentence_transformers import SentenceTransformer
+
+    try:
+        return SentenceTransformer(name, device="cpu")
+    except (OSError, ValueError) as error:
+        raise VotingError(
+            f"Cannot load the embedding model {name}: {error} Check voting.rule.options.model."
+        ) from error
+
+
+# ---- Settings that cannot be combined with these rules
+
+
+def similarity_problems(section: VotingSection, options: object) -> list[str]:
+    """Return an error message for each setting that conflicts with a partial-credit rule and its options."""
+    rule, problems = section.rule.name, []
+    source, _ = make_source(section.labels)
+    if source.electorate == "backed" or source.supply == "past":
+        problems.append(
+            f"voting.labels={section.labels.name} matches whole answers exactly, so it cannot be used with "
+            f"voting.rule={rule}, which gives partial credit. Set voting.labels to vote or pooled_teacher."
+        )
+    if section.prompts.flips is not None:
+        problems.append(
+            f"voting.prompts.flips treats any change of a prompt's label as a flip, but with voting.rule={rule} the "
+            "label often changes to a similar answer. Set voting.prompts.flips=null."
+        )
+    if isinstance(options, ConsensusOptions) and options.model is not None and not find_spec("sentence_transformers"):
+        problems.append(
+            "voting.rule.options.similarity=embedding needs the package sentence-transformers, which is not installed. "
+            "Run pip install sentence-transformers, or use similarity=chrf."
+        )
+    return problems
