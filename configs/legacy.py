@@ -20,8 +20,11 @@ Each run stores this number in run.json, so that it behaves the same after Quoru
 - Version 2 changed answer extraction.
 - Version 3 changed prompt rendering.
 - Version 4 stopped asking for an answer format in prompts that already ask for one.
-- Version 5 stopped merging evaluation sets whose files have the same name.
+- Version 5 stopped merging evaluation sets whose files have the same name. It also repairs more LaTeX commands
+  that were typed with a single backslash in a JSON file.
 """
+LATEX_REPAIR_VERSION = 5
+"""First `EXTRACTION_VERSION` that reads `\\neq` in a JSON file as LaTeX instead of a line break followed by "eq"."""
 DISTINCT_SOURCES_VERSION = 5
 """First `EXTRACTION_VERSION` that scores evaluation sets separately even if their files have the same name."""
 RECORDED_OVERRIDES_VERSION = 4

@@ -32,6 +32,7 @@ from quorum.text_files import find_encoding
 
 from .columns import ANSWER_COLUMNS, DATA_SOURCE_COLUMN, PROMPT_COLUMNS, Row, fold, match_columns
 from .conversation import is_conversation
+from .json_escapes import escape_latex
 from .reasoning_gym_source import PREFIX, generate_rows
 
 # ---- Detecting compression and file type from the content
@@ -254,11 +255,11 @@ def _values(text: TextIO, path: Path) -> Iterator[tuple[int, Any]]:
         if not line.startswith("{") and _FILLER.fullmatch(line):
             continue
         try:
-            value = json.loads(line.strip(_BLANK).removesuffix(","))
+            value = json.loads(escape_latex(line).strip(_BLANK).removesuffix(","))
         except json.JSONDecodeError as error:
             if not is_first:
                 raise _no_json(path, number, error) from error
-            yield from _values_over_lines(line + text.read(), number, path)
+            yield from _values_over_lines("".join(map(escape_latex, chain([line], text))), number, path)
             return
         if isinstance(value, list) and not is_conversation(value[:1]):
             yield from ((number, one) for one in value)
@@ -300,9 +301,8 @@ def _begins_with_a_turn(text: str, place: int) -> bool:
 
 
 def _no_json(path: Path, line: int, error: json.JSONDecodeError) -> DataError:
-    return DataError(
-        f"{path} line {line}: not JSON ({error.msg} at column {error.colno}); expected one object per line"
-    )
+    fix = "write each backslash twice" if "escape" in error.msg else "expected one object per line"
+    return DataError(f"{path} line {line}: not JSON ({error.msg} at column {error.colno}); {fix}")
 
 
 def _rows_in_object(holder: dict[str, Any], path: Path, split: str) -> Sequence[Any]:

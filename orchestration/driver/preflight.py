@@ -11,11 +11,13 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
+from quorum.configs.legacy import LATEX_REPAIR_VERSION
 from quorum.configs.schema import DataSource, ModelSection, RunConfig, VotingSection
 from quorum.configs.secrets import refuse_secrets
 from quorum.data.answer_forms import AUTO_EXTRACTOR, RequestedFormat, requested_formats
 from quorum.data.columns import ANSWER_COLUMNS, describe, fold, top_level
 from quorum.data.identity import resolved
+from quorum.data.json_escapes import latex_repair
 from quorum.data.model_files import ModelFacts, check_model_dir, check_trainable, load_tokenizer
 from quorum.data.prompts import (
     FOLDER,
@@ -51,7 +53,7 @@ from ..monitoring.trackers.registry import SINKS, temporary_store_problems
 from ..planning.capacity import check_disk_space, check_gpu_dtypes, check_memory, disk_lines, with_gpu_budget
 from ..planning.lora_checks import check_lora
 from ..records.guard_record import GuardRecord
-from ..records.run_dir import already_exists_error, cannot_create_error, suffix_reader
+from ..records.run_dir import already_exists_error, cannot_create_error, readers_of, suffix_reader
 from .database_checks import check_databases
 from .engine_checks import check_sampling
 from .evaluation_passes import evaluation_sources, health_notes
@@ -473,16 +475,17 @@ def _training_prompts(config: RunConfig, tokenizer: Any) -> tuple[PromptSet, Gro
 
 
 def _load(config: RunConfig, sources: Sequence[DataSource], tokenizer: Any) -> PromptSet:
-    return load_prompts(
-        sources,
-        config.data,
-        tokenizer,
-        max_prompt_tokens=config.data.max_prompt_tokens,
-        stop=config.rollout.stop,
-        folder=config.run_path.absolute().parent / FOLDER,
-        extractor=suffix_reader(config),
-        columns=config.voting.columns,
-    )
+    with latex_repair(enabled=readers_of(config.run_path) >= LATEX_REPAIR_VERSION):
+        return load_prompts(
+            sources,
+            config.data,
+            tokenizer,
+            max_prompt_tokens=config.data.max_prompt_tokens,
+            stop=config.rollout.stop,
+            folder=config.run_path.absolute().parent / FOLDER,
+            extractor=suffix_reader(config),
+            columns=config.voting.columns,
+        )
 
 
 def _with_teacher_prompts(config: RunConfig, teacher: Teacher | None) -> Teacher | None:

@@ -408,7 +408,8 @@ _TRUNCATION_ADVICE = (
 ADVICE = {
     "vote/unparsed_share": (
         "Set voting.extractor=auto to recognize the common answer formats, or request a format with "
-        "data.prompt_suffix. The completions are stored in groups/"
+        "data.prompt_suffix. For records, function calls or queries, use the extractor json, tool_call or sql. "
+        "The completions are stored in groups/"
     ),
     "vote/truncated_share": _TRUNCATION_ADVICE,
     "vote/timed_out_share": (

@@ -1,0 +1,63 @@
+r"""Repairs JSON text in which LaTeX was typed with single backslashes.
+
+JSON reads `\neq` as a line break followed by "eq", and rejects `\sqrt`. The repair doubles such backslashes before the
+text is parsed. A real line break or tab before an ordinary word, as in `first\nequal`, is left alone.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+REPAIRS_LATEX = ContextVar("repairs_latex", default=True)
+"""Whether `escape_latex` is active. Set it with `latex_repair`."""
+_BACKSLASH = r"\\(?<!\\\\)"
+"""The pattern for a backslash that does not follow another one."""
+_END = r"(?![^\W\d_]|\\u00[c-f])"
+"""The pattern for the end of a command's name. An accented letter may be written as an escape, such as `\\u00e9`."""
+_COMMAND = re.compile(
+    _BACKSLASH + r"(?=[^\"\\/bfnrtu\s]| |u(?![0-9A-Fa-f]{4})|b[a-z]{2}|bf\b|bm\b|(?:"
+    r"frac|forall|flat|fbox|frown"
+    r"|nabla|notin|nmid|n[lg]eq(?:slant)?|nsu[bp]seteq|nparallel|ncong|newline|not(?=[\\=])"
+    r"|neq(?![.:])(?:(?<= \\neq)|(?<![.:!?;]\\neq)(?<!\\n\\neq)(?! ?[0-9]+:| ?[0-9]* ?=))"
+    r"|ne(?<=[ \"$][A-Za-z0-9] \\ne)(?= -?(?:[0-9\\]|[b-z]\b))|nu(?<=\"\\nu)(?=\")"
+    r"|rho|right(?:arrow|leftharpoons)?|rangle|rceil|rfloor|rbrace|rbrack|rvert|rm"
+    r"|times|theta|tfrac|tbinom|text(?:bf|it|rm|tt|sf|style)|text(?= ?\{)|therefore|triangle|tilde|tanh"
+    r"|(?:tan|tau)(?:(?<=[ \"(={]\\t..)(?! [a-z]{2})|(?=[(^_\\]))|to(?<= \\to)(?= )"
+    rf"){_END})"
+)
+"""Matches the backslash of an invalid JSON escape, or of a LaTeX command that cannot be an escape before a word."""
+_SHORT_COMMAND = re.compile(rf"{_BACKSLASH}(?=(?:ne[gq]?|nu|ni|not|nexists|nless|tan|tau|top?){_END})")
+"""Matches the backslash of a command that could also be a line break or tab before a word, such as `\\ne`."""
+_INLINE_MATH = re.compile(r"\$\$[^$\"]*+\$\$|(\$(?! )[^$\"]{1,200}+(?<! )(?<!\\n)\$(?![0-9])|\\\([^\"]{1,200}?\\\))")
+"""Matches delimited math, and captures it if it is inline. Display math often contains real line breaks."""
+_WINDOWS_PATH = re.compile(r"[ \"][A-Z]:\\[A-Za-z]")
+
+
+@contextmanager
+def latex_repair(*, enabled: bool) -> Iterator[None]:
+    """Turn the repair on or off inside a `with` block. An older run needs it off to get its original prompts."""
+    token = REPAIRS_LATEX.set(enabled)
+    try:
+        yield
+    finally:
+        REPAIRS_LATEX.reset(token)
+
+
+def escape_latex(text: str) -> str:
+    r"""Double the single backslashes of LaTeX commands in JSON text.
+
+    Text with an unescaped Windows path is returned unchanged, because its folder names cannot be told from escapes.
+
+    Example:
+        >>> print(escape_latex(r'"Let x \neq \sqrt{2}.\nequal?"'))
+        "Let x \\neq \\sqrt{2}.\nequal?"
+    """
+    if "\\" not in text or not REPAIRS_LATEX.get():
+        return text
+    repaired = _COMMAND.sub(r"\\\\", text)
+    if _SHORT_COMMAND.search(repaired):
+        repaired = _INLINE_MATH.sub(lambda math: _SHORT_COMMAND.sub(r"\\\\", math[0]) if math[1] else math[0], repaired)
+    return text if len(repaired) == len(text) or _WINDOWS_PATH.search(text) else repaired
