@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections.abc import Mapping
 from pathlib import PurePosixPath
 from typing import Any
@@ -74,6 +75,15 @@ _OMITTED_WHEN_UNSET = (
 )
 """Settings that are left out of a run's hashes while they are empty, so that runs from earlier releases keep theirs."""
 
+_ADDED_SOURCE_SETTINGS = {
+    "system_prompt": None,
+    "prompt_suffix": None,
+    "continue_final_message": False,
+    "columns.tools": None,
+}
+"""Settings of a data source that the first releases lacked, with their defaults. Hashes leave out these defaults."""
+_SOURCE_SETTING = re.compile(r"(?:data\.train|evaluation\.data)\.\d+\.(.+)")
+
 _MEASURED = ("run.num_steps", "evaluation", "guard")
 """Settings that may change on resume but affect the metrics that a run reports.
 
@@ -104,6 +114,7 @@ def config_identity(config: RunConfig) -> dict[str, Any]:
     fields = flattened(config.model_dump(mode="json"))
     kept = {name: value for name, value in fields if not _is_under(name, _OPERATIONAL)}
     kept = {name: value for name, value in kept.items() if value or name not in _OMITTED_WHEN_UNSET}
+    kept = {name: value for name, value in kept.items() if not _is_added_default(name, value)}
     if not config.learner.kl.coefficient:  # the estimator has no effect without a KL penalty
         del kept["learner.kl.estimator"]
     return {name: _last_part(value) if value and is_path_setting(name) else value for name, value in kept.items()}
@@ -167,8 +178,14 @@ def result_fields(config: RunConfig) -> dict[str, Any]:
     fields = dict(flattened(config.model_dump(mode="json")))
     measured = {name: value for name, value in fields.items() if _is_under(name, _MEASURED)}
     measured = {name: value for name, value in measured.items() if value or name not in _OMITTED_WHEN_UNSET}
+    measured = {name: value for name, value in measured.items() if not _is_added_default(name, value)}
     paths = {name: _last_part(value, 2) for name, value in fields.items() if value and is_path_setting(name)}
     return config_identity(config) | measured | paths
+
+
+def _is_added_default(name: str, value: Any) -> bool:
+    found = _SOURCE_SETTING.fullmatch(name)
+    return found is not None and (found[1], value) in _ADDED_SOURCE_SETTINGS.items()
 
 
 def _hash(fields: dict[str, Any]) -> str:

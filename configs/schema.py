@@ -81,6 +81,10 @@ class ColumnNames(Section):
     """Column that holds a unique, stable ID for each row. None uses the row index."""
     data_source: str | None = None
     """Column that names the data set a row belongs to. None tries `data_source`, then uses the file name."""
+    tools: str | None = None
+    """Column that holds the tools that the model may call, as a list of JSON Schema definitions or as JSON text. The
+    chat template inserts them into the prompt. None passes no tools, even if the data has a column named `tools`.
+    """
 
 
 class DataSource(Section):
@@ -111,6 +115,14 @@ class DataSource(Section):
     """Random seed for generating a reasoning-gym task."""
     extractor: str | None = None
     """Name of the answer extractor for this data set. None uses `voting.extractor`."""
+    system_prompt: str | None = None
+    """System prompt for this data set. None uses `data.system_prompt`, and "" adds no system prompt."""
+    prompt_suffix: str | None = None
+    """Text appended to this data set's questions. None uses `data.prompt_suffix`, and "" appends nothing."""
+    continue_final_message: bool = False
+    """Whether a chat's final assistant turn is the start of an answer, which the model continues. Enable this only if
+    such turns do not reveal the answer. A turn that is only an opening tag, such as `<think>`, is always continued.
+    """
 
 
 class DataSection(Section):
@@ -155,6 +167,12 @@ class DataSection(Section):
         The `chat_template` values `auto_1` and `never_1` select this behavior.
         """
         return self.is_template_named and self.chat_template.endswith("_1")
+
+    @field_validator("system_prompt", "prompt_suffix", mode="before")
+    @classmethod
+    def _accept_no_value(cls, value: Any) -> Any:
+        """Read a YAML key without a value, such as `system_prompt:`, as empty text."""
+        return "" if value is None else value
 
     @field_validator("chat_template_kwargs")
     @classmethod

@@ -191,8 +191,11 @@ _FORMS = {
     ),
 }
 """Maps a format name to (keywords for a quick pre-check, regex that detects the request, example completion)."""
+FORMAT_NAMES = tuple(_FORMS)
 _PATTERNS = {name: (keywords, re.compile(asked, re.I | re.M)) for name, (keywords, asked, _) in _FORMS.items()}
 _FIELD = re.compile(r"[\"'`]((?:\w*_)?(?:answer|choice|result|solution))[\"'`]", re.IGNORECASE)
+_MENTIONED_HASHES = re.compile(r"[^#\s][ \t]*####(?!#)")
+"""Matches "####" in the middle of a line, where it cannot be a Markdown heading."""
 _SENTENCE = re.compile(r"(?<=[.!?])(?=\s)")
 
 
@@ -221,14 +224,10 @@ def requested_formats(prompt: str) -> tuple[RequestedFormat, ...]:
         for name, (keywords, pattern) in _PATTERNS.items()
         if any(one in lowered for one in keywords) and pattern.search(prompt)
     ]
-    answer, field = "B" if "a letter" in names else "7", _FIELD.search(prompt)
+    answer = "B" if "a letter" in names else "7"
     if len(names) > 1 and "a letter" in names:
         names.remove("a letter")  # the letter goes inside the other format
-    found = []
-    for name in names:
-        example = _FORMS[name][2].replace("ANSWER", answer).replace("FIELD", field[1] if field else "answer")
-        found.append(RequestedFormat(name, example, answer))
-    return tuple(found)
+    return tuple(RequestedFormat(name, example_completion(name, answer, prompt), answer) for name in names)
 
 
 def compatible_suffix(suffix: str, prompt: str, extractor: str) -> str:
@@ -254,7 +253,30 @@ def compatible_suffix(suffix: str, prompt: str, extractor: str) -> str:
     )
 
 
-@lru_cache(maxsize=8)
+def adds_second_format(suffix: str, prompt: str) -> bool:
+    r"""Return whether appending `suffix` asks for an answer format other than the one that the prompt names.
+
+    Example:
+        >>> adds_second_format(r" Put the answer within \boxed{}.", "How many? The last line starts #### and a number.")
+        True
+    """
+    added = {name for _, names in _sentences(suffix) for name in names} - {"a letter"}
+    if not added:
+        return False
+    own = prompt.rstrip().removesuffix(suffix.strip())
+    named = {form.name for form in requested_formats(own)} - {"a letter"}  # A letter fits inside any other format.
+    if "####" in own and _MENTIONED_HASHES.search(own):
+        named.add("####")
+    return bool(named) and not named & added
+
+
+def example_completion(name: str, answer: str, prompt: str = "") -> str:
+    """Return a completion that gives `answer` in the format `name`, using the JSON field that `prompt` asks for."""
+    field = _FIELD.search(prompt)
+    return _FORMS[name][2].replace("ANSWER", answer).replace("FIELD", field[1] if field else "answer")
+
+
+@lru_cache(maxsize=64)
 def _sentences(suffix: str) -> tuple[tuple[str, frozenset[str]], ...]:
     """Split a suffix into sentences, each paired with the answer formats that it requests."""
     return tuple((text, frozenset(form.name for form in requested_formats(text))) for text in _SENTENCE.split(suffix))

@@ -145,19 +145,27 @@ def prompt_columns(source: DataSource) -> frozenset[str]:
 
 
 def read_question(
-    values: Mapping[str, Any], value: Any, prompt_column: str, where: str, *, is_text: bool = False
+    values: Mapping[str, Any],
+    value: Any,
+    prompt_column: str,
+    where: str,
+    *,
+    is_text: bool = False,
+    is_continued: bool = False,
 ) -> ParsedPrompt:
     """Parse a row's prompt and add the parts of it that are stored in other columns.
 
     `value` is the prompt or its paraphrase, and `values` is the whole row. A system prompt is added if the row has one.
     If the prompt column is named `instruction`, the row's `input` column is added too, as in the Alpaca data set.
-    Raises DataError if `value` is not a valid prompt.
+    `is_text` and `is_continued` are passed to `read_prompt`. Raises DataError if `value` is not a valid prompt.
     """
     beside = {name: values.get(name) for name in _companion_columns(prompt_column)}
     instruction_input = beside.pop(_INPUT_COLUMN, None)
     if isinstance(value, str) and isinstance(instruction_input, str) and instruction_input.strip():
         value = f"{value}\n\n{instruction_input}"
-    asked = read_prompt(value, where, is_record=fold(prompt_column) in RECORDS, is_text=is_text)
+    asked = read_prompt(
+        value, where, is_record=fold(prompt_column) in RECORDS, is_text=is_text, is_continued=is_continued
+    )
     return asked._replace(system=next((str(one) for one in beside.values() if one), ""))
 
 

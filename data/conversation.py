@@ -7,6 +7,7 @@ import json
 import re
 import unicodedata
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from quorum.errors import DataError
@@ -31,6 +32,9 @@ _ROLES = {
 RECORDS = ("messages", "conversations", "conversation")
 """Names of columns or keys that hold a complete conversation, including the final answer."""
 _TAG = re.compile(r"\s*<\w+>\s*")
+_OPENS_REASONING = re.compile(r"<(?:think|thinking|reasoning|thought)>\s*\Z")
+"""Matches the end of an assistant turn that has only begun its reasoning, and so cannot be a finished answer."""
+_TOOL_KEYS = ("tool_calls", "tool_call_id", "name")
 _BROKEN = re.compile(r"""\s*\[?\s*\{(?=.*['"](role|from)['"]\s*:)(?=.*['"](content|value)['"]\s*:)""", re.DOTALL)
 _QUOTED_TWICE = ('\\"role\\"', '\\"from\\"')
 _QUOTED = ('"role"', "'role'", '"from"', "'from'")
@@ -42,6 +46,14 @@ _DAMAGED_LATEX = re.compile(
 _LETTERS = {"\x08": "\\b", "\x0c": "\\f", "\x07": "\\a", "\x0b": "\\v", "\t": "\\t"}
 _ADJACENT_RECORDS = re.compile(r"\}\s*\n\s*\{")
 """Matches the gap between two records in a list printed by NumPy, which omits the commas."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ToolMessage(Message):
+    """A chat turn that calls tools or returns a tool's result."""
+
+    fields: Mapping[str, Any]
+    """The turn's `tool_calls`, `tool_call_id` and `name`, as far as the data has them."""
 
 
 class ParsedPrompt(NamedTuple):
@@ -57,6 +69,13 @@ class ParsedPrompt(NamedTuple):
     """Text with which the data already starts the assistant's answer, such as <think>. Empty if there is none."""
     system: str = ""
     """The row's system prompt, if it is stored in a separate column."""
+    tools: tuple[Mapping[str, Any], ...] = ()
+    """Definitions of the tools that the model may call."""
+
+    @property
+    def begins_with_tag_only(self) -> bool:
+        """Whether `begun` is a single tag, such as <think>."""
+        return _TAG.fullmatch(self.begun) is not None
 
     def turns(self, system: str = "") -> tuple[Message, ...]:
         """Return the prompt as chat turns.
@@ -73,7 +92,9 @@ def is_conversation(value: Any) -> bool:
     return isinstance(value, list) and bool(value) and all(_keys_of(turn) is not None for turn in value)
 
 
-def read_prompt(value: Any, where: str, *, is_record: bool = False, is_text: bool = False) -> ParsedPrompt:
+def read_prompt(
+    value: Any, where: str, *, is_record: bool = False, is_text: bool = False, is_continued: bool = False
+) -> ParsedPrompt:
     """Parse the value of a prompt column: plain text, or a list of turns that may be serialized as JSON or Python.
 
     Args:
@@ -81,6 +102,7 @@ def read_prompt(value: Any, where: str, *, is_record: bool = False, is_text: boo
         where: Location of the row, for error messages.
         is_record: The column holds complete conversations, so trailing assistant turns are removed.
         is_text: Treat every string as plain text, even if it looks like serialized turns. The first release did this.
+        is_continued: A final assistant turn is the start of the model's answer, whatever it contains.
 
     Raises:
         DataError: The value is neither text nor a chat, is empty, contains an image, or ends with the answer.
@@ -101,7 +123,7 @@ def read_prompt(value: Any, where: str, *, is_record: bool = False, is_text: boo
         )
     is_record = is_record or any(isinstance(turn, Mapping) and "from" in turn for turn in value)
     messages, begun = [_message(turn, where) for turn in value], ""
-    if messages and messages[-1].role == "assistant" and _TAG.fullmatch(messages[-1].content):
+    if messages and _begins_answer(messages[-1], is_record=is_record, is_continued=is_continued):
         begun = messages.pop().content
     kept = list(messages)
     while is_record and kept and kept[-1].role == "assistant":
@@ -113,10 +135,19 @@ def read_prompt(value: Any, where: str, *, is_record: bool = False, is_text: boo
         )
     if kept[-1].role == "assistant":
         raise DataError(
-            f"{where}: the prompt ends with an assistant turn, which would show the answer to the model. Remove that "
-            "turn; `quorum data prepare` does this for you."
+            f"{where}: the prompt ends with an assistant turn, which may show the answer to the model. If the turn is "
+            "an answer, remove it. If it is the start of an answer that the model should continue, set "
+            "continue_final_message for this data source, as in data.train.0.continue_final_message=true."
         )
     return ParsedPrompt(None, tuple(kept), len(kept) < len(messages), begun)
+
+
+def _begins_answer(last: Message, *, is_record: bool, is_continued: bool) -> bool:
+    """Return whether a chat's last turn is the start of an answer. `read_prompt` explains the two flags."""
+    if last.role != "assistant" or isinstance(last, ToolMessage):
+        return False
+    opens_reasoning = not is_record and _OPENS_REASONING.search(last.content)
+    return bool(is_continued or opens_reasoning or _TAG.fullmatch(last.content))
 
 
 def _turns_from_mapping(value: Mapping[str, Any]) -> list[Any]:
@@ -152,9 +183,8 @@ def _parse_serialized_turns(text: str, where: str) -> list[Any] | None:
 def _keys_of(turn: Any) -> tuple[str, str] | None:
     if not isinstance(turn, Mapping):
         return None
-    return next(
-        ((role, content) for role, content in _KEYS if isinstance(turn.get(role), str) and content in turn), None
-    )
+    names = {*turn, "content"} if turn.get("tool_calls") else turn  # A turn that calls tools needs no content.
+    return next((keys for keys in _KEYS if isinstance(turn.get(keys[0]), str) and keys[1] in names), None)
 
 
 def _message(turn: Any, where: str) -> Message:
@@ -166,13 +196,18 @@ def _message(turn: Any, where: str) -> Message:
             "the question by setting columns.prompt: COLUMN.FIELD."
         )
     keys = _keys_of(turn)
-    content = _text_of(turn[keys[1]], where) if keys else None
+    content = _text_of(turn.get(keys[1]), where) if keys else None
+    if keys and turn.get("tool_calls") and turn.get(keys[1]) is None:
+        content = ""
     if keys is None or content is None:
         raise DataError(
             f"{where}: each chat turn needs role and content as strings, got {turn!r:.80}. Correct or remove this row."
         )
     role = turn[keys[0]].strip().lower()
-    return Message(role=_ROLES.get(role, role), content=content)
+    role = _ROLES.get(role, role)
+    if turn.get("tool_calls") or role == "tool":
+        return ToolMessage(role=role, content=content, fields={key: turn[key] for key in _TOOL_KEYS if turn.get(key)})
+    return Message(role=role, content=content)
 
 
 def _text_of(content: Any, where: str) -> str | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import re
+import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,8 +19,7 @@ from quorum.deadline import run_within
 from quorum.errors import DataError, join_names, one_line
 
 from .answer_forms import MARKS, compatible_suffix
-from .conversation import restore_backslashes
-from .render import ChatTemplate, Renderer, custom_template, uses_chat_template
+from .render import EXPORT_MARKER, ChatTemplate, Instructions, Renderer, custom_template, uses_chat_template
 
 WEIGHT_PATTERNS = {"*.safetensors": "model.safetensors", "pytorch_model*.bin": "pytorch_model.bin"}
 """Maps each weight file pattern, in order of preference, to the name of the unsharded file.
@@ -49,6 +49,10 @@ class ModelFacts:
     """Number of attention heads, or None if the model has none. Must be divisible by the tensor-parallel size."""
     num_parameters: int | None
     """Number of parameters in the weight files. None for a Hub model or for weights that are not safetensors."""
+    model_type: str = ""
+    """The model family, as `model_type` in config.json names it."""
+    has_vision_tower: bool = False
+    """Whether the checkpoint holds an image encoder in addition to the language model."""
 
 
 def load_tokenizer(model: ModelSection) -> Any:
@@ -94,18 +98,31 @@ def check_model_dir(model: ModelSection) -> ModelFacts:
         vocab_size=vocab_size,
         num_attention_heads=heads if isinstance(heads, int) else None,
         num_parameters=num_parameters,
+        model_type=str(config.get("model_type", "")),
+        has_vision_tower=bool(config.get("vision_config")),
     )
 
 
 def check_trainable(model: ModelSection) -> None:
-    """Reject a model whose weights are quantized (for example FP8, AWQ or MXFP4).
+    """Reject a model that the learner cannot train.
 
-    The learner would either leave such weights untrained or send tensors that the samplers cannot load.
+    The learner would leave quantized weights (for example FP8, AWQ or MXFP4) untrained, or send tensors that the
+    samplers cannot load. It can load a model with a vision tower only if transformers treats it as a causal language
+    model.
 
     Raises:
-        DataError: The model is quantized or does not exist. The message names a bfloat16 copy if one is known.
+        DataError: The model cannot be trained or does not exist. The message names a bfloat16 copy if one is known.
     """
     config = _config(model)
+    if config.get("vision_config") and "AutoModelForCausalLM" not in (config.get("auto_map") or {}):
+        from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+
+        if (kind := config.get("model_type")) not in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES:
+            raise DataError(
+                f"{model.path}: this is a vision-language model ({kind}) that transformers cannot load with "
+                "AutoModelForCausalLM, so Quorum cannot train it. Set model.path to a text-only model, such as the "
+                "language model that this one was built from."
+            )
     quantization = config.get("quantization_config") or _text_part(config).get("quantization_config")
     if not quantization:
         return
@@ -176,6 +193,8 @@ def require_model_path(model: ModelSection) -> None:
     """Raise DataError unless `model.path` is an existing directory or could be a Hub name."""
     check_name(model.path)
     path = Path(model.path)
+    if hint := _export_hint(path):
+        raise DataError(f"{model.path}: {hint}")
     if path.is_dir():
         return
     if model.path == PLACEHOLDER:
@@ -196,6 +215,27 @@ def require_model_path(model: ModelSection) -> None:
             f"{model.path}: no such model directory. Set model.path to an existing directory or a Hub name "
             "(OWNER/NAME)."
         )
+
+
+def _export_hint(path: Path) -> str | None:
+    """Explain how to get a model from `path` if it is a run directory or part of a checkpoint, else return None."""
+    if not path.exists() or (path / "config.json").exists():
+        return None
+    export = "Export a model with `quorum export {} OUT{}`, then set model.path=OUT."
+    if (path / "run.json").is_file():
+        if (path / "model/config.json").is_file():
+            return f"this is a run directory, not a model. Set model.path={path / 'model'} to use its final model."
+        return "this is a run directory without a final model. " + export.format(shlex.quote(str(path)), "")
+    what = "this is a training checkpoint, not a model. "
+    step = ""
+    for place in (path, *path.absolute().parents[:4]):
+        if found := re.fullmatch(r"step-0*(\d+)", place.name):
+            step = f" --step {found[1]}"
+        if place.name == "checkpoints" and (place.parent / "run.json").is_file():
+            return what + export.format(shlex.quote(str(place.parent)), step)
+    if (path / "state.json").is_file() and (path / "learner").is_dir():  # a checkpoint that was copied out of its run
+        return what + export.format("RUN", step) + " RUN is the directory of the run that saved the checkpoint."
+    return None
 
 
 def _require_tokenizer_files(directory: Path) -> None:
@@ -300,29 +340,32 @@ def _send_head_request(url: str) -> None:
 
 # ---- Saving the training prompt format with an exported model: chat template, stop tokens and model card
 
-EXPORT_MARKER = "{#- Asks as the model was trained to be asked. -#}\n"
-"""Comment line that marks a chat template as modified by Quorum during model export.
-
-Such a template adds the run's prompt suffix, system prompt and template arguments itself. Do not reword the line,
-because Quorum recognizes existing exports by its exact text.
-"""
 _TURNS = """\
-{{%- set asked = namespace(turns=[]) -%}}
-{{%- if {system} and messages[0]['role'] != 'system' -%}}
+{{%- set asked = namespace(turns=[], adds_suffix=add_prompt_suffix | default(true)) -%}}
+{{%- if {system} and add_system_prompt | default(true) and messages[0]['role'] != 'system' -%}}
 {{%- set asked.turns = [{{'role': 'system', 'content': {system}}}] -%}}
 {{%- endif -%}}
 {{%- for turn in messages -%}}
-{{%- if loop.last and turn['role'] == 'user' and not turn['content'].rstrip().endswith({suffix}.strip()) -%}}
-{{%- set asked.form = [] -%}}
-{{%- for mark in {marks} if mark in turn['content'] -%}}{{%- set asked.form = [mark] -%}}{{%- endfor -%}}
-{{%- set added = {fitting} if asked.form else {suffix} -%}}
-{{%- set added = '' if turn['content'].rstrip().endswith(added.strip()) else added -%}}
-{{%- set asked.turns = asked.turns + [{{'role': 'user', 'content': turn['content'] + added}}] -%}}
+{{%- if {suffix} and asked.adds_suffix and loop.last and turn['role'] == 'user' -%}}
+{{%- set parts = [{{'text': turn['content']}}] if turn['content'] is string else turn['content'] -%}}
+{{%- set text = parts[-1]['text'] | default('') -%}}
+{{%- set asked.extra = {suffix} -%}}
+{{%- for mark in {marks} if mark in text -%}}{{%- set asked.extra = {fitting} -%}}{{%- endfor -%}}
+{{%- set is_there = text.rstrip().endswith({suffix}.strip()) or text.rstrip().endswith(asked.extra.strip()) -%}}
+{{%- set whole = text if is_there else text + asked.extra -%}}
+{{%- set before = parts[:-1] if text else parts -%}}
+{{%- set content = whole if turn['content'] is string else before + [{{'type': 'text', 'text': whole}}] -%}}
+{{%- set asked.turns = asked.turns + [{{'role': 'user', 'content': content}}] -%}}
 {{%- else -%}}
 {{%- set asked.turns = asked.turns + [turn] -%}}
 {{%- endif -%}}
 {{%- endfor -%}}
 {{%- set messages = asked.turns -%}}
+"""
+"""Jinja code that adds a run's system prompt and prompt suffix to `messages`, ahead of the model's own template.
+
+The template arguments `add_system_prompt=false` and `add_prompt_suffix=false` switch the additions off. A turn's
+content may be a string or a list of parts, which is how vLLM passes it to models with a vision tower.
 """
 _PLAIN = (
     "{%- for turn in messages -%}{{ turn['content'] }}{%- if not loop.last -%}{{ '\\n\\n' }}{%- endif -%}{%- endfor -%}"
@@ -333,8 +376,7 @@ _CARD = """\
 base_model: {base}
 tags: [quorum, self-rewarded-training]
 ---
-Quorum trained this model from {base} without labels, by majority vote over its own answers. The chat template
-applies the prompt format used in training, so send only the question:
+Quorum trained this model from {base} without labels, by majority vote over its own answers. {format}
 
 ```
 vllm serve {path}
@@ -349,6 +391,16 @@ ask = pipeline("text-generation", "{path}")
 print(ask([{{"role": "user", "content": "..."}}], max_new_tokens={tokens})[0]["generated_text"][-1]["content"])
 ```
 """
+_SAME_FORMAT = "The chat template\napplies the prompt format used in training, so send only the question:"
+_DIFFERENT_FORMATS = """The data sources were
+prompted differently, so the chat template does not add the following texts. Add those of the source that matches your
+task: append a `prompt_suffix` to the question, and send a `system_prompt` as the system message.
+
+```json
+{}
+```
+
+Then send the request:"""
 
 
 def has_training_template(model: str) -> bool:
@@ -374,7 +426,7 @@ def write_prompt_format(
     if (template := _build_export_template(tokenizer, config.data, extractor)) is not None:
         (directory / "chat_template.jinja").write_text(template, encoding="utf-8")
     sampled = {"temperature": f"{config.rollout.temperature:g}", "tokens": config.rollout.max_completion_tokens}
-    card = _CARD.format(base=config.model.path, path=path or directory, **sampled)
+    card = _CARD.format(base=config.model.path, path=path or directory, format=_describe_format(config.data), **sampled)
     (directory / "README.md").write_text(card, encoding="utf-8")
     ends = Renderer(tokenizer, config.data, config.rollout.stop).end_token_ids
     file = directory / "generation_config.json"
@@ -387,26 +439,48 @@ def write_prompt_format(
     file.write_text(json.dumps(values, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
+def _describe_format(section: DataSection) -> str:
+    """Return the model card's advice on prompting. It lists the texts that differ between the training sources."""
+    each = [Instructions.of(section, source) for source in section.train]
+    columns = zip(("prompt_suffix", "system_prompt"), zip(*each, strict=True), strict=True)
+    differing = {name: texts for name, texts in columns if len({text or "" for text in texts}) > 1}
+    listed = [
+        {"data": Path(source.path).name} | {name: texts[index] or "" for name, texts in differing.items()}
+        for index, source in enumerate(section.train)
+    ]
+    return _DIFFERENT_FORMATS.format(json.dumps(listed, indent=2, ensure_ascii=False)) if differing else _SAME_FORMAT
+
+
+def _shared_instructions(section: DataSection) -> Instructions:
+    """Return the suffix and system prompt that all training sources share. A text that differs becomes empty."""
+    each = [Instructions.of(section, source) for source in section.train]
+    return Instructions(*(texts[0] if len(set(texts)) == 1 else "" for texts in zip(*each, strict=True)))
+
+
 def _build_export_template(tokenizer: Any, section: DataSection, extractor: str | None) -> str | None:
     """Build a chat template for an exported model that formats prompts as the run did during training.
 
-    Return None if the tokenizer's own template already formats them that way.
+    A template cannot tell which data source a question resembles, so it adds only the texts that all sources share.
+    Return None if the tokenizer's own template already formats prompts that way.
     """
-    suffix, system = restore_backslashes(section.prompt_suffix), restore_backslashes(section.system_prompt)
+    shared = _shared_instructions(section)
+    suffix, system = (text or "" for text in shared)
     is_plain = not uses_chat_template(tokenizer, section)
-    switches = {} if is_plain else section.chat_template_kwargs
-    if not (suffix or system or switches):
-        return custom_template(section)
     if is_plain:
         ids = tokenizer(["x"])["input_ids"][0]
         has_beginning = bool(ids) and ids[0] == getattr(tokenizer, "bos_token_id", None)
         template = "{{- bos_token -}}" * has_beginning + _PLAIN
     else:
         template = ChatTemplate(tokenizer, section).text
-    encoded = {name: json.dumps(value) for name, value in switches.items()}
-    head = [f"{{%- set {name} = {name} if {name} is defined else {value} -%}}\n" for name, value in encoded.items()]
+    head = []
     if suffix or system:
-        fitting = suffix if extractor is None else compatible_suffix(suffix, MARKS[0] + "7", extractor)
+        readers = {source.extractor or extractor for source in section.train}
+        reader = readers.pop() if extractor is not None and len(readers) == 1 else extractor
+        fitting = suffix if reader is None else compatible_suffix(suffix, MARKS[0] + "7", reader)
         asked = {"suffix": suffix, "system": system, "fitting": fitting, "marks": MARKS}
         head.append(_TURNS.format(**{name: json.dumps(value, ensure_ascii=False) for name, value in asked.items()}))
-    return EXPORT_MARKER + "".join(head) + template.removeprefix(EXPORT_MARKER)
+    for name, value in ({} if is_plain else section.chat_template_kwargs).items():
+        head.append(f"{{%- set {name} = {name} if {name} is defined else {json.dumps(value)} -%}}\n")
+    if template.startswith(EXPORT_MARKER):  # The base model is an export too. This run's texts replace its texts.
+        head += [f"{{%- set {name} = false -%}}\n" for name in shared.switches()]
+    return EXPORT_MARKER + "".join(head) + template.removeprefix(EXPORT_MARKER) if head else custom_template(section)

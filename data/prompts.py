@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -23,21 +24,24 @@ from quorum.storage import replacing
 from quorum.types import Message, Prompt
 
 from .columns import (
+    MISSING,
     PICTURE_COLUMNS,
-    SEPARATE_QUESTION_COLUMNS,
     Row,
     data_source_name,
     detect_prompt_column,
-    fold,
+    lookup,
     prompt_columns,
     read_question,
     require,
     row_key,
 )
+from .conversation import ParsedPrompt
 from .identity import resolved, row_ids, source_identities
 from .json_escapes import REPAIRS_LATEX
 from .render import Remark, Renderer, custom_template
 from .rows import columns_of, content_fingerprint, read_rows
+from .tools import read_tools
+from .unused_columns import is_missing_from, question_columns, unused_column_note
 from .voting_columns import columns_to_read, encode_columns
 
 # ---- Prompt order: a pure function of the seed and the position, so resuming needs only an index
@@ -140,7 +144,7 @@ SCHEMA = pa.schema([*((name, pa.string()) for name in _TEXTS), ("token_ids", pa.
 _FACTS = b"quorum.facts"
 FOLDER = ".prompts"
 """Name of the folder that caches tokenized prompts. It is created next to the run directory."""
-FORMAT = 2
+FORMAT = 3
 """Version of the cache format and the rendering logic. Increase it to invalidate existing cache files."""
 MIN_CACHED_BYTES = 1 << 18
 """Minimum size of a data set whose tokenized prompts are cached. Smaller ones take only a second or two to redo."""
@@ -158,8 +162,8 @@ class PromptFacts:
     """Counts of prompts by kind of warning or automatic correction, such as "answer_left_out" (see `render.Remark`)."""
     end_token_ids: tuple[int, ...]
     """Token IDs that end a completion, in addition to the tokenizer's EOS token."""
-    template_notes: tuple[str, ...]
-    """One-line warnings about likely problems with the chat template."""
+    notes: tuple[str, ...]
+    """One-line warnings about the chat template and about columns that the model does not see."""
     parts: tuple[Part, ...]
     """Index range of each data source."""
 
@@ -365,14 +369,14 @@ def load_prompts(
     identities, sources = source_identities(sources), [resolved(source) for source in sources]
     path = table = None
     if folder is not None:
-        asked = extractor if section.prompt_suffix else None
+        asked = extractor if section.prompt_suffix or any(source.prompt_suffix for source in sources) else None
         path = _cache_path(folder, sources, section, tokenizer, identities, max_prompt_tokens, stop, asked, columns)
     if path is not None:
         with suppress(OSError, pa.ArrowException, ValueError, KeyError, TypeError):  # missing or incomplete cache file
             table = _read_cache(path)
             os.utime(path)  # eviction goes by modification time
     if table is None:
-        loader = _Loader(sources, section, Renderer(tokenizer, section, stop), max_prompt_tokens, extractor)
+        loader = _Loader(sources, section, tokenizer, stop, max_prompt_tokens, extractor)
         batches = loader.batches(identities, columns)
         table = PromptTable(batches, loader.facts) if path is None else _write_cache(path, batches, loader.facts)
     return PromptSet(table, table.facts.num_dropped_too_long)
@@ -382,9 +386,16 @@ class _Loader:
     """Renders the rows of each source in order, drops overlong prompts and collects statistics."""
 
     def __init__(
-        self, sources: Sequence[DataSource], section: DataSection, renderer: Renderer, limit: int, extractor: str | None
+        self,
+        sources: Sequence[DataSource],
+        section: DataSection,
+        tokenizer: Any,
+        stop: Sequence[str],
+        limit: int,
+        extractor: str | None,
     ) -> None:
-        self._sources, self._section, self._renderer = sources, section, renderer
+        self._sources, self._section, self._stop = sources, section, stop
+        self._renderers = [Renderer(tokenizer, section, stop, source) for source in sources]
         self._limit, self._extractor = limit, extractor
         self._seen: dict[str, str] = {}
         """Maps each prompt ID to its row location, for sources that could contain duplicate IDs."""
@@ -393,44 +404,62 @@ class _Loader:
         self._dropped: list[int] = []
         """Token counts of the prompts that were dropped as too long."""
         self._parts: list[Part] = []
+        self._has_tools = False
+        """Whether any row of the current source has had the column that `columns.tools` names."""
+        self._remarks: Counter[Remark] = Counter()
+        self._unseen: Counter[tuple[str, str]] = Counter()
+        """Maps (data path, column) to the number of prompts that lack the content of that column."""
 
     def batches(self, identities: Sequence[str], columns: Sequence[str]) -> Iterator[pa.RecordBatch]:
         """Yield the prompts of all sources as batches that follow `SCHEMA`. Raises DataError like `load_prompts`."""
-        for given, identity in zip(self._sources, identities, strict=True):
+        for given, identity, renderer in zip(self._sources, identities, self._renderers, strict=True):
             there = columns_of(given)
             source = detect_prompt_column(given, there)
-            has_parts_apart = any(names <= set(map(fold, there)) for names in SEPARATE_QUESTION_COLUMNS)
+            unused = question_columns(source, there)
             may_repeat = source.columns.id is not None or identities.count(identity) > 1
-            rows = read_rows(source, prompt_columns(source) | columns_to_read(source, columns))
+            rows = read_rows(source, prompt_columns(source) | columns_to_read(source, columns) | frozenset(unused))
             start = stop = self._parts[-1].stop if self._parts else 0
+            self._has_tools, last = False, None
             while some := list(islice(rows, ROWS_PER_BATCH)):
                 if may_repeat:
                     self._check_unique(some, source, identity)
-                batch = pa.RecordBatch.from_pylist(list(self._prompts(some, source, identity, columns)), SCHEMA)
-                self._renderer.remarks[Remark.PARTS_APART] += has_parts_apart * len(batch)
-                stop += len(batch)
+                prompts = self._prompts(some, source, identity, renderer, columns, unused)
+                batch = pa.RecordBatch.from_pylist(list(prompts), SCHEMA)
+                stop, last = stop + len(batch), some[-1]
                 yield batch
+            if last is not None and source.columns.tools is not None and not self._has_tools:
+                require(last, source.columns.tools, "tools")  # Single rows may lack the column, but not all of them.
             self._parts.append(Part(start, stop, source.share))
 
     def _prompts(
-        self, rows: Sequence[Row], source: DataSource, identity: str, columns: Sequence[str]
+        self,
+        rows: Sequence[Row],
+        source: DataSource,
+        identity: str,
+        renderer: Renderer,
+        columns: Sequence[str],
+        unused: Sequence[str],
     ) -> Iterator[dict[str, Any]]:
+        """Yield a record for each prompt that fits.
+
+        `columns` names the columns to store for voting. `unused` names those that may hold part of the question.
+        """
         settings = ("prompt", "paraphrase") if source.columns.paraphrase else ("prompt",)
-        reader, is_text = self._extractor and (source.extractor or self._extractor), self._section.renders_as_first
-        rendered = []
-        for row in rows:
-            _check_text_only(row)
-            for setting in settings:
-                value = require(row, getattr(source.columns, setting), setting)
-                asked = read_question(row.values, value, source.columns.prompt, row.where, is_text=is_text)
-                rendered.append(self._renderer.render(asked, row.where, reader))
-        prompts = zip(rendered, self._renderer.tokenize(rendered), strict=True)
+        reader = self._extractor and (source.extractor or self._extractor)
+        rendered = [
+            renderer.render(self._read(row, source, setting), row.where, reader) for row in rows for setting in settings
+        ]
+        prompts = zip(rendered, renderer.tokenize(rendered), strict=True)
         for row in rows:
             views, ids = list(islice(prompts, len(settings))), row_ids(row, source, identity)
             if not self._fits(row, [len(token_ids) for _, token_ids in views]):
                 continue
             for place, (text, token_ids) in enumerate(views):
                 self._texts.add(hash(text.text))
+                self._remarks.update(text.remarks)
+                self._remarks[Remark.ENDED] += renderer.ends_with_end_token(token_ids)
+                for name in unused:
+                    self._unseen[source.path, name] += is_missing_from(text.text, name, row.values.get(name))
                 yield {
                     "prompt_id": ids[place],
                     "data_source": data_source_name(row, source),
@@ -441,6 +470,24 @@ class _Loader:
                     "columns": encode_columns(row, columns),
                     "token_ids": token_ids,
                 }
+
+    def _read(self, row: Row, source: DataSource, setting: str) -> ParsedPrompt:
+        """Parse the row's prompt or paraphrase, as `setting` selects, together with the row's tools."""
+        _check_text_only(row)
+        value, is_text = require(row, getattr(source.columns, setting), setting), self._section.renders_as_first
+        asked = read_question(
+            row.values,
+            value,
+            source.columns.prompt,
+            row.where,
+            is_text=is_text,
+            is_continued=source.continue_final_message,
+        )
+        if source.columns.tools is None:
+            return asked
+        tools = lookup(row.values, source.columns.tools)
+        self._has_tools |= tools is not MISSING
+        return asked if tools is MISSING else asked._replace(tools=read_tools(tools, row.where))
 
     def _check_unique(self, rows: Sequence[Row], source: DataSource, identity: str) -> None:
         for row in rows:
@@ -483,13 +530,14 @@ class _Loader:
                 f"{files}: no prompt is left: all {len(self._dropped):,} are longer than {self._limit:,} tokens. Raise "
                 f"data.max_prompt_tokens; the shortest has {min(self._dropped):,} tokens."
             )
-        template = self._renderer.template
+        notes = [note for one in self._renderers if one.template for note in one.template.notes(self._stop)]
+        notes += [unused_column_note(path, name, count) for (path, name), count in self._unseen.items() if count]
         return PromptFacts(
             num_distinct=len(self._texts),
             num_dropped_too_long=len(self._dropped),
-            remarks={remark.value: count for remark, count in self._renderer.remarks.items() if count},
-            end_token_ids=self._renderer.end_token_ids,
-            template_notes=tuple(template.notes()) if template else (),
+            remarks={remark.value: count for remark, count in self._remarks.items() if count},
+            end_token_ids=self._renderers[0].end_token_ids,
+            notes=tuple(dict.fromkeys(notes)),
             parts=tuple(self._parts),
         )
 
@@ -530,9 +578,10 @@ class PromptSample:
     is_read: bool | None = None
     """Whether the configured answer extractor can read answers in the format that the prompt requests.
 
-    For a prompt that requests no format, this is true only if the extractor accepts all formats. None means that the
-    check has not run.
+    For a prompt that requests no format, this is true if the extractor finds an unmarked answer. None means unknown.
     """
+    extractor_setting: str = "voting.extractor"
+    """Name of the setting that selects the prompt's answer extractor."""
 
 
 def preview_first_prompt(
@@ -585,6 +634,7 @@ def describe_requested_format(sample: PromptSample) -> str:
     asked = " and ".join(sample.asks_for) or "no particular answer format"
     if sample.is_read is None:
         return asked
+    setting = sample.extractor_setting
     if sample.is_read:
-        return f"{asked}, and voting.extractor reads {'it' if sample.asks_for else 'any format'}"
-    return f"{asked}, but voting.extractor {'does not read it' if sample.asks_for else 'reads only certain formats'}"
+        return f"{asked}, and {setting} {'reads it' if sample.asks_for else 'needs none'}"
+    return f"{asked}, but {setting} {'does not read it' if sample.asks_for else 'reads only certain formats'}"

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import os.path
 import re
-from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime
 from enum import StrEnum
 from functools import cached_property
@@ -15,25 +15,38 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from quorum.configs.schema import DataSection
+from quorum.configs.schema import DataSection, DataSource
 from quorum.errors import DataError, one_line
 from quorum.text_files import read_text
 from quorum.types import Int32Array, Message
 
-from .answer_forms import compatible_suffix
-from .conversation import ParsedPrompt, restore_backslashes, validate_text
+from .answer_forms import adds_second_format, compatible_suffix
+from .conversation import ParsedPrompt, ToolMessage, restore_backslashes, validate_text
+from .tools import Tools, read_tool_fields
 
 TEMPLATE_DATE = datetime(2024, 7, 26)
 """Fixed date for chat templates that print today's date, so that a run resumed on another day has the same prompts.
 
 The value is Llama 3.1's default.
 """
+EXPORT_MARKER = "{#- Asks as the model was trained to be asked. -#}\n"
+"""Comment line that marks a chat template as modified by Quorum during model export.
+
+Such a template adds the run's prompt suffix, system prompt and template arguments itself. Do not reword the line,
+because Quorum recognizes existing exports by its exact text.
+"""
+_FIXED_SUFFIXES = re.compile(r'\{%- set added = (".*") if asked\.form else (".*") -%\}')
+"""Matches the prompt suffix in the template of a model that an earlier release exported. It cannot be switched off."""
 _ASKED, _ANSWERED, _ASKED_AGAIN = "quorumasks", "quorumanswers", "quorumasksagain"
 """Texts of the test messages that are rendered to analyze a chat template.
 
 Whatever the template prints around these texts is one of its delimiters, such as `<|im_start|>user`.
 """
+_TOOL = "quorumtool"
 _SIGN = re.compile(r"[<\[｜|#]")
+_TOKEN_LIKE = re.compile(r"<[^<>\s]+>|\[[^\[\]\s]+\]")
+_THINKING_TAGS = re.compile(r"\s*</?think>\s*")
+_LAST_TAG = re.compile(r"(<\w+>)\s*\Z")
 _KNOWN_USER_TURN = re.compile(
     r"<\|im_start\|>|<\|start_header_id\|>|<\|header_start\|>|<start_of_turn>|\[INST\]|<\|user\|>|<｜User｜>|<\|start\|>|"
     r"<\|START_OF_TURN_TOKEN\|>|<\|start_of_role\|>|### ?(?:Human|Instruction|User):|\n\nHuman: |(?:USER|User): .*"
@@ -62,13 +75,38 @@ class Delimiters(NamedTuple):
     """
 
 
+class Instructions(NamedTuple):
+    """The texts that are added to the prompts of one data source.
+
+    None means that the configuration sets no such text. The chat template of a model that Quorum exported then adds
+    the text that the model was trained with. A string, even an empty one, replaces that text.
+    """
+
+    suffix: str | None = None
+    system: str | None = None
+
+    @classmethod
+    def of(cls, section: DataSection, source: DataSource | None = None) -> Instructions:
+        """Return a data source's own suffix and system prompt, with the values of `section` for those it omits."""
+        own = (source.prompt_suffix, source.system_prompt) if source is not None else (None, None)
+        shared = (section.prompt_suffix or None, section.system_prompt or None)
+        texts = (default if text is None else text for text, default in zip(own, shared, strict=True))
+        return cls(*(text if not text or section.renders_as_first else restore_backslashes(text) for text in texts))
+
+    def switches(self) -> dict[str, bool]:
+        """Return the template arguments that stop an exported model's template from adding the replaced texts."""
+        names = ("add_prompt_suffix", "add_system_prompt")
+        return {name: False for name, text in zip(names, self, strict=True) if text is not None}
+
+
 class ChatTemplate:
     """Applies a chat template to turns, and inspects the template for delimiters and likely problems."""
 
-    def __init__(self, tokenizer: Any, section: DataSection) -> None:
+    def __init__(self, tokenizer: Any, section: DataSection, source: DataSource | None = None) -> None:
         """Use the template in `data.chat_template` if one is given, and otherwise the tokenizer's template.
 
-        Raises DataError if `data.chat_template` is invalid.
+        `source` may override the section's prompt suffix and system prompt. Raises DataError if `data.chat_template`
+        is invalid.
         """
         self._tokenizer = tokenizer
         self._arguments: dict[str, Any] = dict(section.chat_template_kwargs)
@@ -77,35 +115,64 @@ class ChatTemplate:
         elif isinstance(template := tokenizer.chat_template, dict):
             template = template.get("default", "")  # transformers picks this one from several named templates
         self.text = str(template)
+        self._instructions, self._configured = Instructions.of(section, source), tuple(section.chat_template_kwargs)
         if "strftime_now" in self.text:
             self._arguments["strftime_now"] = TEMPLATE_DATE.strftime
+        if self.text.startswith(EXPORT_MARKER):
+            self._arguments = self._instructions.switches() | self._arguments
 
-    def notes(self) -> list[str]:
-        """Return one-line warnings about likely problems with the template."""
-        known = [name for name in self._arguments if name not in ("chat_template", "strftime_now")]
+    def notes(self, stop: Sequence[str] = ()) -> list[str]:
+        """Return one-line warnings about likely problems with the template. `stop` is the value of `rollout.stop`."""
         notes = [
             f"the chat template does not use the argument {name!r} (data.chat_template_kwargs)"
-            for name in known
+            for name in self._configured
             if not re.search(rf"\b{re.escape(name)}\b", self.text)
         ]
         asked = self._try_render([Message(role="user", content=_ASKED)])
         if asked and _ASKED not in asked:
             notes.append("the chat template omits the question; it must render messages[-1].content")
-        end = self.signs.after_answer.strip()
-        if end and _SIGN.search(end) and self.end_token is None:
+        end = self._end_of_answer()
+        if end and self.end_token is None and not any(text.strip() and text.strip() in end for text in stop):
             notes.append(
-                f"the chat template ends an answer with {end.split()[0]!r}, which is not a special token of this "
+                f"the chat template ends an answer with {end!r}, which is not a special token of this "
                 "model; add it to rollout.stop, or generation will not stop there"
+            )
+        if kept := self._fixed_suffix():
+            notes.append(
+                f"the model was exported by an earlier release, and its chat template adds {kept!r} although this run "
+                "sets another prompt_suffix. To use only the new suffix, export the model again with `quorum export`, "
+                "or set data.chat_template to the base model's template"
             )
         return notes
 
-    def render(self, messages: Sequence[Message], *, with_header: bool = True) -> str:
-        """Render a chat, followed by the generation prompt if `with_header` is set. Template errors propagate."""
+    def _end_of_answer(self) -> str:
+        """Return the marker, such as `<|im_end|>`, that follows every assistant turn. It is empty if there is none."""
+        chat = [Message(role="user", content=_ASKED), Message(role="assistant", content=_ANSWERED)]
+        in_the_middle = self._try_render([*chat, Message(role="user", content=_ASKED_AGAIN)]).partition(_ANSWERED)[2]
+        found = _TOKEN_LIKE.match(self.signs.after_answer.strip())
+        return found.group() if found and in_the_middle.strip().startswith(found.group()) else ""
+
+    def _fixed_suffix(self) -> str:
+        """Return the text that an older export's template appends in addition to this run's suffix, if any."""
+        if self._instructions.suffix is None:
+            return ""
+        question = _ASKED + self._instructions.suffix
+        rest = self._try_render([Message(role="user", content=question)]).partition(question.strip())[2]
+        texts = [str(json.loads(text)) for pair in _FIXED_SUFFIXES.findall(self.text) for text in reversed(pair)]
+        return next((text for text in texts if text.strip() and text.strip() in rest), "")
+
+    def render(self, messages: Sequence[Message], *, with_header: bool = True, tools: Tools = ()) -> str:
+        """Render a chat, followed by the generation prompt if `with_header` is set. Template errors propagate.
+
+        The tool calls in `messages` are rendered only if `tools` holds tool definitions.
+        """
         turns = [{"role": message.role, "content": message.content} for message in messages]
+        for turn, message in zip(turns, messages, strict=True):
+            if tools and isinstance(message, ToolMessage):
+                turn |= read_tool_fields(message.fields)
+        arguments = self._arguments | ({"tools": list(tools)} if tools else {})
         return str(
-            self._tokenizer.apply_chat_template(
-                turns, tokenize=False, add_generation_prompt=with_header, **self._arguments
-            )
+            self._tokenizer.apply_chat_template(turns, tokenize=False, add_generation_prompt=with_header, **arguments)
         )
 
     @cached_property
@@ -117,18 +184,22 @@ class ChatTemplate:
         header = with_header.removeprefix(question) if with_header.startswith(question) else ""
         before_answer, _, after_answer = self._try_render([ask, answer]).partition(_ANSWERED)
         between = self._try_render([ask, answer, again]).partition(_ANSWERED)[2].partition(_ASKED_AGAIN)[0]
+        in_prompt, in_chat = (
+            _THINKING_TAGS.sub("", text.partition(_ASKED)[2]).strip() for text in (with_header, before_answer)
+        )
         return Delimiters(
             before_user=between[len(os.path.commonprefix([between, after_answer])) :],
             after_user=question.partition(_ASKED)[2] or header,
             header=header,
             after_answer=after_answer,
             lacks_header=not (header or question.rstrip().endswith(":"))
-            and bool(before_answer.removeprefix(with_header).strip()),
+            and in_chat.startswith(in_prompt)
+            and in_chat != in_prompt,
         )
 
-    def _try_render(self, messages: Sequence[Message], *, with_header: bool = False) -> str:
+    def _try_render(self, messages: Sequence[Message], *, with_header: bool = False, tools: Tools = ()) -> str:
         try:
-            return self.render(messages, with_header=with_header)
+            return self.render(messages, with_header=with_header, tools=tools)
         except Exception:  # noqa: BLE001 - templates raise arbitrary errors for chats that they do not support
             return ""
 
@@ -147,6 +218,14 @@ class ChatTemplate:
         if header and end and end in rest.partition(header)[2]:  # the text includes a finished answer
             rest = rest.partition(header)[0] + signs.header
         return question, rest
+
+    @cached_property
+    def ignores_tools(self) -> bool:
+        """Whether the template leaves tool definitions out of the prompt."""
+        function = {"name": _TOOL, "description": "A test.", "parameters": {"type": "object", "properties": {}}}
+        tools = ({"type": "function", "function": function},)
+        text = self._try_render([Message(role="user", content=_ASKED)], with_header=True, tools=tools)
+        return bool(text) and _TOOL not in text
 
     @cached_property
     def end_token(self) -> int | None:
@@ -199,7 +278,9 @@ class Remark(StrEnum):
     ENDED = "ended"
     ANSWER_LEFT_OUT = "answer_left_out"
     ASKED_ALREADY = "asked_already"
-    PARTS_APART = "parts_apart"
+    TWO_FORMATS = "two_formats"
+    TOOLS_IGNORED = "tools_ignored"
+    CALLS_LEFT_OUT = "calls_left_out"
 
 
 class RenderedText(NamedTuple):
@@ -209,26 +290,28 @@ class RenderedText(NamedTuple):
     messages: tuple[Message, ...]
     is_whole: bool = False
     """Whether the text already includes its special tokens, so the tokenizer must not add any."""
+    remarks: frozenset[Remark] = frozenset()
 
 
 class Renderer:
-    """Renders and tokenizes the prompts of one configuration, and counts likely problems in `remarks`."""
+    """Renders and tokenizes prompts, and detects likely problems with them."""
 
-    def __init__(self, tokenizer: Any, section: DataSection, stop: Sequence[str] = ()) -> None:
+    def __init__(
+        self, tokenizer: Any, section: DataSection, stop: Sequence[str] = (), source: DataSource | None = None
+    ) -> None:
         """Create a renderer.
 
         `stop` holds the stop strings from `rollout.stop`. If one of them is a special token, its ID is added to
-        `end_token_ids`, the tokens that end a completion.
+        `end_token_ids`, the tokens that end a completion. `source` is the data source of the prompts, which may have
+        its own prompt suffix and system prompt.
 
         Raises:
             DataError: `data.chat_template` is invalid.
         """
         self._tokenizer = tokenizer
-        self.template = ChatTemplate(tokenizer, section) if uses_chat_template(tokenizer, section) else None
-        self.remarks: Counter[Remark] = Counter()
+        self.template = ChatTemplate(tokenizer, section, source) if uses_chat_template(tokenizer, section) else None
         self._is_legacy = section.renders_as_first
-        clean = str if self._is_legacy else restore_backslashes
-        self._suffix, self._system = clean(section.prompt_suffix), clean(section.system_prompt)
+        self._suffix, self._system = (text or "" for text in Instructions.of(section, source))
         self.end_token_ids = () if self._is_legacy else self._ends(stop)
         self._end_ids = frozenset((*self.end_token_ids, getattr(tokenizer, "eos_token_id", None)))
 
@@ -252,55 +335,88 @@ class Renderer:
         Raises:
             DataError: The prompt is not valid text, or the chat template rejects it.
         """
-        self.remarks[Remark.ANSWER_LEFT_OUT] += asked.is_answer_left_out
+        found = {Remark.ANSWER_LEFT_OUT: asked.is_answer_left_out}
+        rendered = None
         if not self._is_legacy:
-            turns = (Message(role=one.role, content=validate_text(one.content, where)) for one in asked.messages)
-            asked = asked._replace(text=asked.text and validate_text(asked.text, where), messages=tuple(turns))
-            if (carried := self._render_pretemplated(asked, extractor)) is not None:
-                return carried
+            turns = tuple(replace(one, content=validate_text(one.content, where)) for one in asked.messages)
+            text, begun = asked.text and validate_text(asked.text, where), validate_text(asked.begun, where)
+            asked = asked._replace(text=text, messages=turns, begun=begun)
+            rendered = self._render_pretemplated(asked, extractor, found)
+        rendered = rendered or self._render_turns(asked, where, extractor, found)
+        if any(tool["function"]["name"] not in rendered.text for tool in asked.tools):
+            found[Remark.TOOLS_IGNORED] = True
+        found[Remark.CALLS_LEFT_OUT] = not (asked.tools and self.template) and any(
+            isinstance(one, ToolMessage) and "tool_calls" in one.fields for one in asked.messages
+        )
+        return rendered._replace(remarks=frozenset(remark for remark, applies in found.items() if applies))
+
+    def _render_turns(
+        self, asked: ParsedPrompt, where: str, extractor: str | None, found: dict[Remark, bool]
+    ) -> RenderedText:
+        """Render a prompt that the data set has not formatted, and record in `found` which remarks apply to it."""
         messages = asked.turns(self._system)
         prompt_text = "\n".join(message.content for message in messages if message.role != "assistant")
-        messages = append_suffix(messages, self._suffix_for(prompt_text, extractor), where)
+        messages = append_suffix(messages, self._suffix_for(prompt_text, extractor, found), where)
         if self.template is None:
-            text = append_once("\n\n".join(message.content for message in messages), asked.begun)
+            text = _append_begun("\n\n".join(message.content for message in messages), asked, "\n\n")
             beginning = getattr(self._tokenizer, "bos_token", None)
             is_whole = not self._is_legacy and bool(beginning) and text.startswith(str(beginning))
             return RenderedText(text, messages if asked.messages else (), is_whole)
-        self.remarks[Remark.NO_HEADER] += self.template.signs.lacks_header
+        found[Remark.NO_HEADER] = self.template.signs.lacks_header
+        found[Remark.TOOLS_IGNORED] = bool(asked.tools) and self.template.ignores_tools
         try:
-            text = self.template.render(messages)
+            text = self.template.render(messages, tools=asked.tools)
         except Exception as exc:  # Jinja templates can raise any exception class.
             raise DataError(
                 f"{where}: the tokenizer's chat template rejected the prompt ({one_line(exc)}). "
                 "Correct this row, or set data.chat_template to another template."
             ) from exc
-        return RenderedText(append_once(text, asked.begun), messages, is_whole=True)
+        return RenderedText(_append_begun(text, asked), messages, is_whole=True)
 
-    def _suffix_for(self, prompt: str, extractor: str | None) -> str:
+    def _suffix_for(self, prompt: str, extractor: str | None, found: dict[Remark, bool]) -> str:
         fitting = self._suffix if extractor is None else compatible_suffix(self._suffix, prompt, extractor)
-        self.remarks[Remark.ASKED_ALREADY] += fitting != self._suffix
+        found[Remark.ASKED_ALREADY] = fitting != self._suffix
+        found[Remark.TWO_FORMATS] = adds_second_format(fitting, prompt)
         return fitting
 
-    def _render_pretemplated(self, asked: ParsedPrompt, extractor: str | None) -> RenderedText | None:
+    def _render_pretemplated(
+        self, asked: ParsedPrompt, extractor: str | None, found: dict[Remark, bool]
+    ) -> RenderedText | None:
         """Add the prompt suffix to a prompt that the data set has already formatted with the chat template.
 
         The template is not applied a second time. Return None if the prompt is not formatted with the template.
+        `found` records which remarks apply to the prompt.
         """
         if len(asked.messages) > 1:
             return None
         text = asked.messages[0].content if asked.messages else asked.text or ""
         parts = self.template.split_templated(text) if self.template is not None else None
         if self.template is None or parts is None:
-            sign = found.group() if (found := _KNOWN_USER_TURN.search(text)) else ""
-            is_own = self.template is None and special_token(self._tokenizer, sign, at_start=True) is not None
-            self.remarks[Remark.CARRIES_ANOTHER] += bool(sign) and not is_own
+            found[Remark.CARRIES_ANOTHER] = self._has_foreign_markers(text)
             return None
         question, rest = parts
-        header = self.template.signs.header.strip()
-        self.remarks[Remark.CARRIES_TEMPLATE] += 1
-        self.remarks[Remark.ANSWER_LEFT_OUT] += question + rest != text
-        self.remarks[Remark.NO_HEADER] += bool(header) and header not in rest
-        return RenderedText(append_once(question, self._suffix_for(question, extractor)) + rest, (), is_whole=True)
+        header = _THINKING_TAGS.sub("", self.template.signs.header).strip()
+        found[Remark.CARRIES_TEMPLATE] = True
+        found[Remark.ANSWER_LEFT_OUT] |= question + rest != text
+        found[Remark.NO_HEADER] = header not in rest
+        text = append_once(question, self._suffix_for(question, extractor, found)) + rest
+        return RenderedText(text if asked.begins_with_tag_only else _append_begun(text, asked), (), is_whole=True)
+
+    def _has_foreign_markers(self, text: str) -> bool:
+        """Return whether a text contains the turn markers of a chat template that this model does not use.
+
+        Markers in ordinary words, such as "### Instruction:", suit any model that is prompted without a template.
+        """
+        if (found := _KNOWN_USER_TURN.search(text)) is None:
+            return False
+        sign = found.group()
+        if self.template is not None:
+            return sign not in self.template.text
+        return sign[0] in "<[" and special_token(self._tokenizer, sign, at_start=True) is None
+
+    def ends_with_end_token(self, token_ids: Int32Array) -> bool:
+        """Return whether a tokenized prompt ends with a token that would end a completion."""
+        return len(token_ids) > 0 and int(token_ids[-1]) in self._end_ids
 
     def tokenize(self, texts: Sequence[RenderedText]) -> list[Int32Array]:
         """Tokenize rendered prompts, returning one array of shape [T] per prompt.
@@ -316,7 +432,6 @@ class Renderer:
                 found = self._tokenizer(some, add_special_tokens=not is_whole, **left_out)["input_ids"]
                 for place, ids in zip(places, found, strict=True):
                     tokens[place] = np.asarray(ids, dtype=np.int32)
-                    self.remarks[Remark.ENDED] += len(ids) > 0 and int(ids[-1]) in self._end_ids
         return tokens
 
 
@@ -334,6 +449,19 @@ def append_once(text: str, end: str) -> str:
     return text if text.rstrip().endswith(end.strip()) else text + end
 
 
+def _append_begun(text: str, asked: ParsedPrompt, separator: str = "") -> str:
+    """Append the start of the answer that the data provides to a rendered prompt.
+
+    Some chat templates open a tag such as <think> themselves. If the provided text has that tag too, only its copy is
+    kept. `separator` is inserted before any provided text that is more than a tag.
+    """
+    if not asked.begun or asked.begins_with_tag_only:
+        return append_once(text, asked.begun)
+    if not separator and (opened := _LAST_TAG.search(text)) and opened[1] in asked.begun:
+        text = text[: opened.start()]
+    return text + separator + asked.begun
+
+
 def append_suffix(messages: tuple[Message, ...], suffix: str, where: str) -> tuple[Message, ...]:
     """Return the turns with `suffix` appended to the last user turn. Raises DataError if there is no user turn."""
     if not suffix:
@@ -341,7 +469,7 @@ def append_suffix(messages: tuple[Message, ...], suffix: str, where: str) -> tup
     users = [index for index, message in enumerate(messages) if message.role == "user"]
     if not users:
         raise DataError(
-            f"{where}: data.prompt_suffix is appended to the last user turn, but the prompt has no user turn. "
+            f"{where}: the prompt suffix is appended to the last user turn, but the prompt has no user turn. "
             "Add a user turn, or set data.prompt_suffix to an empty string."
         )
     last = messages[users[-1]]

@@ -266,6 +266,13 @@ def _scaling(rope: Mapping[str, Any], kind: str) -> dict[str, Any] | None:
 
 GATHER_BYTES = 1 << 28
 """The number of bytes of sharded parameters that a model export gathers at a time under ZeRO-3."""
+PROCESSOR_FILES = (
+    "processor_config.json",
+    "preprocessor_config.json",
+    "video_preprocessor_config.json",
+    "chat_template.json",
+)
+"""The files that describe how a multimodal model's inputs are prepared. vLLM cannot load such a model without them."""
 
 
 def collect_state(model: nn.Module, engine: ZeroEngine, dtype: str, *, keep: bool) -> dict[str, Tensor]:
@@ -318,6 +325,7 @@ def write_model(
         tokenizer.save_pretrained(staged)
         named = get_tokenizer_config(section.path, revision=section.revision).get("tokenizer_class")
         _rewrite(staged / "tokenizer_config.json", lambda values: with_older_tokenizer(values, named))
+        copy_processor_files(section, staged, tokenizer.chat_template)
         if adapter:
             write_adapter(model, adapter, section.path, staged / "adapter")
         for code in Path(section.path).glob("*.py"):
@@ -325,6 +333,25 @@ def write_model(
         if path.exists():
             shutil.rmtree(path)
         staged.rename(path)
+
+
+def copy_processor_files(section: ModelSection, directory: Path, chat_template: object) -> None:
+    """Copy those of `PROCESSOR_FILES` that the base model has into `directory`.
+
+    The processor's chat template is left out if it equals `chat_template`, the tokenizer's template. Such a copy would
+    take precedence over the exported template, which also holds the run's prompt format.
+    """
+    from transformers.utils import cached_file
+
+    for name in PROCESSOR_FILES:
+        try:
+            found = cached_file(section.path, name, revision=section.revision)
+        except OSError:  # The base model has no such file.
+            continue
+        if found is None:
+            continue
+        if name != "chat_template.json" or json.loads(Path(found).read_bytes()).get("chat_template") != chat_template:
+            shutil.copyfile(found, directory / name)
 
 
 def keep_valid_defaults(model: Any) -> None:

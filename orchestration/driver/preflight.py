@@ -12,9 +12,8 @@ from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
 from quorum.configs.legacy import LATEX_REPAIR_VERSION
-from quorum.configs.schema import DataSource, ModelSection, RunConfig, VotingSection
+from quorum.configs.schema import DataSource, ModelSection, RunConfig
 from quorum.configs.secrets import refuse_secrets
-from quorum.data.answer_forms import AUTO_EXTRACTOR, RequestedFormat, requested_formats
 from quorum.data.columns import ANSWER_COLUMNS, describe, fold, top_level
 from quorum.data.identity import resolved
 from quorum.data.json_escapes import latex_repair
@@ -30,16 +29,12 @@ from quorum.data.prompts import (
     preview_first_prompt,
 )
 from quorum.data.references import Dispenser
-from quorum.data.render import Remark
 from quorum.data.rows import read_rows
 from quorum.data.voting_columns import require_columns
 from quorum.errors import ConfigError, DataError, QuorumError, ResourceError
 from quorum.learner.batching import needs_reference
 from quorum.learner.lora_lag import rounding_warning
 from quorum.terminal import escape_control_characters
-from quorum.types import Tally
-from quorum.voting.api import Voting
-from quorum.voting.extract import CANONICAL
 from quorum.voting.resolve import check as check_voting
 from quorum.voting.resolve import needs_scores
 from quorum.voting.subset import stop_problems
@@ -59,7 +54,9 @@ from .engine_checks import check_sampling
 from .evaluation_passes import evaluation_sources, health_notes
 from .guard_actions import switched
 from .labels import check_pairs, make_label_provider, needs_pairs
+from .prompt_notes import check_formats, prompt_notes
 from .stored_groups import GroupSource, find_groups
+from .vision_check import check_torchvision
 from .votes import load_base_agreements
 
 # ---- Checks that the models support the settings
@@ -126,75 +123,8 @@ def check_fit(config: RunConfig, model: ModelFacts) -> None:
     )
 
 
-# ---- Checks that the extractor can read the answer format that the prompts request
-
-_REASONING = "3 + 4"
-"""The working shown in the example completions with which the answer extractor is tested before a run.
-
-An extractor that returns this text as part of the answer has failed to isolate the final answer.
-"""
-_FREE_FORM_EXAMPLE = RequestedFormat("", f"{_REASONING} = 7.", "7")
-"""An example completion for a prompt that requests no answer format."""
-
-
-def asked_answers(
-    config: RunConfig, prompts: PromptSet, sources: Sequence[DataSource], section: str
-) -> tuple[tuple[str, ...], bool, list[str]]:
-    """Check that the answer extractor can read the format that the prompts ask for, such as a boxed answer.
-
-    Only the first prompt of each data source is examined. `section` names the setting that lists `sources`, such as
-    `data.train`, for use in the warnings.
-
-    Returns:
-        A tuple of three values:
-
-        - The names of the answer formats that the first data source asks for. There may be none.
-        - Whether the extractor can read at least one format of the first data source.
-        - A warning for each data source whose formats the extractor cannot read.
-    """
-    parts = prompts.facts.parts if prompts.facts is not None else ()
-    firsts = [(index, part.start) for index, part in enumerate(parts) if part.stop > part.start] or [(0, 0)]
-    found, notes = [], []
-    with Voting(VotingSection(extractor=config.voting.extractor), plugins=config.run.plugins) as voting:
-        for index, place in firsts:
-            forms, own = requested_formats(prompts.prompts[place].text), sources[index].extractor
-            setting = f"{section}.{index}.extractor" if own else "voting.extractor"
-            examples = forms or (_FREE_FORM_EXAMPLE,)
-            tallies = voting.tally([[form.example] for form in examples], extractors=[own] * len(examples))
-            is_read = any(_is_read(form, tally) for form, tally in zip(examples, tallies, strict=True))
-            names = tuple(form.name for form in forms)
-            # The examples contain a number, which is not a record, a tool call or a class.
-            is_read |= bool(names) and (own or config.voting.extractor.name) in CANONICAL
-            found.append((names, is_read))
-            if names and not is_read:
-                notes.append(
-                    f"The prompts ask for an answer as {' or '.join(names)}, which "
-                    f"{setting}={own or config.voting.extractor.name} cannot extract. Set {setting}={AUTO_EXTRACTOR}."
-                )
-    return *found[0], notes
-
-
-def _is_read(form: RequestedFormat, tally: Tally) -> bool:
-    answer = tally.answers[0]
-    return answer is not None and form.answer in answer and _REASONING not in answer
-
-
 # ---- All checks
 
-MAX_DISTINCT_FRACTION = 0.8
-"""A warning about duplicates is shown if (distinct prompt texts) / (all prompts) is at most this value."""
-_REMARK_NOTES = {
-    Remark.CARRIES_TEMPLATE: "training prompts already contain the chat template. They are used unchanged, except "
-    "for data.prompt_suffix.",
-    Remark.CARRIES_ANOTHER: "training prompts appear to contain another model's chat template.",
-    Remark.NO_HEADER: "training prompts end without an assistant header, so the model may continue the question.",
-    Remark.ENDED: "training prompts end with an end-of-text token. Check whether the tokenizer appends one.",
-    Remark.PARTS_APART: "training prompts have choices, context, history or tools in other columns, which the "
-    "model does not see.",
-    Remark.ANSWER_LEFT_OUT: "training prompts are conversations that end with an answer. That answer is removed.",
-    Remark.ASKED_ALREADY: "training prompts already request an answer format, so the format instruction in "
-    "data.prompt_suffix is not added to them.",
-}
 _LITERAL_BREAK = re.compile(r"\\n(?![a-z])")
 """Matches a literal backslash-n that was probably meant as a newline, but not a LaTeX command that starts with n."""
 HIGH_RATE = 0.1
@@ -286,6 +216,8 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
     if model is not None:
         attempt(check_fit, config, model)
         attempt(check_weights, config, mode)
+        if mode != "train_only":
+            attempt(check_torchvision, config, model)
     tokenizer = attempt(load_tokenizer, config.model) if model is not None else None
     train, evaluation, dispenser, source = PromptSet((), 0), None, None, None
     base: Mapping[str, float] = {}
@@ -340,15 +272,20 @@ def _sample(
     config: RunConfig, train: PromptSet, evaluation: PromptSet | None, tokenizer: Any
 ) -> tuple[PromptSample | None, list[str]]:
     """Return a preview of the first prompt, and a warning for each data source whose answers cannot be extracted."""
+    sample, notes = None, []
     for name, prompts, sources in (
         ("data.train", train, config.data.train),
         ("evaluation.data", evaluation, config.evaluation.data),
     ):
-        if prompts is not None and prompts.prompts:
+        if prompts is None or not prompts.prompts:
+            continue
+        checks = check_formats(config, prompts, sources, name)
+        notes += [check.note for check in checks if check.note]
+        if sample is None:
             sample = preview_first_prompt(prompts, sources, config.model, tokenizer, config.rollout.stop)
-            forms, is_read, notes = asked_answers(config, prompts, sources, name)
-            return replace(sample, asks_for=forms, is_read=is_read), notes
-    return None, []
+            first = checks[0]
+            sample = replace(sample, asks_for=first.formats, is_read=first.is_read, extractor_setting=first.setting)
+    return sample, list(dict.fromkeys(notes))
 
 
 def _combine_errors(problems: list[QuorumError]) -> QuorumError:
@@ -552,46 +489,6 @@ def _check_port(config: RunConfig) -> None:
                 ) from exc
 
 
-def prompt_notes(train: PromptSet, evaluation: PromptSet | None) -> list[str]:
-    """Return notes on prompts that are too long, malformed, duplicated or used for both training and evaluation."""
-    notes = [
-        f"{prompts.num_dropped_too_long:,} {kind} prompts are longer than data.max_prompt_tokens and are skipped."
-        for kind, prompts in {"training": train, "evaluation": evaluation}.items()
-        if prompts is not None and prompts.num_dropped_too_long
-    ]
-    notes += _remarks(train) + _duplicate_notes(train, "training")
-    notes += _duplicate_notes(evaluation, "evaluation") if evaluation is not None else []
-    measured = [prompt.text for prompt in evaluation.prompts] if evaluation is not None else []
-    trained = train.texts_among(measured)
-    if num_shared := sum(text in trained for text in measured):
-        notes.append(
-            f"{num_shared:,} of {len(measured):,} evaluation prompts are also training prompts, so their accuracy is "
-            "not a held-out result."
-        )
-    return notes
-
-
-def _remarks(train: PromptSet) -> list[str]:
-    """Return notes on unusual training prompts that were found while the chat template was applied."""
-    facts, count = train.facts, len(train.prompts)
-    if facts is None:
-        return []
-    notes = [
-        f"{facts.remarks[remark]:,} of {count:,} {text}"
-        for remark, text in _REMARK_NOTES.items()
-        if remark in facts.remarks
-    ]
-    return notes + list(facts.template_notes)
-
-
-def _duplicate_notes(prompts: PromptSet, kind: str) -> list[str]:
-    """Return a note if many of the prompts have identical text."""
-    facts, count = prompts.facts, len(prompts.prompts)
-    if facts is None or not count or facts.num_distinct > MAX_DISTINCT_FRACTION * count:
-        return []
-    return [f"The {count:,} {kind} prompts contain only {facts.num_distinct:,} distinct texts. Duplicates are kept."]
-
-
 def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
     """Return warnings about settings that are probably mistakes.
 
@@ -602,35 +499,42 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
         return []
     rate, wanted = config.learner.learning_rate, config.rollout.prompts_per_step
     notes = health_notes(config)
-    if rate >= HIGH_RATE:
-        notes.append(f"learner.learning_rate {rate:g} will destroy the model in one step. Use 1e-6 to 1e-3.")
+    is_trained = config.run.mode != "rollout_only"
+    if is_trained and rate >= HIGH_RATE:
+        notes.append(f"learner.learning_rate {rate:g} is likely to destroy the model. Use 1e-6 to 1e-3.")
     if (warning := rounding_warning(config)) is not None:
         notes.append(warning)
-    for name, text in (
-        ("data.prompt_suffix", config.data.prompt_suffix),
-        *(("rollout.stop", s) for s in config.rollout.stop),
-    ):
-        if _LITERAL_BREAK.search(text):
-            notes.append(
-                f"{name}: {text!r} contains a backslash followed by n, not a line break. For a line break, put the "
-                "value in double quotes in YAML."
-            )
-    if config.data.prompt_suffix[:1].isalnum():
-        notes.append(
-            "data.prompt_suffix does not begin with a space, so it is joined to the question's last word. To add "
-            "a space, write data.prompt_suffix='\" ...\"'"
-        )
+    notes += _text_notes(config)
     if num_prompts < wanted:
         notes.append(
             f"Each step takes {wanted:,} prompts, but the data has only {num_prompts:,}. Some repeat within a step."
         )
     updates = config.learner.updates_per_step // config.learner.epochs_per_step
-    if updates > wanted:
+    if is_trained and updates > wanted:
         notes.append(
             f"learner.updates_per_step asks for {updates:,} updates per epoch, but {wanted:,} prompts allow at most "
             f"{wanted:,}, because a prompt's completions stay in one update."
         )
     return notes
+
+
+def _text_notes(config: RunConfig) -> list[str]:
+    """Return warnings about prompt suffixes and stop strings that were probably quoted wrongly."""
+    suffixes = {"data.prompt_suffix": config.data.prompt_suffix}
+    for section, sources in (("data.train", config.data.train), ("evaluation.data", config.evaluation.data)):
+        suffixes |= {f"{section}.{index}.prompt_suffix": one.prompt_suffix or "" for index, one in enumerate(sources)}
+    notes = [
+        f"{name}: {text!r} contains a backslash followed by n, not a line break. For a line break, put the value in "
+        "double quotes in YAML."
+        for name, text in (*suffixes.items(), *(("rollout.stop", stop) for stop in config.rollout.stop))
+        if _LITERAL_BREAK.search(text)
+    ]
+    return notes + [
+        f"{name} does not begin with a space, and Quorum inserts none between the question and the suffix. To add a "
+        f"space, write {name}='\" ...\"'"
+        for name, text in suffixes.items()
+        if text[:1].isalnum()
+    ]
 
 
 def answer_notes(trained: Iterable[DataSource], evaluated: Iterable[DataSource] = ()) -> list[str]:
@@ -646,7 +550,8 @@ def answer_notes(trained: Iterable[DataSource], evaluated: Iterable[DataSource] 
         if source.references is not None or (name is None and not is_evaluated):
             continue
         first = next(iter(read_rows(source, frozenset())), None)
-        if first is None or top_level([name] if name else ANSWER_COLUMNS) & {*first.columns, *map(fold, first.columns)}:
+        wanted = set(map(fold, top_level([name] if name else ANSWER_COLUMNS)))
+        if first is None or wanted & set(map(fold, first.columns)):
             continue
         if name is not None:
             notes.append(f"{first.where}: no column {name!r} (setting columns.answer); {describe(first.columns, name)}")
@@ -675,6 +580,8 @@ def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
     times = steps * prompts / max(1, num_prompts)
     often = f"{times:,.0f}" if times >= 10 else f"{times:.3g}"
     seen = f"each prompt is seen {often} times" if times >= 1 else f"{times:.0%} of the prompts are seen once"
+    if any(source.share is not None for source in config.data.train):
+        seen = f"a prompt is seen {often} times on average"
     yield f"total            {steps:,} steps; {seen}"
     for note in checked.notes:
         yield f"note             {note}"

@@ -70,7 +70,8 @@ def evaluate(
 
     if has_training_template(model):
         print_escaped(
-            "The model is prompted as in training: its chat template contains the prompt suffix and system prompt."
+            "The model's chat template adds any prompt suffix and system prompt that all its training data had, "
+            "unless this evaluation sets its own."
         )
     result = run_evaluation(
         model, data, temperatures=temperatures, num_completions=n, out=out, preset=preset, overrides=overrides or ()

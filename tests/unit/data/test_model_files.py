@@ -141,3 +141,27 @@ def test_missing_preset_model_error_explains_how_to_create_it(tmp_path, monkeypa
     assert "is the placeholder" in refusal(PLACEHOLDER)
     assert "quorum.data.prepare.miniatures" in refusal("runs/miniatures/walk/base")
     assert "commands at the top of the preset" in refusal("runs/miniatures/walk-long/base")
+
+
+def test_checkpoint_or_run_directory_names_the_way_to_a_model(tmp_path):
+    run, checkpoint = tmp_path / "run", tmp_path / "run/checkpoints/step-000020"
+    (checkpoint / "learner/zero").mkdir(parents=True)
+    for file in (run / "run.json", checkpoint / "state.json", run / "checkpoints/latest"):
+        file.write_text("{}")
+    for path in (checkpoint, checkpoint / "learner", checkpoint / "learner/zero"):
+        assert f"`quorum export {run} OUT --step 20`" in refusal(path) == refusal(path, load_tokenizer)
+    for path in (run, run / "checkpoints", run / "checkpoints/latest"):
+        assert f"`quorum export {run} OUT`" in refusal(path)
+    assert "`quorum export RUN OUT --step 20`" in refusal(checkpoint.rename(tmp_path / checkpoint.name))
+    (run / "model").mkdir()
+    (run / "model/config.json").write_text("{}")
+    assert f"Set model.path={run / 'model'}" in refusal(run)
+
+
+def test_vision_model_is_trainable_only_as_a_causal_language_model(directory):
+    pytest.importorskip("transformers")
+    config = {"text_config": CONFIG, "vision_config": {"hidden_size": 8}}
+    (directory / "config.json").write_text(json.dumps(config | {"model_type": "gemma3"}))
+    check_trainable(ModelSection(path=str(directory)))
+    (directory / "config.json").write_text(json.dumps(config | {"model_type": "qwen2_5_vl"}))
+    assert "vision-language model (qwen2_5_vl)" in refusal(directory, check_trainable)

@@ -52,7 +52,7 @@ def test_notes_report_suspicious_settings() -> None:
     assert setting_notes(load_config("demo"), 6000) == []
     odd = load_config("demo", overrides=["learner.learning_rate=1", "rollout.prompts_per_step=1000"])
     rate, step = setting_notes(odd, 600)
-    assert "learner.learning_rate 1 will destroy" in rate and "takes 1,000 prompts, but the data has only 600" in step
+    assert "learning_rate 1 is likely to destroy" in rate and "takes 1,000 prompts, but the data has only 600" in step
     assert setting_notes(odd, 0) == []
     [glued] = setting_notes(load_config("demo", ["data.prompt_suffix=Think first."]), 600)
     assert "does not begin with a space" in glued
@@ -116,7 +116,7 @@ def test_unreadable_answer_format_note_names_the_setting(tmp_path: Path) -> None
 def test_each_source_is_checked_with_its_own_extractor(tmp_path: Path) -> None:
     own = "data.train.1.extractor=answer_tags"
     line, notes = plan_and_notes(tmp_path, "How many?", ASKED, overrides=("voting.extractor=auto", own))
-    assert "no particular answer format, and voting.extractor reads any format" in line
+    assert "no particular answer format, and voting.extractor needs none" in line
     assert "Set data.train.1.extractor=auto" in notes
 
 

@@ -1,0 +1,69 @@
+"""Reads tool definitions and tool calls from a data set, in the form that chat templates expect."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from quorum.errors import DataError
+
+from .conversation import parsed
+
+Tools = tuple[Mapping[str, Any], ...]
+"""Tool definitions, each of the form {"type": "function", "function": {"name": ..., "parameters": ...}}."""
+
+
+def read_tools(value: Any, where: str) -> Tools:
+    """Parse the tool definitions in one cell of a data set. An empty cell gives no tools.
+
+    Args:
+        value: A list of definitions or a single one. The list, each definition and its `parameters` may be JSON text.
+        where: Location of the row, for error messages.
+
+    Raises:
+        DataError: The cell holds something other than tool definitions with names.
+    """
+    if (
+        value is None or value != value or (isinstance(value, str) and value.strip() in ("", "null"))
+    ):  # NaN is empty too
+        return ()
+    decoded = _decode(value)
+    tools = []
+    for item in map(_decode, decoded if isinstance(decoded, list) else [decoded]):
+        function = _decode(item.get("function", item)) if isinstance(item, dict) else None
+        if not isinstance(function, dict) or not isinstance(function.get("name"), str):
+            raise DataError(
+                f"{where}: the column named by columns.tools must hold a list of tool definitions, each with a name, "
+                f'as in [{{"name": "add", "parameters": {{...}}}}]. Got {item!r:.80}. Correct or remove this row.'
+            )
+        function = {key: _decode(one) if key == "parameters" else one for key, one in function.items() if key != "type"}
+        tools.append({"type": "function", "function": function})
+    return tuple(tools)
+
+
+def read_tool_fields(turn: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a chat turn's tool fields, such as `tool_calls`, with the calls' arguments decoded from JSON text."""
+    fields = {name: _decode(value) if name == "tool_calls" else value for name, value in turn.items()}
+    for call in fields["tool_calls"] if isinstance(fields.get("tool_calls"), list) else ():
+        function = call.get("function", call) if isinstance(call, dict) else None
+        if isinstance(function, dict) and "arguments" in function:
+            function["arguments"] = _decode(function["arguments"])
+    return fields
+
+
+def _decode(value: Any) -> Any:
+    """Parse a list or record that is stored as text. Return any other value as a copy without null fields.
+
+    Parquet gives all records of a column the same fields, and fills the missing ones with null. Those nulls would
+    otherwise appear in the prompt, for example as parameters that belong to another tool.
+    """
+    if not isinstance(value, str):
+        return _without_nulls(value)
+    decoded = parsed(value)
+    return value if decoded is None else decoded
+
+
+def _without_nulls(value: Any) -> Any:
+    if isinstance(value, Mapping):
+        return {key: _without_nulls(one) for key, one in value.items() if one is not None}
+    return [_without_nulls(one) for one in value] if isinstance(value, (list, tuple)) else value
