@@ -36,7 +36,7 @@ from .extractors.marked import (
     extract_reasoning_gym,
     extract_regex,
 )
-from .extractors.repetition import MIN_LOOP_CHARACTERS, loop_start
+from .extractors.repetition import MIN_LOOP_CHARACTERS, without_loop
 from .extractors.sql import extract_sql
 from .extractors.stated import ChoiceOptions, extract_choice, extract_final_answer
 from .extractors.tool_call import ToolCallOptions, extract_tool_call
@@ -79,14 +79,14 @@ class BoundExtractor:
         """Return the answer in the text, or None to abstain.
 
         An answer that is an endless repetition abstains. If the text ends in such a loop, its answer counts only if the
-        text before the loop gives the same answer. Extractors that reproduce other code exactly are exempt.
+        text without the loop gives the same answer. Extractors that reproduce other code exactly are exempt.
         """
         answer = self.function(text, self.options)
         if not isinstance(answer, str):
             return answer
-        is_loop = len(answer) >= MIN_LOOP_CHARACTERS and loop_start(answer) is not None
-        if not is_loop and (start := loop_start(text)) is not None:
-            is_loop = self.function(text[:start], self.options) != answer
+        is_loop = len(answer) >= MIN_LOOP_CHARACTERS and without_loop(answer) is not None
+        if not is_loop and (rest := without_loop(text)) is not None:
+            is_loop = self.function(rest, self.options) != answer
         return None if is_loop and self.name != "boxed_raw" and not self.name.endswith("_1") else answer
 
 

@@ -20,14 +20,14 @@ _NUMERIC = re.compile(r"[\s,.\[\]]*+[0-9][0-9\s,.\[\]]*+")
 _MIN_GRID_ROW_CHARACTERS = 10
 
 
-def loop_start(text: str) -> int | None:
-    """Return the index at which the loop at the end of a text begins, or None if the text does not end in a loop.
+def without_loop(text: str) -> str | None:
+    """Remove the loop at or near the end of a text. Return None if the text has no such loop.
 
     Identical rows of a grid of numbers do not count as a loop.
 
     Example:
-        >>> loop_start("So:" + "ab" * 100), loop_start("So:" + "ab" * 5)
-        (3, None)
+        >>> without_loop("So:" + "ab" * 100 + "!"), without_loop("So:" + "ab" * 5)
+        ('So: !', None)
     """
     text = text.rstrip()
     start = len(text) - _PROBE_START
@@ -45,5 +45,7 @@ def loop_start(text: str) -> int | None:
         start -= len(unit)
     while start and text[start - 1] == text[start - 1 + len(unit)]:
         start -= 1
+    while end < len(text) and text[end] == text[end - len(unit)]:
+        end += 1
     shortest = max(_MIN_REPEATS * len(unit), _MIN_NUMERIC_LOOP_CHARACTERS if is_numeric else MIN_LOOP_CHARACTERS)
-    return start if len(text) - start >= shortest else None
+    return f"{text[:start]} {text[end:]}" if end - start >= shortest else None

@@ -182,6 +182,7 @@ GRID = "\n".join(["1 0 0 0 0 0 0 0"] + ["0 0 0 0 0 0 0 0"] * 29)
     [
         ("So \\boxed{5}. " + "Good luck! " * 100, "5"),
         ("hm " * 500 + "\nLet me start again and add the two numbers once more. The answer is 5.", "5"),
+        ("Let me think. " * 100 + "\\boxed{5}", "5"),
         (f"\\boxed{{{10**100}}}", str(10**100)),
         (f"<answer>{GRID}</answer>", GRID),
     ],

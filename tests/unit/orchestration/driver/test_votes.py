@@ -108,6 +108,21 @@ def test_error_escapes_example_completions_and_names_the_setting() -> None:
     assert "voting.extractor=auto" in str(unread(config, vote, BrokenLog()))  # type: ignore[arg-type]
 
 
+@pytest.mark.parametrize(
+    ("text", "extractor"),
+    [
+        ('{"name": "Ann", "age": 31}', "json"),
+        ("weather(Rome, days=3)", "tool_call"),
+        ("SELECT a FROM t LIMIT 5", "sql"),
+    ],
+)
+def test_error_names_the_extractor_for_structured_completions(text: str, extractor: str) -> None:
+    config = load_config("demo", ["voting.extractor=auto"])
+    vote = voted(config, [text])
+    assert has_too_few_answers(config, vote)
+    assert f"Set voting.extractor={extractor}" in str(unread(config, vote, Log()))  # type: ignore[arg-type]
+
+
 NOTHING = UpdateStats(step=0, version=0)
 
 
