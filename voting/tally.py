@@ -81,7 +81,7 @@ def tally(
             num_own=len(group.completions),
             jury_alone=jury_alone,
             jury_provenance=jury.provenance,
-            num_labels=len(jury.revealed),
+            num_labels=0 if extract.is_canonical else len(jury.revealed),
         )
     )
 

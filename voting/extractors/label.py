@@ -16,7 +16,7 @@ _MARKER = (
     r"(?:\b(?:answer|label|class|category|classification)\b[*\"']{0,2}(?: is:?| ?[:=])\s{0,4}"
     r"|<(?:answer|label)>\s{0,4}|####|\\boxed\{(?:\\text\{)?)"
 )
-_END = r"(?=[.,;!}<\r\n]|\Z|(?<=[ (])(?:because|since)\b|(?<= )[-\u2013\u2014] )"
+_END = r"(?=[.,](?![0-9])|[;!}<\r\n]|\Z|(?<=[ (])(?:because|since)\b|(?<= )[-\u2013\u2014] )"
 _NEGATION = re.compile(r"(?:\b(?:not|never|neither|cannot|whether|if)|n['\u2019]t)\b[^.,;:!?\n]*+\Z", re.IGNORECASE)
 
 

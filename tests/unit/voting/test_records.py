@@ -214,3 +214,8 @@ def test_a_missing_or_malformed_call_abstains(text: str) -> None:
 )
 def test_only_a_stated_class_is_an_answer(text: str, answer: str | None) -> None:
     assert extract_label(text, LabelOptions(classes=("spam", "not_spam", "C", "C++"))) == answer
+
+
+def test_a_number_that_begins_with_a_class_is_not_that_class() -> None:
+    options = LabelOptions(classes=("1", "2"))
+    assert [extract_label(text, options) for text in ("1.", "1.5", "2,000", "12")] == ["1", None, None, None]

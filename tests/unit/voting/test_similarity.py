@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 from quorum import vote
+from quorum.configs.schema import Plugin
 from quorum.errors import ConfigError
 from quorum.orchestration.guard.probe_set import answered, probe_metrics
 from quorum.orchestration.records.group_table import tally_at, tally_batch
@@ -148,3 +149,10 @@ def test_early_stopping_and_flip_weights_are_refused(rule: str) -> None:
     assert "does not support early stopping" in stop_problems(section_of(rule=rule))[0]
     with pytest.raises(ConfigError, match="voting.prompts.flips"):
         Voting(section_of(rule=rule, prompts={"flips": {}}))
+
+
+def test_a_given_label_matches_only_its_own_class() -> None:
+    jury = Jury("ground_truth", revealed=(RevealedLabel(prompt_id="0", answer="3.10", provenance=""),))
+    extractor = Plugin(name="label", options={"classes": ["3.1", "3.10"]})
+    [result] = vote([["3.1", "3.10"]], extractor=extractor, labels="ground_truth", juries=[jury])
+    assert result.rewards.tolist() == [0, 1]
