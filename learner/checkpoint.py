@@ -21,6 +21,8 @@ from quorum.storage import fsync_dir, nearest_folder, storage_errors
 
 DIRECTORY = "learner"
 MANIFEST = "manifest.json"
+BASE_HASH = "base_weights_hash"
+"""The manifest field with which a LoRA checkpoint identifies the base weights that it omits."""
 OLDER = "To resume from an older checkpoint, write its name into checkpoints/latest."
 ALMOST_FULL_BYTES = 1 << 22
 """A failed write is attributed to a full disk if fewer than this many bytes are free."""

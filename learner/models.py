@@ -19,18 +19,19 @@ from quorum.errors import LearnerError
 
 from . import devices
 from .algorithms import ALGORITHMS
+from .base_weights import BaseModelCheck
 from .batching import needs_reference
 from .checkpoint import weight_write_errors
 from .lora import WithoutAdapters, add_adapters
 from .packed import run_body
 from .policy import Forward, Policy, load_policy_model
 from .zero import (
-    CHECKPOINT_TAG,
     MOMENTS,
     FrozenModule,
     ZeroEngine,
     autocast_dtype,
     local_shard,
+    read_model_states,
     slice_shard,
     to_universal,
     weights_dtype,
@@ -108,11 +109,10 @@ def load_any_layout(engine: ZeroEngine, directory: Path, manifest: Mapping[str, 
         LearnerError: the checkpoint lacks the state of a trained parameter.
         StorageError: the disk has no space for the unsharded copy.
     """
-    num_ranks, zero_stage = manifest["num_ranks"], manifest["zero_stage"]
-    if (num_ranks, zero_stage) == (engine.world_size, engine.section.stage):
+    zero_stage = manifest["zero_stage"]
+    if engine.has_layout(manifest["num_ranks"], zero_stage):
         return engine.load(directory)
-    file = f"{'zero_pp_rank_0_' if zero_stage == 3 else ''}mp_rank_00_model_states.pt"
-    saved = _load(directory / CHECKPOINT_TAG / file, weights_only=False)
+    saved = read_model_states(directory, zero_stage)
     if zero_stage == 0:  # The state is unsharded, and the optimizer indexes it by trained parameter.
         states = saved["optimizer"]["state"]
         numbers = {name: index for index, name in enumerate(engine.trained())}
@@ -185,6 +185,8 @@ class AverageModule:
         self.forward = self._frozen.forward
         shadows = dict(module.named_parameters())
         self._pairs = [(name, shadows[name], parameter) for name, parameter in policy.named_parameters()]
+        self._omitted = set(engine.frozen() if section.lora.rank else ())
+        """The names of the base weights of a LoRA policy. They never change, so checkpoints omit their average."""
         self._follow(1.0)
 
     def follow(self) -> None:
@@ -205,7 +207,7 @@ class AverageModule:
     def save(self, directory: Path) -> None:
         """Write this rank's shard of the moving average to `directory`. Only rank 0 writes an unsharded average."""
         if self._frozen.is_partitioned or dist.get_rank() == 0:
-            state = {name: local_shard(shadow).cpu() for name, shadow, _ in self._pairs}
+            state = {name: local_shard(shadow).cpu() for name, shadow, _ in self._pairs if name not in self._omitted}
             torch.save(state, directory / f"average_{dist.get_rank()}.pt")
 
     @torch.no_grad()
@@ -222,6 +224,8 @@ class AverageModule:
         shares = [_load(file, weights_only=True) for file in files]
         self._frozen.release()
         for name, shadow, _ in self._pairs:
+            if name in self._omitted and name not in shares[0]:
+                continue
             whole, own = torch.cat([share[name].reshape(-1) for share in shares]), local_shard(shadow)
             if self._frozen.is_partitioned:
                 own.copy_(slice_shard(whole, own.numel()))
@@ -253,6 +257,8 @@ class LearnerModels:
     No such model is needed if the reference is the policy's moving average, or the policy with its LoRA adapters
     disabled.
     """
+    base_check: BaseModelCheck | None = None
+    """Identifies the frozen base weights of a LoRA policy. It is None if all weights are trained."""
 
     def idle(self) -> Iterator[Tensor]:
         """Yield the tensors that are needed only during training updates, so that they can be offloaded in between."""
@@ -262,21 +268,29 @@ class LearnerModels:
         if self.frozen is not None:
             yield from map(local_shard, self.frozen.module.parameters())
 
-    def save(self, directory: Path, client_state: dict[str, Any]) -> None:
-        """Write this rank's shard of a checkpoint. This is a collective call."""
-        self.engine.save(directory, client_state)
+    def save(self, directory: Path, client_state: dict[str, Any]) -> str | None:
+        """Write this rank's shard of a checkpoint. This is a collective call.
+
+        Returns:
+            The hash of the base weights that a LoRA checkpoint omits, or None if all weights are trained.
+        """
+        self.engine.save(directory, client_state, omits_frozen=self.base_check is not None)
         if self.average is not None:
             self.average.save(directory)
         if self.critic_engine is not None:
             self.critic_engine.save(directory / CRITIC, {})
         torch.save(torch.get_rng_state(), directory / f"rng_{dist.get_rank()}.pt")
+        return None if self.base_check is None else self.base_check.hash()
 
     def load(self, directory: Path, manifest: Mapping[str, Any]) -> dict[str, Any]:
         """Load a checkpoint of any rank count and ZeRO stage, and return its `client_state`. This is a collective call.
 
         Raises:
             LearnerError: part of the checkpoint is missing.
+            DataError: the checkpoint's LoRA adapters were trained on another base model.
         """
+        if self.base_check is not None:
+            self.base_check.verify(directory, manifest)
         state = load_any_layout(self.engine, directory, manifest)
         if self.average is not None:
             self.average.load(directory)
@@ -350,4 +364,5 @@ def build_models(
     # This comes last, because the loading checks run on the CPU, where fused kernels fail.
     devices.apply_fused_kernels(loaded, device)
     forward = Forward(engine, policy, engine.device)
-    return LearnerModels(policy.model, engine, forward, reference, average, critic_engine, critic, frozen)
+    base_check = BaseModelCheck(engine, config.model.path) if section.lora.rank else None
+    return LearnerModels(policy.model, engine, forward, reference, average, critic_engine, critic, frozen, base_check)

@@ -25,7 +25,15 @@ from quorum.types import GroupScores, RolloutGroup, WeightManifest
 from quorum.wire import select_nccl_interface
 
 from .batching import RankBatchPlan, StepSums, micro_batch_tokens
-from .checkpoint import DIRECTORY, hash_share, read_manifest, staging_directory, verify_share, weight_write_errors
+from .checkpoint import (
+    BASE_HASH,
+    DIRECTORY,
+    hash_share,
+    read_manifest,
+    staging_directory,
+    verify_share,
+    weight_write_errors,
+)
 from .devices import DEVICES, allocator, make_deterministic, trim_heap_if_short
 from .transfer import Connection, PolicyWeights, TransferRequest, TransferResult, serve_store
 
@@ -343,7 +351,7 @@ class Rank:
         counted = {"num_updates": updater.num_updates, "kl_coefficient": updater.kl_coefficient}
         self._restore_offloaded()
         with weight_write_errors(staged):
-            self._models.save(staged, {"client_state": client_state, **counted})
+            base_hash = self._models.save(staged, {"client_state": client_state, **counted})
         trim_heap_if_short(self.settings.device)
         self._report("saved")
         section = self.settings.config.learner
@@ -353,6 +361,7 @@ class Rank:
             "zero_stage": section.stage,
             "precision": section.precision,
             "num_updates": updater.num_updates,
+            **({BASE_HASH: base_hash} if base_hash else {}),
         }
 
     def hash_saved(self, path: str) -> dict[str, str]:
@@ -372,6 +381,7 @@ class Rank:
 
         Raises:
             LearnerError: the checkpoint is missing, damaged or unconvertible, or contains executable objects.
+            DataError: the checkpoint's LoRA adapters were trained on another base model.
         """
         from .zero import check_safe_to_load
 

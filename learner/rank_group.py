@@ -331,6 +331,7 @@ class LearnerRanks:
         Raises:
             LearnerError: the checkpoint is missing or damaged, or cannot be converted to this rank count and ZeRO
                 stage.
+            DataError: the checkpoint's LoRA adapters were trained on another base model.
             StorageError: reading is slower than `MIN_DISK_BYTES_PER_SECOND`.
         """
         return self._call_all("load", path, limit=self._storing(checkpoint_read_timeout(Path(path))))[0]

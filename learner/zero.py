@@ -349,18 +349,61 @@ class ZeroEngine:
             if isinstance(one, Tensor) and one.dim() and storage_of(one) not in weights:
                 yield one
 
-    def save(self, directory: Path, client_state: dict[str, Any]) -> None:
-        """Write this rank's shard of the checkpoint. This is a collective call."""
+    def has_layout(self, num_ranks: int, zero_stage: int) -> bool:
+        """Return whether this engine can load a checkpoint of that rank count and ZeRO stage without converting it."""
+        return (num_ranks, zero_stage) == (self.world_size, self.section.stage)
+
+    def save(self, directory: Path, client_state: dict[str, Any], *, omits_frozen: bool = False) -> None:
+        """Write this rank's shard of the checkpoint. This is a collective call.
+
+        With `omits_frozen`, the checkpoint lacks the parameters that are not trained.
+        """
         state = {"quorum": client_state, "universal_checkpoint_info": {"universal_checkpoint_version": 0.2}}
-        self._engine.save_checkpoint(str(directory), tag=CHECKPOINT_TAG, client_state=state, save_latest=True)
+        omitted = self._frozen_names() if omits_frozen else set()
+
+        def omit(_: nn.Module, weights: dict[str, Tensor], *__: Any) -> None:
+            for name in omitted:  # DeepSpeed alone would keep a tied weight under its second name.
+                weights.pop(name, None)
+
+        with self._engine.module.register_state_dict_post_hook(omit), self._separate_masters():
+            self._engine.save_checkpoint(
+                str(directory), tag=CHECKPOINT_TAG, client_state=state, exclude_frozen_parameters=omits_frozen
+            )
+
+    @contextlib.contextmanager
+    def _separate_masters(self) -> Iterator[None]:
+        """Temporarily replace master weights that are views of the whole model's weights with CPU copies.
+
+        `torch.save` writes the whole storage of a view, so every rank would otherwise save all of the weights.
+        """
+        masters = self._masters() if self.section.stage in (1, 2) else []
+        views = [(master, master.data) for master in masters if master.untyped_storage().nbytes() > master.nbytes]
+        try:
+            for master, view in views:
+                master.data = view.to("cpu", copy=True)
+            yield
+        finally:
+            for master, view in views:
+                master.data = view
 
     def load(self, directory: Path) -> dict[str, Any]:
         """Load a checkpoint of the same rank count and ZeRO stage into a new engine. This is a collective call.
 
+        Frozen parameters that the checkpoint omits keep their values.
+
         Raises:
-            LearnerError: DeepSpeed found no checkpoint there.
+            LearnerError: DeepSpeed found no checkpoint there, or the checkpoint has other parameters than the module.
         """
-        path, state = self._engine.load_checkpoint(str(directory), tag=CHECKPOINT_TAG)
+
+        def load_weights(src: Mapping[str, Tensor], dst: nn.Module) -> None:
+            missing, unexpected = dst.load_state_dict(src, strict=False)
+            if different := sorted({*missing} - self._frozen_names() | {*unexpected}):
+                raise LearnerError(
+                    f"The checkpoint in {directory} and the model differ in {len(different)} parameters, such as "
+                    f"{different[0]}. Use the model.path and learner.lora settings with which the run started."
+                )
+
+        path, state = self._engine.load_checkpoint(str(directory), tag=CHECKPOINT_TAG, custom_load_fn=load_weights)
         if path is None or state is None:
             raise LearnerError(
                 f"{directory} holds no learner checkpoint of {self.world_size} ranks. Resume from another checkpoint."
@@ -370,6 +413,15 @@ class ZeroEngine:
     def trained(self) -> dict[str, nn.Parameter]:
         """Return the trainable parameters by name, in the module's order."""
         return {name: one for name, one in self._engine.module.named_parameters() if one.requires_grad}
+
+    def frozen(self) -> dict[str, nn.Parameter]:
+        """Return the parameters that are not trained, by name and in the module's order. Tied ones appear once."""
+        return {name: one for name, one in self._engine.module.named_parameters() if not one.requires_grad}
+
+    def _frozen_names(self) -> set[str]:
+        """Return the names of the parameters that are not trained, including every name of a tied parameter."""
+        named = self._engine.module.named_parameters(remove_duplicate=False)
+        return {name for name, one in named if not one.requires_grad}
 
     @torch.no_grad()
     def restore(self, read: Callable[[str], Mapping[str, Any]]) -> None:
@@ -441,6 +493,12 @@ def check_safe_to_load(file: Path) -> None:
             f"Refusing to load {file}: it contains more than tensors and plain data"
             f"{f' ({named[1]})' if named else ''} and could execute code. Use a checkpoint that Quorum wrote."
         ) from error
+
+
+def read_model_states(directory: Path, zero_stage: int, rank: int = 0) -> dict[str, Any]:
+    """Memory-map the checkpoint file that holds the module's state. Only ZeRO-3 writes one such file per rank."""
+    file = f"{f'zero_pp_rank_{rank}_' if zero_stage == 3 else ''}mp_rank_00_model_states.pt"
+    return dict(torch.load(directory / CHECKPOINT_TAG / file, mmap=True, map_location="cpu", weights_only=False))
 
 
 def to_universal(directory: Path, into: Path) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from quorum.configs.schema import RunConfig
-from quorum.data.model_files import write_prompt_format
+from quorum.data.model_files import check_model_dir, write_prompt_format
 from quorum.errors import ConfigError, DataError
 from quorum.learner.rank_group import LearnerRanks
 from quorum.signals import StopSignals
@@ -50,7 +50,8 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
         The training loop's state in that checkpoint.
 
     Raises:
-        ConfigError, DataError: `out` already exists, or the checkpoint is missing or damaged.
+        ConfigError, DataError: `out` already exists, the checkpoint is missing or damaged, or the run's base model
+            is missing or has changed.
         ResourceError: the ranks cannot be scheduled.
         LearnerError, StorageError: the checkpoint could not be loaded or the model could not be written.
     """
@@ -62,6 +63,10 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
     if found is None:
         raise DataError(f"Run {path} has no checkpoint yet. Wait for the first one (see checkpoint.every_steps).")
     checkpoint, state = found
+    try:
+        check_model_dir(config.model)
+    except DataError as error:
+        raise DataError(f"Cannot export a checkpoint without the base model of run {path}. {error}") from error
     with storage_errors(final):
         final.parent.mkdir(parents=True, exist_ok=True)
     with StopSignals(), reserve_learner_only(config, "export") as open_learner, open_learner() as learner:

@@ -30,7 +30,7 @@ from .memory import (
     learner_memory,
     max_checkpoints_on_disk,
 )
-from .shape import ModelShape, count_parameters, known_device, read_shape
+from .shape import ModelShape, known_device, read_shape
 
 # ---- Checkpoints on disk
 
@@ -39,45 +39,65 @@ def check_disk_space(config: RunConfig, model: ModelFacts | None) -> list[str]:
     """Check that the run directory's disk has space for the checkpoints of `model`.
 
     Returns:
-        A warning if there is not enough space for all checkpoints. The check is skipped if no model is trained, if its
-            size is unknown, or if only LoRA adapters are saved.
+        A warning if there is not enough space for all checkpoints, or for the merged model that a LoRA run exports.
+            The check is skipped if no model is trained or if its size is unknown.
 
     Raises:
         ResourceError: a new run has no space for even one checkpoint.
     """
-    num_parameters = None if model is None else model.num_parameters or count_parameters(config.model)
-    if num_parameters is None or config.learner.lora.rank:
+    sizes = None if model is None else _sizes_on_disk(config, model)
+    if sizes is None:
         return []
     path = config.run_path.absolute()
     there = nearest_folder(path)
     # Unfinished checkpoints count as free space, because they are deleted before the next one is written.
     left = [file for file in path.glob("checkpoints/.step-*.tmp/**/*") if file.is_file()]
     free = shutil.disk_usage(there).free + sum(file.stat().st_size for file in left)
-    one, most = checkpoint_bytes(config, num_parameters), max_checkpoints_on_disk(config)
+    (one, exported), most = sizes, max_checkpoints_on_disk(config)
     lie_there = len(list(path.glob("checkpoints/step-*")))
     if free < one and not path.exists():  # A resumed run may not need to write another checkpoint.
         raise ResourceError(
             f"run.dir: {there} has {free / GB:.1f} GB free, but one checkpoint of this model takes about "
-            f"{one / GB:.1f} GB. Free some space, or choose a directory on a larger disk."
+            f"{_format_size(one)}. Free some space, or choose a directory on a larger disk."
         )
     if free < (most - lie_there) * one:
         return [
-            f"The run keeps up to {most} checkpoints of about {one / GB:.1f} GB each, but {there} has only "
+            f"The run keeps up to {most} checkpoints of about {_format_size(one)} each, but {there} has only "
             f"{free / GB:.1f} GB free. Lower checkpoint.keep or checkpoint.keep_best, or free some space."
+        ]
+    if config.learner.lora.rank and free < max(0, most - 1 - lie_there) * one + exported:
+        return [
+            f"The run ends by exporting a merged model of about {_format_size(exported)} beside its checkpoints, but "
+            f"{there} has only {free / GB:.1f} GB free. Free some space, or choose a directory on a larger disk."
         ]
     return []
 
 
 def disk_lines(config: RunConfig, model: ModelFacts) -> list[str]:
     """Describe the checkpoints' disk space. Return no lines if nothing is trained or the size is unknown."""
-    num_parameters = model.num_parameters or count_parameters(config.model)
-    if num_parameters is None or config.run.mode == "rollout_only":
+    sizes = None if config.run.mode == "rollout_only" else _sizes_on_disk(config, model)
+    if sizes is None:
         return []
     there = nearest_folder(config.run_path.absolute())
-    one, free = checkpoint_bytes(config, num_parameters) / GB, shutil.disk_usage(there).free / GB
-    return [
-        f"checkpoints of {one:.2g} GB, up to {max_checkpoints_on_disk(config)} at once; {free:.1f} GB free in {there}"
-    ]
+    one, free = _format_size(sizes[0]), shutil.disk_usage(there).free / GB
+    return [f"checkpoints of {one}, up to {max_checkpoints_on_disk(config)} at once; {free:.1f} GB free in {there}"]
+
+
+def _sizes_on_disk(config: RunConfig, model: ModelFacts) -> tuple[float, float] | None:
+    """Estimate the bytes of one checkpoint and of the exported model. Return None if the model's size is unknown."""
+    num_parameters = num_trained = model.num_parameters or 0
+    if config.learner.lora.rank or not num_parameters:
+        try:
+            shape = read_shape(config.model)
+        except DataError:
+            return None
+        num_parameters, num_trained = shape.num_parameters, shape.num_trained(config.learner.lora)
+    width = FLOAT if config.rollout.dtype == "float32" else HALF
+    return checkpoint_bytes(config, num_parameters, num_trained), width * num_parameters
+
+
+def _format_size(num_bytes: float) -> str:
+    return f"{num_bytes / GB:.1f} GB" if num_bytes >= GB else f"{num_bytes / 1e6:.1f} MB"
 
 
 # ---- Memory

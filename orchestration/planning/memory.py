@@ -372,12 +372,19 @@ def _keeps_average(config: RunConfig) -> bool:
     return (teacher is not None and teacher.is_average) or (needs_reference(kl) and kl.reference == "average")
 
 
-def checkpoint_bytes(config: RunConfig, num_parameters: int) -> float:
-    """Estimate one checkpoint's size: weights, master weights and Adam moments, plus any critic and moving average."""
+def checkpoint_bytes(config: RunConfig, num_parameters: int, num_trained: int) -> float:
+    """Estimate one checkpoint's size: the trained weights with their optimizer state, plus any critic and average.
+
+    Args:
+        config: the run's configuration.
+        num_parameters: the size of the whole model. A critic is assumed to have this size, and is trained in full.
+        num_trained: the number of the policy's parameters that are trained. With LoRA, only the adapters count.
+    """
     section = config.learner
-    of_each = _Sharded(section, num_parameters).weight + 2 * FLOAT + (FLOAT if section.stage else 0)
-    num_models = 2 if section.algorithm.name == "ppo" else 1
-    return num_parameters * (num_models * of_each + FLOAT * _keeps_average(config))
+    weight = 0 if section.stage == 3 else _Sharded(section, num_trained).weight  # ZeRO-3 saves only master weights.
+    of_each = weight + 2 * FLOAT + (FLOAT if section.stage else 0)
+    of_critic = num_parameters * of_each if section.algorithm.name == "ppo" else 0
+    return num_trained * (of_each + FLOAT * _keeps_average(config)) + of_critic
 
 
 def checkpoint_shard_bytes(config: RunConfig, shape: ModelShape) -> float:

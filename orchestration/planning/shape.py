@@ -92,6 +92,10 @@ class ModelShape:
         """Return the number of parameters in the LoRA adapters."""
         return lora.rank * sum(layer.num_features for layer in select_layers(self.linears, lora.target_modules))
 
+    def num_trained(self, lora: LoraSection) -> int:
+        """Return the number of parameters that training changes: the adapters with LoRA, and otherwise all."""
+        return self.adapter_parameters(lora) if lora.rank else self.num_parameters
+
 
 def read_shape(model: ModelSection) -> ModelShape:
     """Read a model's dimensions from its config.json.

@@ -76,7 +76,7 @@ def test_the_merged_export_and_the_adapter_alone_give_the_same_logits(model, tra
 
 
 def test_a_fresh_learner_continues_saved_adapters_bit_for_bit(model, tmp_path):
-    """This uses stage 3, whose checkpoints store frozen weights differently from adapters."""
+    """This uses stage 3, where the frozen weights are sharded like the adapters."""
     config = make_config(model, zero_stage=3, precision="bfloat16", lora=LORA, gradient_checkpointing=True)
     first, second = batches(2)
     with Ranks(config) as ranks:

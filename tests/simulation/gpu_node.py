@@ -370,7 +370,7 @@ class GpuNode:
             "torch.cuda.empty_cache": SimulatedRank.empty_cache,
             "quorum.orchestration.driver.preflight.cuda_devices": lambda: listed,
             "quorum.orchestration.driver.preflight.blocking_problems": lambda *_: [],
-            "quorum.orchestration.planning.capacity.count_parameters": lambda model: None,  # Skips the disk check.
+            "quorum.orchestration.planning.capacity._sizes_on_disk": lambda *_: None,  # Skips the disk check.
             "quorum.orchestration.planning.capacity.read_shape": lambda model: self.shape,
             "quorum.learner.memory.memory_bytes": lambda: (scaled_host, scaled_host),
             "quorum.learner.policy.score_groups": score_groups,

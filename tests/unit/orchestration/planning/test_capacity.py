@@ -19,6 +19,7 @@ from quorum.orchestration.planning.capacity import (
     check_disk_space,
     check_gpu_dtypes,
     check_memory,
+    disk_lines,
     estimate_process_memory,
     total_bytes,
 )
@@ -71,8 +72,23 @@ def test_disk_without_space_for_one_checkpoint_is_refused(tmp_path: Path, free: 
     (tmp_path / "runs" / "new").mkdir(parents=True)
     assert len(check_disk_space(config_of(tmp_path), model(SEVEN))) == 1, "a resumed run may be nearly finished"
     assert check_disk_space(config_of(tmp_path), None) == check_disk_space(config_of(tmp_path), model(None)) == []
-    adapters = {"zero_stage": 2, "num_ranks": 8, "lora": {"rank": 16}}
-    assert check_disk_space(config_of(tmp_path, learner=adapters), model(SEVEN)) == []
+
+
+def test_lora_run_needs_space_for_its_adapters_and_its_merged_export(tmp_path: Path, free: dict[str, float]) -> None:
+    """Rank 16 gives Qwen2.5-7B 40,370,176 adapter parameters, and a checkpoint has 14 bytes for each."""
+    (tmp_path / "config.json").write_text(json.dumps(PUBLISHED["qwen2.5-7b"]))
+    learner = {"zero_stage": 2, "num_ranks": 8, "precision": "bfloat16", "lora": {"rank": 16}}
+    config = config_of(tmp_path, learner=learner, model={"path": str(tmp_path)})
+    config = changed(config, {"rollout.dtype": "bfloat16"})
+    assert disk_lines(config, model(SEVEN))[0].startswith("checkpoints of 565.2 MB, up to 5")
+    assert disk_lines(config_of(tmp_path), model(SEVEN))[0].startswith("checkpoints of 106.4 GB")
+    free["gb"] = 20
+    assert check_disk_space(config, model(SEVEN)) == []
+    free["gb"] = 10
+    assert "merged model of about 15.2 GB" in check_disk_space(config, model(SEVEN))[0]
+    free["gb"] = 0.5
+    with pytest.raises(ResourceError, match=r"one checkpoint of this model takes about 565\.2 MB"):
+        check_disk_space(config, model(SEVEN))
 
 
 def test_more_samplers_than_the_memory_can_hold_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
