@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from quorum.configs.schema import RunConfig
+from quorum.data.answer_forms import requested_formats
 from quorum.errors import ConfigError
 
 
@@ -35,3 +36,14 @@ def _problems(config: RunConfig, *, syncs_weights: bool) -> Iterator[str]:
                 f"{name}={min_p:g} cannot be used with {speculation}, because vLLM does not support min-p sampling "
                 "with speculative decoding. Remove one of the two settings."
             )
+
+
+def early_stop_notes(stop: Sequence[str], prompt: str) -> list[str]:
+    """Return a warning for each stop string that introduces the answer in a format that `prompt` asks for."""
+    return [
+        f"rollout.stop contains {one!r}, but the prompts ask for an answer as {form.name}. Completions would stop "
+        "before they give the answer. Remove this stop string, or stop at the text that follows the answer."
+        for form in requested_formats(prompt)
+        for one in stop
+        if one.strip() and one.strip() in form.name and one.strip() in form.example.rpartition(form.answer)[0]
+    ]

@@ -50,7 +50,7 @@ from ..planning.lora_checks import check_lora
 from ..records.guard_record import GuardRecord
 from ..records.run_dir import already_exists_error, cannot_create_error, readers_of, suffix_reader
 from .database_checks import check_databases
-from .engine_checks import check_sampling
+from .engine_checks import check_sampling, early_stop_notes
 from .evaluation_passes import evaluation_sources, health_notes
 from .guard_actions import switched
 from .labels import check_pairs, make_label_provider, needs_pairs
@@ -282,6 +282,7 @@ def _sample(
         checks = check_formats(config, prompts, sources, name)
         notes += [check.note for check in checks if check.note]
         if sample is None:
+            notes += early_stop_notes(config.rollout.stop, prompts.prompts[0].text)
             sample = preview_first_prompt(prompts, sources, config.model, tokenizer, config.rollout.stop)
             first = checks[0]
             sample = replace(sample, asks_for=first.formats, is_read=first.is_read, extractor_setting=first.setting)

@@ -98,6 +98,20 @@ def test_other_stop_strings_do_not_reach_the_vote(
     assert read(written, [stop], extractor) == answer
 
 
+@pytest.mark.parametrize(
+    ("written", "stop", "extractor"),
+    [
+        ('<tool_call>\n{"name": "add", "arguments": {"a": 7}}\n</tool_call>', "</tool_call>", "tool_call"),
+        ('{"city": "Lyon"}', "}", "json"),
+        ("```sql\nSELECT 7\n```\n", "\n```\n", "sql"),
+    ],
+)
+def test_structured_answers_are_the_same_with_and_without_a_stop_string(
+    written: str, stop: str, extractor: str
+) -> None:
+    assert read(written, [stop], extractor) == read(written, [], extractor) is not None
+
+
 def test_a_mark_is_kept_only_if_it_closes_something() -> None:
     assert generate("```\n7\n```\n8", ["\n```\n"], "auto").text == "```\n7\n```"
     assert generate("```\n7\n```\n```output", ["```output"], "auto").text == "```\n7\n```\n"

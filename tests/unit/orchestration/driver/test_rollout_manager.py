@@ -155,3 +155,11 @@ def test_draft_cache_is_bounded_and_empty_when_disabled(monkeypatch: pytest.Monk
     assert off.with_past(make_request(9, prompt="c")).past == ()
     earlier.add(drawn(4, "d", "long", prompt_tokens=12))
     assert [earlier.with_past(make_request(9, prompt=prompt)).past for prompt in "cd"] == [(), ("long",)]
+
+
+def test_requests_keep_the_end_of_the_answer_that_the_extractor_needs() -> None:
+    extractor = "voting.extractor={name: regex, options: {pattern: '(.+) END'}}"
+    config = load_config("demo", ["rollout.stop=[END]", extractor])
+    actors = SimpleNamespace(plan=SimpleNamespace(device="cuda"), pools=[], voting=None)
+    manager = RolloutManager(config, actors, WriteAheadLog(SimpleNamespace(), 1), lambda: None)  # type: ignore[arg-type]
+    assert manager.request(KEY, make_prompt(), train_sampling(config), 0).sampling.answer_endings == (" END",)

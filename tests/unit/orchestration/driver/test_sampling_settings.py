@@ -7,7 +7,7 @@ import pytest
 from quorum.configs.identity import identity_differences, result_differences, result_fields
 from quorum.configs.load import load_config
 from quorum.errors import ConfigError
-from quorum.orchestration.driver.engine_checks import check_sampling
+from quorum.orchestration.driver.engine_checks import check_sampling, early_stop_notes
 from quorum.orchestration.driver.preflight import preflight
 from quorum.orchestration.driver.sampling import evaluation_sampling, train_sampling
 
@@ -69,3 +69,22 @@ def test_fake_engine_is_refused_only_with_a_real_learner() -> None:
     preflight(load_config("counting", [*fake, "run.mode=rollout_only"]), new_run=False)
     preflight(load_config("counting", fake), new_run=False, with_learner=False)
     preflight(load_config("counting", fake), new_run=False, is_simulated=True)
+
+
+@pytest.mark.parametrize(
+    ("prompt", "early"),
+    [
+        ('Give the answer after "####".', "\n###"),
+        ("Put the answer within \\boxed{}.", "\\boxed"),
+        ("Put the answer in <answer> </answer> tags.", "<answer>"),
+    ],
+)
+def test_a_stop_string_before_the_requested_answer_gets_a_warning(prompt: str, early: str) -> None:
+    [note] = early_stop_notes(["\n", " ", ".", "}", "</answer>", "\nQuestion:", early], prompt)
+    assert repr(early) in note
+
+
+@pytest.mark.stack
+def test_dry_run_shows_the_warning_about_an_early_stop_string() -> None:
+    words = ["data.prompt_suffix=' Answer after \"####\".'", "data.max_prompt_tokens=99", "rollout.stop=['###']"]
+    assert any("stop before" in note for note in preflight(load_config("counting", words), new_run=False).notes)
