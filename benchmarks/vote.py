@@ -3,21 +3,27 @@
 The workload is 512 prompts with 32 completions of about 300 characters. The "cold" pass starts with empty caches, and
 the "warm" pass repeats the same groups. The baseline is a sequential loop that checks every completion against the
 majority answer with math-verify. A short run of the demo measures the fraction of a step spent waiting for votes.
+
+JSON records and SQL queries are measured on 128 prompts with cold caches. The queries run on a table of 1,000 rows.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 import random
+import sqlite3
 import time
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from statistics import median
 
 from quorum.api import train
 from quorum.configs.schema import Plugin, VotingSection
+from quorum.errors import VotingError
 from quorum.orchestration.records.jsonl import read_rows
 from quorum.registry import Entry
 from quorum.types import RolloutGroup
@@ -34,6 +40,7 @@ PROMPTS, K = 512, 32
 LOOP_GROUPS = 24
 """The number of groups on which the baseline loop is timed. Its rate does not depend on this number."""
 OPEN_GROUPS = 64
+STRUCTURED_PROMPTS, TABLE_ROWS = 128, 1000
 HANGING_SHARE = 0.01
 HANGING_ANSWER = r"\operatorname{forever}(0)"
 """An answer on which `HangingMathVerify` never finishes."""
@@ -69,8 +76,50 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
         "math_verify_per_second_warm": Median(warm for (_, warm), _ in rates),
         "loop_per_second": Median(loop for _, loop in rates),
         "hanging_share_of_rate": Median(share for (share,) in hanging),
+        **structured_rates(root, repeats, seed),
         "share_of_step": _share_of_step(root / "run", seed),
     }
+
+
+def structured_rates(root: Path, repeats: int, seed: int) -> Figures:
+    """Return the JSON records and SQL queries voted on per second. The SQLite database is created in `root`."""
+    report_progress("voting on JSON records and SQL queries")
+    generator, database = random.Random(seed), root / "staff.db"
+    root.mkdir(parents=True, exist_ok=True)
+    with closing(sqlite3.connect(database)) as connection, connection:
+        connection.execute("CREATE TABLE staff (name TEXT, salary INTEGER)")
+        connection.executemany("INSERT INTO staff VALUES (?, ?)", [(f"n{i}", 2 * i) for i in range(TABLE_ROWS)])
+    records, queries = [], []
+    for prompt in range(STRUCTURED_PROMPTS):
+        numbers = [10 * prompt + rank for rank in generator.choices(range(9), [1 / n for n in range(1, 10)], k=K)]
+        fields = [{"name": "Ann", "salary": number, "skills": ["sql", "go"]} for number in numbers]
+        records.append([f"```json\n{json.dumps(one, indent=generator.choice([None, 2]))}\n```" for one in fields])
+        forms = ("SELECT count(*) FROM staff WHERE salary > {}", "select count(name) from staff where {} < salary;")
+        queries.append([f"```sql\n{generator.choice(forms).format(number)}\n```" for number in numbers])
+    by_result = Plugin(name="sql", options={"databases": [str(database)]})
+    sides = (partial(_cold_rate, records, "json", Plugin(name="exact")), partial(_cold_rate, queries, "sql", by_result))
+    rates = run_alternating(repeats, *sides, warm_up=0)
+    return {"json_per_second": Median(rate for rate, _ in rates), "sql_per_second": Median(rate for _, rate in rates)}
+
+
+def _cold_rate(texts: Sequence[Sequence[str]], extractor: str, equivalence: Plugin) -> float:
+    """Return the answers per second with empty caches and one worker process. Every completion must cast a vote."""
+    groups = [make_group(number, drawn) for number, drawn in enumerate(texts)]
+    phases = Phases(
+        VotingSection(extractor=Plugin(name=extractor), equivalence=equivalence, service={"num_workers": 1})
+    )
+    try:
+        phases.start()
+        began = time.perf_counter()
+        tallies = asyncio.run(map_concurrently(groups, phases.tally, OPEN_GROUPS))
+        seconds = time.perf_counter() - began
+    finally:
+        phases.stop()
+    if missing := sum(tally.answers.count(None) for tally in tallies):
+        raise VotingError(
+            f"{missing} {extractor} answers cast no vote, so the rate is invalid. Run the benchmark again."
+        )
+    return len(groups) * K / seconds
 
 
 def make_texts(seed: int) -> list[list[str]]:

@@ -10,18 +10,20 @@ import hashlib
 import logging
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from itertools import chain
 from typing import Any
 
-from quorum.configs.schema import DataSource
+from quorum.configs.schema import DataSource, VotingSection
 from quorum.configs.sections import Ramp
 from quorum.errors import DataError
 from quorum.types import RevealedLabel
 
 from .answer_forms import accepted_answers, is_no_answer, is_unread_solution
+from .answer_kinds import AnswerKind, answer_kind, whole_answers
 from .columns import ANSWER_COLUMNS, MISSING, lookup, require, top_level
 from .identity import ANSWER_COLUMN, resolved, row_ids, source_identities
-from .rows import read_rows
+from .rows import read_rows, source_format
 
 LABEL_COLUMNS = ("prompt_id", "label", "agreement")
 """Required columns of a label table written by `quorum label`."""
@@ -131,11 +133,14 @@ def next_different_answer(answers: Sequence[str], place: int) -> str | None:
     return next((answer for answer in others if answer != answers[place]), None)
 
 
-def load_references(sources: Sequence[DataSource]) -> References:
+def load_references(sources: Sequence[DataSource], voting: VotingSection | None = None) -> References:
     """Read the ground-truth answers of all sources. A paraphrase gets the answer of its original prompt.
 
     If a source names a separate `references` file, answers are joined from it by the ID column. If `columns.answer` is
     unset, the names in `ANSWER_COLUMNS` are tried, and rows with none of them have no answer.
+
+    A worked solution is reduced to its final answer. If the `voting` settings expect records, classes, queries or free
+    text instead, each answer is kept whole.
 
     Raises:
         DataError: A source cannot be read, the configured answer column is missing or empty in every row, or a separate
@@ -148,10 +153,13 @@ def load_references(sources: Sequence[DataSource]) -> References:
         names = (configured,) if configured else ANSWER_COLUMNS
         rows = read_rows(source, top_level([*names, *([source.columns.id] if source.columns.id else [])]))
         first, placeholders = next(rows), []
+        kind = AnswerKind.SHORT if voting is None else answer_kind(voting, given.extractor)
+        parse = partial(whole_answers, kind=kind, has_fixed_fields=source_format(source) != "jsonl")
+        read = accepted_answers if kind is AnswerKind.SHORT else parse
         found: dict[str, tuple[str, ...]] = {}
         for row in chain([first], rows):
             if (value := first_answer(row.values, names)) is not None:
-                found |= dict.fromkeys(row_ids(row, source, identity), accepted_answers(value))
+                found |= dict.fromkeys(row_ids(row, source, identity), read(value))
             else:
                 cells = (lookup(row.values, name) for name in names)
                 placeholders += [cell for cell in cells if isinstance(cell, str) and cell.strip()][:1]
@@ -159,7 +167,8 @@ def load_references(sources: Sequence[DataSource]) -> References:
             placeholders, found = [*placeholders, *(accepted[0] for accepted in found.values())], {}
         if configured and not found:
             require(first, configured, "answer")
-        _warn_of_doubtful_answers(source.path, [accepted[0] for accepted in found.values()], placeholders)
+        short = [accepted[0] for accepted in found.values()] if kind is AnswerKind.SHORT else []
+        _warn_of_doubtful_answers(source.path, short, placeholders)
         answers |= found
     return References(answers)
 

@@ -456,25 +456,18 @@ class Voting:
             for tally, resolution in zip(weighed, resolutions, strict=True)
         ]
 
-    def same(self, pairs: Iterable[tuple[str, str]], columns: Sequence[Mapping[str, Any]] = ()) -> list[bool]:
+    def same(self, pairs: Iterable[tuple[str, str]]) -> list[bool]:
         """Return, for each pair of answers, whether the two are equivalent.
 
         A comparison that times out counts as unequal. An answer that cannot vote, such as an empty one under the
         default settings, equals nothing, not even itself.
-
-        Args:
-            pairs: The answers to compare.
-            columns: For each pair, the data columns of its prompt. Only an equivalence that reads a column needs them.
         """
         keys = [(self.key(first), self.key(second)) for first, second in pairs]
         known = [None if one is None or other is None else (min(one, other), max(one, other)) for one, other in keys]
-        shared = self._phases.equivalence
-        equivalences = [shared.for_prompt(values) for values in columns] or [shared] * len(known)
-        entries = list(zip(known, equivalences, strict=True))
-        asked = list(dict.fromkeys((pair, one) for pair, one in entries if pair is not None and pair[0] != pair[1]))
-        relations = self._each(asked, lambda entry: self._phases.run(entry[1].relate(entry[0])))
-        verdicts = {entry: bool(relation.pairs) for entry, relation in zip(asked, relations, strict=True)}
-        return [pair is not None and verdicts.get((pair, one), True) for pair, one in entries]
+        asked = sorted({pair for pair in known if pair is not None and pair[0] != pair[1]})
+        relations = self._each(asked, lambda pair: self._phases.run(self._phases.equivalence.relate(pair)))
+        verdicts = {pair: bool(relation.pairs) for pair, relation in zip(asked, relations, strict=True)}
+        return [pair is not None and verdicts.get(pair, True) for pair in known]
 
     def key(self, answer: str) -> str | None:
         """Return the normalized text by which an answer is compared, or None if the answer cannot vote."""

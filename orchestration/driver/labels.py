@@ -80,7 +80,7 @@ def make_label_provider(config: RunConfig, prompts: PromptSet | Sequence[Prompt]
             if is_in_random_fraction(prompt_id, options.share.greatest, options.seed, REVEAL)
             and (not options.data_sources or data_source in options.data_sources)
         ]
-        references = load_references(config.data.train)
+        references = load_references(config.data.train, config.voting)
         dispenser = Dispenser(references, ids, noise=options.noise, seed=options.seed, share=options.share)
         where = "no selected training prompt has a ground-truth answer. Set data.train.N.columns.answer to its column."
     else:

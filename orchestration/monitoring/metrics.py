@@ -136,6 +136,7 @@ audit/pass_rate_share_second_quarter | share | Fraction of groups with a pass ra
 audit/pass_rate_share_third_quarter | share | Fraction of groups with a pass rate in (0.5, 0.75]
 audit/pass_rate_share_last_quarter | share | Fraction of groups with a pass rate in (0.75, 1)
 audit/pass_rate_share_one | share | Fraction of groups in which every completion is correct
+audit/reference_similarity | share | Mean similarity of the step's records, tool calls or texts to the ground truth
 audit/num_references | count | Number of groups in the step that have a ground-truth answer
 eval/agreement_mean | share | Mean fraction of a prompt's completions that give its most common answer
 eval/margin_mean | share | Mean lead of the most common answer over the runner-up, as a fraction of the completions
@@ -158,6 +159,7 @@ eval/pass_accuracy | share | Fraction of held-out prompts with at least one corr
 eval/generation_verification_gap | share | Majority accuracy minus average accuracy on held-out prompts
 eval/abstain_share | share | Fraction of evaluation completions without an answer
 eval/completion_tokens_mean | tokens | Mean length of an evaluation completion
+eval/reference_similarity | share | Mean similarity of held-out records, tool calls or texts to the ground truth
 eval/num_prompts | count | Number of evaluation prompts that have a ground-truth answer
 """
 

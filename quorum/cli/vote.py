@@ -126,7 +126,8 @@ def _vote(
 ) -> None:
     from quorum.configs.load import import_plugins
     from quorum.configs.schema import Plugin
-    from quorum.orchestration.monitoring.audit.audit_scores import Grader
+    from quorum.data.answer_kinds import AnswerKind, answer_kind
+    from quorum.orchestration.monitoring.audit.grader import Grader
 
     from ..offline.revote import Votes, find_rollouts, needs_tokens, parse_rules
 
@@ -137,9 +138,12 @@ def _vote(
     import_plugins(plugins)
     base = stored.section
     choices = parse_rules(rules, base)
-    judged = base if grader is None else base.model_copy(update={"equivalence": Plugin(name=grader)})
+    # A table has no settings, so only a rule can say that its answers are records, classes, queries or free text.
+    sections = (base, *(choice.section for choice in choices))
+    judged = next((one for one in sections if answer_kind(one) is not AnswerKind.SHORT), base)
+    judged = judged if grader is None else judged.model_copy(update={"equivalence": Plugin(name=grader)})
     is_one_batch = any(choice.section.batch.keep_fraction < 1 for choice in choices)
-    with Grader(judged, plugins) as judge, Votes(choices, plugins) as votes:
+    with Grader(judged, plugins, stored.config) as judge, Votes(choices, plugins) as votes:
         for part in stored.parts(with_tokens=needs_tokens(choices), is_one_batch=is_one_batch):
             votes.add(part)
         if not votes.num_groups:
@@ -153,10 +157,10 @@ def _vote(
         if out is not None:
             votes.write(out)
             print_escaped(f"Wrote the votes to {out}")
-        references, note = _load_ground_truth(stored, [*votes.asked], answers)
+        references, note = _load_ground_truth(stored, [*votes.asked], answers, judged)
         by = (
             f" Accuracies use the {judged.equivalence.name} equivalence (change it with --grader)."
-            if references
+            if references and answer_kind(judged) in (AnswerKind.SHORT, AnswerKind.TEXT)
             else ""
         )
         print_escaped(note + by)
@@ -171,13 +175,13 @@ def _vote(
     print_result_line("vote", values)
 
 
-def _load_ground_truth(stored: Any, groups: Sequence[Any], answers: Path | None) -> tuple[Any, str]:
+def _load_ground_truth(stored: Any, groups: Sequence[Any], answers: Path | None, section: Any) -> tuple[Any, str]:
     """Load the ground-truth answers, and return them (or None) together with a status line.
 
     An unreadable file is an error only if the user passed it with `--answers`.
     """
     try:
-        found = stored.references(groups, answers)
+        found = stored.references(groups, answers, section)
     except DataError as error:
         if answers is not None:
             raise

@@ -160,7 +160,7 @@ def measure(
 ) -> EvaluationResult:
     """Evaluate the model of a complete run configuration on its `evaluation.data`, writing the output to `run.dir`."""
     data = ", ".join(source.path for source in config.evaluation.data)
-    if not len(load_references(config.evaluation.data)):
+    if not len(load_references(config.evaluation.data, config.voting)):
         raise DataError(
             f"No row of {data} has a ground-truth answer. Set evaluation.data.0.columns.answer to the column that "
             "holds the answers."
@@ -192,6 +192,6 @@ def _wait_for_scores(audit: AuditProcess, step: int, timeout: float, data: str) 
     if "sources" not in row:
         raise DataError(
             f"No ground-truth answer in {data} matches a prompt. Check that prompts and answers use the same IDs "
-            "(columns.id)."
+            "(columns.id), and that each ground-truth record, class name or SQL query is valid (see audit/audit.log)."
         )
     return row

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from quorum.data.answer_kinds import AnswerKind, answer_kind
 from quorum.orchestration.guard.guard import health_of_run, rows_of_run
 from quorum.orchestration.guard.replay import replay_run
 from quorum.orchestration.records.jsonl import is_evaluation
@@ -57,6 +58,10 @@ class TrialResult:
 
     The mapping is empty if the data has no ground truth.
     """
+    similarity: tuple[float, float] | None = None
+    """The answers' mean similarity to the ground truth before and after training, for records and free text."""
+    is_free_text: bool = False
+    """Whether the answers are free text, which rarely matches exactly. The verdict then rests on `similarity`."""
 
     @property
     def gain(self) -> float:
@@ -72,6 +77,8 @@ class TrialResult:
                 f"Only {self.answered:.0%} of the completions have an extractable answer. Check data.prompt_suffix, "
                 "voting.extractor and rollout.max_completion_tokens first."
             )
+        if self.is_free_text:
+            return found + self._free_text_objections()
         if self.accuracy is not None and self.accuracy[0] >= NOTHING_LEFT:
             found.append(f"{self.accuracy[0]:.1%} of single completions are already correct. Use harder prompts.")
         elif self.accuracy is not None and self.accuracy[1] <= self.accuracy[0]:
@@ -93,6 +100,20 @@ class TrialResult:
             )
         return found
 
+    def _free_text_objections(self) -> list[str]:
+        if self.similarity is None:
+            return [
+                "The gain on free text cannot be estimated without ground truth, because eval/health counts only "
+                "identical answers. Add reference texts for some prompts, in the column that columns.answer names."
+            ]
+        if (gain := self.similarity[1] - self.similarity[0]) >= MIN_GAIN and self.collapse_step is None:
+            return []
+        ended = "" if self.collapse_step is None else ", and the guard raised an alarm"
+        return [
+            f"Similarity to the ground truth changed by {100 * gain:+.1f} points in {self.num_steps} steps{ended}. A "
+            f"full run needs a gain of {100 * MIN_GAIN:.0f} points without an alarm. Try another learner.learning_rate."
+        ]
+
     def figures(self) -> dict[str, object]:
         """Return the trial's measurements and verdict for the JSON line that `quorum probe` prints last."""
         average, majority = self.accuracy or (None, None)
@@ -106,6 +127,7 @@ class TrialResult:
             "estimated_gain": self.gain,
             "collapse_step": self.collapse_step,
             "num_steps": self.num_steps,
+            **({"similarity_gain": self.similarity[1] - self.similarity[0]} if self.similarity else {}),
         }
 
     def text(self) -> str:
@@ -125,6 +147,10 @@ class TrialResult:
         ended = "no alarm" if self.collapse_step is None else f"alarm after {self.collapse_step} steps"
         health = f"Estimated accuracy (eval/health) went from {self.health[0]:.1%} to {self.health[1]:.1%}."
         lines.append(f"{self.num_steps} steps of training: {ended}. {health}")
+        if self.similarity is not None:
+            lines.append(
+                f"Similarity to the ground truth went from {self.similarity[0]:.1%} to {self.similarity[1]:.1%}."
+            )
         return "\n".join([*lines, *(f"no go: {why}" for why in self.objections)] + ["go"] * (not self.objections))
 
 
@@ -145,6 +171,7 @@ def outlook(run: Path) -> TrialResult:
     view = RunView(run)
     scored, curves = view.evaluations, view.threshold_curves(Role.EVAL)
     first = scored[0] if scored and scored[0]["step"] == 0 else None
+    similarities = [value for row in scored if (value := row.get("eval/reference_similarity")) is not None]
     return TrialResult(
         answered=1.0 - before["eval/abstain_share"],
         agreement=before["eval/agreement_mean"],
@@ -154,6 +181,8 @@ def outlook(run: Path) -> TrialResult:
         collapse_step=replay_run(run).alarm_step,
         accuracy=None if first is None else (first["eval/average_accuracy"], first["eval/majority_accuracy"]),
         thresholds=curves[0] if first is not None and curves else {},
+        similarity=(similarities[0], similarities[-1]) if first is not None and similarities else None,
+        is_free_text=answer_kind(view.config.voting) is AnswerKind.TEXT,
     )
 
 

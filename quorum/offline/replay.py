@@ -20,6 +20,7 @@ from quorum.configs.identity import bit_differences, identity_differences
 from quorum.configs.schema import RunConfig, VotingSection
 from quorum.data.identity import extractors_by_prompt
 from quorum.data.model_files import check_model_dir
+from quorum.data.voting_columns import columns_by_prompt
 from quorum.learner.rank_group import LearnerRanks
 from quorum.orchestration.cluster.actors import reserve_learner_only
 from quorum.orchestration.config_loader import load_run_config
@@ -312,10 +313,11 @@ def _replay_steps(
     extractors = extractors_by_prompt(config) if config.voting.labels.name == "vote" else {}
     held_labels = read_labels(checkpoint_of_step(path, span.first)[0]) if span.first else {}
     history = label_history(config.voting, held_labels)
-    base = load_base_agreements(config)
+    base, columns = load_base_agreements(config), columns_by_prompt(config)
     with Voting(config.voting, plugins=config.run.plugins) as voting:
         for step in steps:
             held = read_step(path, step)
+            held = replace(held, groups=tuple(replace(g, columns=columns.get(g.prompt_id, {})) for g in held.groups))
             num_tokens = sum(len(one.token_ids) for group in held.groups for one in group.completions)
             say(f"Replaying step {step}: {len(held.groups)} groups, {num_tokens:,} tokens")
             scores = learner.score([ray.put(group) for group in held.groups]) if needs_scores(config) else ()

@@ -26,7 +26,9 @@ from quorum.data.columns import Row, row_key
 from quorum.data.identity import extractors_by_prompt, source_identities
 from quorum.data.references import References, load_references
 from quorum.data.rows import read_rows
-from quorum.orchestration.monitoring.audit.audit_scores import Grader, reward_matches_correctness, score_rows
+from quorum.data.voting_columns import columns_by_prompt
+from quorum.orchestration.monitoring.audit.audit_scores import reward_matches_correctness, score_rows
+from quorum.orchestration.monitoring.audit.grader import Grader
 from quorum.orchestration.records.group_table import (
     GROUP_SCHEMA,
     StepRecord,
@@ -115,11 +117,12 @@ class StoredRollouts:
         Raises:
             DataError: A file or row is invalid. The message names it.
         """
-        own = extractors_by_prompt(self.config)
+        own, columns = extractors_by_prompt(self.config), columns_by_prompt(self.config)
         part, size = list[Rollout](), 0
         for batch in self._batches(with_tokens, is_one_batch):
             for step, group in batch:
-                part.append(Rollout(step, group, own.get(group.prompt_id)))
+                with_data = replace(group, columns=columns.get(group.prompt_id, {})) if columns else group
+                part.append(Rollout(step, with_data, own.get(group.prompt_id)))
                 size += sum(len(completion.text) + COMPLETION_CHARACTERS for completion in group.completions)
             if size >= PART_CHARACTERS:
                 yield part
@@ -138,7 +141,12 @@ class StoredRollouts:
                 for step, group in zip(rows["step"].to_pylist(), groups_of(rows), strict=True)
             )
 
-    def references(self, groups: Sequence[RolloutGroup | PromptKey], answers: Path | None = None) -> References:
+    def references(
+        self,
+        groups: Sequence[RolloutGroup | PromptKey],
+        answers: Path | None = None,
+        section: VotingSection | None = None,
+    ) -> References:
         """Load the ground-truth answers for the groups' prompts. Call this only after voting.
 
         Args:
@@ -146,19 +154,21 @@ class StoredRollouts:
             answers: A file of ground-truth answers. It must have a `prompt_id` column, be the run's own data file, or
                 have the same row order as the table of completions. With None, the answers come from the table's
                 `answer` column or from the dataset in the run's configuration.
+            section: The voting settings that determine the kind of answer, such as JSON. None uses those of the run.
 
         Raises:
             DataError: A file cannot be read, or `answers` matches none of the prompts.
         """
+        section = section or self.section
         if answers is None and not self.is_table:
-            return _run_references(self.config, groups) if self.config else References({})
+            return _run_references(self.config, groups, section) if self.config else References({})
         source = _table_source(answers or self.paths[0])
         if self.is_table and source.columns.id != _table_source(self.paths[0]).columns.id:
             raise DataError(
                 f"Cannot match answers to rows because only one of {self.paths[0]} and {answers} has a {ID_COLUMN} "
                 "column. Add the column to both files, or remove it from both to match rows by order."
             )
-        read = load_references([source])
+        read = load_references([source], section)
         [identity] = source_identities([source])
         is_data = not self.is_table and source.columns.id is None
         ids = {
@@ -245,11 +255,13 @@ def _find_run_config(paths: Sequence[Path]) -> RunConfig | None:
     return read_config(home.parent) if is_run else None
 
 
-def _run_references(config: RunConfig, groups: Sequence[RolloutGroup | PromptKey]) -> References:
+def _run_references(
+    config: RunConfig, groups: Sequence[RolloutGroup | PromptKey], section: VotingSection
+) -> References:
     found: dict[str, tuple[str, ...]] = {}
     for is_held_out, sources in ((False, config.data.train), (True, config.evaluation.data)):
         asked = {group.prompt_id for group in groups if (group.role is Role.EVAL) == is_held_out}
-        read = load_references(sources) if asked else References({})
+        read = load_references(sources, section) if asked else References({})
         found |= {prompt_id: answers for prompt_id in asked if (answers := read.accepted(prompt_id))}
     return References(found)
 

@@ -18,19 +18,14 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from quorum.configs.schema import VotingSection
-from quorum.configs.sections import Plugin
 from quorum.data.references import References
 from quorum.types import Outcome, Role
-from quorum.voting.answers.ground_truth import matches_ground_truth
-from quorum.voting.api import Voting
 
 from ...records.group_table import read_file
 from ..metrics import majority_of
 from ..source_metrics import source_metrics
+from .grader import Grader
 
-_MAX_CACHED_PAIRS = 1 << 20
-"""The grader's cache of (ground truth, answer) comparisons is cleared when it exceeds this size."""
 _COLUMNS = [
     *("group_id", "prompt_id", "data_source", "answers", "cluster", "sizes", "representatives", "pseudo_label"),
     *("outcomes", "rewards", "completions.token_ids"),
@@ -62,6 +57,8 @@ class PromptScore:
     """The reward of each completion, or None if no rewards were computed for this prompt."""
     num_abstained: int
     num_tokens: int
+    similarity: float | None = None
+    """The answers' mean similarity to the ground truth, in [0, 1]. Only records, tool calls and free text have one."""
 
     @property
     def accuracy(self) -> float:
@@ -69,85 +66,30 @@ class PromptScore:
         return sum(self.correct) / len(self.correct)
 
 
-class Grader:
-    """Compares answers with ground truth. Close the grader to stop the worker processes that it uses for this.
-
-    Example:
-        with Grader(config.voting) as grader:
-            grader.grade("1/2", ["0.5", None, "3"])
-    """
-
-    def __init__(self, section: VotingSection, plugins: Sequence[str] = ()) -> None:
-        """Create a grader that uses the answer equivalence and the resource limits of the voting settings.
-
-        Raises:
-            ConfigError: the equivalence is unknown.
-        """
-        used = Plugin(name="math_verify") if section.equivalence.name == "raw" else section.equivalence
-        self._voting = Voting(VotingSection(equivalence=used, service=section.service), plugins=plugins)
-        self._cache: dict[tuple[str, str], bool] = {}
-
-    def grade(self, reference: str, answers: Sequence[str | None]) -> list[bool]:
-        """Return whether each extracted answer is equivalent to the ground truth `reference`.
-
-        Under any equivalence, a number is right if it differs from the ground truth only in notation, as "43" does from
-        "43.0". An answer is wrong if it is None, if its comparison times out, or if the ground truth is empty.
-
-        Raises:
-            VotingError: no worker process can be started.
-        """
-        self.compare_batch([(reference, answers)])
-        return [answer is not None and self._cache[reference, answer] for answer in answers]
-
-    def compare_batch(self, rows: Iterable[tuple[str, Sequence[str | None]]]) -> None:
-        """Compare many (ground truth, answers) rows in parallel and cache the results for later `grade` calls."""
-        if len(self._cache) > _MAX_CACHED_PAIRS:
-            self._cache.clear()
-        pairs = {
-            (reference, answer): None
-            for reference, answers in rows
-            for answer in answers
-            if answer is not None and (reference, answer) not in self._cache
-        }
-        alike = {pair: matches_ground_truth(*pair) for pair in pairs}
-        comparable = [pair for pair in pairs if not alike[pair] and all(self._voting.key(text) for text in pair)]
-        verdicts = zip(comparable, self._voting.same(comparable), strict=True)
-        self._cache |= alike | dict(verdicts)
-
-    @property
-    def pids(self) -> list[int]:
-        """The process IDs of the running workers."""
-        return self._voting.pids
-
-    def close(self) -> None:
-        """Stop the worker processes."""
-        self._voting.close()
-
-    def __enter__(self) -> Grader:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-
 def score_rows(rows: pa.Table, references: References, grader: Grader) -> list[PromptScore]:
     """Score each prompt's completions in `rows` against ground truth, and return the scores in row order.
 
-    A prompt is skipped if it has no ground truth, or if answers were not extracted from its completions.
+    A prompt is skipped if it has no usable ground truth, or if answers were not extracted from its completions.
     """
     token_ids = rows.column("completions").combine_chunks()
     entries = rows.drop_columns("completions").to_pylist()
-    known = [() if row["answers"] is None else references.accepted(row["prompt_id"]) for row in entries]
-    grader.compare_batch(
-        (reference, row["answers"]) for row, accepted in zip(entries, known, strict=True) for reference in accepted
-    )
+    known = [(index, row) for index, row in enumerate(entries) if row["answers"] is not None]
+    known = [(index, row) for index, row in known if references.accepted(row["prompt_id"])]
+    asked = [
+        (
+            row["prompt_id"],
+            references.accepted(row["prompt_id"]),
+            [*row["answers"], majority_of(row["sizes"], row["representatives"]), row["pseudo_label"]],
+        )
+        for _, row in known
+    ]
     scores = []
-    for index, (row, accepted) in enumerate(zip(entries, known, strict=True)):
-        if not accepted:
+    for (index, row), (name, accepted, answers), verdicts in zip(
+        known, asked, grader.grade_prompts(asked), strict=True
+    ):
+        if verdicts is None:
             continue
-        majority, label = majority_of(row["sizes"], row["representatives"]), row["pseudo_label"]
-        asked = [*row["answers"], majority, label]
-        verdicts = [any(one) for one in zip(*(grader.grade(reference, asked) for reference in accepted), strict=True)]
+        majority, label = answers[-2:]
         is_finished = [outcome != Outcome.STOPPED for outcome in row["outcomes"]]
         scores.append(
             PromptScore(
@@ -164,6 +106,7 @@ def score_rows(rows: pa.Table, references: References, grader: Grader) -> list[P
                 rewards=None if row["rewards"] is None else tuple(compress(row["rewards"], is_finished)),
                 num_abstained=sum(cluster < 0 for cluster in compress(row["cluster"], is_finished)),
                 num_tokens=sum(len(completion["token_ids"]) for completion in token_ids[index]),
+                similarity=grader.similarity(name, accepted, [*compress(row["answers"], is_finished)]),
             )
         )
     return scores
@@ -289,6 +232,7 @@ def summarize(scores: Sequence[PromptScore], seed: int = 0) -> dict[str, Any]:
         "eval/abstain_share": sum(score.num_abstained for score in scores) / num_completions,
         "eval/completion_tokens_mean": sum(score.num_tokens for score in scores) / num_completions,
         "eval/num_prompts": len(scores),
+        **_similarity_metric("eval/reference_similarity", sources.values()),
         **source_metrics(each_source),
         "macro": macro,
         "sources": each_source,
@@ -322,6 +266,8 @@ def score_table(row: Mapping[str, Any]) -> str:
             lines.append(f"{'data source':{width}}  prompts  " + "  ".join(f"{title:^18}" for title in shown))
         cells = (f"{100 * v:5.1f} [{100 * low:4.1f}, {100 * high:4.1f}]" for v, low, high in shown.values())
         lines.append(f"{name:{width}}  {figures['num_prompts']:7,}  " + "  ".join(f"{cell:18}" for cell in cells))
+    if (similarity := row.get("eval/reference_similarity")) is not None:
+        lines.append(f"Mean similarity to the ground truth, which gives partial credit: {similarity:.1%}")
     return "\n".join(line.rstrip() for line in lines)
 
 
@@ -411,7 +357,15 @@ def label_metrics(scores: Sequence[PromptScore]) -> dict[str, float | None]:
         "audit/generation_verification_gap": majority - average,
         **{name: bins[number] / len(scores) for number, name in enumerate(PASS_RATE_BINS)},
         "audit/num_references": float(len(scores)),
+        **_similarity_metric("audit/reference_similarity", [scores]),
     }
+
+
+def _similarity_metric(name: str, sources: Iterable[Sequence[PromptScore]]) -> dict[str, float | None]:
+    """Average the similarities within each source and then over the sources. The result is empty if there are none."""
+    means = [_mean([score.similarity for score in source if score.similarity is not None]) for source in sources]
+    known = [mean for mean in means if mean is not None]
+    return {name: _mean(known)} if known else {}
 
 
 def _mean(flags: Sequence[float]) -> float | None:

@@ -35,7 +35,8 @@ from ...records.group_table import ClosedFiles, GroupFile, closed_files
 from ...records.jsonl import append_rows, read_rows, stream_rows
 from ...records.run_dir import read_config
 from .audit import FILES, FINISH, POLL_SECONDS, PROMPTS_FILE, THRESHOLDS_FILE
-from .audit_scores import Grader, PromptHistory, label_metrics, read_scored, summarize, threshold_row
+from .audit_scores import PromptHistory, label_metrics, read_scored, summarize, threshold_row
+from .grader import Grader
 
 FILE_NAME = "pass_rates.parquet"
 """The file under `audit/` that stores the pass rate of each prompt."""
@@ -61,7 +62,7 @@ class Auditor:
         with storage_errors(self._folder):
             self._folder.mkdir(exist_ok=True)
         import_plugins(config.run.plugins)
-        self._grader = Grader(config.voting)
+        self._grader = Grader(config.voting, run=config)
         self._references: dict[Role, References] = {}
         self._done = {
             (role, row["step"], row["branch"], row["incarnation"])
@@ -108,7 +109,7 @@ class Auditor:
         place: dict[str, Any] = {"step": file.step, "branch": file.branch, "incarnation": file.incarnation}
         if file.role not in self._references:
             sources = self._config.evaluation.data if file.role is Role.EVAL else self._config.data.train
-            self._references[file.role] = load_references(sources)
+            self._references[file.role] = load_references(sources, self._config.voting)
         scores = read_scored(file.path, self._references[file.role], self._grader)
         prompts = self._history.add(place, file.role, scores)
         result = summarize(scores, self._config.run.seed) if file.role is Role.EVAL else label_metrics(scores)
@@ -182,11 +183,11 @@ def write_pass_rates(run_dir: Path, config: RunConfig) -> tuple[Path, int] | Non
         DataError: the ground truth or the groups cannot be read.
         StorageError: the file cannot be written.
     """
-    references = load_references(config.evaluation.data)
+    references = load_references(config.evaluation.data, config.voting)
     if not len(references):
         return None
     import_plugins(config.run.plugins)
-    with Grader(config.voting) as grader:
+    with Grader(config.voting, run=config) as grader:
         rows = [
             {
                 "prompt_id": score.prompt_id,

@@ -15,10 +15,11 @@ from urllib.parse import urlencode
 
 from quorum.orchestration.monitoring.metrics import by_cluster
 from quorum.orchestration.records.group_table import groups_of, read_file
+from quorum.voting.sql_execution import RESULT
 
 from ...errors import DataError
 from ...types import Role, VersionSpan
-from ..report.report_page import cut
+from ..report.report_page import answer_html, cut
 from .index import RoleIndex
 
 if TYPE_CHECKING:
@@ -147,11 +148,11 @@ def group_part(index: RoleIndex, step: int, group_id: int, first: int = 0) -> tu
     """
     view = _Group(index, step, group_id)
     lines = "".join(
-        f"<tr><th>{_FACT_LABELS.get(name, name)}</th><td>{escape(str(value))}</td></tr>"
+        f"<tr><th>{_FACT_LABELS.get(name, name)}</th><td>{view.render_fact(name, str(value))}</td></tr>"
         for name, value in view.facts.items()
         if value is not None
     )
-    prompt = with_formulas(cut(view.columns["prompt_text"] or "", SHOWN_CHARACTERS))
+    prompt = view.render_text(view.columns["prompt_text"] or "")
     shown, left = view.render_completions(first)
     links = []
     if first:
@@ -176,6 +177,7 @@ def group_json(index: RoleIndex, step: int, group_id: int) -> str:
     answers = [
         {
             "answer": None if number < 0 else view.columns["representatives"][number],
+            **({"result": result} if (result := view.result(number)) else {}),
             "votes": len(places),
             "is_elected": view.is_elected(number),
             "completions": [
@@ -211,6 +213,7 @@ class _Group:
         self.columns: dict[str, Any] = stored.drop_columns(["completions"]).to_pylist()[0]
         self._completions = groups_of(stored)[0].completions
         self.clusters = by_cluster(self.columns["cluster"] or [-1] * len(self._completions))
+        self._has_formulas = index.has_short_answers
         audit = index.audited(self.row)
         self.facts = {
             "pseudo-label": self.columns["pseudo_label"],
@@ -224,6 +227,25 @@ class _Group:
             "completions right": share(audit.get("average_accuracy")),
             "change": audit.get("change"),
         }
+
+    def render_text(self, text: str, answer: str | None = None) -> str:
+        """Render a prompt or a completion, and highlight `answer` in it. Records and queries are never typeset."""
+        text = cut(text, SHOWN_CHARACTERS)
+        if self._has_formulas:
+            return with_formulas(text, answer)
+        start = text.rfind(answer) if answer else -1
+        return _marked(text, 0, len(text), start, start + len(answer or ""))
+
+    def render_fact(self, name: str, value: str) -> str:
+        """Render one value of the summary table. `name` is its key in `facts`."""
+        is_structured = name in ("pseudo-label", "reference") and not self._has_formulas
+        return answer_html(value) if is_structured else escape(value)
+
+    def result(self, number: int) -> str | None:
+        """Return the summary of the rows that the SQL queries of cluster `number` returned. None for other answers."""
+        places = self.clusters.get(number)
+        stored = self._column_value("answers", places[0]) if places else None
+        return stored if stored and RESULT.fullmatch(stored) else None
 
     def is_elected(self, number: int) -> bool:
         """Return whether the vote chose cluster `number` (a set of equivalent answers) as the pseudo-label."""
@@ -253,6 +275,9 @@ class _Group:
         if number < 0:
             return "no answer"
         answer = self.columns["representatives"][number]
+        if not self._has_formulas:
+            result = self.result(number)
+            return answer_html(answer) + (f' <span class="note">{escape(result)}</span>' if result else "")
         typeset = formula(answer) if len(answer) < 300 and any(sign in answer for sign in "\\^_") else None
         return f"<code>{escape(cut(answer, 200))}</code>" + (f" {typeset}" if typeset else "")
 
@@ -272,7 +297,7 @@ class _Group:
     def _completion(self, identical: list[int]) -> str:
         """Render the first of several identical completions in full, and list the duplicates in a collapsed section."""
         place, *others = identical
-        text = with_formulas(cut(self._completions[place].text, SHOWN_CHARACTERS), self._column_value("answers", place))
+        text = self.render_text(self._completions[place].text, self._column_value("answers", place))
         count = f" and {len(others):,} identical" if others else ""
         made = f'<p class="note">{self._facts(place, count)}</p><pre>{text}</pre>'
         if not others:

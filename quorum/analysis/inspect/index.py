@@ -6,7 +6,7 @@ The index holds a few small columns per group and no completion texts, so long c
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args
 from urllib.parse import urlencode
@@ -17,13 +17,14 @@ import pyarrow.compute as pc
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
 from quorum.configs.validation import describe
+from quorum.data.answer_kinds import AnswerKind, answer_kind
 from quorum.orchestration.records.group_state import LabelHistory
 from quorum.orchestration.records.group_table import GroupFile, closed_files, list_group_files, read_file, row_groups
 from quorum.orchestration.records.jsonl import Row, RowTail, stream_rows, supersession
-from quorum.orchestration.records.run_dir import parse_steps
+from quorum.orchestration.records.run_dir import parse_steps, read_config
 from quorum.voting.resolve import winning_answers
 
-from ...errors import DataError
+from ...errors import DataError, QuorumError
 from ...types import Role
 
 MAX_LABEL_CHARACTERS = 200
@@ -111,6 +112,16 @@ class RoleIndex:
         """One row per group (see SCHEMA), ordered by step and then by position in the step's file."""
         self._history = LabelHistory()
         self._tokens: dict[int, np.ndarray] = {}
+
+    @cached_property
+    def has_short_answers(self) -> bool:
+        """Whether the run expects only short answers, such as numbers or formulas. True if its settings are missing."""
+        try:
+            config = read_config(self.run)
+        except QuorumError:
+            return True
+        sources = (*config.data.train, *config.evaluation.data)
+        return all(answer_kind(config.voting, source.extractor) is AnswerKind.SHORT for source in sources)
 
     def refresh(self) -> None:
         """Index the group files and ground-truth scores that the run has written since the last call.

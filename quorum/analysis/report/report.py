@@ -22,7 +22,21 @@ from quorum.voting.extract import ChainOptions, first_answer, make_extractor
 from ...errors import ConfigError, DataError
 from ...storage import write_atomic
 from ...types import Role
-from .report_page import Series, Shown, card, cut, line_chart, number, page, section, share, stacked_chart, table, tile
+from .report_page import (
+    Series,
+    Shown,
+    answer_html,
+    card,
+    cut,
+    line_chart,
+    number,
+    page,
+    section,
+    share,
+    stacked_chart,
+    table,
+    tile,
+)
 from .run_view import Between, RunView, SampleGroup, SamplePrompt
 from .summary import clock, ending, list_outputs, sentences, story
 
@@ -30,6 +44,8 @@ __all__ = ["story", "write_report"]
 
 COMPLETIONS_SHOWN = 3
 CHARACTERS_SHOWN = 1500
+NARROW_CHARACTERS = 18
+"""If an answer is longer than this, the answers of its group get more room than their vote bars."""
 CURVES = (
     ("Reward and agreement", "reward", "vote/reward_mean"),
     ("Reward and agreement", "agreement", "vote/agreement_mean"),
@@ -39,6 +55,8 @@ CURVES = (
     ("Training accuracy", "average", "audit/average_accuracy"),
     ("Training accuracy", "gap", "audit/generation_verification_gap"),
     ("Training accuracy", "rewards", "audit/reward_accuracy"),
+    ("Similarity to ground truth", "training", "audit/reference_similarity"),
+    ("Similarity to ground truth", "evaluation", "eval/reference_similarity"),
     ("Answer collapse", "prompts that share the most frequent top answer", "vote/modal_answer_share"),
     ("Uninformative votes", "unanimous groups", "vote/unanimous_share"),
     ("Uninformative votes", "groups without a label", "vote/no_label_share"),
@@ -66,6 +84,7 @@ NOTES = {
     "whether or not it became the label.",
     "Training accuracy": "Scored against ground truth by the audit, separately from training. The gap is majority "
     "accuracy minus average accuracy.",
+    "Similarity to ground truth": "The fraction of matching fields for records and tool calls, or chrF for free text.",
     "Answer collapse": "A rise towards 100% means that the policy gives the same answer to every prompt.",
     "Entropy of answers": "In nats. The entropy across prompts falls towards 0 when one answer wins on every prompt.",
     "Sampler-learner mismatch": "Measured on trained tokens before the update. A jump can mean that the samplers do "
@@ -273,22 +292,22 @@ def _render_sample(sample: SamplePrompt) -> str:
     sides = "".join(_render_group(title, group) for title, group in groups.items() if group is not None)
     above = f"<pre>{escape(cut(sample.prompt_text, CHARACTERS_SHOWN))}</pre>"
     if sample.reference is not None:
-        reference = f"Ground truth (used for scoring only): <code>{escape(sample.reference)}</code>"
-        above += f'<p class="note">{reference}</p>'
+        above += f'<div class="note">Ground truth (used for scoring only): {answer_html(sample.reference)}</div>'
     return f'<div class="card sample">{above}<div class="sides">{sides}</div></div>'
 
 
 def _render_group(title: str, group: SampleGroup) -> str:
     total = len(group.answers)
+    wide = " wide" if any(len(answer) > NARROW_CHARACTERS for answer in group.votes) else ""
     bars = "".join(
-        f'<div class="vote{" won" if answer == group.majority else ""}"><code>{escape(answer)}</code>'
+        f'<div class="vote{" won" if answer == group.majority else ""}{wide}">{answer_html(answer)}'
         f'<i style="width:{100 * size / total:.0f}%"></i><span>{size}/{total}</span></div>'
         for answer, size in group.vote()
     )
     texts = []
     for index in group.representative_indices(COMPLETIONS_SHOWN):
         answer = group.answers[index]
-        stated = "no answer" if answer is None else f"answer {answer}"
+        stated = "no answer" if answer is None else f"answer {cut(answer, 120)}"
         mark = " (majority)" if index in group.votes.get(group.majority, ()) else ""
         texts.append(
             f'<span class="tag{" won" if mark else ""}">completion {index}: {escape(stated)}{mark}</span>'
@@ -355,11 +374,11 @@ def _prompt_list_section(view: RunView, title: str, statuses: Mapping[str, str],
 
 def _prompt_row(view: RunView, prompt_id: str, status: str) -> Iterable[str]:
     history = ", ".join(
-        f"{step}: {'no majority' if answer is None else answer} ({'right' if is_correct else 'wrong'})"
+        f"{step}: {'no majority' if answer is None else cut(answer, 200)} ({'right' if is_correct else 'wrong'})"
         for step, is_correct, answer in view.histories[prompt_id]
     )
     text = cut(" ".join(view.prompt_texts.get(prompt_id, prompt_id).split()), 200)
-    return text, view.reference(prompt_id) or "", history, status
+    return text, cut(view.reference(prompt_id) or "", 200), history, status
 
 
 # ---- Answer extraction: the number of answers that each extractor found, with examples

@@ -5,6 +5,7 @@ The pages contain no scripts and load no external resources. All colors come fro
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -13,6 +14,11 @@ from html import escape
 from itertools import count
 from pathlib import Path
 from statistics import fmean
+
+INLINE_CHARACTERS = 80
+"""An answer with more characters than this is shown as a block."""
+ANSWER_CHARACTERS = 2000
+"""The number of characters that are shown of one answer."""
 
 
 @cache
@@ -34,6 +40,28 @@ def page(title: str, body: str, link: str = "") -> str:
 def cut(text: str, limit: int) -> str:
     """Truncate a text to `limit` characters, and append the number of characters that were removed."""
     return text if len(text) <= limit else text[:limit] + f" ... ({len(text) - limit:,} more characters)"
+
+
+def indented_record(answer: str) -> str | None:
+    r"""Format a JSON object, or a list that starts with one, with one field per line. Return None for other answers.
+
+    Example:
+        >>> indented_record('{"age":31}'), indented_record("[1, 2]")
+        ('{\n  "age": 31\n}', None)
+    """
+    if not answer.startswith(('{"', '[{"')):
+        return None
+    try:
+        return json.dumps(json.loads(answer), indent=2, ensure_ascii=False).encode().decode()
+    except (ValueError, RecursionError):
+        return None
+
+
+def answer_html(answer: str) -> str:
+    """Render an answer as escaped text. A record, or an answer that is long or has several lines, becomes a block."""
+    text = indented_record(answer) or answer
+    css = ' class="block"' if "\n" in text or len(text) > INLINE_CHARACTERS else ""
+    return f"<code{css}>{escape(cut(text, ANSWER_CHARACTERS))}</code>"
 
 
 def section(title: str, content: str, note: str = "") -> str:

@@ -34,6 +34,9 @@ def sentences(view: RunView) -> list[str]:
     parts = [_describe_training(view), *_describe_evaluations(view)]
     if agreement := view.ends("vote/agreement_mean"):
         parts.append(f"Agreement with the majority answer {_describe_change(*agreement)} during training.")
+    if similarities := [*view.series("eval/reference_similarity").values()]:
+        change = _describe_change(similarities[0], similarities[-1])
+        parts.append(f"The similarity of held-out answers to the ground truth {change}.")
     if labels := view.ends("audit/label_accuracy"):
         parts.append(
             f"Pseudo-label accuracy, measured against ground truth, was {share(labels[0])} in the first steps and "
@@ -238,11 +241,17 @@ def story(run_dir: str | Path, between: Between = None) -> str:
 
 
 def _sample_lines(sample: SamplePrompt) -> list[str]:
-    reference = "" if sample.reference is None else f"   [ground truth, used for scoring only: {sample.reference}]"
+    reference = (
+        ""
+        if sample.reference is None
+        else f"   [ground truth, used for scoring only: {_truncate(sample.reference, 160)}]"
+    )
     lines = [f"  prompt: {extract_question(sample.prompt_text, 160)}{reference}"]
     for title, group in (("before", sample.before), ("after ", sample.after)):
         if group is not None:
-            vote = ", ".join(f"{_truncate(answer, 24)} x{size}" for answer, size in group.vote())
+            # Records and queries often differ only near their end, so each long answer gets its own line.
+            separator = "\n" + 17 * " " if any(len(answer) > 24 for answer in group.votes) else ", "
+            vote = separator.join(f"{_truncate(answer, 90)} x{size}" for answer, size in group.vote())
             lines.append(f"    {title} vote: {vote}")
             lines += [f"           {_truncate(group.texts[index], 90)}" for index in group.representative_indices(2)]
     return lines

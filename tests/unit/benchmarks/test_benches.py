@@ -19,6 +19,7 @@ from quorum.benchmarks.rollout import figures as rollout_figures
 from quorum.benchmarks.scale import ENGINE, HostedSampler, SamplerHost, sampler_settings
 from quorum.benchmarks.startup import figures as startup_figures
 from quorum.benchmarks.trl_side import majority_rewards, padded_batch
+from quorum.benchmarks.vote import structured_rates
 from quorum.errors import StageError
 from quorum.learner.algorithms.advantages import rloo_advantages
 from quorum.orchestration.config_loader import load_run_config
@@ -176,3 +177,9 @@ def test_snippets_of_the_growth_benchmark_can_read_a_run(
     Ledger(tmp_path, 0).append([row])
     monkeypatch.setattr("sys.argv", ["-c", str(tmp_path)])
     exec(code, {})
+
+
+def test_every_record_and_query_of_the_vote_benchmark_votes(tmp_path: Path, monkeypatch) -> None:
+    """`structured_rates` raises an error if any completion abstains."""
+    monkeypatch.setattr("quorum.benchmarks.vote.STRUCTURED_PROMPTS", 4)
+    assert sorted(structured_rates(tmp_path, repeats=1, seed=0)) == ["json_per_second", "sql_per_second"]

@@ -1,0 +1,168 @@
+"""Compares extracted answers with ground truth of the same kind: a short answer, a record, a class, a query or text."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+from typing import Any
+
+from quorum.configs.schema import RunConfig, VotingSection
+from quorum.configs.sections import Plugin
+from quorum.data.answer_kinds import AnswerKind, answer_kind
+from quorum.data.identity import extractors_by_prompt
+from quorum.data.voting_columns import columns_by_prompt
+from quorum.voting.answers.ground_truth import matches_ground_truth
+from quorum.voting.api import Voting, group_of_texts
+from quorum.voting.similarity import chrf, field_overlap
+from quorum.voting.sql_execution import RESULT
+
+_LOG = logging.getLogger(__name__)
+_MAX_CACHED_PAIRS = 1 << 20
+"""Each of the grader's caches is cleared when it exceeds this size."""
+_COMPARED_BY_EQUIVALENCE = (AnswerKind.SHORT, AnswerKind.TEXT)
+"""For all other kinds, the ground truth is converted to the form in which answers are stored, and compared as text."""
+
+
+class Grader:
+    """Compares answers with ground truth. Close the grader to stop the worker processes that it uses for this.
+
+    Example:
+        with Grader(config.voting) as grader:
+            grader.grade("1/2", ["0.5", None, "3"])
+    """
+
+    def __init__(self, section: VotingSection, plugins: Sequence[str] = (), run: RunConfig | None = None) -> None:
+        """Create a grader that uses the extractor, the equivalence and the resource limits of the voting settings.
+
+        Args:
+            section: the voting settings.
+            plugins: the plug-in modules to import.
+            run: the configuration whose data sources give each prompt's extractor and SQL databases, if it has its own.
+
+        Raises:
+            ConfigError: the extractor or the equivalence is unknown.
+        """
+        used = Plugin(name="math_verify") if section.equivalence.name == "raw" else section.equivalence
+        reading = VotingSection(extractor=section.extractor, equivalence=used, service=section.service)
+        self._section, self._run, self._voting = section, run, Voting(reading, plugins=plugins)
+        self._cache: dict[tuple[str, str], bool] = {}
+        self._forms: dict[tuple[str, str], str | None] = {}
+        """Maps (prompt ID, text) to the text's canonical record, class or query result. None means unusable."""
+        self._has_warned = False
+
+    @cached_property
+    def _extractors(self) -> Mapping[str, str]:
+        return extractors_by_prompt(self._run)
+
+    @cached_property
+    def _columns(self) -> Mapping[str, Mapping[str, Any]]:
+        return columns_by_prompt(self._run) if self._section.equivalence.options.get("column") else {}
+
+    def _kind(self, prompt_id: str) -> AnswerKind:
+        return answer_kind(self._section, self._extractors.get(prompt_id))
+
+    def grade(self, reference: str, answers: Sequence[str | None]) -> list[bool]:
+        """Return whether each extracted answer is equivalent to the ground truth `reference`.
+
+        Under any equivalence, a number is right if it differs from the ground truth only in notation, as "43" does from
+        "43.0". An answer is wrong if it is None, if its comparison times out, or if the ground truth is empty.
+
+        Raises:
+            VotingError: no worker process can be started.
+        """
+        self.compare_batch([(reference, answers)])
+        return [answer is not None and self._cache[reference, answer] for answer in answers]
+
+    def compare_batch(self, rows: Iterable[tuple[str, Sequence[str | None]]]) -> None:
+        """Compare many (ground truth, answers) rows in parallel and cache the results for later `grade` calls."""
+        if len(self._cache) > _MAX_CACHED_PAIRS:
+            self._cache.clear()
+        pairs = {
+            (reference, answer): None
+            for reference, answers in rows
+            for answer in answers
+            if answer is not None and (reference, answer) not in self._cache
+        }
+        alike = {pair: matches_ground_truth(*pair) for pair in pairs}
+        comparable = [pair for pair in pairs if not alike[pair] and all(self._voting.key(text) for text in pair)]
+        verdicts = zip(comparable, self._voting.same(comparable), strict=True)
+        self._cache |= alike | dict(verdicts)
+
+    def grade_prompts(
+        self, prompts: Sequence[tuple[str, Sequence[str], Sequence[str | None]]]
+    ) -> list[list[bool] | None]:
+        """Grade the answers to many prompts in parallel. An answer is correct if it matches any accepted answer.
+
+        Args:
+            prompts: for each prompt, its ID, its accepted ground-truth answers and the extracted answers to grade.
+
+        Returns:
+            For each prompt, whether each answer is correct. The entry is None if the prompt has no usable ground truth,
+            for example because its record is malformed or its query fails.
+        """
+        plain = [(refs, answers) for name, refs, answers in prompts if self._kind(name) in _COMPARED_BY_EQUIVALENCE]
+        self.compare_batch((reference, answers) for refs, answers in plain for reference in refs)
+        self._convert_batch(prompts)
+        return [self._grade_prompt(*prompt) for prompt in prompts]
+
+    def _grade_prompt(self, name: str, references: Sequence[str], answers: Sequence[str | None]) -> list[bool] | None:
+        if self._kind(name) in _COMPARED_BY_EQUIVALENCE:
+            return [any(one) for one in zip(*(self.grade(one, answers) for one in references), strict=True)] or None
+        accepted = {self._forms[name, reference] for reference in references} - {None}
+        if references and not accepted and not self._has_warned:
+            self._has_warned = True
+            _LOG.warning(
+                f"Prompt {name} is left out of the accuracy, because its ground truth {references[0][:200]!r} would "
+                "cast no vote as an answer. Check that it is a valid record or class name, or a query that returns "
+                "rows. Further such prompts are left out without a message."
+            )
+        forms = [answer and self._forms.get((name, answer), answer) for answer in answers]
+        return [form in accepted for form in forms] if accepted else None
+
+    def _convert_batch(self, prompts: Sequence[tuple[str, Sequence[str], Sequence[str | None]]]) -> None:
+        """Read each ground truth as if it were a completion, and cache the answer. Run all queries in the same way."""
+        if len(self._forms) > _MAX_CACHED_PAIRS:
+            self._forms.clear()
+        extractors: dict[tuple[str, str], str | None] = {}
+        for name, references, answers in prompts:
+            if self._kind(name) is AnswerKind.QUERY:
+                queries = [*references, *(one for one in answers if one and not RESULT.fullmatch(one))]
+                extractors |= {(name, query): "sql" if "```" in query else "text" for query in queries}
+            elif self._kind(name) not in _COMPARED_BY_EQUIVALENCE:
+                extractors |= {(name, reference): self._extractors.get(name) for reference in references}
+        new = [entry for entry in extractors if entry not in self._forms]
+        groups = [replace(group_of_texts(0, [text]), columns=self._columns.get(name, {})) for name, text in new]
+        tallies = self._voting.tally(groups, extractors=[extractors[entry] for entry in new])
+        self._forms |= {entry: tally.answers[0] for entry, tally in zip(new, tallies, strict=True)}
+
+    def similarity(self, prompt_id: str, references: Sequence[str], answers: Sequence[str | None]) -> float | None:
+        """Return the answers' mean similarity to the closest ground truth. Call `grade_prompts` on the prompt first.
+
+        The similarity is the fraction of matching fields for records and tool calls, and chrF for free text. A missing
+        answer has similarity 0. The result is None for other kinds of answer, which get no partial credit.
+        """
+        kind, given = self._kind(prompt_id), [answer for answer in answers if answer is not None]
+        if kind is AnswerKind.TEXT:
+            return sum(max(chrf(answer, references)) for answer in given) / len(answers)
+        if kind not in (AnswerKind.RECORD, AnswerKind.TOOL_CALL):
+            return None
+        records = [record for one in references if (record := self._forms[prompt_id, one]) is not None]
+        lists = self._section.rule.options.get("lists", "by_position")
+        return sum(max(field_overlap(answer, record, lists) for record in records) for answer in given) / len(answers)
+
+    @property
+    def pids(self) -> list[int]:
+        """The process IDs of the running workers."""
+        return self._voting.pids
+
+    def close(self) -> None:
+        """Stop the worker processes."""
+        self._voting.close()
+
+    def __enter__(self) -> Grader:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
