@@ -295,7 +295,7 @@ def _embedding_model(name: str) -> Any:
         return SentenceTransformer(name, device="cpu")
     except (OSError, ValueError) as error:
         raise VotingError(
-            f"Cannot load the embedding model {name}: {error} Check voting.rule.options.model."
+            f"Cannot load the embedding model {name} ({error}). Check voting.rule.options.model."
         ) from error
 
 
