@@ -40,6 +40,7 @@ def test_these_extractors_are_linear_by_default() -> None:
             *_LINEAR,
             "json",
             "label",
+            "sql",
             "chain",
             *(f"{name}_1" for name in (*_LINEAR, "chain") if name not in VERBATIM | {"auto"}),
         ]
