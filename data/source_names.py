@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from pathlib import PurePath
+from pathlib import Path
 
 from quorum.configs.schema import DataSource
 
@@ -31,15 +31,15 @@ def with_distinct_names(sources: Sequence[DataSource]) -> list[DataSource]:
 
 def _longer_names(sources: Sequence[DataSource]) -> Iterator[list[str]]:
     """Yield lists with one name per source, adding directories first, then the split, then the file extension."""
-    paths = [PurePath(source.path.removeprefix("reasoning_gym:")) for source in sources]
+    paths = [Path(source.path.removeprefix("reasoning_gym:")) for source in sources]
     stems = [_without_extension(path) for path in paths]
-    with_splits = [PurePath(f"{stem}#{source.split}") for stem, source in zip(stems, sources, strict=True)]
+    with_splits = [Path(f"{stem}#{source.split}") for stem, source in zip(stems, sources, strict=True)]
     for spelled in (stems, with_splits, paths):
         for depth in range(1, max(len(path.parts) for path in paths) + 1):
-            yield [str(PurePath(*path.parts[-depth:])) for path in spelled]
+            yield [str(Path(*path.parts[-depth:])) for path in spelled]
 
 
-def _without_extension(path: PurePath) -> PurePath:
+def _without_extension(path: Path) -> Path:
     if format_of_name(path) is None:
         return path
     return (path.with_suffix("") if path.suffix.lower() in PACKED_SUFFIXES else path).with_suffix("")

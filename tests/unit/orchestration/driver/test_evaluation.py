@@ -16,6 +16,7 @@ from quorum.data.columns import Row, data_source_name
 from quorum.data.identity import source_identities
 from quorum.data.source_names import with_distinct_names
 from quorum.errors import ConfigError, DataError
+from quorum.offline.evaluate_model import evaluate as evaluate_model
 from quorum.orchestration.driver.evaluation import Evaluator
 from quorum.orchestration.driver.evaluation_passes import evaluation_passes, evaluation_sources, health_notes
 from quorum.orchestration.driver.preflight import check_fit
@@ -195,6 +196,16 @@ def test_evaluation_length_must_fit_in_the_context(tmp_path: Path) -> None:
         configured(tmp_path, limit, "rollout.max_model_len=4096")
     with pytest.raises(ConfigError, match=r"Set evaluation\.max_completion_tokens to at most 3,072"):
         check_fit(configured(tmp_path, limit), SimpleNamespace(num_attention_heads=None, max_positions=4096))
+
+
+@pytest.mark.parametrize("tokens", [16, 4096])
+def test_standalone_evaluation_needs_only_the_context_of_its_own_length(tmp_path: Path, tokens: int) -> None:
+    (data := tmp_path / "a.jsonl").write_text(json.dumps({"prompt": "1 + 1?", "answer": "2"}))
+    session = mock.patch("quorum.offline.evaluate_model.open_session", side_effect=InterruptedError)
+    with session as opened, pytest.raises(InterruptedError):
+        evaluate_model("m", str(data), out=tmp_path / "out", overrides=[f"evaluation.max_completion_tokens={tokens}"])
+    config = opened.call_args.args[0]
+    assert (config.evaluation_completion_tokens, config.max_model_len) == (tokens, 1024 + tokens)
 
 
 def test_kv_cache_grows_with_the_evaluation_length(tmp_path: Path) -> None:

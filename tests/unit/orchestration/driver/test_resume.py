@@ -65,3 +65,11 @@ def test_saved_settings_of_an_old_run_still_need_approval(tmp_path: Path) -> Non
     saved.write_text(saved.read_text().replace("copy_to: ''", f"copy_to: file://{tmp_path}/elsewhere"))
     with pytest.raises(ConfigError, match="quorum trust"):
         config_of_run(file, [], run)
+
+
+@pytest.mark.parametrize("override", ["learner.learning_rate=1e-3", "learner.schedule=cosine"])
+def test_new_learning_rate_or_schedule_is_refused_by_name(tmp_path: Path, override: str) -> None:
+    file, run = start(tmp_path, 3, "learner.decay_updates=100", "learner.schedule=linear")
+    for config in (None, file):
+        with pytest.raises(ConfigError, match=f"different values for {override.partition('=')[0]}"):
+            config_of_run(config, ["learner.decay_updates=100", override], run)
