@@ -226,10 +226,11 @@ def plugin_fields(config: BaseModel, prefix: str = "") -> Iterator[tuple[str, Pl
             yield from ((f"{prefix}{name}.{i}", item) for i, item in enumerate(value) if isinstance(item, Plugin))
 
 
-def import_plugins(modules: Sequence[str]) -> None:
+def import_plugins(modules: Sequence[str], setting: str = "run.plugins") -> None:
     """Import the user's plug-in modules, which register their entries on import. The working directory is searched.
 
     Raises ConfigError if any module cannot be imported, or if one is inside a run directory and is not approved.
+    The message names `setting` as the source of the modules.
     """
     if modules:
         sys.path[:] = trust.with_working_directory(sys.path)
@@ -239,9 +240,7 @@ def import_plugins(modules: Sequence[str]) -> None:
         try:
             importlib.import_module(module)
         except Exception as error:  # noqa: BLE001 - a user's module can raise anything on import
-            problems.append(
-                f"run.plugins: module {module!r} cannot be imported: {_describe_import_error(module, error)}"
-            )
+            problems.append(f"{setting}: module {module!r} cannot be imported: {_describe_import_error(module, error)}")
     if problems:
         raise ConfigError(problems)
 

@@ -2,7 +2,7 @@
 
 A run directory may come from someone else, so its contents are untrusted. These actions need approval:
 
-- executing a model's custom code, or a Python module inside a run directory;
+- executing a model's custom code, a reward function, or a Python module inside a run directory;
 - downloading from the Hugging Face Hub;
 - uploading to an object store;
 - following a symlink that points outside the run directory.
@@ -103,6 +103,9 @@ def _needs(config: RunConfig) -> Iterator[ApprovalRequest]:
             yield ApprovalRequest(source.path, f"fetches the data set {source.path} from the hub", cache=cache)
     for module in (*config.run.plugins, *_modules_in(config.rollout.engine.options)):
         yield from module_files_in_runs(module)
+    for one in config.voting.functions.values():
+        yield ApprovalRequest(one.function, f"calls the function {one.function}", repr(sorted(one.options.items())))
+        yield from module_files_in_runs(one.module)
     if config.run.copy_to:
         yield ApprovalRequest(config.run.copy_to, f"copies itself to {config.run.copy_to}")
 
@@ -192,7 +195,7 @@ def _refuse(home: Path, refused: Sequence[ApprovalRequest]) -> None:
 
 
 def check_name(name: str) -> None:
-    """Raise DataError if the model or data set `name` was requested by an untrusted run's configuration.
+    """Raise DataError if the model, data set or function `name` was requested by an untrusted run's configuration.
 
     Loading it could download files or execute code, so the user must first approve the run with `quorum trust`.
     """

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import Field, field_validator
 
+from .reward_sections import SELF_CERTAINTY, TOTAL, VERIFIER, VOTE, RewardFunction, RewardTerm
 from .sections import (
     NonNegativeFloat,
     NonNegativeInt,
@@ -198,6 +199,16 @@ class VotingServiceSection(Section):
     """Time limit for parsing and comparing all answers of one group in subprocesses. Time spent waiting in a queue does
     not count. Answers that are still unprocessed at the limit count as timed out.
     """
+    reward_workers: PositiveInt = 8
+    """Maximum number of subprocesses per voting worker that run reward functions. Each scores one group at a time.
+    Increase the number for a function that waits for a server, and lower it for one that loads a model.
+    """
+    reward_seconds: PositiveFloat = 60.0
+    """Time limit for one reward function to score one group. Time spent waiting in a queue does not count."""
+    reward_retries: NonNegativeInt = 0
+    """Number of times that a reward function is called again after it fails or times out on a group. The run ends with
+    an error if the last attempt fails too.
+    """
 
 
 class AlarmSection(Section):
@@ -233,6 +244,14 @@ class VotingSection(Section):
     """Source of the labels, such as the group's majority vote, a teacher model, a label table or the ground truth."""
     rule: Plugin = Plugin(name="majority")
     """The vote rule, which weights the votes and computes rewards from agreement with the label."""
+    rewards: tuple[RewardTerm, ...] = ()
+    """Terms whose weighted sum is a completion's reward: reward functions of TRL or verl, `vote` and `self_certainty`.
+    An empty list means the vote alone.
+    """
+    verifier: RewardFunction | None = None
+    """A function whose score multiplies the weight of each completion's vote, so that 0 rejects an answer. It has the
+    signature of a reward function, and receives the completion's own answer in place of the pseudo-label.
+    """
     columns: tuple[str, ...] = ()
     """Data columns whose values are passed to voting with each prompt, for example to reward functions. A dotted name
     selects a nested field. Columns that can hold the ground-truth answer are refused.
@@ -252,6 +271,31 @@ class VotingSection(Section):
     alarms: AlarmSection = AlarmSection()
     """Alarm thresholds for failed answer extraction."""
 
+    @field_validator("rewards")
+    @classmethod
+    def _check_term_names(cls, terms: tuple[RewardTerm, ...]) -> tuple[RewardTerm, ...]:
+        names = [term.key for term in terms]
+        for term in terms:
+            if names.count(term.key) > 1 or (
+                term.key in (VERIFIER, TOTAL, VOTE, SELF_CERTAINTY) and not term.is_built_in
+            ):
+                raise ValueError(
+                    f"the name {term.key!r} of the term {term.function} is already in use. Remove the term, or give it "
+                    "another `name`."
+                )
+        return terms
+
+    @property
+    def functions(self) -> dict[str, RewardFunction]:
+        """The user's reward functions and verifier, by the name under which their values are stored."""
+        terms: dict[str, RewardFunction] = {term.key: term for term in self.rewards if not term.is_built_in}
+        return terms if self.verifier is None else terms | {VERIFIER: self.verifier}
+
+    @property
+    def uses_self_certainty(self) -> bool:
+        """Whether `rewards` has the term `self_certainty`."""
+        return any(term.function == SELF_CERTAINTY for term in self.rewards)
+
     def problems(self, k: int, *, vote_seconds: float, stop_decided: bool = False) -> Iterator[str]:
         """Yield an error message for each conflict between settings, given `k` completions per prompt."""
         batch, service, flips = self.batch, self.service, self.prompts.flips
@@ -264,6 +308,11 @@ class VotingSection(Section):
             yield (
                 f"voting.service.group_seconds {service.group_seconds:g} must be below deadlines.vote_seconds "
                 f"{vote_seconds:g}; otherwise the vote would time out before the group reaches its time limit"
+            )
+        if self.functions and service.reward_seconds >= vote_seconds:
+            yield (
+                f"voting.service.reward_seconds {service.reward_seconds:g} must be below deadlines.vote_seconds "
+                f"{vote_seconds:g}; otherwise the vote would time out before a reward function reaches its time limit"
             )
         if batch.keep_fraction < 1 and batch.max_rounds > 1:
             yield (
@@ -331,5 +380,9 @@ class VotingSection(Section):
                 f"voting.labels={self.labels.name} takes labels from an external source, so the group's vote does not "
                 "decide them; use labels=vote"
             ): self.labels.name != "vote",
+            (
+                "voting.rewards and voting.verifier score all completions, but early stopping aborts some depending "
+                "on timing; remove these settings"
+            ): bool(self.rewards or self.verifier),
         }
         return [f"rollout.stop_decided: {why}, or set stop_decided=false" for why, is_so in unfit.items() if is_so]

@@ -472,6 +472,16 @@ class RevealedLabel:
     """Origin of the label: "ground_truth" or "table"."""
 
 
+class TermValues(NamedTuple):
+    """The values that one reward function, or the verifier, gave to the completions of a group."""
+
+    name: str
+    label: str | None
+    """The pseudo-label that the function received, or None if the function needs no label."""
+    values: tuple[float | None, ...]
+    """[k] The unweighted value of each completion, or None if the function does not apply to that completion."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tally:
     """The result of the first voting phase: one group's extracted answers, clustered by equivalence and counted.
@@ -531,6 +541,8 @@ class Tally:
 
     The tuple is empty unless the vote rule gives partial credit, as `fields` and `consensus` do.
     """
+    terms: tuple[TermValues, ...] = ()
+    """The results of the configured reward functions and verifier, sorted by name."""
 
     @property
     def num_stopped(self) -> int:
@@ -568,7 +580,11 @@ class Resolution:
     end_state: EndState | None
     """The reason for dropping the group from the batch, or None to keep it."""
     is_paid: bool = True
-    """Whether rewards are computed. If False, the group stays in the batch with zero rewards and no KL penalty."""
+    """Whether the vote rule computes rewards.
+
+    If False, the group earns only the terms of `voting.rewards` that need no label. Without such terms, it stays in the
+    batch with zero rewards and no KL penalty.
+    """
     weight: float = 1.0
     """Factor by which the group's advantages are multiplied."""
     penalty: float = 0.0
@@ -603,6 +619,8 @@ class ScoredGroup:
     """Factor by which the group's advantages are multiplied."""
     penalty: float = 0.0
     """Amount subtracted from each of the group's advantages before `weight` is applied."""
+    vote_rewards: tuple[float, ...] | None = None
+    """[k] The vote rule's own rewards, which are empty if the rule computed none. None if `voting.rewards` is unset."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -628,6 +646,8 @@ class ScoreReceipt:
     """Factor by which the group's advantages are multiplied."""
     penalty: float = 0.0
     """Amount subtracted from each of the group's advantages before `weight` is applied."""
+    vote_rewards: tuple[float, ...] | None = None
+    """[k] The vote rule's own rewards, which are empty if the rule computed none. None if `voting.rewards` is unset."""
 
     @property
     def reward_sum(self) -> float:

@@ -32,6 +32,7 @@ from quorum.types import (
     Completion,
     EndState,
     Float32Array,
+    Message,
     Outcome,
     Resolution,
     Role,
@@ -43,8 +44,10 @@ from quorum.types import (
 
 from .job_runner import finish
 from .phases import Phases
-from .resolve import NO_CONTEXT, StepContext, check, resolve
-from .rewards import reward
+from .resolve import NO_CONTEXT, StepContext, check, labels_to_score, resolve
+from .reward_calls import LABEL_PARAMETERS, Function
+from .reward_functions import name_callables
+from .rewards import apply_verifier, reward
 from .rules import SCORED, VOTE_RULES, NoveltyOptions, WeightOptions, make_rule
 from .similarity import add_similarities, prepare_measure
 from .split_numbers import SplitNumberWarning
@@ -93,7 +96,11 @@ def variant(section: VotingSection, rule: str | None = None, options: Mapping[st
         >>> made.rule.options, made.elect.min_agreement, made.elect.denominator
         ({'denominator': 'all'}, 0.5, 'all')
     """
-    tree = section.model_dump()
+    return _changed(section.model_dump(), rule, options)
+
+
+def _changed(tree: dict[str, Any], rule: str | None, options: Mapping[str, Any] | None) -> VotingSection:
+    """Apply the arguments of `variant` to voting settings that are given as a dictionary, and validate the result."""
     if rule is not None:
         tree["rule"] = {"name": rule, "options": {}}
     name = tree["rule"]["name"]
@@ -295,6 +302,11 @@ class VotedGroup:
         return np.zeros(len(self.answers), dtype=np.float32) if self.scored is None else self.scored.rewards
 
     @property
+    def terms(self) -> dict[str, tuple[float | None, ...]]:
+        """The unweighted values of each reward function and of the verifier, by name. None means not applicable."""
+        return {term.name: term.values for term in self.tally.terms}
+
+    @property
     def trained(self) -> NDArray[np.bool_]:
         """For each of the k completions, whether it would be trained on. All are False if the group is dropped."""
         return np.zeros(len(self.answers), dtype=np.bool_) if self.scored is None else self.scored.train_mask
@@ -327,7 +339,12 @@ class Voting:
     """
 
     def __init__(
-        self, section: VotingSection | None = None, *, plugins: Sequence[str] = (), is_kept: bool = False
+        self,
+        section: VotingSection | None = None,
+        *,
+        plugins: Sequence[str] = (),
+        is_kept: bool = False,
+        callables: Mapping[str, Function] | None = None,
     ) -> None:
         """Validate the settings and load the plug-ins. No process is started yet.
 
@@ -336,12 +353,13 @@ class Voting:
             plugins: Plug-in modules to import in this process and in the workers.
             is_kept: Whether to reuse the worker processes that an earlier `Voting` object left running with its `leave`
                 method.
+            callables: Reward functions that need no import, by the "module:function" name that `section` gives them.
 
         Raises:
             ConfigError: A plug-in is unknown, an option is invalid or settings conflict.
         """
         self.section = default_section() if section is None else section
-        self._phases = Phases(self.section, plugins)
+        self._phases = Phases(self.section, plugins, callables)
         self.pool = self._phases.pool
         if is_kept:
             self.pool.take_kept()
@@ -411,7 +429,7 @@ class Voting:
             groups: The groups that were passed to `tally`.
             tallies: The result of `tally`.
             section: Settings with another rule or other thresholds. `extractor`, `equivalence` and `truncated` must be
-                unchanged.
+                unchanged, and so must `rewards` and `verifier`.
             context: The training step and the earlier votes on each group's prompt. The step determines the value of
                 any setting that follows a schedule.
 
@@ -428,6 +446,11 @@ class Voting:
                 f"{' and '.join(changed)} setting. Create a Voting object with the new settings and call its tally "
                 "method."
             )
+        if (section.rewards, section.verifier) != (self.section.rewards, self.section.verifier):
+            raise ValueError(
+                "The settings rewards and verifier differ from those of this Voting object. Create a Voting object "
+                "with the new settings."
+            )
         made = as_groups(groups)
         rule, options = make_rule(section.rule)
         check_tokens(made, section.rule.name, options)
@@ -443,6 +466,8 @@ class Voting:
             replace(tally, weights=tuple(rule.weigh(group, options)))
             for group, tally in zip(made, tallies, strict=True)
         ]
+        if section.rewards or section.verifier:
+            weighed = self._run_functions(made, weighed, section, context)
         resolutions = resolve(weighed, section, context)
         kept = [vote for vote in zip(made, weighed, resolutions, strict=True) if vote[2].end_state is None]
         if rule.judge is None:
@@ -455,6 +480,21 @@ class Voting:
             VotedGroup(tally, resolution, None if resolution.end_state else next(scored))
             for tally, resolution in zip(weighed, resolutions, strict=True)
         ]
+
+    def _run_functions(
+        self, groups: Sequence[RolloutGroup], tallies: Sequence[Tally], section: VotingSection, context: StepContext
+    ) -> list[Tally]:
+        """Run the verifier and the reward functions, and return `tallies` with their values and new vote weights."""
+        if section.uses_self_certainty and not all(tally.self_certainties for tally in tallies):
+            raise ConfigError(
+                "The reward term self_certainty needs token distributions from the learner, which are available only "
+                "during training. Remove the term."
+            )
+        add = self._phases.functions.add_values
+        made = [apply_verifier(one) for one in self._each(range(len(groups)), lambda i: add(groups[i], tallies[i]))]
+        labels = labels_to_score(made, section, context)
+        scored = dict(zip(labels, self._each(list(labels), lambda i: add(groups[i], made[i], labels[i])), strict=True))
+        return [scored.get(index, tally) for index, tally in enumerate(made)]
 
     def same(self, pairs: Iterable[tuple[str, str]]) -> list[bool]:
         """Return, for each pair of answers, whether the two are equivalent.
@@ -475,12 +515,12 @@ class Voting:
 
     @property
     def pids(self) -> list[int]:
-        """The process IDs of the running workers and of the server process that forks them."""
-        return self.pool.pids
+        """The process IDs of the running workers and of the server processes that fork them."""
+        return self._phases.pids
 
     def close(self, timeout: float = 5.0) -> None:
         """Stop the worker processes within `timeout` seconds. They restart when they are next needed."""
-        self.pool.stop(timeout)
+        self._phases.stop(timeout)
 
     def leave(self) -> None:
         """Finish using the worker processes. If they were slow to start, leave them running for later reuse.
@@ -512,8 +552,8 @@ class Voting:
         service = self.section.service
         return run_in_thread(
             map_concurrently(items, one, service.max_open_groups),
-            START_SECONDS + 2 * service.group_seconds,
-            lambda: self._num_done + self.pool.num_settled,
+            START_SECONDS + max(2 * service.group_seconds, service.reward_seconds),
+            lambda: self._num_done + self._phases.num_finished_jobs,
         )
 
 
@@ -526,6 +566,9 @@ def vote(
     equivalence: str | Plugin | None = None,
     plugins: Sequence[str] = (),
     juries: Sequence[Jury | None] | None = None,
+    rewards: Sequence[Any] | None = None,
+    verifier: Any = None,
+    prompts: Sequence[str | Sequence[Mapping[str, str]]] | None = None,
     columns: Mapping[str, Sequence[Any]] | None = None,
     **options: Any,
 ) -> list[VotedGroup]:
@@ -541,6 +584,11 @@ def vote(
         plugins: Modules that register custom plug-ins.
         juries: Answers from outside voters, such as a teacher model. Give one `Jury` per group, or None for a group
             without such answers. This argument is required unless `voting.labels` is "vote".
+        rewards: The terms whose weighted sum is the reward, as in the setting `voting.rewards`. A term is "vote", a
+            reward function of TRL or verl, its name as "module:function", or a dictionary such as
+            `{"function": f, "weight": 0.5}`. None keeps the terms in `section`.
+        verifier: A function whose scores weight the votes, in the same forms. None keeps the one in `section`.
+        prompts: The prompt of each group, as text or as chat messages. Only reward functions read the prompts.
         columns: Data about the prompts, such as `{"unit": ["km", "kg"]}`. Each column has one value per group.
         options: Other voting settings as keyword arguments, such as `min_agreement=0.5`. Use a plain name for an option
             of the rule and for `truncated`. Plain names also work for the fields of `voting.elect`, `voting.batch` and
@@ -552,7 +600,7 @@ def vote(
     Raises:
         ConfigError: A name is unknown, a value is invalid or settings conflict.
         ValueError: A group is empty or has the wrong type.
-        VotingError: Worker processes could not be started, or voting stopped making progress.
+        VotingError: Worker processes could not be started, a reward function failed, or voting stopped making progress.
 
     Example:
         >>> vote([[r"so \boxed{7}", r"\boxed{7}", "I do not know"]], min_agreement=0.5)
@@ -561,9 +609,38 @@ def vote(
     import_plugins(plugins)
     given = {"extractor": extractor, "equivalence": equivalence}
     changes = {name: value for name, value in given.items() if value is not None} | options
-    with Voting(variant(section or default_section(), rule, changes), plugins=plugins, is_kept=True) as voting:
-        made = voting.vote(with_columns(groups, columns or {}), juries)
+    if isinstance(rewards, (str, Mapping)) or callable(rewards):
+        raise ValueError(f"The argument rewards must be a list of terms, got {rewards!r}. Wrap it in a list.")
+    inputs = _with_prompts(with_columns(groups, columns or {}), prompts)
+    terms, callables = name_callables([*(rewards or ()), *([] if verifier is None else [verifier])])
+    tree = (section or default_section()).model_dump()
+    tree["columns"] = list(dict.fromkeys([*tree["columns"], *(name for group in inputs for name in group.columns)]))
+    if verifier is not None:
+        tree["verifier"] = terms.pop()
+    if rewards is not None:
+        tree["rewards"] = terms
+    with Voting(_changed(tree, rule, changes), plugins=plugins, is_kept=True, callables=callables) as voting:
+        made = voting.vote(inputs, juries)
         voting.leave()
+    return made
+
+
+def _with_prompts(
+    groups: list[RolloutGroup], prompts: Sequence[str | Sequence[Mapping[str, str]]] | None
+) -> list[RolloutGroup]:
+    """Give each group its prompt. The text of a chat prompt is the content of its messages, joined by newlines."""
+    if prompts is None:
+        return groups
+    if isinstance(prompts, str) or len(prompts) != len(groups):
+        raise ValueError(
+            f"The argument prompts must be a list with one prompt for each of the {len(groups)} groups, got "
+            f"{reprlib.repr(prompts)}."
+        )
+    made = []
+    for group, prompt in zip(groups, prompts, strict=True):
+        turns = () if isinstance(prompt, str) else tuple(Message(role=m["role"], content=m["content"]) for m in prompt)
+        text = prompt if isinstance(prompt, str) else "\n".join(turn.content for turn in turns)
+        made.append(replace(group, prompt_text=text, messages=turns))
     return made
 
 
@@ -596,8 +673,9 @@ def with_columns(groups: Iterable[Group], columns: Mapping[str, Sequence[Any]]) 
         ValueError: A column does not have one value per group, or has a name that is reserved for the pseudo-label.
     """
     made = as_groups(groups)
+    columns = {name: values.tolist() if hasattr(values, "tolist") else values for name, values in columns.items()}
     for name, values in columns.items():
-        if name in ("solution", "ground_truth"):
+        if name in LABEL_PARAMETERS:
             raise ValueError(
                 f"The column name {name!r} is reserved, because reward functions receive the pseudo-label under that "
                 "name. Remove the column. To vote with known labels, use the arguments labels and juries."

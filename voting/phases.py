@@ -6,7 +6,7 @@ methods are coroutines. Synchronous code uses `quorum.voting.api.Voting` instead
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
@@ -20,6 +20,8 @@ from .equivalence import make_equivalence
 from .extract import VERBATIM, BoundExtractor, make_extractor
 from .job_runner import Asker, Steps
 from .resolve import check
+from .reward_calls import Function
+from .reward_functions import RewardFunctions
 from .rewards import reward
 from .rules import make_rule
 from .similarity import add_similarities, prepare_measure
@@ -43,10 +45,13 @@ class Phases:
         phases.stop()
     """
 
-    def __init__(self, section: VotingSection, plugins: Sequence[str] = ()) -> None:
+    def __init__(
+        self, section: VotingSection, plugins: Sequence[str] = (), callables: Mapping[str, Function] | None = None
+    ) -> None:
         """Validate the settings and load the plug-ins. No process is started yet.
 
-        The modules in `plugins` are imported first, both here and in the worker processes.
+        The modules in `plugins` are imported first, both here and in the worker processes. `callables` holds the
+        reward functions that are given as objects, by the name that `section` uses for them.
 
         Raises:
             ConfigError: A plug-in is unknown, an option is invalid or settings conflict.
@@ -66,6 +71,17 @@ class Phases:
         )
         self.pool.need(prepare_measure(self._rule_options))
         self._asker = Asker(self.pool)
+        self.functions = RewardFunctions(section, callables)
+
+    @property
+    def pids(self) -> list[int]:
+        """The process IDs of the running workers and of the server processes that fork them."""
+        return [*self.pool.pids, *self.functions.pool.pids]
+
+    @property
+    def num_finished_jobs(self) -> int:
+        """The number of worker jobs and calls to reward functions that have ended. It shows whether voting advances."""
+        return self.pool.num_settled + self.functions.num_calls
 
     def start(self) -> None:
         """Start the worker processes now if the configured extractor, equivalence or rule always needs them.
@@ -77,10 +93,12 @@ class Phases:
         """
         if self.equivalence.preload or self._rule.preload or not self._extractor(None).is_linear:
             self.pool.start()
+        self.functions.start()
 
     def stop(self, timeout: float = 5.0) -> None:
         """Stop the worker processes within `timeout` seconds."""
         self.pool.stop(timeout)
+        self.functions.pool.stop(timeout)
 
     async def tally(
         self,

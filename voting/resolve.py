@@ -17,6 +17,9 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+import numpy as np
+
+from quorum.configs.reward_sections import VERIFIER
 from quorum.configs.schema import RunConfig, VotingSection
 from quorum.configs.validation import check_plugin
 from quorum.configs.voting_sections import FlipSection, GateSection, PromptSection
@@ -25,10 +28,10 @@ from quorum.types import EndState, Resolution, Tally
 from .election import MAJORITY, NOBODY, Ballots, lot
 from .equivalence import EQUIVALENCES, make_equivalence
 from .extract import EXTRACTORS
+from .rewards import checked_rule_rewards, earns_without_label, sum_terms
 from .rules import VOTE_RULES, make_rule, mix_minority_rewards
 from .similarity import similarity_problems
 from .sources import LABEL_SOURCES, make_source
-from .subset import choose_trained
 
 # ---- Inputs besides the answers: the training step and the history of each prompt
 
@@ -194,23 +197,60 @@ def resolve(tallies: Sequence[Tally], section: VotingSection, context: StepConte
         if tally.jury_provenance and source.voters(tally) != "own":
             decided = replace(decided, provenance=tally.jury_provenance)
         if decided.end_state is not None:
-            is_dropped = section.batch.unlabeled == "drop"
-            return decided if is_dropped else replace(decided, end_state=None, is_paid=False)
+            unpaid = replace(decided, end_state=None, is_paid=False)
+            if not earns_without_label(tally, section):
+                return decided if section.batch.unlabeled == "drop" else unpaid
+            is_ambiguous = decided.agreement < section.gate.min_agreement.at(context.step)
+            decided = replace(unpaid, end_state=EndState.BELOW_THRESHOLD) if is_ambiguous else unpaid
         # A given label is a single vote, so its agreement is always 1.
-        if not (source.supply == "revealed" and tally.jury):
+        elif not (source.supply == "revealed" and tally.jury):
             decided = _apply_gate(decided, section.gate, context.step)
         if decided.end_state is None:
             decided = _apply_prompt_weights(decided, tally, ballots, section.prompts, past)
-            if section.batch.no_signal == "drop" and rule.pay is not None and not decided.penalty:
-                rewards = mix_minority_rewards(rule.pay(tally, decided, ballots, options), tally, decided)
-                if len(set(rewards[choose_trained(tally, section.train)].tolist())) < 2:
-                    return replace(decided, end_state=EndState.NO_SIGNAL)
+            if _lacks_signal(decided, tally, ballots, section):
+                return replace(decided, end_state=EndState.NO_SIGNAL)
         return decided
 
     decided = [decide(tally, past) for tally, past in zip(tallies, pasts, strict=True)]
     if section.prompts.flips is not None:
         decided = _drop_relocked(decided, tallies, pasts, section.prompts.flips)
     return _keep_fraction(decided, section.batch.keep_fraction)
+
+
+def _lacks_signal(decided: Resolution, tally: Tally, ballots: Ballots, section: VotingSection) -> bool:
+    """Return whether a group must be dropped because its rewards cannot teach the policy anything.
+
+    That is the case if no reward term applies to any of its completions. With `voting.batch.no_signal=drop`, it is also
+    the case if all rewards are equal.
+    """
+    drops_equal = section.batch.no_signal == "drop" and not decided.penalty
+    if not drops_equal and not section.rewards:
+        return False
+    k, (rule, options) = len(tally.cluster), make_rule(section.rule)
+    own = np.zeros(k, dtype=np.float32)
+    if drops_equal and decided.is_paid:
+        if rule.pay is None:
+            return False
+        own = checked_rule_rewards(rule.pay(tally, decided, ballots, options), k, section)
+    rewards, trained = sum_terms(mix_minority_rewards(own, tally, decided), tally, decided, section)
+    return len(set(rewards[trained].tolist())) < (2 if drops_equal else 1)
+
+
+def labels_to_score(tallies: Sequence[Tally], section: VotingSection, context: StepContext) -> dict[int, str]:
+    """Return the pseudo-label of each group that a reward function still has to score, by position in `tallies`.
+
+    The final filtering depends on these scores, so call this function before `resolve`. A group is omitted if it has
+    no label, or if `voting.gate` drops it whatever its rewards are.
+    """
+    if not (names := section.functions.keys() - {VERIFIER}):
+        return {}
+    return {
+        index: label
+        for index, (tally, decided) in enumerate(zip(tallies, resolve(tallies, section, context), strict=True))
+        if (label := decided.pseudo_label) is not None
+        and decided.end_state not in (EndState.BELOW_THRESHOLD, EndState.ABOVE_THRESHOLD)
+        and names - {term.name for term in tally.terms if term.label in (None, label)}
+    }
 
 
 def check(section: VotingSection) -> list[str]:
@@ -227,6 +267,11 @@ def check(section: VotingSection) -> list[str]:
             problems.append(
                 f"voting.labels={section.labels.name} cannot be used with rule {name}, which supports only the "
                 "group's own vote. Set voting.labels=vote."
+            )
+        if section.verifier is not None:
+            problems.append(
+                f"voting.verifier cannot be used with rule {name}, which reproduces an official implementation that "
+                "has no vote weights. Set voting.rule=majority."
             )
     problems += check_plugin(section.labels, LABEL_SOURCES, "voting.labels")
     problems += check_plugin(section.extractor, EXTRACTORS, "voting.extractor")
@@ -370,4 +415,5 @@ def _keep_fraction(decided: list[Resolution], fraction: float) -> list[Resolutio
 def needs_scores(config: RunConfig) -> bool:
     """Return whether voting needs the learner to compute each completion's entropy or self-certainty first."""
     rule, options = make_rule(config.voting.rule)
-    return config.voting.train.entropy_iqr is not None or bool(rule.needs_scores(options))
+    voting = config.voting
+    return voting.train.entropy_iqr is not None or voting.uses_self_certainty or bool(rule.needs_scores(options))

@@ -1,16 +1,25 @@
-"""The third voting phase: computes rewards from agreement with the pseudo-label. The functions are pure."""
+"""The third voting phase: computes rewards from agreement with the pseudo-label. The functions are pure.
+
+If `voting.rewards` is set, the reward is a weighted sum of the vote rule's reward and the values that reward functions
+have already recorded in the group's tally.
+"""
 
 from __future__ import annotations
 
 import hashlib
+from dataclasses import replace
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from quorum.configs.reward_sections import VERIFIER, VOTE
 from quorum.configs.schema import VotingSection
+from quorum.errors import VotingError
 from quorum.types import Float32Array, Outcome, Resolution, RolloutGroup, ScoredGroup, ScoreReceipt, Tally
 
 from .job_runner import Steps
+from .reward_calls import checked_values
 from .rules import make_rule, mix_minority_rewards
 from .sources import make_source
 from .subset import choose_trained
@@ -20,12 +29,14 @@ def reward(group: RolloutGroup, tally: Tally, resolution: Resolution, section: V
     """Compute the reward of each completion in a group with the configured vote rule.
 
     A group can stay in the batch without earning rewards, for example if it has no pseudo-label. `resolution.is_paid`
-    is then False, all rewards are 0, and the group is excluded from the KL penalty. A completion whose generation was
-    stopped early gets reward 0 and is not trained on.
+    is then False, all rewards are 0, and the group is excluded from the KL penalty. The terms of `voting.rewards` that
+    need no label still apply to such a group. A completion whose generation was stopped early gets reward 0 and is not
+    trained on.
 
     Raises:
         ValueError: The group, tally and resolution do not belong to the same group.
         ConfigError: The rule or label source is unknown, or its options are invalid.
+        VotingError: The rule did not return one finite number per completion.
     """
     ids = (group.group_id, tally.group_id, resolution.group_id)
     k = len(group.completions)
@@ -43,8 +54,9 @@ def reward(group: RolloutGroup, tally: Tally, resolution: Resolution, section: V
         source, _ = make_source(section.labels)
         rewards = rule.pay(tally, resolution, source.ballots(tally), options)
         if rule.refine is not None:
-            rewards = rule.refine(group, tally, resolution, rewards, options)
-    rewards = mix_minority_rewards(rewards, tally, resolution)
+            rewards = rule.refine(group, tally, resolution, checked_rule_rewards(rewards, k, section), options)
+    own = mix_minority_rewards(checked_rule_rewards(rewards, k, section), tally, resolution)
+    rewards, trained = sum_terms(own, tally, resolution, section)
     stopped = np.asarray([outcome is Outcome.STOPPED for outcome in tally.outcomes], dtype=np.bool_)
     return ScoredGroup(
         group=group,
@@ -54,12 +66,78 @@ def reward(group: RolloutGroup, tally: Tally, resolution: Resolution, section: V
         agreement=resolution.agreement,
         margin=resolution.margin,
         rewards=np.where(stopped, np.float32(0), rewards.astype(np.float32)),
-        train_mask=choose_trained(tally, section.train),
-        kl_mask=resolution.is_paid,
+        train_mask=trained,
+        kl_mask=resolution.is_paid or earns_without_label(tally, section),
         num_unjudged=num_unjudged,
         weight=resolution.weight,
         penalty=resolution.penalty,
+        vote_rewards=tuple(own.tolist() if resolution.is_paid else ()) if section.rewards else None,
     )
+
+
+def checked_rule_rewards(result: Any, k: int, section: VotingSection) -> Float32Array:
+    """Convert what a vote rule returned for `k` completions to an array.
+
+    Raises:
+        VotingError: The result is not a list or array of `k` finite numbers. The message names the rule.
+    """
+    if (
+        isinstance(result, np.ndarray)
+        and result.dtype.kind == "f"
+        and result.shape == (k,)
+        and np.isfinite(result).all()
+    ):
+        return result
+    who = f"The vote rule {section.rule.name}"
+    values = checked_values(result, k, who)
+    if None in values:
+        raise VotingError(
+            f"{who} returned None for completion {values.index(None)}. Return a number. For a reward that applies only "
+            "to some completions, add a function to the setting voting.rewards, where None is allowed."
+        )
+    return np.asarray(values, dtype=np.float32)
+
+
+def sum_terms(
+    vote_rewards: Float32Array, tally: Tally, resolution: Resolution, section: VotingSection
+) -> tuple[Float32Array, NDArray[np.bool_]]:
+    """Return each completion's weighted sum of the terms in `voting.rewards`, and whether it is trained on.
+
+    A term that does not apply to a completion adds nothing. A completion to which no term applies is not trained on, as
+    in TRL. Without `voting.rewards`, the rewards are `vote_rewards`, which the vote rule computed.
+    """
+    trained = choose_trained(tally, section.train)
+    if not section.rewards:
+        return vote_rewards, trained
+    values: dict[str, Any] = {
+        one.name: one.values for one in tally.terms if one.label in (None, resolution.pseudo_label)
+    }
+    if resolution.is_paid:
+        values[VOTE] = vote_rewards
+    total, is_scored = np.zeros(len(trained)), np.zeros(len(trained), dtype=np.bool_)
+    for term in section.rewards:
+        if term.weight and term.key in values:
+            numbers = np.asarray(values[term.key], dtype=np.float64)  # None becomes NaN.
+            total += term.weight * np.nan_to_num(numbers)
+            is_scored |= ~np.isnan(numbers)
+    keeps_zero_rewards = not resolution.is_paid and not is_scored.any()  # See `voting.batch.unlabeled`.
+    return total.astype(np.float32), trained if keeps_zero_rewards else trained & is_scored
+
+
+def earns_without_label(tally: Tally, section: VotingSection) -> bool:
+    """Return whether a term of `voting.rewards` that needs no pseudo-label applies to any completion of the group."""
+    weighted = {term.key for term in section.rewards if term.weight}
+    terms = [term for term in tally.terms if term.label is None and term.name in weighted]
+    return any(value is not None for term in terms for value in term.values)
+
+
+def apply_verifier(tally: Tally) -> Tally:
+    """Multiply the weight of each completion's vote by the verifier's value, if the tally has such values."""
+    values = next((term.values for term in tally.terms if term.name == VERIFIER), None)
+    if values is None:
+        return tally
+    pairs = zip(tally.weights or (1.0,) * len(values), values, strict=True)
+    return replace(tally, weights=tuple(weight if value is None else weight * value for weight, value in pairs))
 
 
 def summarize_scores(scored: ScoredGroup) -> ScoreReceipt:
@@ -76,6 +154,7 @@ def summarize_scores(scored: ScoredGroup) -> ScoreReceipt:
         num_unjudged=scored.num_unjudged,
         weight=scored.weight,
         penalty=scored.penalty,
+        vote_rewards=scored.vote_rewards,
     )
 
 

@@ -2,7 +2,7 @@
 
 A group's answers are extracted and clustered as soon as the group is generated. Each replica handles a limited number
 of groups at a time, and further groups queue in the driver. If a replica dies, it is replaced and its requests are
-resubmitted. Voting is deterministic, so a resubmitted request gives the same result.
+resubmitted. A resubmitted request gives the same result, unless it calls a reward function that is not deterministic.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from quorum.errors import QuorumError, ResourceError, VotingError, last_line
 from quorum.types import GroupScores, PromptData, Resolution, RevealedLabel, RolloutGroup, ScoreReceipt, Tally
 
 from .phases import Phases
-from .rewards import summarize_scores
+from .rewards import apply_verifier, summarize_scores
 from .tally import Jury
 
 # ---- The voting actor, and the driver's records of actors and requests. Ray is imported lazily.
@@ -56,6 +56,8 @@ class Voter(Phases):
     ) -> Tally:
         """Extract the answers of one group and cluster equivalent ones, together with any votes from outside the group.
 
+        The verifier and the reward functions that need no label also run now, while other groups are still generating.
+
         Args:
             group: The completions of one prompt.
             extractor: The name of an extractor to use instead of the configured one.
@@ -67,7 +69,13 @@ class Voter(Phases):
             prompt: The prompt's data columns and chat messages, if the vote needs them.
         """
         jury = Jury(provenance, jury_groups, revealed) if provenance else None
-        return await self.tally(prompt.attach_to(group) if prompt else group, extractor, jury, scores)
+        group = prompt.attach_to(group) if prompt else group
+        made = await self.tally(group, extractor, jury, scores)
+        return apply_verifier(await self.functions.add_values(group, made))
+
+    async def score_group(self, group: RolloutGroup, tally: Tally, label: str, prompt: PromptData | None) -> Tally:
+        """Run the reward functions that need the pseudo-label `label`, and return `tally` with their values added."""
+        return await self.functions.add_values(prompt.attach_to(group) if prompt else group, tally, label)
 
     async def reward_groups(
         self, tallies: Sequence[Tally], resolutions: Sequence[Resolution], *groups: RolloutGroup
@@ -78,7 +86,7 @@ class Voter(Phases):
 
     async def ping(self) -> dict[str, Any]:
         """Return the process IDs of the replica and its workers, and the number of worker jobs finished so far."""
-        return {"pids": [os.getpid(), *self.pool.pids], "num_settled": self.pool.num_settled}
+        return {"pids": [os.getpid(), *self.pids], "num_settled": self.num_finished_jobs}
 
 
 @dataclass(eq=False, slots=True)
@@ -240,6 +248,14 @@ class VotingService:
         """
         arguments = (group_ref, extractor, scores, provenance, revealed, *jury_refs)
         return self._enqueue(VoteFuture(what, "tally_group", arguments, {"prompt": prompt} if prompt else {}))
+
+    def score(self, group_ref: Any, tally: Tally, label: str, prompt: PromptData | None) -> VoteFuture:
+        """Queue a request to run the reward functions that need the pseudo-label `label` on one group.
+
+        The result is a copy of `tally` that includes the values of these functions.
+        """
+        what = f"the reward functions of group {tally.group_id}"
+        return self._enqueue(VoteFuture(what, "score_group", (group_ref, tally, label, prompt)))
 
     def reward(self, decided: Sequence[tuple[Any, Tally, Resolution]]) -> list[VoteFuture]:
         """Queue requests to compute the rewards of a step's groups, split across the voting actors.

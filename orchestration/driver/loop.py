@@ -33,7 +33,15 @@ from .rollout_manager import RolloutManager
 from .run import Run
 from .step_report import StepClock, StepReporter, write_step
 from .stored_groups import with_stored_groups
-from .votes import StepVote, explain_empty_step, has_too_few_answers, kept_states, prompt_histories, unread
+from .votes import (
+    StepVote,
+    explain_empty_step,
+    has_too_few_answers,
+    kept_states,
+    prompt_histories,
+    score_against_labels,
+    unread,
+)
 from .weight_sync import Weights
 
 
@@ -188,7 +196,9 @@ class TrainingLoop:
         pasts = prompt_histories(prompt_ids, section, self.history, self.run.checked.base_agreements)
         if uses_past_votes(section):
             tallies = [add_past_votes(tally, past) for tally, past in zip(tallies, pasts, strict=True)]
-        resolutions = resolve(tallies, section, StepContext(step, pasts))
+        context = StepContext(step, pasts)
+        tallies = score_against_labels(groups, tallies, section, context, voting, self.log)
+        resolutions = resolve(tallies, section, context)
         kept, decided = [], []
         for group, tally, resolution in zip(groups, tallies, resolutions, strict=True):
             group.tally, group.resolution, group.end_state = tally, resolution, resolution.end_state

@@ -37,6 +37,7 @@ from quorum.learner.lora_lag import rounding_warning
 from quorum.terminal import escape_control_characters
 from quorum.voting.resolve import check as check_voting
 from quorum.voting.resolve import needs_scores
+from quorum.voting.reward_functions import load_functions
 from quorum.voting.subset import stop_problems
 
 from ..cluster.diagnostics import Gpu, blocking_problems, cluster_gpus, cuda_devices, detect_device
@@ -368,8 +369,8 @@ def _teacher(config: RunConfig) -> Teacher | None:
     if mode == "rollout_only" and needs_scores(config):
         raise ConfigError(
             "The vote needs scores from the learner (entropy or self-certainty), but run.mode=rollout_only has no "
-            f"learner. The cause is voting.rule={config.voting.rule.name} or voting.train.entropy_iqr. Remove that "
-            "setting, or use run.mode=train."
+            f"learner. The cause is voting.rule={config.voting.rule.name} or voting.train.entropy_iqr, or the "
+            "term self_certainty in voting.rewards. Remove that setting, or use run.mode=train."
         )
     may_switch = "switch_vote" in config.guard.actions or GuardRecord(config.run_path).is_vote_switched
     return _safe_teacher(config, teacher) if may_switch else teacher
@@ -472,6 +473,7 @@ def _check_voting(config: RunConfig) -> None:
         problems += stop_problems(config.voting)
     if problems:
         raise ConfigError(problems)
+    load_functions(config.voting)
 
 
 def _check_port(config: RunConfig) -> None:

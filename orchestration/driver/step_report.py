@@ -22,6 +22,7 @@ from ..cluster.diagnostics import ACCELERATOR
 from ..cluster.resources import ResourcePlan
 from ..cluster.scaling import StepWait
 from ..monitoring.metrics import GAP, MAX_GAP_LIMIT, Alarms, GapLimit, alarm_limits, vote_metrics
+from ..monitoring.reward_metrics import with_reward_terms
 from ..monitoring.trace import Span, StepSpan, Tracer
 from ..monitoring.trackers.fan_out import MetricsWriter
 from ..monitoring.trackers.sink import StepFacts
@@ -152,6 +153,7 @@ class StepReporter:
             label_flips=[visit.has_flipped for visit in visits],
             supported=[visit.is_supported for visit in visits],
         )
+        values = with_reward_terms(values, vote.tallies, vote.receipts)
         values |= rollout_metrics(drawn, generating) | self._sampler_metrics(step, vote, drawn, times)
         values |= learn_metrics(stats, needs_reference(self._config.learner.kl)) | times
         needed = self._peak_seconds_per_token and self._peak_seconds_per_token * trained_tokens(

@@ -9,7 +9,6 @@ from quorum.configs.schema import RunConfig
 from quorum.data.references import Dispenser
 from quorum.types import (
     GroupKey,
-    PromptData,
     RevealedLabel,
     Role,
 )
@@ -18,6 +17,7 @@ from quorum.voting.service import VotingService
 from quorum.voting.sources import make_source
 
 from ..records.group_state import Group, Groups
+from .votes import prompt_data
 
 
 class VoteScheduler:
@@ -93,6 +93,6 @@ class VoteScheduler:
             what=f"the tally of group {group.key.group_id}",
             provenance=provenance,
             scores=group.scores,
-            prompt=PromptData(group.prompt.columns) if group.prompt.columns else None,
+            prompt=prompt_data(group.prompt, self._config.voting),
             **jury,
         )

@@ -17,9 +17,11 @@ from quorum.data.references import load_agreements
 from quorum.errors import DataError, NothingToLearn, StorageError
 from quorum.learner.batching import StepTable
 from quorum.terminal import escape_control_characters
-from quorum.types import EndState, Outcome, Prompt, Resolution, ScoreReceipt, Tally, UpdateStats
+from quorum.types import EndState, Outcome, Prompt, PromptData, Resolution, ScoreReceipt, Tally, UpdateStats
 from quorum.voting.extractors.structure import suggest_extractor
-from quorum.voting.resolve import PromptPast, uses_past_votes
+from quorum.voting.resolve import PromptPast, StepContext, labels_to_score, uses_past_votes
+from quorum.voting.rewards import earns_without_label
+from quorum.voting.service import VotingService
 
 from ..monitoring.metrics import ADVICE, OUTCOME_METRICS
 from ..records.group_state import Group, LabelHistory
@@ -129,6 +131,37 @@ def prompt_histories(
     return tuple(replace(history.past(one), base_agreement=base.get(one)) for one in prompt_ids)
 
 
+def prompt_data(prompt: Prompt, section: VotingSection) -> PromptData | None:
+    """Return the parts of a prompt that a voting worker needs beside the group, or None if it needs none."""
+    messages = prompt.messages if section.functions else ()
+    return PromptData(prompt.columns, messages) if prompt.columns or messages else None
+
+
+def score_against_labels(
+    groups: Sequence[Group],
+    tallies: Sequence[Tally],
+    section: VotingSection,
+    context: StepContext,
+    voting: VotingService,
+    log: WriteAheadLog,
+) -> list[Tally]:
+    """Run the reward functions that need a pseudo-label, and return `tallies` with the functions' values added.
+
+    The new tallies are queued for the write-ahead log, so that a resumed run does not call the functions again.
+
+    Raises:
+        VotingError: a reward function or a voting worker failed or timed out.
+    """
+    futures = {
+        index: voting.score(groups[index].ref, tallies[index], label, prompt_data(groups[index].prompt, section))
+        for index, label in labels_to_score(tallies, section, context).items()
+    }
+    scored = {index: voting.fetch(future) for index, future in futures.items()}
+    if scored:
+        log.append_tallies([(groups[index].key, tally) for index, tally in scored.items()], context.step)
+    return [scored.get(index, tally) for index, tally in enumerate(tallies)]
+
+
 # ---- Errors for steps that provide nothing to train on
 
 MIN_GROUPS, MIN_COMPLETIONS = 8, 64
@@ -146,8 +179,11 @@ _FINE = (Outcome.ANSWERED, Outcome.STOPPED)
 def has_too_few_answers(config: RunConfig, vote: StepVote) -> bool:
     """Return whether almost no completion of the step has an answer that can be trained on.
 
-    With `learner.overlong.mask`, truncated completions count as having no answer.
+    With `learner.overlong.mask`, truncated completions count as having no answer. The result is False if a reward
+    term that needs no answer applies to the step.
     """
+    if any(earns_without_label(tally, config.voting) for tally in vote.tallies):
+        return False
     num_read, num_drawn = _count_usable_answers(config, vote)
     return len(vote.groups) >= MIN_GROUPS and num_drawn >= MIN_COMPLETIONS and num_read * ONE_IN < num_drawn
 

@@ -142,9 +142,11 @@ def _input_paths(config: RunConfig, working_dir: Path) -> Iterator[tuple[str, st
         yield "data.chat_template", template
     if (run := config.data.groups) and not (working_dir / run).exists():
         yield "data.groups", os.path.join("runs", run)
-    for module in config.run.plugins:
+    modules = [("run.plugins", module) for module in config.run.plugins]
+    modules += [(f"The function {one.function}", one.module) for one in config.voting.functions.values()]
+    for setting, module in modules:
         stem = module.replace(".", os.sep)
-        yield from (("run.plugins", path) for path in (f"{stem}.py", f"{stem}/**/*.py"))
+        yield from ((setting, path) for path in (f"{stem}.py", f"{stem}/**/*.py"))
     for database in database_paths(config.voting, _local_prompt_columns(config, working_dir)):
         yield "voting.equivalence", str(database)
 

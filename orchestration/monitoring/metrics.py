@@ -168,12 +168,22 @@ METRICS: dict[str, MetricSpec] = {
     name: MetricSpec(unit, text) for name, unit, text in (line.split(" | ", 2) for line in _SPECS.strip().splitlines())
 }
 """Maps each metric name to its unit and description, in the order in which `_SPECS` lists them."""
+_REWARD_TERM = MetricSpec("value", "Mean of one reward term over the completions to which the term applies")
+
+
+def find_metric(name: str) -> MetricSpec | None:
+    """Return a metric's unit and description, or None if no run logs a metric with this name.
+
+    Besides the registered metrics, a run logs `reward/NAME_mean` for each term of `voting.rewards`.
+    """
+    is_term = name.startswith("reward/") and name.endswith("_mean")
+    return METRICS.get(name, _REWARD_TERM if is_term else None)
 
 
 def check_names(names: Iterable[str]) -> None:
     """Raise ValueError if a metric name is not registered. The message suggests the closest registered name."""
     for name in names:
-        if name not in METRICS:
+        if find_metric(name) is None:
             near = nearest(name, METRICS)
             hint = f"; did you mean {near}?" if near else ". See docs/reference/metrics.md for the valid names."
             raise ValueError(f"Metric {name!r} is not registered{hint}")

@@ -30,6 +30,7 @@ from quorum.types import (
     RolloutGroup,
     ScoreReceipt,
     Tally,
+    TermValues,
     VersionSpan,
 )
 
@@ -58,6 +59,7 @@ COMPLETION = pa.struct(
         ("spans", _list_of(SPAN)),
     ]
 )
+TERM = pa.struct([("name", pa.string()), ("label", pa.string()), ("values", _list_of(pa.float64()))])
 VOTE_FIELDS = [
     ("answers", _list_of(pa.string())),
     ("outcomes", _list_of(pa.string())),
@@ -72,6 +74,7 @@ VOTE_FIELDS = [
     ("similarities", _list_of(pa.float64())),
     ("jury", _list_of(pa.int32())),
     ("jury_provenance", pa.string()),
+    ("terms", _list_of(TERM)),
     ("label_cluster", pa.int32()),
     ("pseudo_label", pa.string()),
     ("provenance", pa.string()),
@@ -90,7 +93,7 @@ VOTE_FIELDS = [
 _TALLY_FIELDS = (
     *("answers", "outcomes", "cluster", "sizes", "representatives", "num_intransitive_merges", "num_undecided_pairs"),
     "similarities",
-    *("weights", "entropies", "self_certainties", "jury", "jury_provenance"),
+    *("weights", "entropies", "self_certainties", "jury", "jury_provenance", "terms"),
 )
 _RESOLUTION_FIELDS = ("label_cluster", "pseudo_label", "provenance", "agreement", "margin", "is_paid")
 _REWARD_FIELDS = ("rewards", "kl_mask", "num_unjudged", "weight", "penalty")
@@ -285,7 +288,7 @@ def _array(values: Any, kind: pa.DataType) -> pa.Array:
 def _replace_surrogates(value: Any) -> Any:
     if isinstance(value, str):
         return value.encode("utf-8", "replace").decode("utf-8")
-    return list(map(_replace_surrogates, value)) if isinstance(value, (list, tuple)) else value
+    return tuple(map(_replace_surrogates, value)) if isinstance(value, (list, tuple)) else value
 
 
 def _lists(arrays: Sequence[np.ndarray], dtype: type[np.generic]) -> pa.ListArray:
@@ -400,6 +403,7 @@ def tally_at(rows: pa.Table | pa.RecordBatch, index: int) -> Tally | None:
     if held["answers"] is None:
         return None
     held["outcomes"] = [Outcome(outcome) for outcome in held["outcomes"]]
+    held["terms"] = [TermValues(**as_fields(term)) for term in held["terms"] or ()]
     # Fields that an older release did not store keep their default values.
     return Tally(**as_fields({name: value for name, value in held.items() if value is not None}))
 

@@ -58,7 +58,7 @@ _PARTS = {"answers": _ANSWERS, "labels": _LABEL, "rewards": _REWARD, "end states
 _NEWER_COLUMNS = (
     "similarities",
     *("weights", "entropies", "self_certainties", "jury", "jury_provenance", "num_undecided_pairs"),
-    *("label_cluster", "is_paid", "num_unjudged", "weight", "penalty"),
+    *("label_cluster", "is_paid", "num_unjudged", "weight", "penalty", "terms"),
 )
 """Columns of a group file that older releases did not write. A replay does not compare those that are all null."""
 
@@ -122,7 +122,8 @@ def vote_on(
     """Repeat answer extraction, clustering, label selection and reward computation for a stored step.
 
     If the labels came from a source outside the group, such as a teacher model, the stored answers and vote counts are
-    reused. Only label selection and reward computation are then repeated.
+    reused. Only label selection and reward computation are then repeated. The stored values of reward functions
+    and of the verifier are always reused, because those functions need not be deterministic.
 
     Args:
         extractors: the extractor name by prompt ID, for datasets that specify one.
@@ -132,6 +133,7 @@ def vote_on(
     groups, tallies = list(stored.groups), list(stored.tallies)
     if voting.section.labels.name == "vote":
         tallies = voting.tally(groups, extractors=[extractors.get(group.prompt_id) for group in groups])
+        tallies = [replace(new, terms=old.terms) for new, old in zip(tallies, stored.tallies, strict=True)]
     if scores:
         groups = [replace(group, scores=score) for group, score in zip(groups, scores, strict=True)]
         tallies = [

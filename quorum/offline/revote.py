@@ -98,10 +98,11 @@ class StoredRollouts:
         """The run's voting settings, or the default settings if the run is unknown.
 
         `voting.labels` is reset to the group's own vote, because votes from other sources, such as a teacher, cannot be
-        repeated from the stored completions.
+        repeated from the stored completions. Reward functions and the verifier are removed, so that only vote rules are
+        compared.
         """
         voting = self.config.voting if self.config else VotingSection()
-        return voting.model_copy(update={"labels": VotingSection().labels})
+        return voting.model_copy(update={"labels": VotingSection().labels, "rewards": (), "verifier": None})
 
     @property
     def plugins(self) -> tuple[str, ...]:

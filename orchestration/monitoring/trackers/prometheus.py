@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 from quorum.registry import Options
 
-from ..metrics import METRICS
+from ..metrics import find_metric
 from ..source_metrics import split_source
 from .sink import Kept, SinkRun, StepFacts
 
@@ -98,7 +98,7 @@ class PrometheusSink:
         for name, value in values.items():
             metric, source = split_source(name)
             if source is None:
-                self._set(gauge_name(name), value, METRICS[name].help)
+                self._set(gauge_name(name), value, spec.help if (spec := find_metric(name)) else name)
             else:
                 self._set(f"{gauge_name(metric)}_by_source", value, f"{metric} of one set", {"source": label(source)})
 

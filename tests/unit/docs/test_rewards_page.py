@@ -1,0 +1,31 @@
+"""Runs the module, the notebook and the configuration of docs/how-to/use-reward-functions.md unchanged."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from quorum.configs.voting_sections import VotingServiceSection
+from tests.unit.docs.pages import blocks, read_page
+from tests.unit.docs.test_plugins_page import printed
+
+PAGE = read_page("how-to/use-reward-functions.md")
+
+USE_CONFIGURATION = """
+from quorum import load_config
+[voted] = vote([majority], load_config("my.yaml").voting, columns={"factor": [2], "product": [6]})
+print(voted.rewards.tolist())
+"""
+
+
+def test_examples_run(tmp_path: Path) -> None:
+    (module, notebook), [configuration] = blocks(PAGE, "python"), blocks(PAGE, "yaml")
+    (tmp_path / "my_rewards.py").write_text(module)
+    (tmp_path / "my.yaml").write_text(configuration)
+    (tmp_path / "cell.py").write_text(notebook + USE_CONFIGURATION)
+    assert printed(tmp_path, "import runpy; runpy.run_path('cell.py')") == "[0.5, 0.0, 1.5]"
+
+
+def test_defaults_match_the_settings() -> None:
+    shown = {name: int(value) for name, value in re.findall(r"`voting\.service\.(\w+)` \| (\d+)", PAGE)}
+    assert len(shown) == 3 and shown == VotingServiceSection().model_dump(include=set(shown))

@@ -1,0 +1,243 @@
+"""Runs the user's reward functions and verifier under a time limit, and records their values in a group's `Tally`.
+
+These functions need not be pure, because they may call a server or a model. A run stores each tally before it trains on
+the group, so a resumed run reuses the recorded values. Everything that is computed from them is pure again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import pkgutil
+import threading
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, replace
+from typing import Any
+
+from quorum.configs import trust
+from quorum.configs.load import import_plugins
+from quorum.configs.reward_sections import SELF_CERTAINTY, VERIFIER, RewardFunction
+from quorum.configs.schema import VotingSection
+from quorum.errors import ConfigError, VotingError
+from quorum.types import Role, RolloutGroup, Tally, TermValues
+
+from .job_runner import Budget, JobStatus, Lane
+from .reward_calls import (
+    LABEL_PARAMETERS,
+    Function,
+    ScoringRequest,
+    Values,
+    parameters_of,
+    score,
+    signature_problem,
+)
+from .workers import WorkerPool
+
+RETRY_SECONDS = 1.0
+"""The pause before the first retry of a failed call. It doubles with each retry, up to the call's time limit."""
+_OBJECT = "python:"
+"""Takes the place of the module in the name of a function that is given as an object."""
+_NO_CPU_LIMIT, _NO_MEMORY_LIMIT = 1e6, 1 << 46
+"""Worker limits, in seconds and bytes, that are never reached, because a reward function may run a model."""
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedFunction:
+    """A reward function or verifier that has been imported and whose signature has been checked."""
+
+    name: str
+    """The name under which its values are stored and logged."""
+    settings: RewardFunction
+    target: Function
+
+    @property
+    def needs_label(self) -> bool:
+        named = any(name in parameters_of(self.target) for name in LABEL_PARAMETERS)
+        return named if self.settings.needs_label is None else self.settings.needs_label
+
+    def prompt_for(self, group: RolloutGroup) -> str | list[dict[str, str]]:
+        """Return the group's prompt as text or as chat messages, whichever form the function expects."""
+        form, completions = self.settings.format, parameters_of(self.target).get("completions")
+        annotation = str(completions and completions.annotation).lower()
+        if form == "auto" and ("dict" in annotation) != ("list[str]" in annotation):
+            form = "chat" if "dict" in annotation else "text"
+        if form == "text" or (form == "auto" and not group.messages):
+            return group.prompt_text
+        messages = [{"role": message.role, "content": message.content} for message in group.messages]
+        return messages or [{"role": "user", "content": group.prompt_text}]
+
+
+def load_functions(section: VotingSection, callables: Mapping[str, Function] | None = None) -> list[LoadedFunction]:
+    """Import the functions in `voting.rewards` and `voting.verifier`, and check that they can be called.
+
+    `callables` holds functions that need no import, by the name that their setting `function` gives them.
+
+    Raises:
+        ConfigError: A function cannot be imported, or its signature is not supported.
+        DataError: A function is named by a stored run that the user has not approved.
+    """
+    loaded, problems = [], []
+    for name, settings in section.functions.items():
+        setting = "voting.verifier" if name == VERIFIER else "voting.rewards"
+        target = (callables or {}).get(settings.function)
+        if target is None:
+            trust.check_name(settings.function)
+            import_plugins([settings.module], setting)
+            try:
+                target = pkgutil.resolve_name(settings.function)
+            except AttributeError as error:
+                problems.append(f"{setting}: cannot find {settings.function}: {error}. Correct the function's name.")
+                continue
+        if problem := signature_problem(target, section.columns, settings.options):
+            problems.append(f"{setting}: the function {settings.function} {problem}")
+        loaded.append(LoadedFunction(name, settings, target))
+    if problems:
+        raise ConfigError(problems)
+    return loaded
+
+
+class RewardFunctions:
+    """Calls the reward functions and the verifier of a configuration without blocking the event loop.
+
+    A function that is named as "module:function" runs in worker processes, which are killed if a call takes too long.
+    A function that is given as an object may not be importable, so it runs in a thread. A thread cannot be killed, and
+    is abandoned if its call takes too long.
+    """
+
+    def __init__(self, section: VotingSection, callables: Mapping[str, Function] | None = None) -> None:
+        """Import and check the functions, as `load_functions` does. No process is started yet."""
+        self._section, self._callables = section, callables or {}
+        self._functions = load_functions(section, callables)
+        self._modules = [one.settings.module for one in self._functions if one.settings.function not in self._callables]
+        self.pool = WorkerPool(
+            num_workers=section.service.reward_workers,
+            cpu_seconds=_NO_CPU_LIMIT,
+            memory_bytes=_NO_MEMORY_LIMIT,
+            preload=(__name__, *self._modules),
+        )
+        self._thread_slots: tuple[asyncio.AbstractEventLoop, asyncio.Semaphore] | None = None
+        self.num_calls = 0
+        """The number of calls that have ended, including failed ones. Callers use it to detect progress."""
+
+    def start(self) -> None:
+        """Start the process that imports the functions and forks their workers, unless no function needs it."""
+        if self._modules and not self.pool.pids:
+            server = self.pool.start()
+            while server.idle:  # The pool starts workers for quick jobs, which reward functions never use.
+                server.end(server.idle.pop())
+
+    async def add_values(self, group: RolloutGroup, tally: Tally, label: str | None = None) -> Tally:
+        """Call the functions whose values `tally` lacks, and return a copy of `tally` that includes the new values.
+
+        Functions that need the pseudo-label are skipped if `label` is None. Reward functions score only training
+        groups. The verifier also scores the groups from which `quorum label` makes a label table.
+
+        Raises:
+            VotingError: A function failed, timed out or returned an invalid result in every attempt.
+        """
+        if not (self._section.rewards or self._functions) or group.role not in (Role.TRAIN, Role.LABEL):
+            return tally
+        known = {term.name: term for term in tally.terms if label is None or term.label in (None, label)}
+        if self._section.uses_self_certainty and tally.self_certainties:
+            known[SELF_CERTAINTY] = TermValues(SELF_CERTAINTY, None, tally.self_certainties)
+        calls = [
+            self._verify(one, group, tally) if one.name == VERIFIER else self._reward(one, group, label)
+            for one in self._functions
+            if one.name not in known
+            and (one.name == VERIFIER or (group.role is Role.TRAIN and (label is not None or not one.needs_label)))
+        ]
+        for result in await asyncio.gather(*calls, return_exceptions=True):
+            if isinstance(result, BaseException):
+                raise result
+            known[result.name] = result
+        return replace(tally, terms=tuple(known[name] for name in sorted(known)))
+
+    async def _reward(self, function: LoadedFunction, group: RolloutGroup, label: str | None) -> TermValues:
+        label = label if function.needs_label else None
+        values = await self._score(function, group, dict.fromkeys(range(len(group.completions)), label))
+        return TermValues(function.name, label, tuple(values))
+
+    async def _verify(self, function: LoadedFunction, group: RolloutGroup, tally: Tally) -> TermValues:
+        """Score the completions that have an answer. Each completion's own answer takes the place of the label."""
+        answers = {index: tally.representatives[number] for index, number in enumerate(tally.cluster) if number >= 0}
+        values = await self._score(function, group, answers) if answers else []
+        if negative := [value for value in values if value is not None and value < 0]:
+            raise VotingError(
+                f"The verifier {function.settings.function.removeprefix(_OBJECT)} returned {negative[0]:g} in group "
+                f"{group.group_id}, but a vote cannot have a negative weight. Return 0 to reject an answer."
+            )
+        by_index = dict(zip(answers, values, strict=True))
+        return TermValues(VERIFIER, None, tuple(map(by_index.get, range(len(tally.answers)))))
+
+    async def _score(self, function: LoadedFunction, group: RolloutGroup, labels: Mapping[int, str | None]) -> Values:
+        """Score the completions whose indices are the keys of `labels`, and retry a failed call if that is enabled."""
+        settings, service = function.settings, self._section.service
+        completions = [group.completions[index] for index in labels]
+        has_tokens = any(len(completion.token_ids) for completion in completions)
+        request = ScoringRequest(
+            prompt=function.prompt_for(group),
+            texts=[completion.text for completion in completions],
+            token_ids=[completion.token_ids.tolist() for completion in completions] if has_tokens else None,
+            labels=[label and settings.label_template.replace("{label}", label) for label in labels.values()],
+            data_source=group.data_source,
+            columns=dict(group.columns),
+            options=settings.options,
+            seconds=service.reward_seconds + 1,  # The caller's timeout comes first, because its message is clearer.
+        )
+        kind = "verifier" if function.name == VERIFIER else "reward function"
+        who = f"The {kind} {settings.function.removeprefix(_OBJECT)}"
+        for attempt in range(service.reward_retries + 1):
+            if attempt:
+                await asyncio.sleep(min(RETRY_SECONDS * 2 ** min(attempt - 1, 10), service.reward_seconds))
+                self.num_calls += 1  # The pause must not count towards the time without progress.
+            call = self._call_in_thread if settings.function in self._callables else self._call_in_worker
+            result = await call(function, request, who)
+            self.num_calls += 1
+            if isinstance(result, list):
+                return result
+        late = f"{who} did not return within {service.reward_seconds:g} s (setting voting.service.reward_seconds)."
+        raise VotingError(
+            f"{result or late} This happened in group {group.group_id}, in attempt {attempt + 1} of {attempt + 1}. If "
+            "the failure is temporary, increase voting.service.reward_retries."
+        )
+
+    async def _call_in_worker(self, function: LoadedFunction, request: ScoringRequest, who: str) -> Values | str | None:
+        """Return the function's values, an error message if the call failed, or None if it timed out."""
+        self.start()
+        job, budget = (function.settings.function, request, who), Budget(self._section.service.reward_seconds)
+        [result] = await self.pool.run(f"{score.__module__}:score", [job], lane=Lane.SLOW, budget=budget)
+        return f"{who} crashed: {result.value}." if result.status is JobStatus.ERROR else result.value
+
+    async def _call_in_thread(self, function: LoadedFunction, request: ScoringRequest, who: str) -> Values | str | None:
+        """Return the function's values, an error message if the call failed, or None if it timed out."""
+        service, loop, result = self._section.service, asyncio.get_running_loop(), Future[Values | str]()
+        if self._thread_slots is None or self._thread_slots[0] is not loop:
+            self._thread_slots = loop, asyncio.Semaphore(service.reward_workers)
+        async with self._thread_slots[1]:
+            result.set_running_or_notify_cancel()  # A running future stays writable after the timeout.
+            threading.Thread(
+                target=lambda: result.set_result(score(function.target, request, who)), daemon=True
+            ).start()
+            try:
+                return await asyncio.wait_for(asyncio.wrap_future(result), service.reward_seconds)
+            except TimeoutError:
+                return None
+
+
+def name_callables(terms: Sequence[Any]) -> tuple[list[Any], dict[str, Function]]:
+    """Replace the function objects in reward terms with names, so that the terms can be validated as settings.
+
+    A term is a name, a function, or a mapping whose key `function` holds either. Return the new terms, and the function
+    objects by their new names.
+    """
+    named, callables = [], dict[str, Function]()
+    for term in terms:
+        fields = dict(term) if isinstance(term, (Mapping, RewardFunction)) else {"function": term}
+        if callable(function := fields.get("function")):
+            inner = getattr(function, "func", function)  # A `functools.partial` has no name of its own.
+            name = base = _OBJECT + getattr(inner, "__name__", type(inner).__name__).strip("<>")
+            while name in callables:
+                name = f"{base}_{len(callables) + 1}" if name == base else f"{name}_"
+            fields["function"], callables[name] = name, function
+        named.append(fields)
+    return named, callables
