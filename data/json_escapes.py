@@ -11,8 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-REPAIRS_LATEX = ContextVar("repairs_latex", default=True)
-"""Whether `escape_latex` is active. Set it with `latex_repair`."""
+_DISABLED: ContextVar[bool] = ContextVar("latex_repair_disabled")
 _BACKSLASH = r"\\(?<!\\\\)"
 """The pattern for a backslash that does not follow another one."""
 _END = r"(?![^\W\d_]|\\u00[c-f])"
@@ -39,11 +38,16 @@ _WINDOWS_PATH = re.compile(r"[ \"][A-Z]:\\[A-Za-z]")
 @contextmanager
 def latex_repair(*, enabled: bool) -> Iterator[None]:
     """Turn the repair on or off inside a `with` block. An older run needs it off to get its original prompts."""
-    token = REPAIRS_LATEX.set(enabled)
+    token = _DISABLED.set(not enabled)
     try:
         yield
     finally:
-        REPAIRS_LATEX.reset(token)
+        _DISABLED.reset(token)
+
+
+def repairs_latex() -> bool:
+    """Return whether the repair is on, which it is unless an enclosing `latex_repair` block turned it off."""
+    return not _DISABLED.get(False)
 
 
 def escape_latex(text: str) -> str:
@@ -55,7 +59,7 @@ def escape_latex(text: str) -> str:
         >>> print(escape_latex(r'"Let x \neq \sqrt{2}.\nequal?"'))
         "Let x \\neq \\sqrt{2}.\nequal?"
     """
-    if "\\" not in text or not REPAIRS_LATEX.get():
+    if "\\" not in text or not repairs_latex():
         return text
     repaired = _COMMAND.sub(r"\\\\", text)
     if _SHORT_COMMAND.search(repaired):

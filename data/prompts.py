@@ -37,7 +37,7 @@ from .columns import (
 )
 from .conversation import ParsedPrompt
 from .identity import resolved, row_ids, source_identities
-from .json_escapes import REPAIRS_LATEX
+from .json_escapes import repairs_latex
 from .render import Remark, Renderer, custom_template
 from .rows import columns_of, content_fingerprint, read_rows
 from .tools import read_tools
@@ -250,7 +250,7 @@ def _cache_path(
     read_by = [backend.to_str(), type(tokenizer).__name__, tokenizer.chat_template, tokenizer.special_tokens_map]
     asked = [section.model_dump(mode="json", exclude={"train", "shuffle", "groups"}), custom_template(section), *others]
     data = [source.model_dump(mode="json", exclude={"path", "references"}) for source in sources]
-    asked.append(REPAIRS_LATEX.get())
+    asked.append(repairs_latex())
     key = json.dumps([FORMAT, read_by, asked, data, [hashes for _, hashes in contents]], sort_keys=True, default=str)
     return folder / f"{hashlib.blake2b(key.encode(), digest_size=16).hexdigest()}.arrow"
 
