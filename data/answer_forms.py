@@ -37,7 +37,7 @@ _WORKED_SOLUTION = re.compile(
 _NUMBER = re.compile(r"(?<![\w.,/])([-\u2212]?\$?[0-9][0-9,]*(?:[./][0-9]+)?)(?![0-9]*[\w^/])")
 _PLAIN_WORD = re.compile(r"(?<!\\)\b[^\W\d_]{3}")
 _LETTER_PAIR = re.compile(r"(?<!\\)\b[^\W\d_]{2}")
-_MISSING_VALUES = frozenset(("", "nan", "null", "\\n", "n/a", "#n/a", "<na>"))
+_MISSING_VALUES = frozenset(("", "nan", "null", "\\n", "n/a", "<na>", "#n/a", "#div/0!", "#value!", "#ref!", "#num!"))
 """Lowercase cell values that mean the row has no answer. "None" is not among them, because it is a common answer."""
 _WORDS = {True: ("true", "yes"), False: ("false", "no")}
 

@@ -33,6 +33,8 @@ REVEAL = "reveal"
 _LOG = logging.getLogger(__name__)
 _ROUNDED = re.compile(r"-?[0-9][.,][0-9]{5}E\+[1-9][0-9]")
 """Matches a long number that a spreadsheet has rounded to six digits, such as "1.23457E+11"."""
+_ACCOUNTING = re.compile(r"\([$€£]?[0-9]+(?:\.[0-9]+)?\)|[0-9][0-9.,]*-")
+"""Matches a negative number as accountants write it: "(7)" or "7-"."""
 _DOT_GROUP = re.compile(r"-?[1-9][0-9]{0,2}\.[0-9]{3}")
 _EUROPEAN = re.compile(r"-?(?:[0-9.]+,[0-9]{1,2}|[0-9]{1,3}(?:\.[0-9]{3}){2,})")
 
@@ -189,6 +191,9 @@ def _warn_of_doubtful_answers(path: str, answers: Sequence[str], placeholders: S
         ],
         "look rounded by a spreadsheet. Format the column as text and export it again": [
             *filter(_ROUNDED.fullmatch, answers)
+        ],
+        "are not read as negative numbers. If they are negative, start them with a minus sign": [
+            *filter(_ACCOUNTING.fullmatch, answers)
         ],
         "are read as decimals, although others use European notation. Remove dots that separate thousands": [
             *filter(_DOT_GROUP.fullmatch, answers if is_european else ())

@@ -65,6 +65,8 @@ def test_none_is_an_answer(tmp_path, caplog):
         (["None", "7"], ["None", "7"], "'None' (1 in all) count as real answers"),
         (["None", "None"], [None, None], "'None' (2 in all) count as missing"),
         (["N/A", "7"], [None, "7"], "'N/A' (1 in all) count as missing"),
+        (["#DIV/0!", "7"], [None, "7"], "count as missing"),
+        (["(7)", "7-"], None, "(2 in all) are not read as negative"),
         (["1.23457E+11"], ["1.23457E+11"], "rounded by a spreadsheet"),
         (["12.500", "3,5"], ["12.500", "3,5"], "'12.500' (1 in all) are read as decimals"),
         (["We get 2 + 2 = 4. So there are 4 hens in 2 pens."], None, "without a clear final answer"),
