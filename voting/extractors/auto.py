@@ -52,10 +52,15 @@ _NEXT_QUESTION = re.compile(
     rf"(?m:^[#* \t]*+|\s###\s?)(?:{'|'.join(_QUESTION_MARKERS[:-1])})\b[ \d]*[*]*\s*:|<\|im_start\|>user"
 )
 """Matches the start of a new question, which base models often invent after they have answered."""
-_FAST_PATH_BLOCKERS = ("</s>", "<eo", "<|", 'nswer"', "nswer>", *_QUESTION_MARKERS)
+_FAST_PATH_BLOCKERS = (
+    *(('"', 'nswer"'), (">", "nswer>")),
+    *((sign[0], sign) for sign in ("</s>", "<eo", "<|", *_QUESTION_MARKERS)),
+)
 """If a completion contains one of these substrings, `extract_auto` must check every answer format.
 
-Otherwise it can save time by directly returning the content of the completion's only box. Each substring indicates an
+Each substring is paired with one of its rare characters, because searching for that character first is faster.
+
+Without any of them, the content of the completion's only box is returned directly. Each substring indicates an
 end-of-text marker, a new question, or an answer format that has priority over a box.
 """
 
@@ -70,7 +75,7 @@ _COMMENT_KEY = re.compile(
     r"(?i)\w*(?:reason|explan|step|thought|think|rationale|confiden|work|calcul|question|unit)\w*"
 )
 """Matches the name of a field that only accompanies an answer, such as "reasoning"."""
-_PLAIN_VALUE = re.compile(r"-?[0-9][0-9./]*%?|[A-J]|Yes|No|True|False")
+_PLAIN_VALUE = re.compile(r"-?[0-9][0-9./]*%?|[A-J]|[A-Z][a-z]+")
 _BLANK = re.compile(
     r"(?:\\(?:[hv]?phantom|hspace)\{[^{}]*\}|\\(?:boxed|fbox|framebox|text[a-z]*|math[a-z]+|q?quad|underline|displaystyle)"
     r"|\\[,;:! ()\[\]_]|[\s{}$_~.*?])*+"
@@ -214,8 +219,8 @@ def extract_auto(text: str, options: Options | None = None) -> str | None:
     start = text.find(_BOX)
     only = _ONLY_BOX.fullmatch(text, start) if start >= 0 else None
     if only:  # Fast path for the most common format.
-        for sign in _FAST_PATH_BLOCKERS:
-            if sign in text:
+        for character, sign in _FAST_PATH_BLOCKERS:
+            if character in text and sign in text:
                 break
         else:
             return only[1]

@@ -21,17 +21,20 @@ class Structure(NamedTuple):
 
 _OBJECT = re.compile(
     r"""\{(?:\s*+\\?["'“][^"'“”\n]{1,80}+["'”]\s*+:"""
-    r"""|(?<![\\\w}^]\{)\s*+(?:[A-Za-z_]\w{2,40}+:|id:|[0-9]++: (?:["'\[{]|[^,{}\n]{1,40}+, [0-9]++: )))"""
+    r"""|(?<![\\\w}^]\{)\s*+(?:[A-Za-z_]\w{2,40}+:|id:|[0-9]++: ["'\[{]))"""
 )
 """Matches the start of a JSON object, a Python dict or an object with unquoted keys, but not a set such as {x: x>0}."""
 _ROW = re.compile(r"""[\[(]\s*+(?:["'][^"'\n]{1,80}+["'],\s*+)++-?[0-9]|\[\s*+[0-9.]++,\s*+["'][^"'\n]{1,80}+["']""")
 """Matches the start of a list that mixes strings and numbers, such as ["Ann", 31]."""
 _FIELDS = re.compile(
-    r"""\s*+(?:"\w++"\s*+:[^\n]{1,200}?,\s*+"\w++"\s*+:"""
+    r"""\s*+(?:"\w++"\s*+:[^\n]{1,200}?,\s*+"\w++"\s*+:|\{[0-9]++: """
     r"|(?=[a-z_ -]++: )(?=[^:]*+(?::[^:]*+)*?: [\"']?[A-Za-z])"
     r"(?:[- ]*+(?!\w*(?:answer|result|total))[a-z_]++: [^\n=]{1,60}+(?:\n|\Z)){2,}+\s*+\Z)"
 )
-"""Matches a text that consists of fields: a JSON object without its opening brace, or YAML lines."""
+"""Matches a text that consists of fields: JSON without its opening brace, a dict with number keys, or YAML."""
+_XML = re.compile(
+    r"\s*+(?:<\?xml|<(\w++)>\s*+(?:<(?!answer|result)(\w++)>[^<>\n]*+</\2>\s*+){2}(?!.*<(?:answer|result)))"
+)
 _TOOL_MARKUP = re.compile(
     r"<[|｜]?(?:tool[_▁](?:call|use)|function(?:_call|=)|python_tag|invoke )"
     r"|\[TOOL_CALLS\]|to=functions\.|Action Input:"
@@ -90,8 +93,8 @@ def find_structures(text: str) -> list[Structure]:
         found.append(Structure("tool_call", tool.start(), closed if closed > tool.start() else len(text)))
     if ":" in text:
         found += _bracketed(_OBJECT, text)
-        if _FIELDS.match(text):
-            found.append(Structure("json", 0, len(text)))
+    if _FIELDS.match(text) or _XML.match(text):
+        found.append(Structure("json", 0, len(text)))
     if ('"' in text or "'" in text) and "," in text:
         found += _bracketed(_ROW, text)
     if "(" in text:

@@ -26,6 +26,7 @@ STRUCTURES = {
         *('{"name": "Ann", "result": 31}', '{"name": "Ann", "note": "the answer is 31"}', '{"ok": true, "n": 3}'),
         *('[{"q": "a", "answer": 1}, {"q": "b", "answer": 2}]', '{"answer": {"name": "Ann", "age": 3'),
         *("name: Ann\nage: 31", "```yaml\nName: Ann\nAge: 31\n```", f"Answer: Here are 2 records:\n{ANN}"),
+        *("<person><name>Ann</name><age>31</age></person>", "{1: 5, 2: 7}"),
     ],
     "tool_call": [
         *("weather(Rome, days=3)", "hotel(Oslo, days=3)", '[weather(city="Rome", days=3)]', "weather(Rome, days=3"),
@@ -71,6 +72,8 @@ def test_part_of_a_record_call_or_query_is_no_answer(extractor: str, text: str) 
         ("SELECT COUNT(*) FROM t;\nThe answer is 7.", "7"),
         ("```python\nd = {'a': 3}\nprint(round(d['a'], ndigits=2))\n```\nThe total is 3.", "3"),
         ("final_answer(7)", "7"),
+        (f"The answer is Paris.\n{ANN}", "Paris"),
+        ("The exponents are {2: 3, 5: 1}. So there are 8 divisors.", "8"),
     ],
 )
 def test_explicit_answer_in_or_beside_a_record_is_read(text: str, answer: str) -> None:

@@ -36,7 +36,7 @@ TYPED = {
     "43.0": ("43",),
 }
 PAIRS = [(typed, answer) for answer in TYPED for typed in TYPED[answer]]
-EQUIVALENCES = ("exact", "numeric", "raw", "math_verify", "exact_1")
+EQUIVALENCES = ("exact", "numeric", "raw", "exact_1", "math_verify")
 
 
 @pytest.mark.parametrize("equivalence", EQUIVALENCES)
@@ -45,7 +45,7 @@ def test_right_answer_is_graded_right(equivalence: str) -> None:
         assert [pair for pair in PAIRS if grader.grade(pair[0], [pair[1], None]) != [True, False]] == []
 
 
-@pytest.mark.parametrize("equivalence", EQUIVALENCES)
+@pytest.mark.parametrize("equivalence", [*EQUIVALENCES[:-1], pytest.param("math_verify", marks=pytest.mark.all)])
 def test_given_label_rewards_the_right_answer(equivalence: str) -> None:
     groups = [[f"\\boxed{{{answer}}}", "\\boxed{8}", "\\boxed{8}"] for _, answer in PAIRS]
     labels = [RevealedLabel(prompt_id="0", answer=typed, provenance="ground_truth") for typed, _ in PAIRS]
