@@ -36,6 +36,11 @@ RESULT = re.compile(r"[0-9]+ rows?: .* #[0-9a-f]{16}")
 _PREVIEW_ROWS, _PREVIEW_CHARACTERS = 3, 80
 _STEPS_PER_CHECK = 1000
 _QUERY_ACTIONS = (sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE)
+_OUTCOMES = {
+    **dict.fromkeys((sqlite3.SQLITE_INTERRUPT, sqlite3.SQLITE_TOOBIG), Outcome.TIMED_OUT),
+    **dict.fromkeys((sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_IOERR), Outcome.ERROR),
+}
+"""The outcomes of SQLite's error codes for an exceeded limit or a damaged file. Other codes mean an invalid query."""
 _REFUSED_FUNCTIONS = re.compile(
     r"random(blob)?|current_(date|time|timestamp)|load_extension|fts3_tokenizer|sqlite_\w+", re.IGNORECASE
 )
@@ -124,8 +129,8 @@ def run_query(
     except MemoryError:
         return Outcome.TIMED_OUT.value, None
     except (sqlite3.Error, UnicodeError) as error:
-        is_limit = getattr(error, "sqlite_errorcode", 0) in (sqlite3.SQLITE_INTERRUPT, sqlite3.SQLITE_TOOBIG)
-        return (Outcome.TIMED_OUT if is_limit else Outcome.UNPARSED).value, None
+        code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # The higher bits only refine the kind of error.
+        return _OUTCOMES.get(code, Outcome.UNPARSED).value, None
     if not (execution.has_read_table and execution.has_value):
         return Outcome.UNPARSED.value, None
     return Outcome.ANSWERED.value, _summarize(results if ordered else [sorted(rows) for rows in results])

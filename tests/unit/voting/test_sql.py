@@ -280,6 +280,15 @@ def test_unusable_databases_are_errors(voting: Voting, tmp_path: Path) -> None:
     assert sorted(file.name for file in tmp_path.iterdir()) == ["empty.db", "text.db"]
 
 
+def test_a_damaged_file_is_not_mistaken_for_a_wrong_query(voting: Voting, tmp_path: Path) -> None:
+    content = Path(create_staff(tmp_path / "whole.db", STAFF * 500)).read_bytes()
+    (tmp_path / "cut.db").write_bytes(content[:8192])
+    (tmp_path / "damaged.db").write_bytes(content[:8192].ljust(len(content), b"\0"))
+    with pytest.raises(DataError, match="malformed"):
+        tally(voting, str(tmp_path / "cut.db"), NAMES)
+    assert tally(voting, str(tmp_path / "damaged.db"), NAMES).outcomes == (Outcome.ERROR,)
+
+
 def test_changes_in_a_write_ahead_log_are_not_ignored(tmp_path: Path) -> None:
     path = Path(create_staff(tmp_path / "a.db", journal_mode="WAL"))
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
