@@ -425,6 +425,9 @@ def write_prompt_format(
     tokenizer = load_tokenizer(config.model.model_copy(update={"path": str(directory), "revision": None}))
     if (template := _build_export_template(tokenizer, config.data, extractor)) is not None:
         (directory / "chat_template.jinja").write_text(template, encoding="utf-8")
+        for file in directory.glob("additional_chat_templates/*.jinja"):  # such as tool_use, for requests with tools
+            named = _build_export_template(tokenizer, config.data, extractor, file.read_text(encoding="utf-8"))
+            file.write_text(named or template, encoding="utf-8")
     sampled = {"temperature": f"{config.rollout.temperature:g}", "tokens": config.rollout.max_completion_tokens}
     card = _CARD.format(base=config.model.path, path=path or directory, format=_describe_format(config.data), **sampled)
     (directory / "README.md").write_text(card, encoding="utf-8")
@@ -457,10 +460,13 @@ def _shared_instructions(section: DataSection) -> Instructions:
     return Instructions(*(texts[0] if len(set(texts)) == 1 else "" for texts in zip(*each, strict=True)))
 
 
-def _build_export_template(tokenizer: Any, section: DataSection, extractor: str | None) -> str | None:
+def _build_export_template(
+    tokenizer: Any, section: DataSection, extractor: str | None, named: str | None = None
+) -> str | None:
     """Build a chat template for an exported model that formats prompts as the run did during training.
 
     A template cannot tell which data source a question resembles, so it adds only the texts that all sources share.
+    `named` is the text of one of the tokenizer's named templates, to build on instead of its default template.
     Return None if the tokenizer's own template already formats prompts that way.
     """
     shared = _shared_instructions(section)
@@ -471,7 +477,7 @@ def _build_export_template(tokenizer: Any, section: DataSection, extractor: str 
         has_beginning = bool(ids) and ids[0] == getattr(tokenizer, "bos_token_id", None)
         template = "{{- bos_token -}}" * has_beginning + _PLAIN
     else:
-        template = ChatTemplate(tokenizer, section).text
+        template = named if named and section.is_template_named else ChatTemplate(tokenizer, section).text
     head = []
     if suffix or system:
         readers = {source.extractor or extractor for source in section.train}

@@ -232,6 +232,14 @@ def test_tools_are_rendered_as_transformers_renders_them(tmp_path):
     assert texts(made) == [expected] and "weather" in expected
 
 
+def test_export_adds_the_suffix_to_a_separate_template_for_tools(tmp_path):
+    base = made_up_tokenizer({"default": CHATML, "tool_use": WITH_TOOLS})
+    made = load(tmp_path, [{"prompt": "Q?", "tools": TOOLS}], MAPPED, tokenizer=base, prompt_suffix=" Go.")
+    later = export(tmp_path / "model", base, prompt_suffix=" Go.")
+    sent = later.apply_chat_template([QUESTION], tools=TOOLS, tokenize=False, add_generation_prompt=True)
+    assert texts(made) == [sent] == [json.dumps(TOOLS) + "|Q? Go.|"] and served(later) == chat("Q? Go.")
+
+
 def test_unused_and_ignored_tools_are_reported(tmp_path):
     rows = [{"prompt": "The weather at the hotel?", "tools": TOOLS}, {"prompt": "Q?", "tools": TOOLS}, {"prompt": "R?"}]
     unused = load(tmp_path, rows, chat_template=WITH_TOOLS)
