@@ -250,8 +250,8 @@ def test_the_label_is_a_query_and_the_answers_are_results(staff: str) -> None:
 
 
 def test_guard_metrics_compare_results_and_not_spellings(voting: Voting, staff: str) -> None:
-    before = [tally(voting, staff, NAMES), tally(voting, staff, "SELECT age FROM staff")]
-    after = [tally(voting, staff, NAMES.lower()), tally(voting, staff, f"{NAMES} ORDER BY age")]
+    before = [tally(voting, staff, query, query) for query in (NAMES, "SELECT age FROM staff")]
+    after = [tally(voting, staff, query, query) for query in (NAMES.lower(), f"{NAMES} ORDER BY age")]
     baseline = answered(before, ["names", "ages"])
     metrics = probe_metrics(after, ["names", "ages"], baseline, baseline.majorities)
     assert [metrics[f"eval/{name}"] for name in ("health", "label_flip_share", "modal_answer_share")] == [0.5, 0.5, 1]
