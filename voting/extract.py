@@ -79,10 +79,11 @@ class BoundExtractor:
         """Return the answer in the text, or None to abstain.
 
         An answer that is an endless repetition abstains. If the text ends in such a loop, its answer counts only if the
-        text without the loop gives the same answer. Extractors that reproduce other code exactly are exempt.
+        text without the loop gives the same answer. Extractors that reproduce other code exactly are exempt. So
+        is `json`, because a finished record may list the same value many times.
         """
         answer = self.function(text, self.options)
-        if not isinstance(answer, str):
+        if not isinstance(answer, str) or self.name == "json":
             return answer
         is_loop = len(answer) >= MIN_LOOP_CHARACTERS and without_loop(answer) is not None
         if not is_loop and (rest := without_loop(text)) is not None:

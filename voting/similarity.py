@@ -220,7 +220,7 @@ class ConsensusOptions(Options):
             raise ValueError(f"similarity must be chrf, embedding or an importable module:function, got {name!r}.")
         try:
             function = pkgutil.resolve_name(name)
-        except (ImportError, AttributeError) as error:
+        except (ImportError, AttributeError, ValueError) as error:
             raise ValueError(
                 f"Cannot import the similarity function {name}: {error}. Check its name, and put its module on "
                 "PYTHONPATH."
@@ -275,8 +275,11 @@ def text_similarities(answer: str, others: Sequence[str], similarity: str) -> li
     return [min(1.0, max(0.0, value)) for value in values]
 
 
-def chrf(answer: str, references: Sequence[str]) -> list[float]:
-    """Return the chrF score (character n-gram F-score) of an answer against each reference, scaled to [0, 1].
+def chrf(answer: str, others: Sequence[str]) -> list[float]:
+    """Return the chrF score (character n-gram F-score) between an answer and each of `others`, scaled to [0, 1].
+
+    Each pair is scored in both directions, and the lower score counts. One direction alone favors recall, so an answer
+    that lists several alternative wordings would earn the highest reward.
 
     Example:
         >>> chrf("cat", ["cat", "dog"])
@@ -284,7 +287,9 @@ def chrf(answer: str, references: Sequence[str]) -> list[float]:
     """
     from fastchrf import pairwise_chrf
 
-    return [min(1.0, score / 100) for score in pairwise_chrf([[answer]], [list(references)])[0][0]]
+    forward = pairwise_chrf([[answer]], [list(others)])[0][0]
+    backward = pairwise_chrf([list(others)], [[answer]])[0]
+    return [min(100.0, one, other) / 100 for one, [other] in zip(forward, backward, strict=True)]
 
 
 @lru_cache(maxsize=1)
@@ -305,6 +310,11 @@ def _embedding_model(name: str) -> Any:
 def similarity_problems(section: VotingSection, options: object) -> list[str]:
     """Return an error message for each setting that conflicts with a partial-credit rule and its options."""
     rule, problems = section.rule.name, []
+    if section.extractor.name == "auto":
+        problems.append(
+            f"voting.rule={rule} compares whole answers, but voting.extractor=auto reads only a short final answer, "
+            f"such as a number. Set voting.extractor to {'json or tool_call' if rule == 'fields' else 'text'}."
+        )
     source, _ = make_source(section.labels)
     if source.electorate == "backed" or source.supply == "past":
         problems.append(

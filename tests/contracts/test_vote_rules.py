@@ -113,6 +113,6 @@ def test_a_higher_threshold_never_adds_a_label(
 
 @pytest.mark.parametrize("name", RULES)
 def test_the_default_options_are_valid_and_unknown_ones_are_not(name: str) -> None:
-    assert check(section_of(rule=name)) == []
+    assert check(section_of(rule=name, extractor="text")) == []
     [problem] = check(section_of(rule={"name": name, "options": {"no_such_option": 1}}))
     assert "no_such_option" in problem

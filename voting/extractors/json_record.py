@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from decimal import Decimal
 from functools import cached_property
 from typing import Any
 
@@ -23,13 +24,16 @@ MAX_DEPTH = 32
 """The largest number of nested brackets in a record that can vote."""
 
 RECORD_START = (
-    r"""\{\s*+(?:["'}]|\w++\s*+:|\Z)"""
-    r"""|\[\s*+(?:[\[\]{"]|\Z|(?:-?[0-9][0-9.eE+-]*+|true|false|null)\s*+[,\]])"""
+    r"""\{\s*+(?:["'}\u201c\u2018]|/[/*]|#\s|\w++[\w -]{0,60}+\s*+:|\Z)"""
+    r"""|\[\s*+(?:[\[\]{"]|/[/*]|#\s|\Z|(?:-?[0-9][0-9.eE+-]*+|true|false|null)\s*+[,\]])"""
 )
 """Matches an opening bracket that begins a record, even a malformed one, unlike the brackets in `{x}` or `[sic]`."""
 _RECORD_START = re.compile(RECORD_START)
 _TOKEN = re.compile(r""""(?:[^"\\]|\\.)*+"?|'(?:[^'\\]|\\.)*+'?|(?P<open>[\[{(])|(?P<close>[\]})])""", re.DOTALL)
 _AFTER_KEY = re.compile(r'[{,]\s*+"[^"]*+"\s*+:\s*+\Z')
+_LIST_END = re.compile(r"\s*+,?\s*+\]")
+_CITATION = re.compile(r"\[[0-9]{1,3}\]")
+_AFTER_WORD = re.compile(r"[\w.] ?\Z")
 
 
 class JsonOptions(Options):
@@ -45,22 +49,43 @@ class JsonOptions(Options):
             return None
         from jsonschema import SchemaError
 
+        validator = _validator(schema)
         try:
-            _validator(schema).check_schema(schema)
+            validator.check_schema(schema)
         except SchemaError as error:
             raise ValueError(f"The JSON Schema is invalid at {error.json_path}: {error.message}.") from error
+        if schema and not schema.keys() & validator.VALIDATORS.keys():
+            raise ValueError(
+                f"The JSON Schema would accept every record, because none of its keys {list(schema)} is a constraint. "
+                "Write it in the form {type: object, properties: {age: {type: integer}}, required: [age]}."
+            )
         for path, value in leaves(schema):
-            if path[-1:] == ("$ref",) and isinstance(value, str) and not value.startswith("#"):
-                raise ValueError(
-                    f"The JSON Schema refers to another document, {value!r}, which Quorum does not load. Copy that "
-                    "schema into $defs and refer to it as #/$defs/NAME."
-                )
+            if path[-1:] == ("$ref",) and isinstance(value, str):
+                _check_reference(schema, value)
         return schema
 
     @cached_property
     def validator(self) -> Any:
         """The `jsonschema` validator for `json_schema`, or None if there is no schema."""
         return None if self.json_schema is None else _validator(self.json_schema)
+
+
+def _check_reference(schema: dict[str, Any], reference: str) -> None:
+    from referencing import Registry
+    from referencing.exceptions import Unresolvable
+    from referencing.jsonschema import DRAFT202012
+
+    if not reference.startswith("#"):
+        raise ValueError(
+            f"The JSON Schema refers to another document, {reference!r}, which Quorum does not load. Copy that "
+            "schema into $defs and refer to it as #/$defs/NAME."
+        )
+    try:
+        Registry().resolver_with_root(DRAFT202012.detect(schema).create_resource(schema)).lookup(reference)
+    except Unresolvable as error:
+        raise ValueError(
+            f"The JSON Schema refers to {reference!r}, but does not define it. Correct the $ref or add the definition."
+        ) from error
 
 
 def _validator(schema: dict[str, Any]) -> Any:
@@ -86,21 +111,34 @@ def extract_json(text: str, options: JsonOptions | None = None) -> str | None:
         >>> extract_json('{"name": "Ann", "home": {"city": "Rome"}') is None
         True
     """
-    text = after_thinking(text)
-    found, position = "", 0
     try:
-        while start := _RECORD_START.search(text, position):
-            is_fragment = _AFTER_KEY.search(text, max(position, start.start() - 200), start.start())
-            position = bracket_end(text, start.start())
-            if "{" in (span := text[start.start() : position]) or "{" not in found:
-                found = "{" if is_fragment else span
-        record = parse_json(found)
+        record = parse_json(_last_record(after_thinking(text)))
         if all(value in (None, [], {}) or not str(value).strip() for _, value in leaves(record)):
             return None
         answer = canonical_json(record)
     except ValueError:
         return None
     return answer if options is None or options.validator is None or options.validator.is_valid(record) else None
+
+
+def _last_record(text: str) -> str:
+    """Return the text of the last record. Return "" if there is none, or if it may be only a part of the answer."""
+    found, is_whole, end = "", False, 0
+    while start := _RECORD_START.search(text, end):
+        before = text[end : start.start()]
+        end = bracket_end(text, start.start())
+        span = text[start.start() : end]
+        if "{" in found and "{" not in span:
+            continue
+        if found[:1] == span[0] and before.strip() in ("", ","):
+            # Consecutive records are the items of a list without brackets.
+            is_whole = is_whole and span == found
+        elif _CITATION.fullmatch(span) and (found or _AFTER_WORD.search(before[-2:])):
+            is_whole = False
+        else:
+            is_whole = not _AFTER_KEY.search(before[-200:]) and not _LIST_END.match(text, end)
+        found = span
+    return found if is_whole else ""
 
 
 def bracket_end(text: str, start: int) -> int:
@@ -147,7 +185,9 @@ def leaves(value: Any, path: tuple[str | int, ...] = ()) -> Iterator[tuple[tuple
 
 def _number(text: str) -> int | float:
     number = float(text)
-    return int(number) if number.is_integer() else number
+    if not number.is_integer():
+        return number
+    return int(number) if abs(number) < 2**53 else round(Decimal(text))  # Larger floats lose digits.
 
 
 def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

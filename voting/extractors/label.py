@@ -16,8 +16,14 @@ _MARKER = (
     r"(?:\b(?:answer|label|class|category|classification)\b[*\"']{0,2}(?: is:?| ?[:=])\s{0,4}"
     r"|<(?:answer|label)>\s{0,4}|####|\\boxed\{(?:\\text\{)?)"
 )
-_END = r"(?=[.,](?![0-9])|[;!}<\r\n]|\Z|(?<=[ (])(?:because|since)\b|(?<= )[-\u2013\u2014] )"
-_NEGATION = re.compile(r"(?:\b(?:not|never|neither|cannot|whether|if)|n['\u2019]t)\b[^.,;:!?\n]*+\Z", re.IGNORECASE)
+_END = r"(?=[.,](?![0-9])|[;!}<\r\n\u3002\uff0c\uff01]|\Z|(?<=[ (])(?:because|since)\b|(?<= )[-\u2013\u2014] )"
+_NEGATION = re.compile(
+    r"(?:\b(?:not|nothing|never|neither|cannot|whether|if)|n['\u2019]t)\b(?:(?!\bbut\b)[^.,;:!?\n])*+\Z"
+    r"|\b(?:incorrect|wrong) \Z",
+    re.IGNORECASE,
+)
+_ANY_MARKER = re.compile(_MARKER, re.IGNORECASE)
+_STATEMENT_END = re.compile(r"[.!?\n]|\b(?:because|since)\b|\Z", re.IGNORECASE)
 
 
 class LabelOptions(Options):
@@ -44,14 +50,26 @@ class LabelOptions(Options):
     @cached_property
     def pattern(self) -> re.Pattern[str]:
         """Matches a class that is stated as the answer. The group named `c0` matches the first class, and so on."""
-        spellings = ["[ _-]".join(map(re.escape, _words(name))) for name in self.classes]
-        longest_first = sorted(range(len(spellings)), key=lambda index: -len(self.classes[index]))
-        named = "|".join(f"(?P<c{index}>{spellings[index]})" for index in longest_first)
+        spellings = list(map(_spelling, self.classes))
         enumerated = rf"[,;]{_DECORATION}(?:or |and )?(?:{'|'.join(spellings)}){_DECORATION}(?:[.,;\r\n]|\Z|or |and )"
         return re.compile(
-            rf"(?:(?P<marker>{_MARKER})|^|:|\b(?:is|as) ){_DECORATION}(?>{named}){_DECORATION}(?!{enumerated}){_END}",
+            rf"(?:(?P<marker>{_MARKER})|^|[:\uff1a]|(?P<prose>\b(?:is|as) )){_DECORATION}{self._any_class()}"
+            rf"{_DECORATION}(?!{enumerated})(?:{_END}|(?(prose)(?!)|(?<= \()))",
             re.IGNORECASE | re.MULTILINE,
         )
+
+    @cached_property
+    def mention(self) -> re.Pattern[str]:
+        """Matches any class at the end of a clause, even if the clause does not state it as the answer."""
+        return re.compile(rf"(?<![\w'\u2019-]){self._any_class()}{_DECORATION}{_END}", re.IGNORECASE)
+
+    def _any_class(self) -> str:
+        longest_first = sorted(enumerate(self.classes), key=lambda item: -len(item[1]))
+        return "(?>" + "|".join(f"(?P<c{index}>{_spelling(name)})" for index, name in longest_first) + ")"
+
+
+def _spelling(name: str) -> str:
+    return "[ _-]".join(map(re.escape, _words(name)))
 
 
 def _words(name: str) -> tuple[str, ...]:
@@ -63,7 +81,7 @@ def extract_label(text: str, options: LabelOptions) -> str | None:
 
     The last class after a marker such as "Label:" or `<answer>` wins. Without a marker, a class must begin a line or
     follow a colon, "is" or "as", and all such classes must agree. In both cases the class must end its clause. A class
-    that is negated or only mentioned in passing is not an answer.
+    is not an answer if it is negated, only mentioned in passing, or followed by an alternative or a correction.
 
     Example:
         >>> options = LabelOptions(classes=("positive", "negative"))
@@ -71,10 +89,37 @@ def extract_label(text: str, options: LabelOptions) -> str | None:
         ['positive', 'negative', None]
     """
     text = after_thinking(text)
-    marked, stated = None, set()
-    for match in options.pattern.finditer(text):
-        if not _NEGATION.search(text, max(0, match.start() - 80), match.start()) or match[0].startswith(":"):
-            name = options.classes[int(str(match.lastgroup)[1:])]
-            stated.add(name)
-            marked = name if match["marker"] else marked
-    return marked or (stated.pop() if len(stated) == 1 else None)
+    stated = [match for match in options.pattern.finditer(text) if not _is_negated(match)]
+    marked = [match for match in stated if match["marker"]]
+    if not marked and len({match.lastgroup for match in stated}) != 1:
+        return None
+    last = (marked or stated)[-1]
+    if _has_alternative(last, options) or _is_corrected(last):
+        return None
+    return options.classes[int(str(last.lastgroup)[1:])]
+
+
+def _is_negated(match: re.Match[str]) -> bool:
+    start = match.start()
+    return not match[0].startswith(":") and _NEGATION.search(match.string, max(0, start - 80), start) is not None
+
+
+def _has_alternative(stated: re.Match[str], options: LabelOptions) -> bool:
+    """Return whether a different class follows the stated one, as in "positive, or maybe negative".
+
+    After "is" or "as", the whole remaining text is searched. Otherwise the search stops at the end of the sentence.
+    """
+    text = stated.string
+    end = None if stated["prose"] else _STATEMENT_END.search(text, stated.end())
+    others = options.mention.finditer(text, stated.end(), end.start() if end else len(text))
+    return any(other.lastgroup != stated.lastgroup and not _is_negated(other) for other in others)
+
+
+def _is_corrected(stated: re.Match[str]) -> bool:
+    """Return whether the stated class's marker, or "Answer:", occurs again later without a valid class."""
+    words = {"answer", *re.findall(r"[a-z]+", (stated["marker"] or "").lower())} - {"is"}
+    return any(
+        words.intersection(re.findall(r"[a-z]+", later[0].lower()))
+        for later in _ANY_MARKER.finditer(stated.string, stated.end())
+        if not later[0].rstrip().endswith(" is") and not _is_negated(later)
+    )

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import json
 import re
+from collections.abc import Iterator
 from typing import Any
 
 from quorum.registry import Options
@@ -23,12 +24,14 @@ _START = re.compile(
     r"<function=(?P<tagged>[\w.-]++)>\s*+"
     r"|(?<![\w`-])(?P<prefixed>[A-Za-z_][\w-]*+)(?:\[CALL_ID\]\w++)?(?:\[ARGS\])?(?=\{)"
     r"|(?P<python_list>\[)\s*+[A-Za-z_][\w.]*+\("
-    r"|(?:^|(?<=[>`;,:]))[ \t]*+(?P<python>[A-Za-z_][\w.]*+)(?=\()"
+    r"|(?:(?:^|(?<=:))[ \t]*+`{0,3}|(?<=[>;,])[ \t]*+)(?P<python>[A-Za-z_][\w.]*+)(?=\()"
     rf"|{RECORD_START}",
     re.MULTILINE,
 )
 _PARAMETER = re.compile(r"<parameter=([^<>]++)>(.*?)</parameter>\s*+", re.DOTALL)
-_OPENING_MARKERS = ("<tool_call>", "[TOOL_CALLS]", "<function")
+_PYTHON_CALL = re.compile(r"\w\(\s*+(?:\w++\s*+=|\))")
+_PYTHON_CALL_END = re.compile(r"[ \t`.]*+(?:[;,<#\r\n]|\Z)")
+_OPENING_MARKERS = ("[TOOL_CALLS]", "<function")
 _JSON_CONSTANTS = {"true": True, "false": False, "null": None}
 
 
@@ -42,6 +45,8 @@ class ToolCallOptions(Options):
 def extract_tool_call(text: str, options: ToolCallOptions | None = None) -> str | None:
     """Extract all function calls from a completion, and return them as a canonical JSON list.
 
+    If the completion has `<tool_call>` tags, the text outside them is ignored.
+
     Returns:
         The calls, or None if there is no call or if any call is malformed or unfinished.
 
@@ -51,19 +56,36 @@ def extract_tool_call(text: str, options: ToolCallOptions | None = None) -> str 
         >>> extract_tool_call("[weather(city='Rome')]")
         '[{"arguments":{"city":"Rome"},"name":"weather"}]'
     """
-    text = after_thinking(text)
+    first, *tagged = after_thinking(text).split("<tool_call>")
+    # The first opening tag is missing if the prompt ends with it.
+    blocks = tagged if tagged and "</tool_call>" not in first else [first, *tagged]
     calls: list[str] = []
-    position = size = 0
+    size = 0
     try:
-        while size <= MAX_CHARACTERS and (start := _START.search(text, position)):
-            found, position = _read_calls(text, start)
-            calls += map(canonical_json, found)
-            size += position - start.start()
+        for block in blocks:
+            for call in _calls_in(block.partition("</tool_call>")[0] if tagged else block):
+                calls.append(canonical_json(call))
+                size += len(calls[-1])
+                if size > MAX_CHARACTERS:
+                    return None
     except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):  # Python's parser raises all of these.
         return None
-    if not calls or size > MAX_CHARACTERS or any(marker in text[position:] for marker in _OPENING_MARKERS):
-        return None
     return f"[{','.join(calls if options and options.ordered else sorted(calls))}]"
+
+
+def _calls_in(text: str) -> Iterator[Call]:
+    """Yield the calls in a text. Raises ValueError if it has no call, or if only some of its calls can be read."""
+    position, has_call, has_python_call, has_unread_call = 0, False, False, False
+    while start := _START.search(text, position):
+        has_python_call |= bool(start["python"] or start["python_list"])
+        has_unread_call |= bool(_PYTHON_CALL.search(text, position, start.start()))
+        calls, position = _read_calls(text, start)
+        has_call |= bool(calls)
+        yield from calls
+    rest = text[position:]
+    is_incomplete = has_python_call and (has_unread_call or _PYTHON_CALL.search(rest))
+    if not has_call or is_incomplete or any(marker in rest for marker in _OPENING_MARKERS):
+        raise ValueError("The text has no tool call, or has one that cannot be read.")
 
 
 def _read_calls(text: str, start: re.Match[str]) -> tuple[list[Call], int]:
@@ -75,7 +97,9 @@ def _read_calls(text: str, start: re.Match[str]) -> tuple[list[Call], int]:
         return [_call(name, parse_json(text[start.end() : end]))], end
     if start["python"] or start["python_list"]:
         end = bracket_end(text, start.end() if start["python"] else start.start())
-        tree = ast.parse(text[start.start() : end].strip(), mode="eval").body
+        if start["python"] and not _PYTHON_CALL_END.match(text, end):
+            raise ValueError("A Python-style tool call must not be part of a sentence.")
+        tree = ast.parse(text[start.start() : end].strip(" \t`"), mode="eval").body
         return [_python_call(node) for node in (tree.elts if isinstance(tree, ast.List) else [tree])], end
     end = bracket_end(text, start.start())
     span = text[start.start() : end]
@@ -91,7 +115,15 @@ def _json_calls(value: Any) -> list[Call]:
     if isinstance(inner := value.get("tool_calls", value.get("function")), dict | list):
         return _json_calls(inner)
     arguments = value.get("arguments", value.get("parameters"))
+    if isinstance(schema := value.get("parameters"), dict) and ("description" in value or _is_schema(schema)):
+        raise ValueError("A copy of a tool's definition is not a call.")
+    if "arguments" in value and arguments in (None, ""):
+        arguments = {}
     return [_call(value.get("name"), parse_json(arguments) if isinstance(arguments, str) else arguments)]
+
+
+def _is_schema(value: dict[str, Any]) -> bool:
+    return value.get("type") == "object" and "properties" in value
 
 
 def _read_parameter_tags(text: str, name: str, position: int) -> tuple[list[Call], int]:

@@ -80,6 +80,8 @@ def test_a_truncated_record_or_call_never_votes(record: Any, data: st.DataObject
     [
         *("{}", "[]", '{"a": null, "b": " ", "c": [{}]}', '{"a": NaN}', '{"a": 1e999}', '{"a": 1, "a": 2}', "31"),
         *('{"a": {"b": 1},}', '{a: {"b": 1}}', "{'a': {\"b\": 1}}", '{"a": 1}, "b": {"c": 2}}', '{"a": "\\ud800"}'),
+        *('{\n // age\n "a": {"b": 1}}', "{\u201ca\u201d: [1, 2]}", '{first name: "A", tags: ["x"]}', '[A, {"a": 1}]'),
+        *('{"a": 1}\n{"a": 2}', '{"a": 1}, {"a": 2}, {"a": 2}', "I cannot tell, see [1].", '["a"]\nSource: [1]'),
         *('[1, {"a": 1}', '<think>{"a": 1}', '{"a": 1]'),
     ],
 )
@@ -91,6 +93,10 @@ def test_an_empty_or_malformed_record_abstains(text: str) -> None:
     ("text", "answer"),
     [
         ('{"a": 1} No, wait: {"a": 2.0}', '{"a":2}'),
+        ('{"a": 1}\n{"a": 1}', '{"a":1}'),
+        ('[1]\n{"a": 1}', '{"a":1}'),
+        ("Answer: [3]", "[3]"),
+        ('{"a": 1e23}', f'{{"a":{10**23}}}'),
         ('{"a": 0}', '{"a":0}'),
         ('{"a": false}', '{"a":false}'),
         ('The names are ["b", "a"].', '["b","a"]'),
@@ -100,6 +106,10 @@ def test_an_empty_or_malformed_record_abstains(text: str) -> None:
 )
 def test_the_last_record_is_the_answer(text: str, answer: str) -> None:
     assert extract_json(text) == answer
+
+
+def test_a_finished_record_with_many_equal_items_is_not_a_loop() -> None:
+    assert clusters([json.dumps({"tags": ["B-PER"] + ["O"] * 60})]) == (0,)
 
 
 def test_oversized_and_deeply_nested_text_abstains_within_cpu_and_memory_limits() -> None:
@@ -130,6 +140,8 @@ def test_a_record_that_violates_the_schema_cannot_win() -> None:
     [
         ("json", {"json_schema": {"type": "record"}}, r"invalid at \$.type"),
         ("json", {"json_schema": {"items": {"$ref": "other.json"}}}, "another document, 'other.json'"),
+        ("json", {"json_schema": {"$ref": "#/$defs/age"}}, "does not define it"),
+        ("json", {"json_schema": {"age": "integer"}}, "would accept every record"),
         ("label", {}, "classes"),
         ("label", {"classes": ["Not spam", "not_spam"]}, "cannot be told apart"),
         ("label", {"classes": ["a", ""]}, "is empty"),
@@ -178,6 +190,21 @@ def test_parameter_tags_and_json_constants_are_read() -> None:
     assert extract_tool_call("g()\nf(a='New York', b=[true])") == expected
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        'I will call `f()`, with the argument(s) {"x": 1}.\n<tool_call>%s</tool_call>',
+        '<tool_call>%s</tool_call><tool_response>{"t": 3}</tool_response>',
+        "I will use `f()` here.\n%s",
+        "%s</tool_call>",
+    ],
+)
+@pytest.mark.parametrize("arguments", ["{}", "null", '""'])
+def test_text_around_a_call_is_not_a_call(text: str, arguments: str) -> None:
+    call = f'{{"name": "f", "arguments": {arguments}}}'
+    assert extract_tool_call(text % call) == extract_tool_call("`f()`") == '[{"arguments":{},"name":"f"}]'
+
+
 def test_the_order_of_calls_matters_only_on_request() -> None:
     texts = ("[f(), g()]", "[g(), f()]")
     answers = [{extract_tool_call(text, ToolCallOptions(ordered=flag)) for text in texts} for flag in (False, True)]
@@ -188,6 +215,10 @@ def test_the_order_of_calls_matters_only_on_request() -> None:
     "text",
     [
         *("I cannot help.", "[]", '{"name": "Ann", "age": 31}', "weather(Rome, days=3)", "[f(a=1), g(2)]", "f(a=1+x)"),
+        *("f(a=1) and g(b=2)", "x = f(a=1)\ng(b=2)", "[get-f(a=1), g(b=2)]", "Sorry: `f()` needs a city."),
+        '{"name": "f", "parameters": {"type": "object", "properties": {}}}',
+        '{"name": "f", "description": "Finds a city.", "parameters": {"city": "string"}}',
+        "<tool_call>oops</tool_call><tool_call>f(a=1)</tool_call>",
         *("f(a=1, a=2)", "f(**{'a': 1})", "f(a={1})", "f(a=1e999)", "f(a=g(b=1))", "[f(a=1), g(b="),
         *('{"name": "f", "arguments": {}}\n<tool_call>', "<function=f><parameter=a>1</parameter>"),
     ],
@@ -214,6 +245,29 @@ def test_a_missing_or_malformed_call_abstains(text: str) -> None:
 )
 def test_only_a_stated_class_is_an_answer(text: str, answer: str | None) -> None:
     assert extract_label(text, LabelOptions(classes=("spam", "not_spam", "C", "C++"))) == answer
+
+
+@pytest.mark.parametrize(
+    ("text", "answer"),
+    [
+        ("Label: good\nWait. Label: bad (sarcasm)", "bad"),
+        ("Good (not bad)", "good"),
+        ("I am not sure but the label is good.", "good"),
+        ("Label: good because the praise outweighs the bad.\nThe label is based on the tone.", "good"),
+        ('{"label": "good", "category": "food"}', "good"),
+        ("Good\n\nOnly the parking was bad.", "good"),
+        ("\u6807\u7b7e\uff1agood\u3002", "good"),
+        ("Label: good\nWait. Label: not good", None),
+        ("Label: good\nActually, final answer: mixed", None),
+        ("Label: good (or bad)", None),
+        ("The food is good. Overall it was mostly bad.", None),
+        ("Bad, no wait, good.", None),
+        ("Nothing here is bad.", None),
+        ("Incorrect label: bad", None),
+    ],
+)
+def test_a_class_that_is_corrected_or_hedged_is_not_the_answer(text: str, answer: str | None) -> None:
+    assert extract_label(text, LabelOptions(classes=("good", "bad"))) == answer
 
 
 def test_a_number_that_begins_with_a_class_is_not_that_class() -> None:

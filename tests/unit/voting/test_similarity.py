@@ -113,6 +113,23 @@ def test_an_answer_whose_comparison_times_out_abstains() -> None:
     assert made == replace(tally_of([None, "a", None, "c"]), outcomes=outcomes, similarities=(1, 0.75, 0.25, 1))
 
 
+def test_listing_every_wording_does_not_win_the_consensus() -> None:
+    group = [
+        "The cat sat on the mat.",
+        "A cat was sitting on the mat.",
+        "The cat is on the rug.",
+        "On the mat sat a cat.",
+    ]
+    [result] = vote([[*group, " ".join(group)]], extractor="text", rule="consensus")
+    assert result.rewards.argmax() == 0
+
+
+@pytest.mark.parametrize(("rule", "extractor"), [("fields", "json or tool_call"), ("consensus", "text")])
+def test_the_default_extractor_is_refused(rule: str, extractor: str) -> None:
+    with pytest.raises(ConfigError, match=f"Set voting.extractor to {extractor}"):
+        vote([GROUP], rule=rule)
+
+
 def test_a_similarity_out_of_range_is_an_error() -> None:
     [result] = vote([["1", "2"]], extractor="text", rule="consensus", similarity="operator:add")
     assert (result.outcomes, result.end_state) == ((Outcome.ERROR, Outcome.ERROR), EndState.NO_LABEL)
