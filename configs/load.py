@@ -148,6 +148,8 @@ def load_config(
     source: str | Path | RunConfig | None,
     overrides: Sequence[str] = (),
     registries: Mapping[str, Registry] | None = None,
+    *,
+    stored: tuple[Path, Sequence[str]] | None = None,
 ) -> RunConfig:
     """Load and validate a run's configuration.
 
@@ -160,6 +162,8 @@ def load_config(
             the next free index appends.
         registries: Plug-in registries keyed by the dotted name of their setting, such as "voting.rule". The modules in
             `run.plugins` are imported before lookup. If None, plug-ins are not validated.
+        stored: For a resume, (run directory, overrides of the run's earlier commands). They are applied before
+            `overrides`. The run may be someone else's, so any code, download or upload that they add needs approval.
 
     Returns:
         The immutable configuration.
@@ -170,19 +174,30 @@ def load_config(
             options are checked only after the other settings are valid.
     """
     tree, problems = _read_source(source) if source is not None else ({"run": {}, "model": {}, "data": {}}, [])
-    for override in overrides:
+    base = deepcopy(tree)
+    for override in (*(stored[1] if stored else ()), *overrides):
         problems.extend(apply_override(tree, override))
     if problems and not tree:
         raise ConfigError(problems)
     config, found = _validate(tree)
     problems.extend(found)
     if config is not None:
+        if stored:
+            trust.ask_about_stored(stored[0], config, _with_placeholders(base, overrides), overrides)
         if not isinstance(source, RunConfig):  # a loaded configuration was already checked for approval
             trust.ask(config, source, overrides, is_used=registries is not None)
         problems.extend(_check_plugins(config, registries) if registries is not None else [])
     if problems or config is None:
         raise ConfigError(list(dict.fromkeys(problems)))
     return config
+
+
+def _with_placeholders(tree: dict[str, Any], overrides: Sequence[str]) -> RunConfig | None:
+    """Apply overrides to a configuration tree and fill in missing required settings. Return None if it is invalid."""
+    tree = merged(deepcopy(_MINIMAL_CONFIG), tree)
+    for override in overrides:
+        apply_override(tree, override)
+    return _validate(tree)[0]
 
 
 def source_like(source: str | Path, path: str, *, is_evaluated: bool = False) -> str:

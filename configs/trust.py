@@ -174,13 +174,30 @@ def ask(config: RunConfig, source: str | Path | None, words: Sequence[str], *, i
     path = Path(source or "")
     home = path.parent.absolute() if path.name == "config.yaml" and _is_run(path.parent) else None
     if home is not None and is_used:
-        wanted = needs(config, home)
-        agree([need for need in missing(wanted) if any(need.subject in word.partition("=")[2] for word in words)])
-        _refuse(home, missing(wanted))
+        _require(home, needs(config, home), words)
     elif home is not None:
         _unapproved.update({need.subject: home for need in missing(needs(config))})
     elif is_used:
         agree(needs(config))
+
+
+def ask_about_stored(home: Path, config: RunConfig, supplied: RunConfig | None, words: Sequence[str]) -> None:
+    """Raise ConfigError if the overrides stored in a run add an action that the user has not approved.
+
+    Args:
+        home: The run directory that stores the overrides.
+        config: The configuration with the stored overrides applied.
+        supplied: The configuration without them, or None if it is invalid without them.
+        words: The overrides that the user typed now. A model, data set or URL in them counts as approved.
+    """
+    own = needs(supplied) if supplied is not None else []
+    _require(home, [need for need in needs(config) if need not in own], words)
+
+
+def _require(home: Path, wanted: Sequence[ApprovalRequest], words: Sequence[str]) -> None:
+    """Approve the actions that the overrides `words` name, then raise ConfigError if any other lacks approval."""
+    agree([need for need in missing(wanted) if any(need.subject in word.partition("=")[2] for word in words)])
+    _refuse(home, missing(wanted))
 
 
 def _refuse(home: Path, refused: Sequence[ApprovalRequest]) -> None:

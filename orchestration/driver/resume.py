@@ -13,6 +13,7 @@ from pydantic_core import to_json
 
 from quorum.configs.identity import bit_differences, config_identity_hash, identity_differences
 from quorum.configs.legacy import DISTINCT_SOURCES_VERSION, RECORDED_OVERRIDES_VERSION, SINGLE_FORMAT_VERSION
+from quorum.configs.load import load_config
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import Plugin, Section, changed
 from quorum.data.source_names import with_distinct_names
@@ -25,7 +26,7 @@ from quorum.terminal import shell_quote
 from quorum.types import GroupKey, Role
 
 from ..cluster.actors import RunActors
-from ..config_loader import load_run_config
+from ..config_loader import load_run_config, registries
 from ..planning.auto_defaults import with_auto_defaults, with_defaults_of_run
 from ..records.checkpoint import LoopState, latest_checkpoint, read_labels
 from ..records.group_state import LabelHistory
@@ -56,14 +57,16 @@ def config_of_run(
     if config is None:
         given = load_run_config(path / "config.yaml", overrides)
     else:  # The original command was repeated. Overrides from earlier commands still apply.
-        given = load_run_config(config, [*read_info(path).overrides, *overrides])
-        if read_info(path).readers < RECORDED_OVERRIDES_VERSION:
+        info = read_info(path)
+        given = load_config(config, overrides, registries(), stored=(path, info.overrides))
+        if info.readers < RECORDED_OVERRIDES_VERSION:
             given = _with_saved_settings(path, as_stored(path, old), given)
     _refuse_another_place(path, given, overrides)
     new = with_defaults_of_run(with_legacy_components(path, given), old)
     different = identity_differences(old, new)
     if different:
-        way_out = "remove those overrides" if config is None else f"omit {config} to use the run's saved settings"
+        source = "the configuration" if isinstance(config, RunConfig) else config
+        way_out = "remove those overrides" if config is None else f"omit {source} to use the run's saved settings"
         raise ConfigError(
             f"Cannot resume with different values for {', '.join(different)}, because they affect what the run learns. "
             f"Start a new run, or {way_out}."

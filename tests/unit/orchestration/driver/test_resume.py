@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from quorum.configs import trust
 from quorum.data.prompts import PromptSet
 from quorum.errors import ConfigError
 from quorum.orchestration.driver.preflight import Preflight
@@ -14,6 +15,12 @@ from quorum.orchestration.driver.resume import config_of_run, resume_notes
 from quorum.orchestration.records.run_dir import RunDir, read_config
 
 CHECKED = Preflight(plan=None, model=None, train=PromptSet(()), evaluation=None)  # type: ignore[arg-type]
+
+
+@pytest.fixture(autouse=True)
+def no_approvals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.setenv(trust.TRUSTED, "")
 
 
 def start(folder: Path, readers: int, *overrides: str) -> tuple[Path, Path]:
@@ -73,3 +80,37 @@ def test_new_learning_rate_or_schedule_is_refused_by_name(tmp_path: Path, overri
     for config in (None, file):
         with pytest.raises(ConfigError, match=f"different values for {override.partition('=')[0]}"):
             config_of_run(config, ["learner.decay_updates=100", override], run)
+
+
+def store_overrides(run: Path, *overrides: str) -> None:
+    """Put overrides into run.json, as if the run had been started with them on another machine."""
+    (run / "run.json").write_text(json.dumps(json.loads((run / "run.json").read_text()) | {"overrides": overrides}))
+
+
+@pytest.mark.parametrize("source", ["file", "saved file", "object"])
+@pytest.mark.parametrize("override", ["run.copy_to=file://{}/elsewhere", "model.trust_remote_code=true"])
+def test_stored_overrides_need_approval(tmp_path: Path, source: str, override: str) -> None:
+    file, run = start(tmp_path, 5)
+    config = {"file": file, "saved file": run / "config.yaml", "object": read_config(run)}[source]
+    store_overrides(run, override.format(tmp_path))
+    approved = trust.consents()
+    with pytest.raises(ConfigError, match="quorum trust"):
+        config_of_run(config, [], run)
+    assert trust.consents() == approved
+
+
+def test_stored_overrides_apply_once_they_are_typed_or_approved(tmp_path: Path) -> None:
+    file, run = start(tmp_path, 5)
+    url = f"file://{tmp_path}/elsewhere"
+    store_overrides(run, f"run.copy_to={url}")
+    assert not config_of_run(file, ["run.copy_to="], run)[0].run.copy_to
+    for typed in ([f"run.copy_to={url}"], []):
+        assert config_of_run(file, typed, run)[0].run.copy_to == url
+
+
+def test_file_that_relies_on_stored_overrides_needs_no_approval_itself(tmp_path: Path) -> None:
+    file, run = start(tmp_path, 5)
+    url = f"file://{tmp_path}/elsewhere"
+    store_overrides(run, "model.path=m")
+    file.write_text(file.read_text().replace("model: {path: m}", "").replace("run: {", f"run: {{copy_to: '{url}', "))
+    assert config_of_run(file, [], run)[0].run.copy_to == url
