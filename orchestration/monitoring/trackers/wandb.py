@@ -60,9 +60,9 @@ class WandbSink:
         self._run, self._options = run, options
         self._id = os.environ.get("WANDB_RUN_ID") or run.kept.get("id", run.run_id)
         self._project_from_environment = None
-        """The value of WANDB_PROJECT, now or before a resume. It is None if the option `project` is set."""
+        """The value of WANDB_PROJECT at the run's first connection. It is None if the option `project` is set."""
         if "project" not in options.model_fields_set:
-            self._project_from_environment = os.environ.get("WANDB_PROJECT") or run.kept.get("project")
+            self._project_from_environment = run.kept.get("project") if run.kept else os.environ.get("WANDB_PROJECT")
         self._is_continued = bool(run.kept)
         """Whether this Quorum run has connected to wandb before. WANDB_RESUME applies only to the first connection."""
         self._wandb: Any = None

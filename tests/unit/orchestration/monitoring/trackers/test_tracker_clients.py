@@ -245,6 +245,17 @@ def test_wandb_project_comes_from_the_option_first_and_survives_a_resume(
     assert fake.inits[-1]["resume"] == "allow"
 
 
+def test_resumed_wandb_run_stays_in_the_project_that_has_its_earlier_steps(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake = FakeWandb()
+    monkeypatch.setitem(sys.modules, "wandb", fake)
+    log(tmp_path / "run", "wandb")
+    monkeypatch.setenv("WANDB_PROJECT", "mine")
+    log(tmp_path / "run", "wandb")
+    assert [init["project"] for init in fake.inits] == ["quorum", "quorum"]
+
+
 @pytest.mark.parametrize(
     ("variable", "options", "created", "experiment_id"),
     [
