@@ -53,14 +53,11 @@ class Evaluator:
         self._passes, self._book = EvaluationPasses({Role.EVAL: main_sampling(config)}), None
         if is_compared and prompts:
             self._passes = evaluation_passes(config)
-            record_evaluation_settings(config.run_path, incarnation, prompts, self._compared_settings())
-            self._book = EvaluationAnswerLog(config.run_path)
-
-    def _compared_settings(self) -> list[Any]:
-        """Return the settings that two evaluations must share for their results to be comparable."""
-        sampling, role = self._passes.sampling, self._passes.health_role
-        settings = [_recorded(sampling[Role.EVAL]), self._config.evaluation.second_temperature]
-        return settings if role is None or role is Role.EVAL else [*settings, _recorded(sampling[role])]
+            sampling, role = self._passes.sampling, self._passes.health_role
+            settings = [_recorded(sampling[Role.EVAL]), config.evaluation.second_temperature]
+            label_free = None if role is None or role is Role.EVAL else _recorded(sampling[role])
+            record_evaluation_settings(config.run_path, incarnation, prompts, settings, label_free)
+            self._book = EvaluationAnswerLog(config.run_path, is_greedy=role is not Role.EVAL)
 
     @property
     def roles(self) -> tuple[Role, ...]:

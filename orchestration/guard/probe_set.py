@@ -206,9 +206,14 @@ class EvaluationAnswerLog:
     prompts changed during the run, evaluations on the old prompts are ignored.
     """
 
-    def __init__(self, run_path: Path) -> None:
+    def __init__(self, run_path: Path, *, is_greedy: bool = False) -> None:
+        """Open the answers stored in a run directory.
+
+        `is_greedy` says that the run's main evaluation pass is too uniform for eval/health. Earlier releases took the
+        baseline from that pass, so such a baseline is replaced.
+        """
         self._path, self._outdated_attempts = run_path / FILE_NAME, attempts_with_other_prompts(run_path)
-        self._began_greedily = began_with_greedy_baseline(run_path)
+        self._is_old_baseline_greedy = is_greedy or began_with_greedy_baseline(run_path)
         self._anchor: Answered | None = None
         self._last: tuple[int, Answers] | None = None
         """The step and the majority answers of the latest evaluation."""
@@ -251,7 +256,7 @@ class EvaluationAnswerLog:
                     anchor = row
                 places.append(supersession_fields(row) | {"number": number})
         if anchor is not None:
-            is_sampled = anchor.get("is_sampled", not self._began_greedily)  # Earlier releases lack this field.
+            is_sampled = anchor.get("is_sampled", not self._is_old_baseline_greedy)  # Old runs lack this field.
             given = _as_sets(anchor.get("given", anchor["answers"])) if is_sampled else {}
             self._anchor = Answered(_as_sets(anchor["answers"]), given, anchor.get("share", 1.0))
         earlier = [rows[-1] for at, rows in current_rows(places).items() if at < step]

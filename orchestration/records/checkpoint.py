@@ -93,7 +93,7 @@ class Checkpoints:
 
     def __init__(self, run_path: Path, section: CheckpointSection, learner: LearnerRanks | None) -> None:
         self._folder, self._section, self._learner = run_path / "checkpoints", section, learner
-        self._best = _BestCheckpoints(self._folder, section, current_evaluation_hash(run_path))
+        self._best = _BestCheckpoints(self._folder, section, current_evaluation_hash(run_path, section.best_metric))
         self._pending: _PendingCheckpoint | None = None
         self._protected: set[str] = set()
 

@@ -38,7 +38,7 @@ from quorum.storage import storage_errors, write_atomic
 from quorum.terminal import shell_quote
 from quorum.types import Prompt
 
-from .jsonl import append_rows, as_fields, read_rows
+from .jsonl import append_rows, as_fields, needs_reference, read_rows
 
 END = 10**9
 """The stop value that represents an open-ended step range. No run reaches this many steps."""
@@ -409,10 +409,13 @@ The hashes cover the prompts and the settings, and show which evaluations can be
 """
 
 
-def record_evaluation_settings(run_path: Path, incarnation: int, prompts: Sequence[Prompt], how: Any) -> None:
+def record_evaluation_settings(
+    run_path: Path, incarnation: int, prompts: Sequence[Prompt], how: Any, label_free: Any = None
+) -> None:
     """Record hashes of the evaluation prompts and settings, to detect later whether a resume has changed them.
 
     `how` holds the settings and must be JSON-serializable. `incarnation` is the number of the current attempt.
+    `label_free` holds further settings that affect only the metrics without ground truth, such as `eval/health`.
 
     Raises:
         StorageError: the write failed.
@@ -420,6 +423,8 @@ def record_evaluation_settings(run_path: Path, incarnation: int, prompts: Sequen
     # Hash the content, because a different file can have the same prompt IDs.
     asked = PromptSet(tuple(prompts)).content_hash()
     row = {"incarnation": incarnation, "prompts": asked, "evaluation": _hash([how, asked])}
+    if label_free is not None:
+        row["label_free"] = _hash(label_free)
     if row not in read_rows(run_path / EVALUATED_ON):
         append_rows(run_path / EVALUATED_ON, [row])
 
@@ -434,7 +439,7 @@ def first_comparable_attempt(run_path: Path) -> int:
 
 def incomparable_attempts(run_path: Path) -> frozenset[int]:
     """Return the attempts (starts or restarts) whose evaluation prompts or settings differ from the current ones."""
-    return _attempts_differing_in(run_path, "evaluation")
+    return _attempts_differing_in(run_path, "evaluation") | _attempts_differing_in(run_path, "label_free")
 
 
 def attempts_with_other_prompts(run_path: Path) -> frozenset[int]:
@@ -442,15 +447,20 @@ def attempts_with_other_prompts(run_path: Path) -> frozenset[int]:
     return _attempts_differing_in(run_path, "prompts")
 
 
-def current_evaluation_hash(run_path: Path) -> str:
-    """Return the hash of the most recent evaluation prompts and settings, or an empty string if none were recorded."""
+def current_evaluation_hash(run_path: Path, metric: str = "eval/health") -> str:
+    """Return a hash of the latest evaluation prompts and of the settings that affect `metric`.
+
+    The result is an empty string if the run has recorded no evaluation settings.
+    """
     rows = read_rows(run_path / EVALUATED_ON)
-    return str(rows[-1]["evaluation"]) if rows else ""
+    if not rows:
+        return ""
+    return str(rows[-1]["evaluation"] + ("" if needs_reference(metric) else rows[-1].get("label_free", "")))
 
 
 def _attempts_differing_in(run_path: Path, what: str) -> frozenset[int]:
     rows = read_rows(run_path / EVALUATED_ON)
-    return frozenset(row["incarnation"] for row in rows if row[what] != rows[-1][what])
+    return frozenset(row["incarnation"] for row in rows if row.get(what) != rows[-1].get(what))
 
 
 def _hash(value: Any) -> str:

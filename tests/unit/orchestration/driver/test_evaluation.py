@@ -27,7 +27,11 @@ from quorum.orchestration.monitoring.trackers.prometheus import PrometheusOption
 from quorum.orchestration.monitoring.trackers.sink import SinkRun
 from quorum.orchestration.planning.gpu_budget import sampler_memory
 from quorum.orchestration.records.jsonl import append_rows, needs_reference
-from quorum.orchestration.records.run_dir import incomparable_attempts, record_evaluation_settings
+from quorum.orchestration.records.run_dir import (
+    current_evaluation_hash,
+    incomparable_attempts,
+    record_evaluation_settings,
+)
 from quorum.types import Role
 from tests.builders import make_prompt
 from tests.published_models import shape_of
@@ -174,6 +178,23 @@ def test_resumed_old_greedy_run_gets_a_new_baseline_and_a_new_ranking(tmp_path: 
         evaluate(configured(tmp_path, GREEDY, *KEEP_BEST), step, Policy(right), 2)
     assert health_of_run(tmp_path) == pytest.approx({10: 0.7, 20: 1.0})
     assert incomparable_attempts(tmp_path) == {0, 1}
+
+
+@pytest.mark.parametrize(("metric", "is_kept"), [("eval/average_accuracy", True), ("eval/health", False)])
+def test_extra_pass_restarts_only_a_label_free_ranking(tmp_path: Path, metric: str, is_kept: bool) -> None:
+    store_old_greedy_run(tmp_path)
+    before = current_evaluation_hash(tmp_path, metric)
+    evaluate(configured(tmp_path, GREEDY, "guard.on_alarm=[stop]"), 5, Policy(60), 1)
+    assert (current_evaluation_hash(tmp_path, metric) == before) is is_kept
+
+
+def test_nearly_greedy_baseline_of_an_old_run_is_replaced(tmp_path: Path) -> None:
+    store_old_greedy_run(tmp_path)
+    (tmp_path / "metrics.jsonl").unlink()
+    append_rows(tmp_path / "metrics.jsonl", [{"step": 0, "eval/health": 0.98, "eval/health_noise": 0.003}])
+    config = configured(tmp_path, "evaluation.temperature=0.1", *KEEP_BEST)
+    evaluate(config, 10, Policy(60), 1)
+    assert evaluate(config, 20, Policy(100), 1)["eval/health"] == 1.0
 
 
 # ---- evaluation.max_completion_tokens
