@@ -98,14 +98,15 @@ def elect_most_similar(tally: Tally, ballots: Ballots, section: ElectionSection,
 
 
 def similarity_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: object) -> Float32Array:
-    """Return [k] rewards: each completion's mean similarity to the other voters. A missing answer has similarity 0."""
+    """Return [k] rewards: each completion's mean similarity to the other voters. A missing answer has similarity 0.
+
+    If a verifier has weighted the votes, the mean includes the completion's own vote. Otherwise the only accepted
+    answer of a group would earn nothing, and rejected answers that resemble it would earn more.
+    """
     supports = support(tally, ballots.votes)
-    weights = tally.weights or (1.0,) * len(tally.cluster)
+    own = 0.0 if ballots.order or tally.weights else 1.0  # `order` is set if only outside voters vote.
     rewards = np.zeros(len(tally.cluster), dtype=np.float32)
     for index, number in enumerate(tally.cluster):
-        own = (
-            0.0 if ballots.order else weights[index]
-        )  # `order` is set if only outside voters, such as a teacher, vote.
         if number != NOBODY and ballots.num_all > own:
             rewards[index] = max(0.0, supports[number] - own) / (ballots.num_all - own)
     return rewards
