@@ -31,6 +31,7 @@ import socket
 import struct
 import sys
 import time
+from contextlib import suppress
 from typing import Any
 
 CONTROL = struct.Struct("!cq")
@@ -68,10 +69,17 @@ def main(control_fd: int, settings: dict[str, Any]) -> None:
         pass  # The pool has closed the socket, so shut down.
     finally:
         for pid in children:
-            os.kill(pid, signal.SIGKILL)
+            _kill(pid)
         for pid in children:
             _reap(pid)
         os._exit(0)
+
+
+def _kill(pid: int) -> None:
+    """Kill a worker and the processes that its jobs started. The worker may already have exited."""
+    os.kill(pid, signal.SIGKILL)
+    with suppress(ProcessLookupError, PermissionError):
+        os.killpg(pid, signal.SIGKILL)
 
 
 def _reap(pid: int) -> int:
@@ -104,7 +112,7 @@ def _serve(control: socket.socket, children: set[int], settings: dict[str, Any])
             children.add(pid)
             control.sendall(REPLY.pack(pid))
         else:
-            os.kill(number, signal.SIGKILL)  # This has no effect on a worker that has already exited.
+            _kill(number)
             status = _reap(number)
             children.discard(number)
             control.sendall(REPLY.pack(os.waitstatus_to_exitcode(status)))
@@ -118,6 +126,7 @@ def _fork(control: socket.socket, connection: socket.socket, settings: dict[str,
         return pid
     try:
         control.close()
+        os.setpgid(0, 0)  # `_kill` ends this process group.
         if sys.platform == "linux":
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() == server:  # The server may have died before the prctl call.
